@@ -367,8 +367,8 @@ class FutureGroup(Sequence[Future], Waitable):
         return joined
 
     def _peek(self) -> Status:
-        found = {future._peek() for future in self._futures}
-        return next((status for status in (Status.PENDING, Status.FAILED) if status in found), Status.DONE)
+        states = {future._peek() for future in self._futures}
+        return next((status for status in (Status.PENDING, Status.FAILED) if status in states), Status.DONE)
 
     def _facts(self) -> Facts:
         ended = f"{sum(future.done for future in self._futures)} of {len(self)}"

@@ -80,7 +80,7 @@ def _check_depth(value: Any, raw: bytes) -> None:
 
 def _children(value: Any) -> list[Any]:
     inner = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else ()
-    return [one for one in inner if isinstance(one, dict | list | tuple)]
+    return [item for item in inner if isinstance(item, dict | list | tuple)]
 
 
 def _object_without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

@@ -100,13 +100,13 @@ class ParsedFile:
 
     def summarize(self, first: BlockSummary) -> BlockSummary:
         """Extend a summary of the first blocks to all. Raises ValueError when a lineage block cannot be read."""
-        last_hash, tree, found = first.last_hash, first.tree.copy(), []
+        last_hash, tree, summaries = first.last_hash, first.tree.copy(), []
         for number, block in enumerate(self.blocks[first.count :], first.count):
             last_hash = block.content_hash
             tree.add(last_hash)
             if self.is_lineage(block):
-                found.append((number, layout.decode_version(bytes(self.data(block)), tree.root.hex())))
-        return BlockSummary(len(self.blocks), last_hash, tree, (*first.versions, *found))
+                summaries.append((number, layout.decode_version(bytes(self.data(block)), tree.root.hex())))
+        return BlockSummary(len(self.blocks), last_hash, tree, (*first.versions, *summaries))
 
     def tree(self) -> MerkleTree:
         """Return a new Merkle tree of all blocks."""
@@ -143,7 +143,7 @@ def read(source: InputBuffer) -> ParsedFile:
 
 
 def _blocks(source: InputBuffer, header: FileHeader) -> list[Block]:
-    found, at, end, metadata_size = [], FILE_HEADER, header.provenance_at, 0
+    blocks, at, end, metadata_size = [], FILE_HEADER, header.provenance_at, 0
     window, window_at = memoryview(b""), at
     for number in range(header.blocks):  # `check_header` compared it with the index
         if end - at < BLOCK_HEADER:
@@ -156,11 +156,11 @@ def _blocks(source: InputBuffer, header: FileHeader) -> list[Block]:
             _fail(source.path, f"block {number}", at, what)
         if (metadata_size := metadata_size + block.metadata_size) > MAX_ALL_METADATA:
             _too_large(source.path, "metadata", MAX_ALL_METADATA)
-        found.append(block)
+        blocks.append(block)
         at += block.size
     if at != end:
         _fail(source.path, "the provenance", end, f"begins {end - at} bytes after the last block")
-    return found
+    return blocks
 
 
 def _section(source: InputBuffer, name: str, at: int, end: int) -> bytes:

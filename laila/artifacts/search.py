@@ -45,14 +45,14 @@ def ranked(items: list[Item], query: str, top_k: int) -> list[Item]:
     idf = {
         word: math.log1p((len(counted) - n + 0.5) / (n + 0.5)) for word, n in document_frequency.items() if n
     }
-    found = []
+    hits = []
     for item, words in counted:
         length_norm = K1 * (1 - B + B * words.total() * len(counted) / total)
         if score := sum(
             weight * words[word] * (K1 + 1) / (words[word] + length_norm) for word, weight in idf.items()
         ):
-            found.append(item | {"score": score})
-    return sorted(found, key=lambda item: -item["score"])[:top_k]
+            hits.append(item | {"score": score})
+    return sorted(hits, key=lambda item: -item["score"])[:top_k]
 
 
 def _words(text: str) -> list[str]:

@@ -74,7 +74,11 @@ class KeyCertificates:
                 self._pairs = {
                     key: kept
                     for key, known in self._pairs.items()
-                    if (kept := tuple(one for one in known if _issued(authorities, key, one)))
+                    if (
+                        kept := tuple(
+                            certificate for certificate in known if _issued(authorities, key, certificate)
+                        )
+                    )
                 }
                 self._count = sum(map(len, self._pairs.values()))
             self._authorities = authorities

@@ -77,12 +77,12 @@ def results(arguments: argparse.Namespace) -> None:
     if arguments.all:
         _list(arguments, "result", directory.get_results(arguments.task), _RESULT_HEAD, _result_row)
         return
-    found = first or directory.get_result(arguments.task)
-    if found is None:
+    result = first or directory.get_result(arguments.task)
+    if result is None:
         raise NotFound(
             f"task {arguments.task!r} has no result in {arguments.store}; wait for one with --wait SECONDS"
         )
-    print_result(arguments, found, json.dumps(found["result"], indent=2, ensure_ascii=False))
+    print_result(arguments, result, json.dumps(result["result"], indent=2, ensure_ascii=False))
 
 
 def _result_row(record: dict[str, Any]) -> list[str]:
@@ -98,19 +98,19 @@ def _result_row(record: dict[str, Any]) -> list[str]:
 def _list(
     arguments: argparse.Namespace,
     kind: str,
-    found: list[dict[str, Any]],
+    listed: list[dict[str, Any]],
     head: list[str],
     row: Callable[[dict[str, Any]], list[str]],
 ) -> None:
     """Print a table of all items, followed by any problems."""
-    rows = [list(map(plain, row(record))) for record in found]
+    rows = [list(map(plain, row(record))) for record in listed]
     problems = [
         "\n" + f"{cells[0]}: {plain(record['problem'])}"
-        for record, cells in zip(found, rows, strict=True)
+        for record, cells in zip(listed, rows, strict=True)
         if record.get("problem")
     ]
-    text = "\n".join([table(head, rows), *problems]) if found else f"no {kind}s"
-    print_result(arguments, {"store": arguments.store, "count": len(found), f"{kind}s": found}, text)
+    text = "\n".join([table(head, rows), *problems]) if listed else f"no {kind}s"
+    print_result(arguments, {"store": arguments.store, "count": len(listed), f"{kind}s": listed}, text)
 
 
 def _node(record: dict[str, Any]) -> str:

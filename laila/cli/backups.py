@@ -192,10 +192,10 @@ def _described(summary: BackupSummary, location: str) -> dict[str, Any]:
     return {"location": location} | {name: getattr(summary, name) for name in fields}
 
 
-def _summary_lines(verb: str, found: dict[str, Any]) -> list[str]:
+def _summary_lines(verb: str, summary: dict[str, Any]) -> list[str]:
     return [
-        f"{verb} {plain(found['location'])}",
-        f"artifacts: {found['artifacts']:,}, entries: {found['entries']:,}, size: {size(found['bytes'])}",
-        f"store: {found['store'][:8]}, revision: {found['revision']}, backup started: {when(found['started'])}",
-        f"signer: {found['signer']}",
+        f"{verb} {plain(summary['location'])}",
+        f"artifacts: {summary['artifacts']:,}, entries: {summary['entries']:,}, size: {size(summary['bytes'])}",
+        f"store: {summary['store'][:8]}, revision: {summary['revision']}, backup started: {when(summary['started'])}",
+        f"signer: {summary['signer']}",
     ]

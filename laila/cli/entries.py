@@ -85,11 +85,11 @@ def _mapping(value: dict[Any, Any]) -> Any:
 
 
 def _array(value: Any) -> dict[str, Any]:
-    found = {"$type": type(value).__name__, "dtype": str(value.dtype), "shape": list(value.shape)}
+    description = {"$type": type(value).__name__, "dtype": str(value.dtype), "shape": list(value.shape)}
     if math.prod(value.shape) <= MAX_ARRAY:
         with contextlib.suppress(RuntimeError):  # a sparse tensor has no list
-            found["value"] = plain(value.tolist())
-    return found
+            description["value"] = plain(value.tolist())
+    return description
 
 
 def readable(value: Any) -> str:
@@ -184,8 +184,8 @@ def memorize(arguments: argparse.Namespace) -> None:
 )
 def remember(arguments: argparse.Namespace) -> None:
     with _peer(arguments) as peer:
-        found = peer.remember(**_selection(arguments)).wait(arguments.timeout)
-    value = (found if arguments.nickname else found[0]).data
+        entry = peer.remember(**_selection(arguments)).wait(arguments.timeout)
+    value = (entry if arguments.nickname else entry[0]).data
     if arguments.bytes:
         _write_raw(value)
     else:

@@ -48,10 +48,10 @@ def comparison_lines(report: Mapping[str, Any]) -> list[str]:
     return [table(["REPLICA", "HASH"], rows), "", *errors, f"{verdict} at revision {report['revision']}"]
 
 
-def verify_lines(found: Mapping[str, Mapping[str, Mapping[str, Any]]]) -> list[str]:
+def verify_lines(verdicts: Mapping[str, Mapping[str, Mapping[str, Any]]]) -> list[str]:
     """Each replica's version of each artifact."""
     results = [
-        (name, address, item) for name, replicas in found.items() for address, item in replicas.items()
+        (name, address, item) for name, replicas in verdicts.items() for address, item in replicas.items()
     ]
     rows = [
         [
@@ -63,11 +63,11 @@ def verify_lines(found: Mapping[str, Mapping[str, Mapping[str, Any]]]) -> list[s
         ]
         for name, address, item in results
     ]
-    agreeing = len(found) - len({name for name, _, item in results if item["error"]})
+    agreeing = len(verdicts) - len({name for name, _, item in results if item["error"]})
     return [
         table(["NAME", "REPLICA", "VERSION", "DIGEST", "STATE"], rows),
         "",
-        f"{agreeing} of {len(found)} names agree",
+        f"{agreeing} of {len(verdicts)} names agree",
     ]
 
 

@@ -91,9 +91,9 @@ def _action(
 )
 def status(arguments: argparse.Namespace) -> int:
     with _open_store(arguments, quorum=False) as store:
-        found = Admin(store.client).status(*filter(None, [arguments.timeout]))
-    print_result(arguments, found, status_lines)
-    return 2 if not found["quorum"] else 0 if found["ok"] else 1
+        store_status = Admin(store.client).status(*filter(None, [arguments.timeout]))
+    print_result(arguments, store_status, status_lines)
+    return 2 if not store_status["quorum"] else 0 if store_status["ok"] else 1
 
 
 @_action(
@@ -111,9 +111,9 @@ def verify(arguments: argparse.Namespace) -> int:
             print_result(arguments, comparison, comparison_lines)
             return 0 if comparison["ok"] else 1
         with _artifacts(store) as artifacts:
-            found = {name: artifacts.verify_replicas(name) for name in arguments.names}
-    ok = not any(replica["error"] for replicas in found.values() for replica in replicas.values())
-    print_result(arguments, {"ok": ok, "names": found}, lambda _: verify_lines(found))
+            verdicts = {name: artifacts.verify_replicas(name) for name in arguments.names}
+    ok = not any(replica["error"] for replicas in verdicts.values() for replica in replicas.values())
+    print_result(arguments, {"ok": ok, "names": verdicts}, lambda _: verify_lines(verdicts))
     return 0 if ok else 1
 
 
@@ -180,18 +180,18 @@ def restore(arguments: argparse.Namespace) -> int:
 def recover(arguments: argparse.Namespace) -> None:
     lost = [_location(text, "--lost") for text in arguments.lost]
     with _open_store(arguments, quorum=False) as store:
-        found = Admin(store.client).recover(lost=lost, progress=_progress)
+        result = Admin(store.client).recover(lost=lost, progress=_progress)
     lines = ["the store has a quorum, so nothing was rebuilt; its revision was raised"]
-    if found["survivor"]:
+    if result["survivor"]:
         lines = [
-            f"the store continues from {plain(found['survivor'])}, which had reached revision {found['revision']}",
+            f"the store continues from {plain(result['survivor'])}, which had reached revision {result['revision']}",
             "later writes that only the lost replicas had are gone",
             *(
                 f"{plain(address)} is rebuilt from it; its earlier data is in quarantine"
-                for address in found["rebuilt"]
+                for address in result["rebuilt"]
             ),
         ]
-    print_result(arguments, found, "\n".join(lines))
+    print_result(arguments, result, "\n".join(lines))
 
 
 @_action(
@@ -246,11 +246,11 @@ def members(arguments: argparse.Namespace) -> None:
     change = _change(arguments.change)
     with _open_store(arguments, quorum=arguments.change[:1] != ["set"]) as store:
         membership = change(Admin(store.client))
-        found = {
+        listing = {
             "store": store.client.transport.store,
             "members": [member._asdict() for member in membership],
         }
-    print_result(arguments, found, member_lines)
+    print_result(arguments, listing, member_lines)
 
 
 def _progress(line: str) -> None:

@@ -123,8 +123,8 @@ def named(name: Any) -> Adapter:
 
 def advice_for(kind: type) -> str:
     """The beginning of the advice for a type without a codec; empty for most types."""
-    found = (_ADVICE.get((_package_of(base), base.__name__)) for base in kind.__mro__)
-    return next((f"{advice}, or " for advice in found if advice), "")
+    candidates = (_ADVICE.get((_package_of(base), base.__name__)) for base in kind.__mro__)
+    return next((f"{advice}, or " for advice in candidates if advice), "")
 
 
 def refusal(value: Any, why: str) -> UnsupportedType:

@@ -264,20 +264,20 @@ def _numpy_scalar(decoder: Decoder, node: list[Any]) -> Any:
 
 
 def _adapted(decoder: Decoder, node: list[Any]) -> Any:
-    found = adapter.named(node[1] if len(node) > 1 else None)
-    parts = _parts(node, len(found.parts) + 1)[1:]
-    for index, kind in enumerate(found.parts):
+    named = adapter.named(node[1] if len(node) > 1 else None)
+    parts = _parts(node, len(named.parts) + 1)[1:]
+    for index, kind in enumerate(named.parts):
         if kind is adapter.RawBytes or kind is adapter.SharedBytes:
             parts[index] = decoder.block(parts[index], kind is adapter.SharedBytes)
         elif not isinstance(parts[index], kind):  # a range, for example, would give any number of items
-            raise Corrupt(f"part {index} of a {found.name} is a {type(parts[index]).__qualname__}")
+            raise Corrupt(f"part {index} of a {named.name} is a {type(parts[index]).__qualname__}")
     try:
-        return found.join(*parts)
+        return named.join(*parts)
     except (Corrupt, LimitExceeded, UnsupportedType, MemoryError):
         raise
     except Exception as error:
         raise Corrupt(
-            f"a {found.name} cannot be built: {str(error)[:200] or type(error).__name__}"
+            f"a {named.name} cannot be built: {str(error)[:200] or type(error).__name__}"
         ) from error
 
 

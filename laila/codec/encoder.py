@@ -234,21 +234,21 @@ def _numpy_scalar(encoder: Encoder, value: Any, depth: int) -> list[Any]:
 
 def _adapted(encoder: Encoder, value: Any, depth: int) -> list[Any]:
     kind: type = type(value)
-    found = adapter.for_type(kind)
-    assert found is not None
-    inner = encoder.enter(depth, 2 + len(found.parts))
-    node = [tags.ADAPTED.packed, found.name]
-    if found.name == "numpy.dtype":
+    type_adapter = adapter.for_type(kind)
+    assert type_adapter is not None
+    inner = encoder.enter(depth, 2 + len(type_adapter.parts))
+    node = [tags.ADAPTED.packed, type_adapter.name]
+    if type_adapter.name == "numpy.dtype":
         encoder.metadata |= arrays.has_metadata(value)
     try:
-        parts = found.split(value)
+        parts = type_adapter.split(value)
         if parts and type(parts[0]) is adapter.RawBytes:
             encoder.append_block(node, parts[0])
     except (LailaError, MemoryError, RecursionError):
         raise
     except Exception as error:
         raise adapter.refusal(value, f"that cannot be encoded: {error}") from error
-    return encoder.extend(node, parts[len(node) - 2 :], inner, lambda index: found.step)
+    return encoder.extend(node, parts[len(node) - 2 :], inner, lambda index: type_adapter.step)
 
 
 def _replaced(registration: RegisteredClass, encoder: Encoder, value: Any, depth: int) -> list[Any]:
@@ -315,5 +315,5 @@ _REGISTERED: dict[str, Callable[..., Any]] = {
 
 def is_native(kind: type) -> bool:
     """Whether values of exactly this type have a layout of their own, which no registration can replace."""
-    found = kind in ATOMS or kind in _HANDLERS or find_scalar(kind) is not None
-    return found or arrays.is_array(kind) or arrays.is_scalar(kind)
+    is_known = kind in ATOMS or kind in _HANDLERS or find_scalar(kind) is not None
+    return is_known or arrays.is_array(kind) or arrays.is_scalar(kind)

@@ -193,8 +193,8 @@ def _imported(name: str) -> type | None:
     module = sys.modules.get(where)
     if not issubclass(type(module), ModuleType):
         return None
-    found: type = object.__getattribute__(module, "__dict__").get(last)
-    return found if issubclass(type(found), type) else None
+    attribute: type = object.__getattribute__(module, "__dict__").get(last)
+    return attribute if issubclass(type(attribute), type) else None
 
 
 def _is_plain(cls: type) -> bool:

@@ -68,8 +68,8 @@ class CachedGauge:
             started = self._clock.now()
             valid_until, known = self._known.get(key, (started, None))
             if started < valid_until:
-                found: T = known
-                return found
+                cached: T = known
+                return cached
             value = read()
             taken = self._clock.now() - started
             self._known[key] = (started + taken + self._paces[key].pause(taken), value)

@@ -91,8 +91,8 @@ class ReloadingKeyring(Keyring):
     """
 
     def __init__(self, sources: Sequence[str | Path]) -> None:
-        self._sources = tuple(one.absolute() if isinstance(one, Path) else one for one in sources)
-        self.files = tuple(one for one in self._sources if isinstance(one, Path))
+        self._sources = tuple(source.absolute() if isinstance(source, Path) else source for source in sources)
+        self.files = tuple(source for source in self._sources if isinstance(source, Path))
         self.versions = self._seen = file_versions(self.files)
         """The versions of the files from which the secrets were loaded."""
         self.error: str | None = None
@@ -118,10 +118,10 @@ class ReloadingKeyring(Keyring):
         return Keyring, (self.secrets,)  # the process that gets the copy may not have the files
 
     def _read(self) -> list[str]:
-        found: list[str] = []
+        secrets: list[str] = []
         for source in self._sources:
-            found += read_secrets(source, optional=bool(found)) if isinstance(source, Path) else [source]
-        return found
+            secrets += read_secrets(source, optional=bool(secrets)) if isinstance(source, Path) else [source]
+        return secrets
 
     def _reload(self) -> None:
         before, self._seen = self._seen, file_versions(self.files)
@@ -129,7 +129,7 @@ class ReloadingKeyring(Keyring):
         if self._seen != before and time.time() - newest < RELOAD_INTERVAL:
             return  # its writer may not have finished
         try:
-            found = self._read()
+            secrets = self._read()
             for file in self.files:
                 self._require_complete(file)
         except BadConfig as error:
@@ -140,7 +140,7 @@ class ReloadingKeyring(Keyring):
             self.error = str(error)
             return
         if file_versions(self.files) == self._seen:
-            self.replace(found)
+            self.replace(secrets)
             self.versions, self.error = self._seen, None
 
     def _require_complete(self, file: Path) -> None:

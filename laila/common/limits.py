@@ -17,7 +17,7 @@ GIB = 1024 * MIB
 @functools.cache
 def memory() -> int:
     """Bytes that this process may use: the machine's memory, or the limit of its control group (container)."""
-    found = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
+    limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
     for line in _lines("/proc/self/cgroup"):
         number, controllers, path = line.split(":", 2)
         if number == "0":
@@ -28,10 +28,10 @@ def memory() -> int:
             continue
         group = root / path.lstrip("/")  # in a container, the group's directory may be mounted as the root
         for place in (group, *group.parents):
-            found += [int(limit) for limit in _lines(place / file)[:1] if limit.isdecimal()]
+            limits += [int(limit) for limit in _lines(place / file)[:1] if limit.isdecimal()]
             if place == root:
                 break
-    return min(found)
+    return min(limits)
 
 
 def _lines(path: str | Path) -> list[str]:
@@ -96,7 +96,7 @@ class Limits:
     workers: int = 8
 
     def __post_init__(self) -> None:
-        for name in (one.name for one in fields(self)):
+        for name in (limit.name for limit in fields(self)):
             value = getattr(self, name)
             if isinstance(value, bool) or not isinstance(value, int | float):
                 raise BadConfig(f"limit {name} must be a number, not {value!r}")

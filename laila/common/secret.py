@@ -89,12 +89,12 @@ def read_secrets(path: Path, *, optional: bool = False) -> list[str]:
     """Read one secret from each line of `path`, which may be empty only if it is `optional`. Raises BadConfig."""
     text = read_text(path, "name a file made by `laila secret new > FILE`")
     try:
-        found = [check_secret(line.strip()) for line in text.splitlines() if line.strip()]
+        secrets = [check_secret(line.strip()) for line in text.splitlines() if line.strip()]
     except WeakSecret as error:
         raise BadConfig(f"{path}: {error}") from None
-    if not found and not optional:
+    if not secrets and not optional:
         raise BadConfig(f"{path} is empty; fill it with `laila secret new > {path}`")
-    return found
+    return secrets
 
 
 def is_known(flag: str | None) -> bool:

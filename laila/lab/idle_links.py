@@ -18,13 +18,13 @@ def find(faults: Iterable[Mapping[str, Any]]) -> dict[str, list[list[str]]]:
     """For each kind of fault, the links that were idle every time. `faults` come from `FaultRecord.to_dict`."""
     counts = Counter[tuple[str, tuple[str, ...]]]()
     for fault in faults:
-        for one in fault["traffic"]:
-            counts[fault["what"], tuple(one["link"])] += one["count"]
-    found: dict[str, list[list[str]]] = {}
+        for counted in fault["traffic"]:
+            counts[fault["what"], tuple(counted["link"])] += counted["count"]
+    idle: dict[str, list[list[str]]] = {}
     for (kind, link), count in sorted(counts.items()):
         if not count:
-            found.setdefault(kind, []).append(list(link))
-    return found
+            idle.setdefault(kind, []).append(list(link))
+    return idle
 
 
 def describe(kind: str, links: Sequence[Sequence[str]]) -> str:

@@ -166,7 +166,7 @@ class ClientSpec:
             raise BadConfig(f"a client with where = {POD!r} needs an `image`")
         if self.where != POD and (self.image or self.labels or self.secrets):
             raise BadConfig(f"only a client with where = {POD!r} has an `image`, `labels` and `secrets`")
-        if not all(isinstance(one, str) for one in (*self.labels.values(), *self.secrets.values())):
+        if not all(isinstance(value, str) for value in (*self.labels.values(), *self.secrets.values())):
             raise BadConfig(
                 "the values of a client's `labels` and `secrets` must be strings; quote keys with a dot"
             )

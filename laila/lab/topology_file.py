@@ -93,7 +93,7 @@ def _resolve_paths(table: Table, directory: Path) -> dict[str, Any]:
         fields["workloads"] = [str(directory.absolute() / workload) for workload in workloads]
     if isinstance(client := fields.get("client"), dict):
         fields["client"] = {**client, "directory": str((directory / client.get("directory", "")).resolve())}
-    if isinstance(tls := fields.get("tls"), dict) and all(isinstance(one, dict) for one in tls.values()):
+    if isinstance(tls := fields.get("tls"), dict) and all(isinstance(table, dict) for table in tls.values()):
         fields["tls"] = {
             node: {
                 key: str((directory / os.path.expandvars(str(file))).resolve()) for key, file in files.items()
@@ -145,7 +145,7 @@ def _resolve_node(node: Any, directory: Path) -> Any:
     if not isinstance(node, dict) or not isinstance(node.get("files"), list):
         return node
     files = [
-        {"name": Path(one).name, "source": one} if isinstance(one, str) else one for one in node["files"]
+        {"name": Path(file).name, "source": file} if isinstance(file, str) else file for file in node["files"]
     ]
     for index, file in enumerate(files):
         if isinstance(file, dict) and isinstance(file.get("source"), str) and file["source"]:

@@ -107,9 +107,9 @@ class Hold(ABC):
         if not self._loss:
             if self._released.locked():
                 self._loss = "it was released"
-            elif found := self._check_loss():
+            elif reason := self._check_loss():
                 # While another thread releases, the backend can report a spurious loss.
-                self._loss = "it was released" if self._released.locked() else found
+                self._loss = "it was released" if self._released.locked() else reason
         return self._loss
 
     @property

@@ -185,14 +185,14 @@ class EtcdGateway:
             budget = (until - now()) / max(1, members - attempt)
             client = self._client(member, max(budget, 0.01))
             try:
-                found = self._with_login(client, work)
+                answer = self._with_login(client, work)
             except self._failures as error:
                 failure = self.server.cannot_lock(error, _reason(error))
                 if _refused(error) or attempt == members or now() >= until:
                     break
             else:
                 self._first = member
-                return found
+                return answer
         raise failure
 
     def _with_login(self, client: Etcd3Client, work: Callable[[Etcd3Client], T]) -> T:

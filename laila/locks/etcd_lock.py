@@ -93,9 +93,9 @@ class EtcdHold(LeasedHold):
         )
         if answer.get("succeeded"):
             return self._token(answer)
-        found = _keys(answer, len(answer["responses"]) - 1)
-        self._created = int(found[0]["create_revision"]) if found else 0
-        self.queued = bool(found)
+        keys = _keys(answer, len(answer["responses"]) - 1)
+        self._created = int(keys[0]["create_revision"]) if keys else 0
+        self.queued = bool(keys)
         return None
 
     def _check_turn(self) -> int | None:
@@ -123,11 +123,11 @@ class EtcdHold(LeasedHold):
             answer = self._transact([own_key, first], [self._record_holder()], reads)
             if answer.get("succeeded"):
                 return self._token(answer)
-        blocking, _, found = (_keys(answer, index) for index in range(3))
-        self.queued = bool(found)
-        if self.shared and found and not blocking:
+        blocking, _, own_keys = (_keys(answer, index) for index in range(3))
+        self.queued = bool(own_keys)
+        if self.shared and own_keys and not blocking:
             return self._token(answer)
-        self._blocker = from_base64(blocking[0]["key"]) if found and blocking else ""
+        self._blocker = from_base64(blocking[0]["key"]) if own_keys and blocking else ""
         self._revision = int(answer["header"]["revision"])
         return None
 
@@ -270,8 +270,8 @@ def _range(key: str, *, keys_only: bool = False) -> dict[str, Any]:
 
 def _keys(answer: dict[str, Any], index: int) -> list[dict[str, str]]:
     """Return the keys that the range request at that index of a transaction found."""
-    found: list[dict[str, str]] = answer["responses"][index]["response_range"].get("kvs", [])
-    return found
+    keys: list[dict[str, str]] = answer["responses"][index]["response_range"].get("kvs", [])
+    return keys
 
 
 def _holder(entry: dict[str, str], token: int) -> Holder:

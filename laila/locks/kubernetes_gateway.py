@@ -242,10 +242,10 @@ def _server_address(host: str) -> str:
 def _details(error: Any) -> dict[str, Any]:
     """Return the Status object of a refusal; {} for none."""
     try:
-        found = json.loads(error.body)
+        status = json.loads(error.body)
     except (ValueError, TypeError):
         return {}
-    return found if isinstance(found, dict) else {}
+    return status if isinstance(status, dict) else {}
 
 
 def _is_namespace(details: Mapping[str, Any]) -> bool:

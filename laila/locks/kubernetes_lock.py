@@ -167,15 +167,15 @@ class KubernetesService(LockService):
         """Return the cached state of a lock's object."""
         full_name = self.settings.prefix + name
         with self._mutex:
-            found = self._caches.get(full_name)
-            if found is None:
-                found = self._caches[full_name] = LeaseCache(self.gateway, full_name)
+            cache = self._caches.get(full_name)
+            if cache is None:
+                cache = self._caches[full_name] = LeaseCache(self.gateway, full_name)
             self._caches.move_to_end(full_name)
             if len(self._caches) > MAX_CACHED_LEASES:
                 oldest = next(iter(self._caches))
                 if not self._caches[oldest].busy:
                     del self._caches[oldest]
-            return found
+            return cache
 
     def _acquire(self, lock: Lock, deadline: Deadline, shared: bool, purpose: str) -> LeasedHold | None:
         return self.leases.acquire(KubernetesHold(self, lock, shared, purpose), deadline)

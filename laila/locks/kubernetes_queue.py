@@ -95,14 +95,16 @@ class QueueState:
     @classmethod
     def of(cls, text: str) -> QueueState:
         """Parse the annotation. Raises ValueError, KeyError or TypeError for an invalid one."""
-        found = json.loads(text)
+        content = json.loads(text)
         return cls(
-            int(found["writes"]), int(found["token"]), tuple(QueueEntry.of(row) for row in found["queue"])
+            int(content["writes"]),
+            int(content["token"]),
+            tuple(QueueEntry.of(row) for row in content["queue"]),
         )
 
     def text(self) -> str:
-        found = {"writes": self.writes, "token": self.token, "queue": [entry.row() for entry in self.queue]}
-        return json.dumps(found, ensure_ascii=False, separators=(",", ":"))
+        content = {"writes": self.writes, "token": self.token, "queue": [entry.row() for entry in self.queue]}
+        return json.dumps(content, ensure_ascii=False, separators=(",", ":"))
 
     def find(self, request_id: str) -> QueueEntry | None:
         return next((entry for entry in self.queue if entry.request_id == request_id), None)

@@ -46,7 +46,7 @@ def register_cdtype(*types: type) -> Callable[[T], T]:
     a transformation, it must be a class that `laila.register` accepts by itself, such as a dataclass. Raises BadValue.
     """
     for cls in types:
-        matching = [one for one in Transformation.REGISTRY.values() if _accepts(one, cls)]
+        matching = [candidate for candidate in Transformation.REGISTRY.values() if _accepts(candidate, cls)]
         if matching:
             transformation = matching[-1]()
             register(cls, encode=transformation.forward, decode=transformation.backward)

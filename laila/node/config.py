@@ -316,14 +316,14 @@ def misspelled_variables(environ: Mapping[str, str]) -> list[str]:
     Other variables are ignored, since they may belong to other programs.
     """
     known = {key.env for key in KEYS} | {CONFIG_ENV, *_COMMANDS}
-    found = []
+    warnings = []
     unknown = sorted(name for name in environ if name.startswith("LAILA_") and name not in known)
     for variable in unknown:
         import difflib  # imported only after a mistake
 
         if near := difflib.get_close_matches(variable, known, n=1, cutoff=0.8):
-            found.append(f"{variable} is set, but is not a known setting; did you mean {near[0]}?")
-    return found
+            warnings.append(f"{variable} is set, but is not a known setting; did you mean {near[0]}?")
+    return warnings
 
 
 def _parsed(key: Key, raw: RawSetting) -> Any:

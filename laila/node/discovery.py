@@ -28,8 +28,8 @@ Resolve = Callable[[str, int], Sequence[str]]
 
 def resolve(name: str, port: int) -> list[str]:
     """Every IPv4 and IPv6 address of `name`, sorted. Raises OSError when it cannot be looked up."""
-    found = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
-    return sorted({str(place[0]) for *_, place in found})
+    answers = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
+    return sorted({str(place[0]) for *_, place in answers})
 
 
 class Discovery:
@@ -109,7 +109,7 @@ class Discovery:
         """Items for the status page: one per dialed address, and one per name without an answer."""
         with self._lock:
             targets, unresolved = dict(self._targets), dict(self._unresolved)
-        found = [
+        views = [
             {
                 "peer": str(source),
                 "address": str(address),
@@ -120,8 +120,8 @@ class Discovery:
             if dialer.state is not DialerState.SELF
         ]
         for source, reason in unresolved.items():
-            found.append({"peer": str(source), "address": None, "state": "unresolved", "last_error": reason})
-        return found
+            views.append({"peer": str(source), "address": None, "state": "unresolved", "last_error": reason})
+        return views
 
     # the thread
 

@@ -88,12 +88,12 @@ MAX_FIELD = 4096
 
 
 def _fields(record: logging.LogRecord) -> dict[str, Any]:
-    found = {key: _short(value) for key, value in vars(record).items() if key not in _STANDARD}
+    fields = {key: _short(value) for key, value in vars(record).items() if key not in _STANDARD}
     if record.exc_info and record.exc_info[1] is not None:
         error = record.exc_info[1]
-        found["error"] = f"{type(error).__name__}: {error}"
-        found["trace"] = "".join(traceback.format_exception(error))[-MAX_FIELD:]
-    return found
+        fields["error"] = f"{type(error).__name__}: {error}"
+        fields["trace"] = "".join(traceback.format_exception(error))[-MAX_FIELD:]
+    return fields
 
 
 def _short(value: Any) -> Any:

@@ -133,17 +133,18 @@ def pools(value: Any, base: Path) -> tuple[PoolConfig, ...]:
     what = 'tables like [pools.scratch], or a string like "scratch=memory,kept=sqlite:/data/kept.sqlite"'
     form = "pool; expected NAME=KIND[:PATH], like 'kept=sqlite:/data/kept.sqlite'"
     tables = isinstance(value, dict)
-    found = named(value, what, form, lambda name, part: _pool(name, part if tables else _table(part), base))
-    distinct((pool.name for pool in found), "the pool {!r} is defined twice; use unique names")
+    configs = named(value, what, form, lambda name, part: _pool(name, part if tables else _table(part), base))
+    distinct((pool.name for pool in configs), "the pool {!r} is defined twice; use unique names")
     distinct(
-        (place for pool in found if (place := pool.url or pool.url_file) is not None),
+        (place for pool in configs if (place := pool.url or pool.url_file) is not None),
         "two pools use the address {}; give each its own, for example with ?pool=NAME",
     )
-    distinct((pool.path for pool in found if pool.path), "two pools use the path {}; give each its own")
+    distinct((pool.path for pool in configs if pool.path), "two pools use the path {}; give each its own")
     distinct(
-        (pool.replica for pool in found if pool.replica), "two pools use the replica {!r}; give each its own"
+        (pool.replica for pool in configs if pool.replica),
+        "two pools use the replica {!r}; give each its own",
     )
-    return found
+    return configs
 
 
 def _pool(name: str, table: Any, base: Path) -> PoolConfig:

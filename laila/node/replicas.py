@@ -50,13 +50,13 @@ class ReplicaConfig:
 def replicas(value: Any, base: Path) -> tuple[ReplicaConfig, ...]:
     what = 'a table like [replicas], or a string like "store=/var/lib/laila/replica"'
     form = "replica; expected NAME=PATH, like 'store=/var/lib/laila/replica'"
-    found = named(value, what, form, lambda name, location: _replica(name, location, base))
-    distinct((replica.name for replica in found), "the replica {!r} is defined twice; use unique names")
+    configs = named(value, what, form, lambda name, location: _replica(name, location, base))
+    distinct((replica.name for replica in configs), "the replica {!r} is defined twice; use unique names")
     distinct(
-        (str(replica.path.absolute()) for replica in found),
+        (str(replica.path.absolute()) for replica in configs),
         "two replicas use the path {}; give each its own, or they fail together",
     )
-    return found
+    return configs
 
 
 def _replica(name: str, location: Any, base: Path) -> ReplicaConfig:
@@ -68,10 +68,10 @@ def _replica(name: str, location: Any, base: Path) -> ReplicaConfig:
     return ReplicaConfig(name, path(location, base))
 
 
-def check_pools(found: Sequence[ReplicaConfig], pools: Sequence[PoolConfig]) -> None:
+def check_pools(configs: Sequence[ReplicaConfig], pools: Sequence[PoolConfig]) -> None:
     """Check the replicas that pools use. Raises BadConfig."""
     for pool in pools:
-        if pool.replica is not None and all(replica.name != pool.replica for replica in found):
+        if pool.replica is not None and all(replica.name != pool.replica for replica in configs):
             raise BadConfig(
                 f"pool {pool.name!r} uses replica {pool.replica!r}, which this node does not serve; "
                 f"add {pool.replica}=PATH"
@@ -245,9 +245,11 @@ class ServedReplica:
         if not stamp.exists():
             stamp.touch()
         if abs(time.time() - stamp.stat().st_mtime) > timeouts.SCRUB:
-            (found,) = self.admin.scrub([self._own], rate=SCRUB_RATE)["replicas"].values()
+            (totals,) = self.admin.scrub([self._own], rate=SCRUB_RATE)["replicas"].values()
             log.log(
-                logging.WARNING if found["lost"] or found["error"] else logging.INFO, "scrubbed", extra=found
+                logging.WARNING if totals["lost"] or totals["error"] else logging.INFO,
+                "scrubbed",
+                extra=totals,
             )
             stamp.touch()
 

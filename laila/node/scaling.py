@@ -88,11 +88,11 @@ class PodAddresses:
     """The addresses of a StatefulSet's pods, derived from the one that this pod advertises. Raises BadConfig."""
 
     def __init__(self, name: str, advertise: ListenAddress | None) -> None:
-        found = advertise and re.fullmatch(rf"{re.escape(name)}-([0-9]+)(\..+)", advertise.host)
-        if advertise is None or not found:
+        match = advertise and re.fullmatch(rf"{re.escape(name)}-([0-9]+)(\..+)", advertise.host)
+        if advertise is None or not match:
             raise BadConfig(f"`advertise` must be this pod's DNS name, such as {name}-0.SERVICE:7400")
-        self.ordinal = int(found[1])
-        self._name, self._domain, self._port = name, found[2], advertise.port
+        self.ordinal = int(match[1])
+        self._name, self._domain, self._port = name, match[2], advertise.port
 
     def first(self, count: int) -> list[ListenAddress]:
         return [ListenAddress(f"{self._name}-{number}{self._domain}", self._port) for number in range(count)]

@@ -171,13 +171,13 @@ def _store_view(served: ServedReplica) -> dict[str, Any] | None:
     """Return the replica's member id and the location of each member, or None if it belongs to no store."""
     status = served.status()
     members = {id: address for id, address, _ in status["members"]}
-    found = {
+    view = {
         "store": status["store"],
         "number": status["membership_index"],
         "member": status["id"],
         "members": members,
     }
-    return found if members else None
+    return view if members else None
 
 
 def _certify_replica(served: ServedReplica, trusted: Keyring, secrets: Sequence[str]) -> None:

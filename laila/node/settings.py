@@ -169,20 +169,20 @@ def paths(value: Any, base: Path) -> tuple[Path, ...]:
 
 def absolute_paths(value: Any, base: Path) -> tuple[Path, ...]:
     """Read absolute paths: peers name volumes by them, so they must not depend on a directory."""
-    found = items(value, 'a list of absolute paths, such as ["/mnt/shared"]')
-    for text in found:
+    paths = items(value, 'a list of absolute paths, such as ["/mnt/shared"]')
+    for text in paths:
         if not text.startswith("/") or "\0" in text:
             raise BadConfig(f"{text!r} is not an absolute path; expected one like '/mnt/shared'")
-    return tuple(dict.fromkeys(map(Path, found)))
+    return tuple(dict.fromkeys(map(Path, paths)))
 
 
 def node_ids(value: Any, base: Path) -> tuple[str, ...]:
     """Read node ids, as `laila status` shows them."""
-    found = items(value, "a list of node ids, as `laila status` shows them")
-    for text in found:
+    ids = items(value, "a list of node ids, as `laila status` shows them")
+    for text in ids:
         if not _NODE_ID.fullmatch(text.lower()):
             raise BadConfig(f"{text!r} is not a valid node id; use the ids as `laila status` shows them")
-    return tuple(text.lower() for text in found)
+    return tuple(text.lower() for text in ids)
 
 
 def choice(allowed: tuple[str, ...]) -> Parser:
@@ -226,11 +226,11 @@ def items(value: Any, what: str, separator: str = ",") -> list[str]:
 def named(value: Any, what: str, form: str, parse: Callable[[str, Any], T]) -> tuple[T, ...]:
     """Read a table, or a list of `NAME=VALUE` strings, with `parse(name, value)`. `form` describes one such string."""
     pairs = value.items() if isinstance(value, dict) else [_pair(text, form) for text in items(value, what)]
-    found = []
+    configs = []
     for key, part in pairs:
         with within(key):
-            found.append(parse(key, part))
-    return tuple(found)
+            configs.append(parse(key, part))
+    return tuple(configs)
 
 
 def _pair(text: str, form: str) -> tuple[str, str]:
@@ -292,8 +292,8 @@ def nearest(wrong: str, known: Collection[str], otherwise: str = "") -> str:
     return f"did you mean {near[0]!r}?" if near else otherwise or f"expected one of {', '.join(known)}"
 
 
-def distinct(found: Iterable[Any], message: str) -> None:
+def distinct(values: Iterable[Any], message: str) -> None:
     """Raise BadConfig if a value occurs twice. `message` has a {} placeholder for the value."""
-    for value, count in Counter(found).items():
+    for value, count in Counter(values).items():
         if count > 1:
             raise BadConfig(message.format(value))

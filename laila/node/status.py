@@ -74,13 +74,13 @@ def pool_usage(
 
 def pool_problems(pools: Mapping[str, Pool]) -> list[str]:
     """One sentence per pool that cannot be used now. May wait for disks."""
-    found = []
+    problems = []
     for name, pool in pools.items():
         try:
             pool.probe()
         except (LailaError, OSError) as error:
-            found.append(f"pool {name}: {error}")
-    return found
+            problems.append(f"pool {name}: {error}")
+    return problems
 
 
 def disk_problems(directories: Iterable[Path]) -> list[str]:
@@ -88,7 +88,7 @@ def disk_problems(directories: Iterable[Path]) -> list[str]:
 
     Directories that cannot be checked are skipped, because their errors are reported elsewhere.
     """
-    found: dict[int, str] = {}
+    problems: dict[int, str] = {}
     for directory in directories:
         try:
             device, usage = directory.stat().st_dev, os.statvfs(directory)
@@ -96,17 +96,17 @@ def disk_problems(directories: Iterable[Path]) -> list[str]:
             continue
         free = usage.f_bavail * usage.f_frsize
         if usage.f_flag & os.ST_RDONLY:
-            found.setdefault(device, f"{directory} is mounted read-only: nothing can be stored there")
+            problems.setdefault(device, f"{directory} is mounted read-only: nothing can be stored there")
         elif free < MIN_FREE_SPACE:
             total = usage.f_blocks * usage.f_frsize
-            found.setdefault(
+            problems.setdefault(
                 device,
                 f"No space left on the disk of {directory}: {free >> 10} KiB of {total >> 20} MiB are free; free some "
                 "space, or use a larger disk",
             )
         elif usage.f_files and not usage.f_favail:
-            found.setdefault(device, f"No space left on the disk of {directory}: it has no free inodes")
-    return list(found.values())
+            problems.setdefault(device, f"No space left on the disk of {directory}: it has no free inodes")
+    return list(problems.values())
 
 
 @dataclass(slots=True)
@@ -162,18 +162,18 @@ class NodeStatus:
             return [f"the node is {self.phase}"]
         pools = self.policy.memory.pools
         local = {name: pool for name, pool in pools.items() if name not in self.replicated_pools}
-        found = sorted(silent) or [*pool_problems(local), *disk_problems(self.directories)]
+        reasons = sorted(silent) or [*pool_problems(local), *disk_problems(self.directories)]
         if of_replicas := list(filter(None, (served.not_ready_reason() for served in self.replicas))):
-            found += of_replicas + ([self.scaler.problem] if self.scaler and self.scaler.problem else [])
+            reasons += of_replicas + ([self.scaler.problem] if self.scaler and self.scaler.problem else [])
         if self.discovery is not None:
-            found += self.discovery.authentication_errors()
-            found += self.discovery.unresolved_reasons() if self.await_names else []
-        before, self._logged_reasons = self._logged_reasons, tuple(found)  # only changes are logged
-        if found and self._logged_reasons != before:
-            log.warning("not ready", extra={"reasons": found})
-        elif before and not found:
+            reasons += self.discovery.authentication_errors()
+            reasons += self.discovery.unresolved_reasons() if self.await_names else []
+        before, self._logged_reasons = self._logged_reasons, tuple(reasons)  # only changes are logged
+        if reasons and self._logged_reasons != before:
+            log.warning("not ready", extra={"reasons": reasons})
+        elif before and not reasons:
             log.info("ready again")
-        return found
+        return reasons
 
     def document(self) -> dict[str, Any]:
         """The complete status as plain JSON values. May wait for the disks of the pools."""
@@ -288,10 +288,10 @@ class Metrics:
             yield _metric(f"pool_{name}", text, ("pool", "kind"), values)
         if node["replicas"]:
             yield from _replicas(node["replicas"])
-        found: Counter[tuple[str]] = Counter()
+        counts: Counter[tuple[str]] = Counter()
         for item in node["dialers"]:
-            found[item["peer"],] += item["state"] == "up"
-        yield _metric("peer_links", "Links that are up to a configured peer.", ("peer",), found)
+            counts[item["peer"],] += item["state"] == "up"
+        yield _metric("peer_links", "Links that are up to a configured peer.", ("peer",), counts)
 
 
 def _links(links: list[dict[str, Any]], stats: Stats) -> Iterator[Metric]:

@@ -63,13 +63,13 @@ def log_unread_failures() -> None:
 
     It runs at exit, because futures that are still referenced then are finalized too late to log anything.
     """
-    found: dict[type, list[CallFuture]] = {}
+    by_type: dict[type, list[CallFuture]] = {}
     for reference in list(_unread):
         future = reference()
         if future is not None and future._error is not None and not future._observed:
             future._observed = True
-            found.setdefault(type(future._error), []).append(future)
-    for first, *others in found.values():
+            by_type.setdefault(type(future._error), []).append(future)
+    for first, *others in by_type.values():
         assert first._error is not None
         _log_failure(first.what, first._error, len(others))
 

@@ -233,7 +233,7 @@ class Communication(Completable):
         if scheme == "loopback":
             other = _listening.get(address)
             listeners = sorted(
-                other.connections if other else (), key=lambda one: one.peer_secret_key != secret
+                other.connections if other else (), key=lambda link: link.peer_secret_key != secret
             )
             if not listeners:
                 raise BadConfig(f"no policy of this process listens as {address}; call its listen() first")
@@ -294,7 +294,9 @@ class Communication(Completable):
         check_address(host, port)
         keyring = keyring_of(secret, also_accept)
         # Creating a context takes 2 ms, so dialers with the same secrets share one.
-        shared = (one.context for one in self.dialers if one.context.keyring.interchangeable(keyring))
+        shared = (
+            dialer.context for dialer in self.dialers if dialer.context.keyring.interchangeable(keyring)
+        )
         context = next(shared, None) or ContextCache(self.identity, keyring, server=False)
         dialer = Dialer(self, host, port, context, first=first)
         self._dialers.append(dialer)
@@ -306,7 +308,9 @@ class Communication(Completable):
         address, failover, peer._failover = peer.failover_address, peer._failover, None
         if failover is not None:
             failover.close()
-        dialers = [one for one in self._dialers if one.peer_id == peer_id or one.address == address]
+        dialers = [
+            dialer for dialer in self._dialers if dialer.peer_id == peer_id or dialer.address == address
+        ]
         for dialer in dialers:
             self.forget_dialer(dialer)
         substitutes = {dialer.peer_id for dialer in dialers if not self._is_dialed(dialer.peer_id)}

@@ -593,7 +593,7 @@ def _conditional_write(
         if not plural:
             check_version(if_version)
         versions = if_version if plural else [if_version]
-    if not isinstance(versions, list | tuple) or not 0 < len({one.global_id for one in given}) == len(
+    if not isinstance(versions, list | tuple) or not 0 < len({entry.global_id for entry in given}) == len(
         given
     ) == len(versions):
         raise BadValue(
@@ -644,7 +644,7 @@ def _not_an_entry(item: object, value: object, items: list[Any]) -> BadValue:
         return BadValue(
             "memorize takes entries, not a future: give its `.result`, or laila.constant(future.data)"
         )
-    wrong = item if any(isinstance(one, Entry) for one in items) else value
+    wrong = item if any(isinstance(element, Entry) for element in items) else value
     return BadValue(f"memorize takes entries, not {type(wrong).__name__}: wrap it, laila.constant(value)")
 
 
@@ -686,22 +686,22 @@ def _ids(
         raise BadValue(f"evolution= must be a version number, not {evolution!r}")
     given, plural = _one_or_many(args, entry_ids if nickname is None else nickname, usage)
     ids: list[str] = []
-    for one in given:
-        if isinstance(one, Entry) and nickname is None:
-            members = one._members() if whole or (verb == "remember" and not plural) else None
+    for entry in given:
+        if isinstance(entry, Entry) and nickname is None:
+            members = entry._members() if whole or (verb == "remember" and not plural) else None
             if members is None:
-                ids.append(one.global_id)
+                ids.append(entry.global_id)
             elif evolution is not None:
                 raise BadValue("a manifest has no versions; leave out evolution=")
             else:
-                ids += [*members, one.global_id, one.global_id + MEMBERS] if whole else members
+                ids += [*members, entry.global_id, entry.global_id + MEMBERS] if whole else members
                 plural = True
-        elif isinstance(one, str) and one:
-            ids.append(str(one) if nickname is None else nickname_id(one))
-        elif isinstance(one, Future):
+        elif isinstance(entry, str) and entry:
+            ids.append(str(entry) if nickname is None else nickname_id(entry))
+        elif isinstance(entry, Future):
             raise BadValue(f"{verb} takes ids, not a future: the `.data` of a memorize is the id")
         else:
-            raise BadValue(f"{one!r} is not a valid {'id' if nickname is None else 'nickname'}; {usage}")
+            raise BadValue(f"{entry!r} is not a valid {'id' if nickname is None else 'nickname'}; {usage}")
     if evolution is not None:
         ids = [f"{split_reference(entry_id)[0]}{EVOLUTION}{evolution}" for entry_id in ids]
     return ids, plural or entry_ids is not None

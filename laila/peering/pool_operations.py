@@ -34,18 +34,20 @@ def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any
     """
     if op is REMEMBER:
         if len(arguments) == 1:
-            found = [_remember_one(pool, arguments[0])]
+            remembered = [_remember_one(pool, arguments[0])]
         else:  # a miss for each entry of a data set would triple the requests to a server
-            found = pool.get_many(
+            remembered = pool.get_many(
                 [_without_digest(argument) if DIGEST in argument else argument for argument in arguments]
             )
-        if None in found:
-            keys = pool.index.find(arguments, [record is not None for record in found])
-            others = [key for key, record in zip(keys, found, strict=True) if key and record is None]
+        if None in remembered:
+            keys = pool.index.find(arguments, [record is not None for record in remembered])
+            others = [key for key, record in zip(keys, remembered, strict=True) if key and record is None]
             records = dict(zip(others, pool.get_many(others), strict=True))
-            found = [record or records.get(key or "") for key, record in zip(keys, found, strict=True)]
-            require_found(arguments, found, nickname)
-        return found
+            remembered = [
+                record or records.get(key or "") for key, record in zip(keys, remembered, strict=True)
+            ]
+            require_found(arguments, remembered, nickname)
+        return remembered
     if op is MEMORIZE:
         ids, records = arguments
         if len(ids) == 1 and "@" not in ids[0]:
@@ -115,8 +117,8 @@ def _without_digest(reference: str) -> str:
     return name if selector.startswith(DIGEST) else reference
 
 
-def require_found(references: Sequence[str], found: Sequence[object], nickname: str | None) -> None:
-    if missing := [one for one, there in zip(references, found, strict=True) if there is None]:
+def require_found(references: Sequence[str], records: Sequence[object], nickname: str | None) -> None:
+    if missing := [reference for reference, there in zip(references, records, strict=True) if there is None]:
         from laila.pooling.pool_registry import ALPHA  # `import laila` needs no pools
 
         nickname = nickname or ALPHA

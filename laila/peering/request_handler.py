@@ -330,7 +330,7 @@ class RequestHandler:
         return pack((heads, counts)), out
 
     def _pools(self, caller: Caller) -> Out:
-        found = [
+        descriptions = [
             {
                 "name": nickname,
                 "kind": pool.kind,
@@ -341,7 +341,7 @@ class RequestHandler:
             }
             for nickname, pool in self.memory.pools.items()
         ]
-        return pack(found), ()
+        return pack(descriptions), ()
 
 
 def _while_awaited(link: Multiplexer, request_id: int, work: Work) -> Work:

@@ -177,11 +177,11 @@ class Services:
 
     def find(self, name: str | None, caller: Caller | None = None) -> Handler:
         """The handler of a service. Raises UnknownService, or AccessDenied if the caller's role is too low."""
-        found = self._handlers.get(name or "")
-        if found is None:
+        registered = self._handlers.get(name or "")
+        if registered is None:
             offered = ", ".join(sorted(self._handlers)) or "none"
             raise UnknownService(f"this node offers no service {name!r}; it offers: {offered}")
-        handler, role = found
+        handler, role = registered
         if caller is not None:
             caller.require(role, f"call the service {name!r}")
         return handler

@@ -169,8 +169,8 @@ def waiting(send: Send, do: str, key: str, after: str | None, timeout: float | N
             yield future
         finally:  # after Ctrl-C, or when the task was cancelled
             future.abandon()
-        found, removed = future._outcome
-        if future.exception is not None or found:
+        current, removed = future._outcome
+        if future.exception is not None or current:
             entry: Entry = future.result
             return entry
         after = future._version or after

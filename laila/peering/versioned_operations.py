@@ -184,9 +184,9 @@ class VersionedOperation(LongPoll):
         self._running, self._woken = True, False
         self._cancel_timer: Callable[[], None] = lambda: None
         if request.do in WAITS:  # before the first read, so that no write falls between the two
-            for one in self._pools:
+            for watched in self._pools:
                 for key in self._keys:
-                    one._subscriptions.add(key, self._wake, one._feed())
+                    watched._subscriptions.add(key, self._wake, watched._feed())
             self.add_done_callback(self._unsubscribe)
 
     def start(self, source: str, *, defer: bool = False) -> None:
@@ -208,9 +208,9 @@ class VersionedOperation(LongPoll):
             if self._request.do == WRITE:
                 self.end(_write(self._pools[0], self._nickname, self._request))
             elif self._request.do == READ:
-                found = self._read()
-                require_found([self._request.key], [found], self._nickname)
-                self.end(found)
+                current = self._read()
+                require_found([self._request.key], [current], self._nickname)
+                self.end(current)
             elif not self.done:
                 self._check()
         except Exception as error:  # the waiting caller gets the error
@@ -229,9 +229,9 @@ class VersionedOperation(LongPoll):
         for key in self._keys:
             for pool in self._pools:
                 with self._reading():
-                    found = pool._get_unless(key, self._request.version)
-                if found is not None:
-                    record, version = found
+                    current = pool._get_unless(key, self._request.version)
+                if current is not None:
+                    record, version = current
                     return None if record is None else VersionedAnswer(key, version, record)
         return None
 
@@ -239,10 +239,10 @@ class VersionedOperation(LongPoll):
         self._cancel_timer()
         self._woken = False
         started = time.monotonic()
-        found = self._read()
+        current = self._read()
         now = time.monotonic()
-        if found is not None or now >= self._deadline:
-            self.end(found or VersionedAnswer(self._request.key, self._after if self._follows else None))
+        if current is not None or now >= self._deadline:
+            self.end(current or VersionedAnswer(self._request.key, self._after if self._follows else None))
             return
         interval = max(min(pool._recheck_interval for pool in self._pools), _IDLE_FACTOR * (now - started))
         with self._lock:
@@ -285,7 +285,7 @@ def _write(pool: Pool, nickname: str, request: VersionedRequest) -> VersionedAns
     elif (
         pool._is_log
         or len(conditions) > 1
-        or any(split_reference(one)[1].startswith(MEMBERS) for one, _ in items)
+        or any(split_reference(reference)[1].startswith(MEMBERS) for reference, _ in items)
     ):
         keys, records = zip(*items, strict=True)
         version = pool._commit_if(conditions, lambda view: manifest_index.store(view, keys, records))

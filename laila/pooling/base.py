@@ -194,15 +194,15 @@ class Pool(HtmlRepr, Closable):
         missing = list(
             dict.fromkeys(key for key, record in zip(keys, records, strict=True) if record is None)
         )
-        found = {
+        by_key = {
             key: record
             for key, record in zip(missing, self._upstream.get_many(missing), strict=True)
             if record is not None
         }
-        if found:
-            self._fill(list(found.items()))
+        if by_key:
+            self._fill(list(by_key.items()))
         return [
-            found.get(key) if record is None else record for key, record in zip(keys, records, strict=True)
+            by_key.get(key) if record is None else record for key, record in zip(keys, records, strict=True)
         ]
 
     def exists(self, key: str) -> bool:
@@ -291,16 +291,16 @@ class Pool(HtmlRepr, Closable):
         fingerprint = self._fingerprint(key) if known is not None and version is not None else None
         if version is not None and fingerprint is not None and known == (fingerprint, version):
             return None, version
-        found = self.get_versioned(key)
-        if found is None or found[1] != version:
-            return found
-        if found[0].nbytes >= _FINGERPRINT_FROM:
+        current = self.get_versioned(key)
+        if current is None or current[1] != version:
+            return current
+        if current[0].nbytes >= _FINGERPRINT_FROM:
             if len(self._fingerprints) >= _MAX_FINGERPRINTS:
                 self._fingerprints.clear()
             # The fingerprint belongs to this record only if it was the same before and after the read.
             unchanged = fingerprint is not None and fingerprint == self._fingerprint(key)
-            self._fingerprints[key] = (fingerprint if unchanged else None), found[1]
-        return None, found[1]
+            self._fingerprints[key] = (fingerprint if unchanged else None), current[1]
+        return None, current[1]
 
     # -- user level --------------------------------------------------------------------------------------
 
@@ -551,14 +551,14 @@ class Pool(HtmlRepr, Closable):
 
     def _peek_many(self, keys: Sequence[str]) -> list[Peek | None]:
         """Return the beginning and the size of each record. By default they are read whole, one at a time."""
-        found: list[Peek | None] = []
+        peeks: list[Peek | None] = []
         for key in keys:
             try:
                 record = self._get_many([key])[0]
-                found.append(None if record is None else (record.head[:PEEK], record.nbytes))
+                peeks.append(None if record is None else (record.head[:PEEK], record.nbytes))
             except Corrupt:
-                found.append((b"", 0))
-        return found
+                peeks.append((b"", 0))
+        return peeks
 
     @abstractmethod
     def _close(self) -> None: ...

@@ -108,9 +108,9 @@ class Expiry:
         expired = self.expired((key, deadline_of(record)) for key, record in pairs if record)
         return [None if key in expired else record for key, record in pairs]
 
-    def expired(self, found: Iterable[tuple[str, float | None]]) -> set[str]:
+    def expired(self, expiries: Iterable[tuple[str, float | None]]) -> set[str]:
         """Return the keys whose deadline has passed and that no manifest names, and schedule their removal."""
-        expiring = [(key, deadline) for key, deadline in found if deadline]
+        expiring = [(key, deadline) for key, deadline in expiries if deadline]
         if not expiring:
             return set()
         now = self.now()
@@ -121,9 +121,9 @@ class Expiry:
 
     def live(self, keys: Sequence[str]) -> list[str]:
         """Return those keys that have a record which has not expired."""
-        found = dict(deadlines(self._pool, keys))
-        expired = self.expired(found.items())
-        return [key for key in found if key not in expired]
+        expiries = dict(deadlines(self._pool, keys))
+        expired = self.expired(expiries.items())
+        return [key for key in expiries if key not in expired]
 
     def live_matching(self, prefix: str) -> list[tuple[str, EntrySummary]]:
         """Return the rows of a listing, without the expired entries."""

@@ -112,10 +112,10 @@ def check_prefix(prefix: object) -> None:
 def matching(pool: ListedStore, prefix: str) -> list[tuple[str, EntrySummary]]:
     """Return the pool's own entries whose names begin with `prefix`, sorted by name, even expired ones."""
     keys = [key for key in pool._all_keys() if not split_reference(key)[1]]
-    found = ((key, _summary(pool, key, peek)) for key, peek in _peeks(pool, keys))
+    summaries = ((key, _summary(pool, key, peek)) for key, peek in _peeks(pool, keys))
     rows = [
         (key, summary)
-        for key, summary in found
+        for key, summary in summaries
         if summary and listed_name(key, summary.nickname).startswith(prefix)
     ]
     return sorted(rows, key=lambda row: (listed_name(row[0], row[1].nickname), row[0]))

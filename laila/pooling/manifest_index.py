@@ -149,8 +149,8 @@ def _version_marker(key: str) -> str | None:
 
 def _refuse_other_content(pool: Pool, items: Mapping[str, Encoded]) -> None:
     markers = {marker: key for key in items if (marker := _version_marker(key))}
-    for (marker, key), found in zip(markers.items(), pool._get_many(list(markers)), strict=True):
-        if found is not None and read_list(marker, found) != [content_digest(items[key])]:
+    for (marker, key), stored in zip(markers.items(), pool._get_many(list(markers)), strict=True):
+        if stored is not None and read_list(marker, stored) != [content_digest(items[key])]:
             raise Immutable(
                 f"a manifest names the version {key}, so it cannot be overwritten; forget that manifest first, or "
                 "use a variable with another nickname"
@@ -163,9 +163,11 @@ def _store_manifests(
     others = list(
         dict.fromkeys(leaf for leaves in manifests.values() for leaf in leaves if leaf not in keys_of)
     )
-    found = dict(zip(others, pool.index.find(others, pool.contains_many(others)), strict=True))
-    keys_of |= _hold_stored(pool, found)
-    pins = _pins(pool, {leaf for leaves in manifests.values() for leaf in leaves}, found, items, keys_of)
+    stored_keys = dict(zip(others, pool.index.find(others, pool.contains_many(others)), strict=True))
+    keys_of |= _hold_stored(pool, stored_keys)
+    pins = _pins(
+        pool, {leaf for leaves in manifests.values() for leaf in leaves}, stored_keys, items, keys_of
+    )
     held: dict[str, set[str]] = {}
     for name, leaves in manifests.items():  # a manifest inside another one comes first
         inner = (held.get(split_reference(leaf)[0], ()) for leaf in leaves)
@@ -177,7 +179,7 @@ def _store_manifests(
         with _mutex(pool):
             pool.put_many([(list_keys[name], list_record(sorted(keys))) for name, keys in held.items()])
         _await_unlocked(pool)
-        _require_stored(pool, found)
+        _require_stored(pool, stored_keys)
         _store_pins(pool, pins, items)
         _put(pool, items)
     except (Busy, EntryNotFound, LimitExceeded, StorageError):
@@ -194,12 +196,12 @@ def _store_manifests(
 def _pins(
     pool: Pool,
     leaves: set[str],
-    found: Mapping[str, str | None],
+    stored_keys: Mapping[str, str | None],
     items: dict[str, Encoded],
     keys_of: dict[str, list[str]],
 ) -> dict[str, Encoded]:
     """Return the pins that keep leaves without a digest, by the key of each entry. Adds the pins' keys to `keys_of`."""
-    stored = {key for key in found.values() if key}
+    stored = {key for key in stored_keys.values() if key}
     expires = dict(deadlines(pool, list(stored)))
     pins = {}
     for leaf in leaves:
@@ -240,20 +242,20 @@ def _just_removed(keys: list[str]) -> EntryNotFound:
     )
 
 
-def _hold_stored(pool: Pool, found: Mapping[str, str | None]) -> dict[str, list[str]]:
+def _hold_stored(pool: Pool, stored_keys: Mapping[str, str | None]) -> dict[str, list[str]]:
     """Return the keys to hold for leaves that were given as ids. `found`: the key of each, if the pool has one."""
-    keys_of = {leaf: [key] if key else [resolve_global_id(leaf), leaf] for leaf, key in found.items()}
-    leaf_of = {split_reference(key)[0]: leaf for leaf, key in found.items() if key}
+    keys_of = {leaf: [key] if key else [resolve_global_id(leaf), leaf] for leaf, key in stored_keys.items()}
+    leaf_of = {split_reference(key)[0]: leaf for leaf, key in stored_keys.items() if key}
     for list_key, keys in _present_lists(pool, list(leaf_of)).items():  # the leaf is another manifest
         keys_of[leaf_of[split_reference(list_key)[0]]] += keys
     return keys_of
 
 
-def _require_stored(pool: Pool, found: Mapping[str, str | None]) -> None:
+def _require_stored(pool: Pool, stored_keys: Mapping[str, str | None]) -> None:
     """Raise EntryNotFound unless the pool has the entries that a manifest took over from another one."""
     keys = {
         leaf: key or leaf
-        for leaf, key in found.items()
+        for leaf, key in stored_keys.items()
         if split_reference(leaf)[1].startswith((COPY, DIGEST))
     }
     present = pool.contains_many(list(keys.values()))
@@ -327,7 +329,7 @@ def _lists(pool: Pool) -> dict[str, list[str]]:
 
 def _read_lists(pool: Pool, keys: Sequence[str]) -> dict[str, list[str]]:
     return {
-        key: read_list(key, found) for key, found in zip(keys, pool._get_many(keys), strict=True) if found
+        key: read_list(key, stored) for key, stored in zip(keys, pool._get_many(keys), strict=True) if stored
     }
 
 

@@ -219,12 +219,12 @@ class MemoryPool(Pool):
 
     def _get_many(self, keys: Sequence[str]) -> list[Encoded | None]:
         self._check_open()
-        found = list(map(self._records.get, keys))
-        if None in found:
-            for key, record in zip(keys, found, strict=True):
+        records = list(map(self._records.get, keys))
+        if None in records:
+            for key, record in zip(keys, records, strict=True):
                 if record is None:
                     check_key(key)
-        return found
+        return records
 
     def _close(self) -> None:
         with self._writing:

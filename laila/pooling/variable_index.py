@@ -99,14 +99,19 @@ class VariableIndex:
         With `forgetting`, an id that has only a history here also counts, and a manifest's copy has no fallback.
         """
         pairs = list(zip(references, present, strict=True))
-        missing = [one for one, is_key in pairs if not is_key]
+        missing = [reference for reference, is_key in pairs if not is_key]
         others = iter(self._resolve(missing, len(pairs) <= MAX_NICKNAMES, forgetting))
-        return [one if is_key else next(others) for one, is_key in pairs]
+        return [reference if is_key else next(others) for reference, is_key in pairs]
 
     def _resolve(self, references: Sequence[str], nicknames: bool, forgetting: bool) -> list[str | None]:
         """Return the keys for references that are not keys themselves, with None where no record exists."""
         choices = [self._candidate_keys(reference, nicknames, forgetting) for reference in references]
-        asked = [key for one, keys in zip(references, choices, strict=True) for key in keys if key != one]
+        asked = [
+            key
+            for reference, keys in zip(references, choices, strict=True)
+            for key in keys
+            if key != reference
+        ]
         if forgetting:
             asked += [key + INDEX for keys in choices for key in keys if len(key) <= MAX_ID]
         present = set(compress(asked, self._pool.contains_many(asked))) if asked else set()
@@ -125,10 +130,10 @@ class VariableIndex:
         wanted = selector.partition("=")[2]
         for versions in map(self._versions, names):
             if selector.startswith(TIMESTAMP):
-                found = (key for key in versions if self._timestamp(key) == wanted)
+                matches = (key for key in versions if self._timestamp(key) == wanted)
             else:
-                found = (key for back, key in enumerate(versions, 1) if back == -int(wanted))
-            if key := next(found, None):
+                matches = (key for back, key in enumerate(versions, 1) if back == -int(wanted))
+            if key := next(matches, None):
                 return [key]
         return []
 
@@ -151,7 +156,7 @@ class VariableIndex:
         """The keys of the stored versions, the highest first."""
         indexes = self._records(global_id + INDEX) if len(global_id) <= MAX_ID else ()
         listed = self._keys(
-            global_id, _merged(one for index in indexes for one in self._parse(global_id, index).listed)
+            global_id, _merged(span for index in indexes for span in self._parse(global_id, index).listed)
         )
         while keys := list(islice(listed, _CHUNK)):
             yield from compress(keys, self._pool.contains_many(keys))
@@ -214,12 +219,16 @@ class VariableIndex:
 
     def beyond_bound(self, keys: Iterable[str]) -> list[str]:
         """Return the versions among these keys that are listed here, but which only a manifest can keep."""
-        found = []
+        surplus = []
         for global_id, by_number in self._numbers(keys).items():
             listed, kept = self._read(global_id)[1][:2]
             kept = _merged(kept)
-            found += [key for one, key in by_number.items() if _has(listed, one) and not _has(kept, one)]
-        return found
+            surplus += [
+                key
+                for evolution, key in by_number.items()
+                if _has(listed, evolution) and not _has(kept, evolution)
+            ]
+        return surplus
 
     def release(self, keys: Iterable[str]) -> None:
         """Mark these versions as surplus if only a manifest kept them. Their variable's next write deletes them."""
@@ -254,12 +263,12 @@ class VariableIndex:
 
     def _numbers(self, keys: Iterable[str]) -> dict[str, dict[int, str]]:
         """Return the keys of versions, by the id of their variable and by their number."""
-        found: dict[str, dict[int, str]] = {}
+        numbered: dict[str, dict[int, str]] = {}
         for global_id, selector in (split_reference(key) for key in keys if "@" in key):
             if (number := selector.removeprefix(EVOLUTION)).isdecimal():
                 self._charge(1)
-                found.setdefault(global_id, {})[int(number)] = global_id + selector
-        return found
+                numbered.setdefault(global_id, {})[int(number)] = global_id + selector
+        return numbered
 
     def _change(self, global_id: str, change: Callable[[Versions], Versions]) -> Versions:
         for _ in range(_TRIES):
@@ -285,10 +294,16 @@ class VariableIndex:
         """Remove the histories of those entries that have one, in this pool only."""
         ids = list({global_id for global_id in global_ids if len(global_id) <= MAX_ID})
         indexes = zip(ids, self._pool._get_many([entry_id + INDEX for entry_id in ids]), strict=True)
-        found = {one: self._parse(one, index).listed for one, index in indexes if index is not None}
-        if found:
-            self._pool.delete_many([key for one, ranges in found.items() for key in self._keys(one, ranges)])
-            self._pool.delete_many([one + INDEX for one in found])
+        listed = {
+            global_id: self._parse(global_id, index).listed
+            for global_id, index in indexes
+            if index is not None
+        }
+        if listed:
+            self._pool.delete_many(
+                [key for global_id, ranges in listed.items() for key in self._keys(global_id, ranges)]
+            )
+            self._pool.delete_many([global_id + INDEX for global_id in listed])
 
     def _parse(self, global_id: str, index: Encoded) -> Versions:
         """Read an index. A peer may have written it, so it is checked."""

@@ -39,8 +39,8 @@ def __getattr__(name: str) -> type[Pool]:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     module = _MODULES.get(name, "." + name.removesuffix("Pool").lower())
-    found: type[Pool] = getattr(import_module(module, __name__), name)
-    return found
+    pool_class: type[Pool] = getattr(import_module(module, __name__), name)
+    return pool_class
 
 
 def __dir__() -> list[str]:

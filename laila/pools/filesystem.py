@@ -186,8 +186,8 @@ class FilesystemPool(StoredPool):
 
     def _all_keys(self) -> Iterator[str]:
         with reported(f"list {self.path}"):
-            found = [self._key_of(Path(entry.path)) for entry in self._files()]
-        return iter([key for key in found if key is not None])
+            keys = [self._key_of(Path(entry.path)) for entry in self._files()]
+        return iter([key for key in keys if key is not None])
 
     def _key_of(self, path: Path) -> str | None:
         return self._current(path, key_of) if path.suffix == HASHED_SUFFIX else key_of(path)
@@ -304,7 +304,7 @@ class FilesystemPool(StoredPool):
     def _files(self) -> list[os.DirEntry[str]]:
         """Return the file of every entry."""
         self._check_root()
-        found: list[os.DirEntry[str]] = []
+        entries: list[os.DirEntry[str]] = []
         with reported(f"list {self.path}"), self._settled():
             with self._scan(self.path) as shards:
                 names = [
@@ -312,8 +312,8 @@ class FilesystemPool(StoredPool):
                 ]
             for name in names:
                 with self._scan(self.path / name) as files:
-                    found += [file for file in files if file.name.endswith((RECORD_SUFFIX, HASHED_SUFFIX))]
-        return found
+                    entries += [file for file in files if file.name.endswith((RECORD_SUFFIX, HASHED_SUFFIX))]
+        return entries
 
     def _scan(self, directory: Path) -> contextlib.AbstractContextManager[Iterator[os.DirEntry[str]]]:
         if not self._is_local:

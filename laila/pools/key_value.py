@@ -139,10 +139,10 @@ class KeyValuePool(Pool):
 
     def _get_many(self, keys: Sequence[str]) -> list[Encoded | None]:
         with self._translate_errors("read", keys):
-            found = [(key, self._read(key)) for key in keys]
+            records = [(key, self._read(key)) for key in keys]
             return [
                 None if data is None else unpack(data, key.encode(), f"{key!r} in {self!r}")
-                for key, data in found
+                for key, data in records
             ]
 
     def _exists_many(self, keys: Sequence[str]) -> list[bool]:
@@ -172,7 +172,9 @@ class KeyValuePool(Pool):
                     "fast; override `_server_time` with the store's own clock"
                 )
         with self._translate_errors("write to", [key]):
-            old, new = (None if one is None else b"".join(pack(key.encode(), one)) for one in (before, after))
+            old, new = (
+                None if record is None else b"".join(pack(key.encode(), record)) for record in (before, after)
+            )
             swapped = self._swap(key, old, new)
         self._subscriptions.notify([key])
         return swapped

@@ -260,7 +260,7 @@ class PostgresPool(StoredPool):
 
     def _rows(self, keys: Sequence[bytes], columns: str) -> dict[bytes, tuple[Any, ...]]:
         """Return the columns of the rows of these keys, by id."""
-        found: dict[bytes, tuple[Any, ...]] = {}
+        by_key: dict[bytes, tuple[Any, ...]] = {}
         ids = list({_id(key): None for key in keys})
         for start in range(0, len(ids), _GROUP):
             group = ids[start : start + _GROUP]
@@ -272,8 +272,8 @@ class PostgresPool(StoredPool):
                 self.name,
                 "{" + ",".join(f'"\\\\x{each.hex()}"' for each in group) + "}",
             )
-            found.update({row[0]: row[1:] for row in rows})
-        return found
+            by_key.update({row[0]: row[1:] for row in rows})
+        return by_key
 
     def _record(self, key: bytes, row: tuple[Any, ...]) -> Encoded | None:
         size, content = row

@@ -84,14 +84,14 @@ def unpack(data: Buffer, key: bytes, path: Path | str) -> Encoded:
     position += key_length
     head = bytes(view[position : position + head_length])
     position += head_length
-    found = []
+    parts = []
     for length in struct.unpack_from(f"<{count}Q", view, _FIXED.size):
         position += -position % _ALIGNMENT
-        found.append(view[position : position + length])
+        parts.append(view[position : position + length])
         position += length
     if position != len(view):
         raise Corrupt(f"{path} has {len(view)} bytes where its header says {position}")
-    return Encoded(head, tuple(found))
+    return Encoded(head, tuple(parts))
 
 
 def packed_key(data: Buffer, path: Path | str) -> bytes:
@@ -117,15 +117,15 @@ def _peek(beginning: bytes) -> Peek:
 
 def peek_many(read: Callable[[list[bytes], int], list[bytes | None]], keys: list[bytes]) -> list[Peek | None]:
     """Return the beginning and the size of records. `read(keys, size)` returns the first bytes of their files."""
-    found: list[Peek | None] = []
+    peeks: list[Peek | None] = []
     for key, beginning in zip(keys, read(keys, PEEK), strict=True):
         if beginning is not None and len(beginning) == PEEK:
             # The key and the lengths of the buffers come first, and a model's weights are hundreds of buffers.
             front = 8 * _FIXED.unpack_from(beginning)[5] + len(key)
             if PEEK // 2 < front < buffers.MAP_FROM:
                 [beginning] = read([key], front + PEEK)
-        found.append(None if beginning is None else _peek(beginning))
-    return found
+        peeks.append(None if beginning is None else _peek(beginning))
+    return peeks
 
 
 def content(path: Path) -> tuple[bytes | memoryview, int]:

@@ -153,10 +153,10 @@ class RedisPool(StoredPool):
     # -- reading -----------------------------------------------------------------------------------------
 
     def _read(self, keys: list[bytes]) -> list[Encoded | None]:
-        found = [value for group in _groups(keys) for value in self._values(group)]
+        values = [value for group in _groups(keys) for value in self._values(group)]
         return [
             None if value is None else unpack(value, key, self._namespace.describe_entry(key))
-            for key, value in zip(keys, found, strict=True)
+            for key, value in zip(keys, values, strict=True)
         ]
 
     def _values(self, keys: list[bytes]) -> list[Buffer | None]:
@@ -166,15 +166,15 @@ class RedisPool(StoredPool):
             sizes = enumerate(self._each("read", "HSTRLEN", keys))
             memory = {at: buffers.allocate(size) for at, size in sizes if size >= buffers.MAP_FROM}
         reply = self._execute("read", ("HMGET", self._hash, *keys))
-        found: list[Buffer | None] = reply.results[0]
-        if None in found:
+        values: list[Buffer | None] = reply.results[0]
+        if None in values:
             self._refuse_eviction("read", reply)
         for at, buffer in memory.items():
-            value = memoryview(found[at] or b"")
+            value = memoryview(values[at] or b"")
             if len(value) == len(buffer):  # otherwise another program has just replaced it
                 buffers.fill(buffer, value)
-                found[at] = buffer
-        return found
+                values[at] = buffer
+        return values
 
     def _peek(self, keys: list[bytes]) -> list[Peek | None]:
         return peek_many(self._beginnings, keys)
@@ -191,13 +191,13 @@ class RedisPool(StoredPool):
 
     def _each(self, doing: str, command: str, keys: list[bytes]) -> list[int]:
         """Return the answer to a command for each field; 0 for a field that is absent."""
-        found: list[int] = []
+        answers: list[int] = []
         for group in _groups(keys):
             reply = self._execute(doing, *((command, self._hash, key) for key in group))
             if not all(reply.results):
                 self._refuse_eviction(doing, reply)
-            found += reply.results
-        return found
+            answers += reply.results
+        return answers
 
     def _summary(self, doing: str, command: str) -> Any:
         """Return the answer to a command about the whole hash."""

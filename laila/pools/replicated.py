@@ -117,7 +117,7 @@ def _revision(version: str | None) -> int | None:
 class _ExpiryByMembers(Expiry):
     """Every row that the members still have is live, whatever the clock of this process says."""
 
-    def expired(self, found: Iterable[tuple[str, float | None]]) -> set[str]:
+    def expired(self, expiries: Iterable[tuple[str, float | None]]) -> set[str]:
         return set()
 
     def read_clock(self) -> float:
@@ -413,8 +413,8 @@ class _Transaction(StoredPool):
         if not wanted:
             return
         self.requests += 1
-        found = self._client.get([ENTRY + key for key in wanted], values=values)
-        for key, row in zip(wanted, found, strict=True):
+        fetched = self._client.get([ENTRY + key for key in wanted], values=values)
+        for key, row in zip(wanted, fetched, strict=True):
             earlier = rows.get(key)
             if earlier and (row is None or (key in self._exact and row.revision != earlier.revision)):
                 # The comparison of the earlier read fails, so the transaction is repeated.

@@ -192,23 +192,21 @@ class S3Pool(StoredPool):
         supported = self._conditions(pieces)
         self._require(supported.creates if before is None else bool(supported.form), pieces)
         name = self._locate(key)
-        found = self._head(name)
+        head = self._head(name)
         if before is None:
-            return found is None and self._put(name, pieces, {"IfNoneMatch": "*"}, once=True)
-        if found is None or found["Metadata"].get(_DIGEST) != _digest(pack(key, before)):
+            return head is None and self._put(name, pieces, {"IfNoneMatch": "*"}, once=True)
+        if head is None or head["Metadata"].get(_DIGEST) != _digest(pack(key, before)):
             return False
-        return self._put(
-            name, pieces, {"IfMatch": supported.form.format(found["ETag"].strip('"'))}, once=True
-        )
+        return self._put(name, pieces, {"IfMatch": supported.form.format(head["ETag"].strip('"'))}, once=True)
 
     def _remove_if(self, key: bytes, record: Encoded) -> bool:
         form = self._conditions([]).form
         self._require(bool(form) and self._deletes_conditionally(form), [])
         name = self._locate(key)
-        found = self._head(name)
-        if found is None or found["Metadata"].get(_DIGEST) != _digest(pack(key, record)):
+        head = self._head(name)
+        if head is None or head["Metadata"].get(_DIGEST) != _digest(pack(key, record)):
             return False
-        return self._delete_if_match(name, form.format(found["ETag"].strip('"')))
+        return self._delete_if_match(name, form.format(head["ETag"].strip('"')))
 
     def _delete_if_match(self, name: str, tag: str) -> bool:
         with self._translate_errors("delete", changed_is_none=True):
@@ -246,8 +244,8 @@ class S3Pool(StoredPool):
         plain = (
             decode_file_name(name, MAX_STORED_NAME) for name in names if not name.endswith(HASHED_SUFFIX)
         )
-        found = [*plain, *self._each(self._key_inside, hashed)]
-        return iter([key for key in dict.fromkeys(found) if key is not None])
+        keys = [*plain, *self._each(self._key_inside, hashed)]
+        return iter([key for key in dict.fromkeys(keys) if key is not None])
 
     def count(self) -> int:
         return sum(1 for _ in self._list())
@@ -268,8 +266,8 @@ class S3Pool(StoredPool):
         return peek_many(self._beginnings, keys)
 
     def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
-        found = self._each(lambda key: self._read_prefix(self._locate(key), size), keys)
-        return [None if one is None else one[1] for one in found]
+        prefixes = self._each(lambda key: self._read_prefix(self._locate(key), size), keys)
+        return [None if prefix is None else prefix[1] for prefix in prefixes]
 
     def _find(self, keys: list[bytes]) -> list[bool]:
         return self._each(lambda key: self._head(self._locate(key)) is not None, keys)
@@ -281,12 +279,12 @@ class S3Pool(StoredPool):
         name, whole = self._locate(key), memoryview(b"")
         with self._translate_errors("read", absent_is_none=True):
             for again in range(TRIES - 1, -1, -1):
-                found = self._client().get_object(Bucket=self.bucket, Key=name)
-                with contextlib.closing(found["Body"]) as body:
-                    if _is_directory(found):
+                response = self._client().get_object(Bucket=self.bucket, Key=name)
+                with contextlib.closing(response["Body"]) as body:
+                    if _is_directory(response):
                         return None
-                    if len(whole) != found["ContentLength"]:
-                        whole = buffers.allocate(found["ContentLength"])
+                    if len(whole) != response["ContentLength"]:
+                        whole = buffers.allocate(response["ContentLength"])
                     at = 0
                     try:
                         while at < len(whole) and (count := body.readinto(whole[at : at + (1 << 20)])):
@@ -303,8 +301,8 @@ class S3Pool(StoredPool):
 
     def _fingerprint(self, key: str) -> object:
         self._check_open()
-        found = self._head(self._locate(key.encode()))
-        return found and found["Metadata"].get(_DIGEST)
+        head = self._head(self._locate(key.encode()))
+        return head and head["Metadata"].get(_DIGEST)
 
     def _head(self, name: str) -> Mapping[str, Any] | None:
         """Return an object's metadata, None for no object. HEAD would not report a missing bucket."""
@@ -314,9 +312,11 @@ class S3Pool(StoredPool):
         """Return an object's metadata and its first bytes; None for no object."""
         try:
             with self._translate_errors("read", absent_is_none=True):
-                found = self._client().get_object(Bucket=self.bucket, Key=name, Range=f"bytes=0-{size - 1}")
-                with contextlib.closing(found["Body"]) as body:
-                    return found, body.read()
+                response = self._client().get_object(
+                    Bucket=self.bucket, Key=name, Range=f"bytes=0-{size - 1}"
+                )
+                with contextlib.closing(response["Body"]) as body:
+                    return response, body.read()
         except StorageError as error:
             if error.reason != "InvalidRange":
                 raise
@@ -337,10 +337,10 @@ class S3Pool(StoredPool):
 
     def _key_inside(self, name: str) -> str | None:
         """Return the key of an object whose name is a hash."""
-        found = self._read_prefix(self._prefix + name, MAX_KEY_BYTES * 4)
-        if found is None:
+        beginning = self._read_prefix(self._prefix + name, MAX_KEY_BYTES * 4)
+        if beginning is None:
             return None
-        return key_in(io.BytesIO(found[1]), name, f"{name} in {self.server}", MAX_NAME)
+        return key_in(io.BytesIO(beginning[1]), name, f"{name} in {self.server}", MAX_NAME)
 
     # -- writing -----------------------------------------------------------------------------------------
 
@@ -397,14 +397,16 @@ class S3Pool(StoredPool):
                 if parts in self._supported:
                     continue
                 try:
-                    found = self._probe_conditions(parts)
+                    supported = self._probe_conditions(parts)
                 except StorageError as error:
                     if error.reason not in _UNKNOWN:
                         raise
-                    found = _Conditions()
+                    supported = _Conditions()
                 if parts and not self._supported[False].creates:
-                    found = _Conditions()  # Swift refuses the second upload, but not one at the same moment
-                self._supported[parts] = found
+                    supported = (
+                        _Conditions()
+                    )  # Swift refuses the second upload, but not one at the same moment
+                self._supported[parts] = supported
             return self._supported[large]
 
     def _probe_conditions(self, large: bool) -> _Conditions:

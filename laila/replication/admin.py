@@ -126,8 +126,8 @@ class Admin:
                 best, deadline = reached, time.monotonic() + self._client.timeout
             elif time.monotonic() > deadline:
                 reasons = {
-                    where: one["reason"] if isinstance(one, dict) else str(one)
-                    for where, one in learners.items()
+                    where: learner["reason"] if isinstance(learner, dict) else str(learner)
+                    for where, learner in learners.items()
                 }
                 details = "; ".join(f"{address}: {reason}" for address, reason in reasons.items())
                 raise QuorumLost(
@@ -178,7 +178,7 @@ class Admin:
             for address, digest in hashes.items()
         }
         ok = len({row["hash"] for row in replicas.values()}) == 1 and not any(
-            one["error"] for one in replicas.values()
+            replica["error"] for replica in replicas.values()
         )
         return {"revision": result.revision, "ok": ok, "replicas": replicas}
 
@@ -192,8 +192,10 @@ class Admin:
         else:
             answers = self._ask_members("check", key, self._client.seen)
         return {
-            address: one if isinstance(one, LailaError) else (one[0] and Row._make(one[0]), one[1])
-            for address, one in answers.items()
+            address: answer
+            if isinstance(answer, LailaError)
+            else (answer[0] and Row._make(answer[0]), answer[1])
+            for address, answer in answers.items()
         }
 
     def scrub(
@@ -258,13 +260,15 @@ class Admin:
             holders, key=lambda pair: (pair[1]["epoch"], pair[1]["last_term"], pair[1]["last_index"])
         )
         if foreign := [
-            one for one, status in answered.values() if status["store"] not in ("", best["store"])
+            member_address
+            for member_address, status in answered.values()
+            if status["store"] not in ("", best["store"])
         ]:
             raise MixedReplicas(f"{foreign[0]} belongs to another store; give it an empty directory first")
         silent = {
-            one: str(error)
-            for one, error in statuses.items()
-            if isinstance(error, LailaError) and one not in gone
+            member_address: str(error)
+            for member_address, error in statuses.items()
+            if isinstance(error, LailaError) and member_address not in gone
         }
         if silent:
             raise QuorumLost(
@@ -272,14 +276,18 @@ class Admin:
                 "their disks or empty ones, or else name each with --lost",
                 reasons=silent,
             )
-        others = [one for one, status in answered.values() if status is not best and one not in gone]
+        others = [
+            member_address
+            for member_address, status in answered.values()
+            if status is not best and member_address not in gone
+        ]
         epoch = (
             max(revision_floor(), best["revision"], *(status["epoch"] for _, status in answered.values())) + 1
         )
         report(f"continuing from {address}")
         self._ask_all(others, ("reset", "", epoch), timeouts.ANSWER)
         fresh = self._all_answers([address, *others])
-        if any(status["last_index"] for one, status in fresh.items() if one != address):
+        if any(status["last_index"] for member_address, status in fresh.items() if member_address != address):
             raise QuorumLost("a member has kept its old data; run the command again")
         members = _recorded(fresh, {id: where for id, where, _ in best["members"]})
         request = "found", best["store"], best["store"], epoch, members, epoch + best["last_index"]
@@ -335,7 +343,9 @@ class Admin:
 
     def _all_answers(self, addresses: Sequence[str]) -> Statuses:
         statuses = self._ask_all(addresses, ("status", ""), timeouts.ANSWER)
-        if errors := {address: str(one) for address, one in statuses.items() if isinstance(one, LailaError)}:
+        if errors := {
+            address: str(answer) for address, answer in statuses.items() if isinstance(answer, LailaError)
+        }:
             details = "; ".join(f"{address}: {error}" for address, error in errors.items())
             raise QuorumLost(f"all replicas of a new store must answer ({details})", reasons=errors)
         return statuses
@@ -358,9 +368,9 @@ class Admin:
         known = [status for status in statuses.values() if isinstance(status, dict) and status["store"]]
         store = self._transport.store or next((status["store"] for status in known), "")
         ranked = [
-            ((one["epoch"], _leads(one) and one["term"], one["membership_index"]), number, one)
-            for number, one in enumerate(known)
-            if one["store"] == store
+            ((member["epoch"], _leads(member) and member["term"], member["membership_index"]), number, member)
+            for number, member in enumerate(known)
+            if member["store"] == store
         ]
         return max(ranked)[2] if ranked else None
 
@@ -384,7 +394,7 @@ class Admin:
     def _wanted(self, statuses: Statuses, members: Membership) -> dict[str, str]:
         """Return the address of each wanted member, by id."""
         ids = {member.address: member.id for member in members}
-        answered = {address: one for address, one in statuses.items() if isinstance(one, dict)}
+        answered = {address: answer for address, answer in statuses.items() if isinstance(answer, dict)}
         for address, status in statuses.items():
             if address not in answered and address not in ids:
                 raise QuorumLost(f"the new replica {address} does not answer: {status}")
@@ -404,7 +414,7 @@ class Admin:
         return wanted
 
     def _scrub(self, address: str, rate: float | None, report: Progress) -> dict[str, Any]:
-        found: dict[str, Any] = {"rows": 0, "bytes": 0, "repaired": [], "lost": [], "error": ""}
+        totals: dict[str, Any] = {"rows": 0, "bytes": 0, "repaired": [], "lost": [], "error": ""}
 
         def ask(name: str, *arguments: Any) -> Any:
             return self._transport.to_member(
@@ -417,22 +427,22 @@ class Admin:
                 id, *_ = ask("open_snapshot", 0)
                 while after is not None:
                     after, rows, size, suspect = ask("scrub", id, after)
-                    found["rows"], found["bytes"] = found["rows"] + rows, found["bytes"] + size
+                    totals["rows"], totals["bytes"] = totals["rows"] + rows, totals["bytes"] + size
                     for key in suspect:
                         try:
-                            found["repaired"] += [key[1:].decode()] * bool(ask("repair", key))
+                            totals["repaired"] += [key[1:].decode()] * bool(ask("repair", key))
                         except NotFound:
-                            found["lost"].append(key[1:].decode())
-                    report(f"{address}: {found['rows']:,} rows")
-                    while rate and (pause := began + found["bytes"] / rate - time.monotonic()) > 0:
+                            totals["lost"].append(key[1:].decode())
+                    report(f"{address}: {totals['rows']:,} rows")
+                    while rate and (pause := began + totals["bytes"] / rate - time.monotonic()) > 0:
                         time.sleep(min(pause, timeouts.ANSWER))
                         ask("snapshot_page", id, b"\xff")  # keeps the snapshot
                 ask("close_snapshot", id)
         except NotLeader as error:
-            found["error"] = f"it stopped during the scrub, as it does if its table is damaged ({error})"
+            totals["error"] = f"it stopped during the scrub, as it does if its table is damaged ({error})"
         except LailaError as error:
-            found["error"] = str(error)
-        return found
+            totals["error"] = str(error)
+        return totals
 
 
 def _leads(status: Any) -> bool:
@@ -491,21 +501,21 @@ def _next_change(current: Membership, wanted: dict[str, str]) -> tuple[str, Memb
     """Return the description and the result of the next step, or None while a learner is catching up."""
     for member in current:
         if member.id not in wanted and (not member.voter or member.address in wanted.values()):
-            return f"removed {member.address}", tuple(one for one in current if one != member)
+            return f"removed {member.address}", tuple(other for other in current if other != member)
     moved = tuple(member._replace(address=wanted.get(member.id, member.address)) for member in current)
     if moved != current:
         return "recorded the new addresses", moved
     new = [
         MemberInfo(id, address, voter=False)
         for id, address in wanted.items()
-        if all(id != one.id for one in current)
+        if all(id != member.id for member in current)
     ]
     if new and len(current) < MAX_MEMBERS:
         return f"added {new[0].address}, which counts once it has caught up", (*current, new[0])
     leaving = next((member for member in current if member.id not in wanted), None)
     if leaving is None or not all(member.voter for member in current):
         return None
-    return f"removed {leaving.address}", tuple(one for one in current if one != leaving)
+    return f"removed {leaving.address}", tuple(other for other in current if other != leaving)
 
 
 def _row(member: MemberInfo, status: Any, latest: dict[str, Any]) -> dict[str, Any]:

@@ -172,12 +172,12 @@ class Client:
         """
         with self.transport.exclusive():
             for _ in range(_ATTEMPTS):
-                revision, found = self._read_at("next_change", keys, after)
-                if isinstance(found, str):
-                    raise HistoryCompacted(found)
-                if found is None or found[2] is None:
-                    return revision, found and Change(*found)
-                if row := self._loaded(Row._make(found[2]), allocate):
+                revision, change = self._read_at("next_change", keys, after)
+                if isinstance(change, str):
+                    raise HistoryCompacted(change)
+                if change is None or change[2] is None:
+                    return revision, change and Change(*change)
+                if row := self._loaded(Row._make(change[2]), allocate):
                     return revision, Change(row.key, row.revision, row)
         raise _damaged(keys[0])
 

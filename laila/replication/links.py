@@ -145,7 +145,9 @@ class Links:
             if (dialer := self._dialers.get(address)) is not None and not dialer.closed:
                 return dialer
             wanted = format_address(host, port)
-            dialer = next((one for one in self.communication.dialers if one.address == wanted), None)
+            dialer = next(
+                (candidate for candidate in self.communication.dialers if candidate.address == wanted), None
+            )
             if dialer is None:
                 if self._secret is None:
                     raise BadConfig(

@@ -61,7 +61,9 @@ class _Host:
     def send(self, address: str, request: Request, done: Reply) -> None:
         queue = self._transport.queue
         queue.append(
-            partial(self._transport.deliver, address, request, lambda one: queue.append(partial(done, one)))
+            partial(
+                self._transport.deliver, address, request, lambda answer: queue.append(partial(done, answer))
+            )
         )
 
     def call(self, address: str, request: Request) -> Any:
@@ -127,7 +129,9 @@ class LocalTransport:
 
     def prepare(self, addresses: Sequence[str]) -> None:
         with self.exclusive():
-            members = {one.address for _, member in self._members() for one in member.raft.log.membership}
+            members = {
+                listed.address for _, member in self._members() for listed in member.raft.log.membership
+            }
         for address in set(addresses) - members:
             with reported(f"use {address} as a replica"):
                 self._require_own(directory := Directory(Path(address)))
@@ -135,13 +139,15 @@ class LocalTransport:
 
     def problems(self) -> dict[str, str]:
         replicas = dict(self._replicas)
-        found = {
+        problems = {
             address: str(replica.error) for address, replica in replicas.items() if replica.member is None
         }
         blank = (
-            one for one, replica in replicas.items() if replica.member and not replica.member.raft.log.last
+            address
+            for address, replica in replicas.items()
+            if replica.member and not replica.member.raft.log.last
         )
-        return found | dict.fromkeys(blank, "it has no data")
+        return problems | dict.fromkeys(blank, "it has no data")
 
     @contextlib.contextmanager
     def exclusive(self) -> Iterator[None]:
@@ -182,7 +188,9 @@ class LocalTransport:
         replica = self._replicas.get(address)
         if request[0] == "messages":
             moved = (
-                one for one in self._replicas.values() if one.member and one.member.raft.id == request[3]
+                candidate
+                for candidate in self._replicas.values()
+                if candidate.member and candidate.member.raft.id == request[3]
             )
             replica = next(moved, replica)
         if replica is None:
@@ -338,7 +346,10 @@ class LocalTransport:
         for member in members:
             member.raft.leader_lost()
         for member in (
-            sorted(members, key=lambda one: (one.raft.log.last_term, one.raft.log.last), reverse=True) * 2
+            sorted(
+                members, key=lambda member: (member.raft.log.last_term, member.raft.log.last), reverse=True
+            )
+            * 2
         ):
             if not self._leader():
                 member.raft.campaign()
@@ -461,7 +472,9 @@ class LocalTransport:
         with self.exclusive():
             members = dict(self._members())
             ids = {member.id for member in members[self._leader() or self._elect()].raft.log.membership}
-        if outsiders := [one for one in self.listed if one in members and members[one].raft.id not in ids]:
+        if outsiders := [
+            address for address in self.listed if address in members and members[address].raft.id not in ids
+        ]:
             warnings.warn(
                 f"{', '.join(outsiders)} is not a member of the store, and gets no data; add it with `laila replicas "
                 "members add`, or remove it from the list",

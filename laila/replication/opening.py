@@ -59,7 +59,9 @@ def await_store(client: Client, *, create: bool) -> None:
                 raise
         time.sleep(timeouts.TICK / 5)
     client.revision()
-    if foreign := [one for one in transport.listed if "another store" in transport.problems().get(one, "")]:
+    if foreign := [
+        address for address in transport.listed if "another store" in transport.problems().get(address, "")
+    ]:
         raise MixedReplicas(
             f"{foreign[0]} belongs to another store than the other replicas; correct the list"
         )

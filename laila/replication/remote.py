@@ -112,7 +112,11 @@ class RemoteTransport:
             ids = {
                 id for view, _ in self._views.values() for id, where, _ in view["members"] if where == address
             }
-            same = [one for one in self.listed if one in self._views and self._views[one].fields["id"] in ids]
+            same = [
+                listed
+                for listed in self.listed
+                if listed in self._views and self._views[listed].fields["id"] in ids
+            ]
         return address if address in self.listed or not same else same[0]
 
     def prepare(self, addresses: Sequence[str]) -> None:
@@ -120,16 +124,17 @@ class RemoteTransport:
 
     def problems(self) -> dict[str, str]:
         with self._changed:
-            found = {address: str(error) for address, error in self._errors.items()}
+            problems = {address: str(error) for address, error in self._errors.items()}
             for address, (view, _) in self._views.items():
                 if not view["store"]:
-                    found[address] = "it is blank"
+                    problems[address] = "it is blank"
                 elif view["store"] != self.store:
-                    found[address] = f"it belongs to another store ({view['store'][:8]})"
+                    problems[address] = f"it belongs to another store ({view['store'][:8]})"
                 elif not view["leader"]:
-                    found[address] = "it knows no leader"
+                    problems[address] = "it knows no leader"
         return {
-            (self._own_address() or "this node") if one == OWN else one: why for one, why in found.items()
+            (self._own_address() or "this node") if address == OWN else address: why
+            for address, why in problems.items()
         }
 
     def newer_store(self) -> str | None:
@@ -137,7 +142,9 @@ class RemoteTransport:
         with self._changed:
             views = {address: view.fields for address, view in self._views.items()}
         own = max((view["revision"] for view in views.values() if view["store"] == self.store), default=0)
-        others = {one: view for one, view in views.items() if view["store"] != self.store and view["leader"]}
+        others = {
+            address: view for address, view in views.items() if view["store"] != self.store and view["leader"]
+        }
         return next((address for address, view in others.items() if view["revision"] > own > 0), None)
 
     def exclusive(self) -> contextlib.AbstractContextManager[None]:
@@ -164,7 +171,8 @@ class RemoteTransport:
                 if all(isinstance(error, _PERMANENT) for error in errors):
                     raise errors[0]  # type: ignore[misc]
                 blank = all(
-                    one in self._views and not self._views[one].fields["members"] for one in self.listed
+                    address in self._views and not self._views[address].fields["members"]
+                    for address in self.listed
                 )
                 if time.monotonic() > deadline or (blank and self._own is None and not self.store):
                     raise NotLeader("no leader is known")
@@ -235,7 +243,9 @@ class RemoteTransport:
             self.store = self._views[OWN].fields["store"] if OWN in self._views else self.store
         elif not self.store:
             self.store = next((view["store"] for view, _ in self._views.values() if view["members"]), "")
-        views = {one: view for one, view in self._views.items() if view.fields["store"] == self.store != ""}
+        views = {
+            address: view for address, view in self._views.items() if view.fields["store"] == self.store != ""
+        }
         route = None
         if views and not self._closed:
             latest = max(
@@ -254,7 +264,11 @@ class RemoteTransport:
         if not led:
             return None
         term = max((view.fields["epoch"], view.fields["term"]) for view in led.values())
-        led = {one: view for one, view in led.items() if (view.fields["epoch"], view.fields["term"]) == term}
+        led = {
+            address: view
+            for address, view in led.items()
+            if (view.fields["epoch"], view.fields["term"]) == term
+        }
         leader = next(iter(led.values())).fields
         for address, (view, peer) in views.items():
             if view["id"] == leader["leader"]:

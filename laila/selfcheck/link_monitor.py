@@ -77,9 +77,9 @@ class LinkMonitor:
                 self._update(client, outcome.result["peers"])
             self._stop.wait(POLL_INTERVAL)
 
-    def _update(self, client: RemoteClient, found: list[dict[str, Any]]) -> None:
+    def _update(self, client: RemoteClient, peers: list[dict[str, Any]]) -> None:
         now, node = time.monotonic(), client.node
-        links = {str(item.get("peer_name")): item for item in found if item.get("state") == "up"}
+        links = {str(item.get("peer_name")): item for item in peers if item.get("state") == "up"}
         with self._lock:
             if self._clients.get(node) is not client:
                 return  # its node was killed while it answered

@@ -109,9 +109,9 @@ class LailaSession(SystemSession):
     @property
     def volume(self) -> VolumeSpec:
         """The volume that all nodes share. Raises LabError if there is none."""
-        if (found := self.topology.common_volume) is None:
+        if (common := self.topology.common_volume) is None:
             raise LabError(f"the nodes of {self.topology.name!r} share no volume")
-        return found
+        return common
 
     def mark_volume_unsafe(self) -> None:
         """Record that locks on the volume do not exclude each other. The trial shows that without any fault."""
@@ -185,10 +185,10 @@ class LailaSession(SystemSession):
         links = [link for link in self.topology.directed_links() if not node or node in link]
 
         def down() -> list[tuple[str, str]]:
-            found = [link for link in links if not self.links.up(*link)]
-            if found:
-                self.set_status(f"{len(links) - len(found)} of {len(links)} links are up")
-            return found
+            down = [link for link in links if not self.links.up(*link)]
+            if down:
+                self.set_status(f"{len(links) - len(down)} of {len(links)} links are up")
+            return down
 
         missing = [
             f"{a} does not see {b}{self._link_error(a, b)}"

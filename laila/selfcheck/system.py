@@ -176,21 +176,21 @@ class LailaSystem(System):
         return steps.READY[:2]
 
     def steps(self, topology: Topology) -> Sequence[Step]:
-        found, shared = steps.READY[2:], topology.common_volume
+        chosen, shared = steps.READY[2:], topology.common_volume
         if shared is not None:
-            found += steps.VOLUME_STEPS
+            chosen += steps.VOLUME_STEPS
         if shared is not None and not shared.networked:
-            found += steps.PLAIN_VOLUME_STEPS
+            chosen += steps.PLAIN_VOLUME_STEPS
         if shared is None or not shared.networked:
-            found += steps.PEERING
+            chosen += steps.PEERING
         if serves_a_store(topology):
-            found += steps.REPLICA_STEPS
+            chosen += steps.REPLICA_STEPS
             # The members and the data of a running deployment do not belong to the lab.
             if not topology.attach and not topology.kubernetes.attach:
-                found += steps.MEMBERSHIP_STEPS
+                chosen += steps.MEMBERSHIP_STEPS
         if topology.kubernetes.used:
-            return [step for step in found if step.key not in steps.NOT_ON_PODS]
-        return found
+            return [step for step in chosen if step.key not in steps.NOT_ON_PODS]
+        return chosen
 
     def final_steps(self, topology: Topology) -> Sequence[Step]:
         return steps.FINAL_STEPS
@@ -208,13 +208,13 @@ class LailaSystem(System):
         available = offered_workloads(topology)
         if not requested:
             return available
-        found = {}
+        clients = {}
         for name, (kind, _) in workloads.parse(requested).items():
             if not kind and name not in available:
                 listed = ", ".join(f"{workload}={client}" for workload, client in available.items())
                 raise BadConfig(f"{topology.name} offers no workload {name!r}; it offers {listed}")
-            found[name] = kind or available[name]
-        return found
+            clients[name] = kind or available[name]
+        return clients
 
     def workload_options(self, topology: Topology, name: str) -> dict[str, Any]:
         if name == "peering":
@@ -239,9 +239,9 @@ def serves_a_store(topology: Topology) -> bool:
 
 def offered_workloads(topology: Topology) -> dict[str, str]:
     """Return the workloads that these nodes offer, each with its kind of client. Replicas take precedence."""
-    found = {"peering": "memory", "sessions": "memory"}
+    offered = {"peering": "memory", "sessions": "memory"}
     if topology.common_volume is not None:
-        found |= {"register": "shared", "cas": "shared", "lock": "locks", "registrations": "agents"}
+        offered |= {"register": "shared", "cas": "shared", "lock": "locks", "registrations": "agents"}
     if serves_a_store(topology):
-        found |= {"register": "replicas", "cas": "entries", "set": "replicas", "convergence": "replicas"}
-    return found
+        offered |= {"register": "replicas", "cas": "entries", "set": "replicas", "convergence": "replicas"}
+    return offered

@@ -140,11 +140,11 @@ class Lab:
         """
         import laila.lab.drivers.compose.attached as adopted
 
-        topology, found = adopted.topology_of(containers)
+        topology, by_node = adopted.topology_of(containers)
         topology = replace(topology, keep_alive=tuple(keep_alive), excluded_faults=excluded_faults or {})
         options = RunOptions(seed, out, driver=Choice(adopted.ADOPTED, "containers of a test"))
         with cls._starting(topology, options, report=False) as lab:
-            record(lab.driver, containers=found)
+            record(lab.driver, containers=by_node)
             lab.controller.adopt()
             lab.manual.prepare(Plan(faults=faults).schedule() or ())
         return lab

@@ -289,22 +289,22 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
         campaign = CampaignOptions(seconds, allow_incomplete=allowed, shard=shard) if seconds else None
         needs = plan.kinds() & (NEED_DISK | NEED_CLOCKS | NEED_RELAYS) if plan.faults else ()
         seed = config.getoption("--lab-seed")
-        found = labs.get_or_start(
+        running = labs.get_or_start(
             (topology, *sorted(options.items()), *sorted(needs)),
             lambda: Lab.start(topology, seed=seed, out=out, faults=plan.faults, **functions, **options),
         )
     except LailaError as error:
         evidence = getattr(error, "__notes__", [])
-        reports = [Path(one.removeprefix(EVIDENCE)) for one in evidence if one.startswith(EVIDENCE)]
+        reports = [Path(line.removeprefix(EVIDENCE)) for line in evidence if line.startswith(EVIDENCE)]
         _record_failure(request.node, str(error), [report.parent for report in reports])
         _fail_setup("\n".join([f"cannot start the lab: {error}", *evidence]))
-    name = re.sub(r"[^\w.-]+", "-", f"{request.node.name}-{found.controller.run_id}")
-    command = f"pytest '{request.node.nodeid}' --lab-seed {found.seed}"
-    found.begin_test(name, command + (f" --lab-campaign {seconds:g}" if seconds else ""), plan, campaign)
-    found.roles, found.hooks = functions["roles"], functions["hooks"]
-    yield found
-    if labs.lab is found:  # otherwise the session ended in the middle of the test
-        _finish_test(request.node, found, out)
+    name = re.sub(r"[^\w.-]+", "-", f"{request.node.name}-{running.controller.run_id}")
+    command = f"pytest '{request.node.nodeid}' --lab-seed {running.seed}"
+    running.begin_test(name, command + (f" --lab-campaign {seconds:g}" if seconds else ""), plan, campaign)
+    running.roles, running.hooks = functions["roles"], functions["hooks"]
+    yield running
+    if labs.lab is running:  # otherwise the session ended in the middle of the test
+        _finish_test(request.node, running, out)
 
 
 @pytest.fixture
@@ -328,7 +328,7 @@ def history(lab: Lab) -> Callable[[], list[Op]]:
         if not lab.runs:
             return []
         lines = (lab.runs[-1].folder / "history.jsonl").read_text(encoding="utf-8").splitlines()
-        return [Op.from_record(one) for one in map(json.loads, lines) if one.get("what") == INVOKED]
+        return [Op.from_record(record) for record in map(json.loads, lines) if record.get("what") == INVOKED]
 
     return read
 

@@ -62,9 +62,9 @@ class TrialResult:
     @property
     def verdict(self) -> str:
         """`ok`, `illegal` or `unknown`."""
-        found = self.step_verdict or worst(self.judgements)
+        verdict = self.step_verdict or worst(self.judgements)
         self._read.add("verdict")
-        return Verdict.UNKNOWN.value if self.error and found is Verdict.OK else found.value
+        return Verdict.UNKNOWN.value if self.error and verdict is Verdict.OK else verdict.value
 
     @property
     def ok(self) -> bool:

@@ -66,14 +66,14 @@ def _make_laila(volume: int) -> int:
 
 def _make(name: str, parent: int, mode: int) -> int:
     """Open a directory; create it with `mode`, independent of the umask, if it is missing."""
-    made = True
+    created = True
     try:
         os.mkdir(name, 0o700, dir_fd=parent)
     except FileExistsError:
-        made = False
+        created = False
         revalidate(f"/proc/self/fd/{parent}/{name}")  # NFS may remember that the name was missing
     directory = os.open(name, _DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
-    if made:
+    if created:
         with contextlib.suppress(PermissionError, NotImplementedError):  # a volume without modes
             os.fchmod(directory, mode)
     return directory

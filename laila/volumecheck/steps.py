@@ -255,15 +255,15 @@ class ProbeRunner:
 
     def look(self, file: str) -> Answer:
         """Return the version that a `plain` open finds, and the one that `laila` finds after it. None is no file."""
-        found: Answer = {}
+        answer: Answer = {}
         for reader, read in (("plain", self.files.read_plainly), ("laila", self.files.read)):
             try:
-                found[reader] = version_of(read(file))
+                answer[reader] = version_of(read(file))
             except OSError as error:
                 if error.errno not in MISSING:
                     raise
-                found[reader] = None
-        return found
+                answer[reader] = None
+        return answer
 
     def hold(self, file: str, how: str) -> Answer:
         """Start a process that takes the lock; `unlock` kills it. Returns `held` or `error`."""
@@ -462,8 +462,8 @@ class ProbeRunner:
                 versions.add(seen)
             elapsed = time.monotonic() - begun
             if newest >= version or elapsed >= seconds:
-                found = {"first": first, "seen": seen, "versions": len(versions), "seconds": elapsed}
-                return {**found, **count, "longest_gone": longest_gone}
+                observation = {"first": first, "seen": seen, "versions": len(versions), "seconds": elapsed}
+                return {**observation, **count, "longest_gone": longest_gone}
             time.sleep(0.0005)
 
 

@@ -222,28 +222,30 @@ class HeldSpan(NamedTuple):
 
 def overlaps(holds: Sequence[HeldSpan]) -> list[tuple[float, HeldSpan, HeldSpan]]:
     """Return, for each hold, a lower bound in seconds on its longest overlap with another node's earlier hold."""
-    found = []
+    overlapping = []
     open_holds: list[HeldSpan] = []
     for hold in sorted(holds, key=lambda hold: hold.entered - hold.uncertainty):
         open_holds = [
-            one for one in open_holds if one.left + one.uncertainty > hold.entered - hold.uncertainty
+            earlier
+            for earlier in open_holds
+            if earlier.left + earlier.uncertainty > hold.entered - hold.uncertainty
         ]
         both = [
             (
-                min(one.left, hold.left)
-                - max(one.entered, hold.entered)
-                - one.uncertainty
+                min(earlier.left, hold.left)
+                - max(earlier.entered, hold.entered)
+                - earlier.uncertainty
                 - hold.uncertainty,
-                one,
+                earlier,
                 hold,
             )
-            for one in open_holds
-            if one.node != hold.node
+            for earlier in open_holds
+            if earlier.node != hold.node
         ]
         if both and max(both)[0] > 0:
-            found.append(max(both))
+            overlapping.append(max(both))
         open_holds.append(hold)
-    return found
+    return overlapping
 
 
 def lost_updates(holds: Sequence[HeldSpan], final: int | None) -> int:
@@ -300,19 +302,19 @@ def judge_holds(
     """
     share = ", ".join(f"{name} {count}" for name, count in per_node.items())
     rounds = f"{len(holds)} holds ({share})"
-    found = overlaps(holds)
+    overlapping = overlaps(holds)
     numbers: Numbers = {
         "holds": len(holds),
         "fewest": min(per_node.values()),
         "refused": refused,
-        "overlaps": len(found),
+        "overlaps": len(overlapping),
         "lost": lost_count,
         "slack": round(max((hold.uncertainty for hold in holds), default=0.0), 6),
     }
-    if found:
-        (longest, one, other), outcome = max(found), BAD
+    if overlapping:
+        (longest, one, other), outcome = max(overlapping), BAD
         text = (
-            f"two nodes held one {how} lock at the same time, {len(found)} times in {rounds}: "
+            f"two nodes held one {how} lock at the same time, {len(overlapping)} times in {rounds}: "
             f"{one.node} and {other.node} for {longest * 1000:.1f} ms"
         )
     elif min(per_node.values()) < MIN_HOLDS or (not refused and len(holds) < CONTENDED):
@@ -327,7 +329,7 @@ def judge_holds(
         outcome, text = OK, f"{rounds}, {refused} attempts refused, no two holds overlap"
     yield Evidence(f"{how} hammer", outcome, text, numbers)
     if lost_count or corrupt:
-        why = "" if found else ": the lock excludes, but nodes read stale bytes under it"
+        why = "" if overlapping else ": the lock excludes, but nodes read stale bytes under it"
         unread = f" and {corrupt} found no number" if corrupt else ""
         outcome, text = (
             BAD,

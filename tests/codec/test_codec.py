@@ -99,9 +99,9 @@ def _registered() -> Iterator[None]:
 
 
 def shape() -> Shape:
-    made = Shape("triangle", [Point(1.5), Point(-0.0, 2.0)], origin=Point(9, 9))
-    made.area = 12.5
-    return made
+    shape = Shape("triangle", [Point(1.5), Point(-0.0, 2.0)], origin=Point(9, 9))
+    shape.area = 12.5
+    return shape
 
 
 VALUES: list[Any] = [  # beside those of test_codec_vectors.py and test_codec_properties.py

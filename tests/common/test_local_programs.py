@@ -24,14 +24,14 @@ Open = Callable[[str], LineChannel]
 
 @pytest.fixture
 def opened() -> Iterator[Open]:
-    made: list[LineChannel] = []
+    channels: list[LineChannel] = []
 
     def start(program: str) -> LineChannel:
-        made.append(LineChannel(LocalProgram([sys.executable, "-uc", program], os.environ)))
-        return made[-1]
+        channels.append(LineChannel(LocalProgram([sys.executable, "-uc", program], os.environ)))
+        return channels[-1]
 
     yield start
-    for channel in made:
+    for channel in channels:
         channel.close(0.1)
 
 

@@ -60,11 +60,11 @@ def secret(tmp_path: Path) -> Path:
 
 @pytest.fixture(params=FILES)
 def project(request: pytest.FixtureRequest, secret: Path) -> Iterator[Project]:
-    made = Project(request.param, secret)
+    started = Project(request.param, secret)
     try:
-        yield made
+        yield started
     finally:
-        made.run("down", "--volumes", "--timeout", "0", check=False)
+        started.run("down", "--volumes", "--timeout", "0", check=False)
 
 
 @pytest.mark.thorough(but=["replicated"])

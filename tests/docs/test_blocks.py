@@ -203,7 +203,7 @@ def test_an_expensive_block_runs(block: Block, tmp_path: Path) -> None:
 
 @pytest.mark.real
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("```python\nx = 1\n```\n```python\n1 / (x - 1)\n```", r'page.md", line 5(.|\n)*ZeroDivisionError'),
         ("```python\nimport warnings\nwarnings.warn('old')\n```", "UserWarning: old"),
@@ -215,8 +215,8 @@ def test_an_expensive_block_runs(block: Block, tmp_path: Path) -> None:
     ],
     ids=["error", "warning", "exit", "shell", "background", "exit code", "output"],
 )
-def test_a_wrong_block_fails(text: str, said: str, tmp_path: Path) -> None:
-    with pytest.raises(AssertionError, match=said):
+def test_a_wrong_block_fails(text: str, message: str, tmp_path: Path) -> None:
+    with pytest.raises(AssertionError, match=message):
         run(pages.parse("page.md", text), tmp_path)
 
 

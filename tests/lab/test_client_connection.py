@@ -20,11 +20,11 @@ def client() -> tuple[RemoteClient, TestedEnd]:
     return RemoteClient(end, "node1"), end
 
 
-def calls(made: RemoteClient, *ops: str) -> tuple[list[threading.Thread], dict[str, Outcome]]:
+def calls(remote: RemoteClient, *ops: str) -> tuple[list[threading.Thread], dict[str, Outcome]]:
     found: dict[str, Outcome] = {}
 
     def call(op: str) -> None:
-        found[op] = made.call(op, timeout=60)
+        found[op] = remote.call(op, timeout=60)
 
     threads = [threading.Thread(target=call, args=(op,)) for op in ops]
     for thread in threads:

@@ -34,7 +34,7 @@ FORGETS = {"--appendonly yes --appendfsync always": "--appendonly no"}
 class Checked:
     code: int
     result: dict[str, Any]
-    said: str
+    output: str
     left: tuple[str, ...] = ()
     """Of a project that ran before: which of its services run afterwards, and what it still knows."""
 
@@ -85,7 +85,7 @@ def attached(folder: Path) -> Checked:
         compose = ["docker", "compose", "-p", name, "-f", str(folder / "compose.yaml")]
         redis = [*compose, "exec", "-T", "redis", "redis-cli"]
 
-        def said(*words: str) -> str:
+        def reply_of(*words: str) -> str:
             return subprocess.run(
                 words, check=True, capture_output=True, text=True, timeout=30
             ).stdout.strip()
@@ -95,10 +95,13 @@ def attached(folder: Path) -> Checked:
             .read_text()
             .replace('compose = "compose.yaml"', f'attach = "{name}"')
         )
-        assert said(*redis, "set", "before", "kept") == "OK"
+        assert reply_of(*redis, "set", "before", "kept") == "OK"
         found = check(folder, "theirs.toml", "--faults", "kill,pause")
-        left = said(*compose, "ps", "--services", "--status", "running"), said(*redis, "get", "before")
-        return Checked(found.code, found.result, found.said, left)
+        left = (
+            reply_of(*compose, "ps", "--services", "--status", "running"),
+            reply_of(*redis, "get", "before"),
+        )
+        return Checked(found.code, found.result, found.output, left)
 
 
 @pytest.fixture(scope="module")
@@ -124,7 +127,7 @@ def checks(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Future[Checked
 @pytest.mark.parametrize("where", ["here", "attached"])
 def test_a_server_that_keeps_its_promises_is_ok(checks: dict[str, Future[Checked]], where: str) -> None:
     found = checks[where].result()
-    assert found.code == 0, f"{found.result.get('sentence')}\n{found.said}"
+    assert found.code == 0, f"{found.result.get('sentence')}\n{found.output}"
     assert (found.judged, found.injected_faults) == (ALL_IS_WELL, {"kill", "pause"})
     counts = found.result["trial_operations"]
     assert min(counts["register"]["ok"], counts["cas"]["ok"]) > 30
@@ -138,7 +141,7 @@ def test_a_project_that_runs_already_is_left_as_it_was(checks: dict[str, Future[
 def test_a_server_that_forgets_what_it_acknowledged_is_illegal(checks: dict[str, Future[Checked]]) -> None:
     """After the kill it is asked for what was written, and has nothing."""
     found = checks["forgets"].result()
-    assert found.code == 1, f"{found.result.get('sentence')}\n{found.said}"
+    assert found.code == 1, f"{found.result.get('sentence')}\n{found.output}"
     assert found.injected_faults == {"kill"}
     assert ("read", None) in found.offenders
 

@@ -308,13 +308,18 @@ def test_interrupts_lose_nothing_for_ever(peer: Peer, monkeypatch: pytest.Monkey
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)
     assert interrupts > 5
-    wait_until(lambda: peer.connected)
     for call in calls:
         try:
             assert call.wait(60).data == "value"
         except PeerLost:
             continue
-    assert ask(peer).wait(60).data == "value"
+
+    def answers() -> bool:  # after an interrupted send, the I/O thread replaces the link a moment later
+        with contextlib.suppress(PeerLost):
+            return ask(peer).wait(60).data == "value"
+        return False
+
+    wait_until(answers)
 
 
 @pytest.mark.one_poller

@@ -84,9 +84,9 @@ def daemon(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 
 
 def artifact(name: str, text: str, size: int = 0) -> Artifact:
-    made = create_maif(name)
-    made.add_text(text + " " * size)
-    return made
+    created = create_maif(name)
+    created.add_text(text + " " * size)
+    return created
 
 
 def text_of(found: Artifact) -> str:

@@ -68,15 +68,15 @@ class Mac:
 def mac() -> Iterator[Mac]:
     """Root becomes another user, if that user can read Python and this checkout."""
     with tempfile.TemporaryDirectory(prefix="laila-mac-") as home:
-        made = Mac(Path(home))
+        machine = Mac(Path(home))
         if os.geteuid() == 0:
             user = {"user": NOBODY, "group": NOBODY, "extra_groups": []}
             probe = [sys.executable, "-c", f"import msgpack; open({__file__!r})"]
             with contextlib.suppress(PermissionError, subprocess.CalledProcessError):
                 subprocess.run(probe, check=True, capture_output=True, timeout=60, **user)
                 os.chown(home, NOBODY, NOBODY)
-                made.user = user
-        yield made
+                machine.user = user
+        yield machine
 
 
 @pytest.fixture

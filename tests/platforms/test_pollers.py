@@ -30,8 +30,8 @@ from tests.support.waiting import wait_until
 def poller(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[SelectorPoller]:
     """The default selector of Linux stands in for kqueue: both keep their sockets in the kernel."""
     monkeypatch.setattr(selectors, "KqueueSelector", getattr(selectors, request.param), raising=False)
-    with contextlib.closing(SelectorPoller()) as made:
-        yield made
+    with contextlib.closing(SelectorPoller()) as selector_poller:
+        yield selector_poller
 
 
 @pytest.fixture

@@ -32,11 +32,11 @@ def disk(tmp_path: Path) -> Iterator[tuple[disks.LoopDisks, Path]]:
     assert loop_disks.remove() == []
 
 
-def lose_the_end(made: disks.LoopDisks, place: Path) -> None:
+def lose_the_end(loop_disks: disks.LoopDisks, place: Path) -> None:
     """Of the disk: what lies there cannot be read any more."""
-    made.unmount("disk")
-    made.mount("disk", place)  # so that nothing of it is in memory
-    (image,) = [path for path in made.directory.rglob("*") if path.is_file()]
+    loop_disks.unmount("disk")
+    loop_disks.mount("disk", place)  # so that nothing of it is in memory
+    (image,) = [path for path in loop_disks.directory.rglob("*") if path.is_file()]
     os.truncate(image, 24 * MIB)
 
 

@@ -60,13 +60,13 @@ class DriverConformance:
     def driver(cls, home: Path) -> Iterator[Driver]:
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("LAILA_LAB_HOME", str(home))
-            made = cls.make()
-            made.prepare()
-        yield made
+            created = cls.make()
+            created.prepare()
+        yield created
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("LAILA_LAB_HOME", str(home))
-            assert made.remove() == []
-            made.close()
+            assert created.remove() == []
+            created.close()
 
     @pytest.fixture
     def node(self, driver: Driver) -> str:

@@ -108,16 +108,16 @@ class FaultConformance:
     def driver(cls, home: Path) -> Iterator[Driver]:
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("LAILA_LAB_HOME", str(home))
-            cls.answered, made = {}, cls.make()
+            cls.answered, created = {}, cls.make()
             try:
-                made.prepare()
-                for name in made.topology.names:
-                    made.start(name)
-                yield made  # each test waits until they answer
+                created.prepare()
+                for name in created.topology.names:
+                    created.start(name)
+                yield created  # each test waits until they answer
             finally:
                 patch.setenv("LAILA_LAB_HOME", str(home))
-                left = made.remove()
-                made.close()
+                left = created.remove()
+                created.close()
         assert left == []
 
     @pytest.fixture(autouse=True)

@@ -12,11 +12,11 @@ services:
   api:
     <<: *app
     command: python3 /shop.py api
-    ports: ["127.0.0.1:8400:8000"]
+    ports: ["127.0.0.1:${API_PORT:-8400}:8000"]
     healthcheck: *http
     depends_on: {db: {condition: service_healthy}}
   worker: {<<: *app, command: python3 /shop.py worker, depends_on: [api, cache, psp]}
-  psp: {<<: *app, command: python3 /shop.py psp, healthcheck: *http, ports: ["127.0.0.1:8401:8000"]}
+  psp: {<<: *app, command: python3 /shop.py psp, healthcheck: *http, ports: ["127.0.0.1:${PSP_PORT:-8401}:8000"]}
   db:
     image: laila-shop:dev
     user: nobody

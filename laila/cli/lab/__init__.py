@@ -262,7 +262,7 @@ def _command(path: str) -> Command:
     description = summary[0].upper() + summary[1:] + "."
     examples = "examples:\n" + (EXAMPLES.get(path) or EXAMPLES[parent])
     if not run:
-        actions = [_command(one) for one in COMMANDS if one.startswith(f"{path} ")]
+        actions = [_command(subcommand) for subcommand in COMMANDS if subcommand.startswith(f"{path} ")]
         return group(name, description, examples, actions, summary)
     declare = command(
         description, examples, *OPTIONS[path], name=name, summary=summary, json="print the result as JSON"

@@ -112,7 +112,7 @@ def _report(options: argparse.Namespace, command: str, result: RunResult, more: 
         text += f"\n{causes.as_text(result.causes)}"
     text += "".join(f"\n{line}" for line in more)
     text += f"\nreport: {result.directory / run_folder.REPORT}"
-    if result.verdict.exit_code and (repeat := f"repeat: {result.command}") not in text:
+    if result.verdict.exit_code and (repeat := f"repeat: {result.command}") not in map(str.strip, more):
         text += f"\n{repeat}"
     print_result(options, {**result.to_dict(), "folder": str(result.directory)}, text)
     return result.verdict.exit_code

@@ -93,8 +93,10 @@ def _machine() -> Iterator[Diagnosis]:
 def _tools() -> Iterator[Diagnosis]:
     path = os.environ.get("PATH", "") + os.pathsep + "/usr/sbin:/sbin"
     for program, purpose in () if IS_MACOS else PROGRAMS.items():
-        found = shutil.which(program, path=path)
-        yield Diagnosis("program", program, found is not None, found or "absent", f"needed for {purpose}")
+        executable = shutil.which(program, path=path)
+        yield Diagnosis(
+            "program", program, executable is not None, executable or "absent", f"needed for {purpose}"
+        )
     for module, (purpose, extra) in MODULES.items():
         installed = util.find_spec(module) is not None
         remedy = f"needed for {purpose}: pip install 'laila-kit[{extra}]'"
@@ -149,7 +151,7 @@ GENERAL = ("machine", "program", "package", "image", "driver")
 def _lines(findings: Sequence[Diagnosis]) -> Iterator[str]:
     """The findings, then the faults as a table by driver, and the reasons below it."""
     about = ""
-    for diagnosis in (found for found in findings if found.about in GENERAL):
+    for diagnosis in (finding for finding in findings if finding.about in GENERAL):
         if diagnosis.about != about:
             about = diagnosis.about
             yield about
@@ -157,14 +159,14 @@ def _lines(findings: Sequence[Diagnosis]) -> Iterator[str]:
         if not diagnosis.fine and diagnosis.remedy:
             yield f"    {'':<12} {diagnosis.remedy}"
     by_driver: dict[str, dict[str, Diagnosis]] = {}
-    for diagnosis in (found for found in findings if found.about not in GENERAL):
+    for diagnosis in (finding for finding in findings if finding.about not in GENERAL):
         by_driver.setdefault(diagnosis.about, {})[diagnosis.what] = diagnosis
     if by_driver:  # each of them has a finding for every kind
         rows = [[kind, *(_mark(found[kind].fine) for found in by_driver.values())] for kind in faults.KINDS]
         yield "\n" + table(["fault", *by_driver], rows)
-    for driver, found in by_driver.items():
-        for why in dict.fromkeys(one.detail for one in found.values() if not one.fine):
-            missing = [kind for kind, one in found.items() if not one.fine and one.detail == why]
+    for driver, checks in by_driver.items():
+        for why in dict.fromkeys(check.detail for check in checks.values() if not check.fine):
+            missing = [kind for kind, check in checks.items() if not check.fine and check.detail == why]
             yield f"{driver}, {', '.join(missing)}: {why}"
 
 

@@ -82,8 +82,8 @@ def gc(options: argparse.Namespace) -> int:
     done = persistent_labs.collect(everything=options.everything)
     lines = []
     for item in done:
-        found = {"healed": ", ".join(item.healed), "left": ", ".join(item.left)}
-        what = "; ".join(f"{key}: {names}" for key, names in found.items() if names) or "removed"
+        details = {"healed": ", ".join(item.healed), "left": ", ".join(item.left)}
+        what = "; ".join(f"{key}: {names}" for key, names in details.items() if names) or "removed"
         lines.append(f"{item.run_id} ({item.driver}): {what}")
     print_result(options, [asdict(item) for item in done], "\n".join(lines) or "nothing to remove")
     return 2 if any(item.left for item in done) else 0
@@ -219,14 +219,14 @@ def heal(options: argparse.Namespace) -> None:
         raise LabError(f"could not undo {'; '.join(left)}")
     healed = [known[entry_id].spec for entry_id in options.ids or known]
     print_result(
-        options, {"healed": healed}, "\n".join(f"healed: {one}" for one in healed) or "no active faults"
+        options, {"healed": healed}, "\n".join(f"healed: {fault}" for fault in healed) or "no active faults"
     )
 
 
 def list_faults(options: argparse.Namespace) -> None:
     """List the kinds of fault. If there is a lab, also show which it supports and which are active."""
     run = None
-    if options.run_id or sum(one.state == "persistent" for one in run_registry.runs()) == 1:
+    if options.run_id or sum(run.state == "persistent" for run in run_registry.runs()) == 1:
         run = persistent_labs.find(options.run_id)
     reasons: dict[str, str] = {}
     active: list[dict[str, Any]] = []
@@ -258,12 +258,14 @@ def list_faults(options: argparse.Namespace) -> None:
     for reason in dict.fromkeys(filter(None, reasons.values())):
         names = ", ".join(name for name in reasons if reasons[name] == reason)
         lines.append(f"not supported here: {names}: {reason}")
-    for one in active:
-        left = f", {one['seconds_left']} s left" if one["seconds_left"] else ""
-        if one["restarted"]:
-            nodes = ", ".join(one["restarted"])
+    for active_fault in active:
+        left = f", {active_fault['seconds_left']} s left" if active_fault["seconds_left"] else ""
+        if active_fault["restarted"]:
+            nodes = ", ".join(active_fault["restarted"])
             left += f"; it may no longer apply, because {nodes} restarted since the last inject or heal"
-        lines.append(f"active: {one['id']} {one['fault']} on {', '.join(one['nodes'])}{left}")
+        lines.append(
+            f"active: {active_fault['id']} {active_fault['fault']} on {', '.join(active_fault['nodes'])}{left}"
+        )
     output = {"run_id": run.run_id if run else None, "kinds": kinds, "active": active}
     print_result(options, output, "\n".join(lines))
     if run is None and not options.json:

@@ -194,7 +194,7 @@ def _copy(text: str) -> SecretCopy:
 
 
 def _rotation_lines(result: dict[str, Any]) -> Iterator[str]:
-    yield from (f"skipped: {one}" for one in result["skipped"])
+    yield from (f"skipped: {reason}" for reason in result["skipped"])
     yield f"rotated the secret of {', '.join(result['nodes'])} in {result['seconds']:g} s"
     yield f"the new secret is in {', '.join(result['written'])}; back it up"
     if result["credentials"]:

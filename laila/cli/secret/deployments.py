@@ -259,11 +259,11 @@ class KubernetesSecret(SecretCopy):
         return f"the Secret {self._name}"
 
     def read(self) -> Sequence[str]:
-        found = self._kubectl.get("secret", self._name)
-        self._version = found["metadata"]["resourceVersion"]
-        owners = found["metadata"].get("ownerReferences", ())
+        secret = self._kubectl.get("secret", self._name)
+        self._version = secret["metadata"]["resourceVersion"]
+        owners = secret["metadata"].get("ownerReferences", ())
         self._owners = [f"{owner['kind']}/{owner['name']}" for owner in owners]
-        if found.get("immutable"):
+        if secret.get("immutable"):
             raise BadConfig(f"{self} is immutable; create it again with the same content, but mutable")
         if self._owners and not self._store_command:
             raise BadConfig(
@@ -274,7 +274,7 @@ class KubernetesSecret(SecretCopy):
                     else "pass --store-command with a command that writes to your secret store"
                 )
             )
-        values = (base64.b64decode(found.get("data", {}).get(key) or "") for key in self.KEYS)
+        values = (base64.b64decode(secret.get("data", {}).get(key) or "") for key in self.KEYS)
         return b"\n".join(values).decode(errors="replace").split()
 
     def write(self, secrets: Sequence[str]) -> None:
@@ -301,9 +301,9 @@ class KubernetesDeployment(DeployedNodes):
         self._secrets: dict[str, KubernetesSecret] = {}
 
     def nodes(self) -> Sequence[str]:
-        found = self._kubectl.get("statefulset", self._name)
-        first = found["spec"].get("ordinals", {}).get("start", 0)
-        count = max(found["spec"]["replicas"], found["status"].get("replicas", 0))
+        stateful_set = self._kubectl.get("statefulset", self._name)
+        first = stateful_set["spec"].get("ordinals", {}).get("start", 0)
+        count = max(stateful_set["spec"]["replicas"], stateful_set["status"].get("replicas", 0))
         if not count:
             raise BadConfig(f"the StatefulSet {self._name} has no pods; scale it up first")
         return [f"{self._name}-{first + number}" for number in range(count)]
@@ -329,11 +329,13 @@ class KubernetesDeployment(DeployedNodes):
 
     def credentials(self) -> Sequence[SecretCopy]:
         names = [f"{self._name}-{name}" for name in _CREDENTIALS]
-        found = run_tool(*self._kubectl.argv("get", "secret", *names, "--ignore-not-found", "--output=name"))
+        listing = run_tool(
+            *self._kubectl.argv("get", "secret", *names, "--ignore-not-found", "--output=name")
+        )
         return [
             self._secrets.setdefault(name, KubernetesSecret(self._kubectl, name, None))
             for name in names
-            if f"secret/{name}" in found.split()
+            if f"secret/{name}" in listing.split()
         ]
 
     def hasten(self) -> None:

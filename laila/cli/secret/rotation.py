@@ -60,7 +60,7 @@ def _position(
 ) -> tuple[str, str, int]:
     """Return the old secret, the new one, and the last round that was begun. Raises BadConfig."""
     old, new, begun = _secret_position(
-        {copy: one for copy, one in contents.items() if roles[copy] is Role.NODE}
+        {copy: content for copy, content in contents.items() if roles[copy] is Role.NODE}
     )
     for copy, content in contents.items():
         stages = _stages(old, new, roles[copy])
@@ -74,17 +74,17 @@ def _position(
 
 
 def _secret_position(contents: Mapping[SecretCopy, tuple[str, ...]]) -> tuple[str, str, int]:
-    found = set(contents.values())
-    secrets = {secret for content in found for secret in content}
-    if len(secrets) == len(found) == 1:
+    distinct = set(contents.values())
+    secrets = {secret for content in distinct for secret in content}
+    if len(secrets) == len(distinct) == 1:
         (old,) = secrets
         return old, successor(old), 0
     for old, new in permutations(secrets, 2):
         stages = _stages(old, new)
-        if new == _tagged(new[:-_TAG_LENGTH], old) and found <= set(stages):
-            return old, new, max(map(stages.index, found))
+        if new == _tagged(new[:-_TAG_LENGTH], old) and distinct <= set(stages):
+            return old, new, max(map(stages.index, distinct))
     held = "; ".join(
-        f"{copy} has {' and '.join(fingerprints(one)) or 'none'}" for copy, one in contents.items()
+        f"{copy} has {' and '.join(fingerprints(content)) or 'none'}" for copy, content in contents.items()
     )
     raise BadConfig(
         f"the secrets are not those of one rotation by this command (fingerprints: {held}); "
@@ -206,7 +206,7 @@ class SecretRotation:
                 hasten_at = time.monotonic() + HASTEN_INTERVAL
             time.sleep(POLL_INTERVAL)
             required, optional = self._pending(secrets)
-            optional = [one for one in optional if one not in skipped]
+            optional = [candidate for candidate in optional if candidate not in skipped]
             waited, pending = time.monotonic() - started, "; ".join(required or optional)
             if not pending or (waited >= self.timeout and self.force and not required):
                 time.sleep(0 if last else max(0.0, self.min_round - waited))

@@ -22,7 +22,7 @@ _GENERATORS = ("threefry2x32", "rbg", "unsafe_rbg")
 
 def _split(array: Any) -> tuple[Any, ...]:
     require(array.dtype.name in _DTYPES, f"its dtype is {array.dtype}")
-    device = min((str(one) for one in array.devices() if one.platform != "cpu"), default="")
+    device = min((str(holder) for holder in array.devices() if holder.platform != "cpu"), default="")
     block = RawBytes(
         array.size * array.dtype.itemsize, lambda: np.asarray(array).ravel().view("u1").data, None, device
     )

@@ -51,7 +51,9 @@ def _own(values: Any, ndim: int = 1) -> Any:
 def _split_frame(frame: Any) -> tuple[Any, ...]:
     """Adjacent columns of the same numpy dtype share an array, so that a wide frame has few buffers."""
     runs, start = [], 0
-    for name, dtypes in itertools.groupby(frame.dtypes, lambda one: isinstance(one, np.dtype) and one.str):
+    for name, dtypes in itertools.groupby(
+        frame.dtypes, lambda dtype: isinstance(dtype, np.dtype) and dtype.str
+    ):
         end = start + len(list(dtypes))
         if name:
             runs.append(frame.iloc[:, start:end].to_numpy())

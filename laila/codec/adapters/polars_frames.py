@@ -42,7 +42,7 @@ def _split(value: Any) -> tuple[RawBytes]:
     frame = value.to_frame() if isinstance(value, pl.Series) else value
     table = _to_arrow(frame)
     if table is None:
-        bad = {one.name: one.dtype for one in frame if _to_arrow(one.to_frame()) is None}
+        bad = {column.name: column.dtype for column in frame if _to_arrow(column.to_frame()) is None}
         raise refusal(
             value, f"with columns that Arrow cannot hold, {bad}: store the to_list() of each separately"
         )

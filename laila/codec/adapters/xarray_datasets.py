@@ -53,7 +53,8 @@ def _split_coordinates(owner: Any) -> tuple[Any, ...]:
 
 def _join_coordinates(coordinates: dict[Any, Any], indexes: list[Any]) -> Any:
     require(
-        all(type(one) is tuple and isinstance(one[1], pd.Index) for one in indexes), "an index has no labels"
+        all(type(pair) is tuple and isinstance(pair[1], pd.Index) for pair in indexes),
+        "an index has no labels",
     )
     dtypes = {name: coordinate[0] for name, coordinate in coordinates.items() if type(coordinate) is tuple}
     require(all(isinstance(dtype, np.dtype | None) for dtype in dtypes.values()), "a coordinate has no dtype")

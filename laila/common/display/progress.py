@@ -156,7 +156,7 @@ class _Display:
         elif now - self._drawn < EVERY / 2:
             return
         self._drawn = now
-        verbs = {one.what.partition(" ")[0] for one in self._seen}
+        verbs = {task.what.partition(" ")[0] for task in self._seen}
         with contextlib.suppress(OSError, ValueError):  # a terminal that is gone must not end the wait
             if self._line is not None:
                 label = verbs.pop() if len(verbs) == 1 else "calls"

@@ -218,15 +218,15 @@ class PostgresSession:
     def notifications(self, timeout: float) -> list[bytes]:
         """Return the payloads that have come after a LISTEN, or none after `timeout` seconds."""
         try:
-            found = list(iter(self._pg.notifies, None))
+            notifications = list(iter(self._pg.notifies, None))
             poller = select.poll()
             poller.register(self._pg.socket, select.POLLIN)
-            if not found and poller.poll(timeout * 1000):
+            if not notifications and poller.poll(timeout * 1000):
                 self._pg.consume_input()
-                found = list(iter(self._pg.notifies, None))
+                notifications = list(iter(self._pg.notifies, None))
         except self._failures as error:
             raise Failed(error) from error
-        return [one.extra for one in found]
+        return [notification.extra for notification in notifications]
 
     def alive(self) -> bool:
         """Whether the connection looks usable, without a request: a server that ended it has sent a message."""

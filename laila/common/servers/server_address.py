@@ -144,12 +144,12 @@ class ServerAddress:
         """The error of the client library in one line, without a full stop."""
         return self.hide(one_line(error)).rstrip(".")
 
-    def caused(self, found: Raised, error: BaseException) -> Raised:
+    def caused(self, translated: Raised, error: BaseException) -> Raised:
         """Return `found`, with the client library's error as its cause unless that would reveal a secret."""
         shown = "".join(traceback.format_exception(error))
-        found.__cause__ = error if self.hide(shown) == shown else None
-        found.__suppress_context__ = True
-        return found
+        translated.__cause__ = error if self.hide(shown) == shown else None
+        translated.__suppress_context__ = True
+        return translated
 
     def cannot_lock(
         self, error: BaseException, reason: str = "", advice: str = LOGIN_ADVICE

@@ -72,7 +72,11 @@ def make_directory(path: Path, *, private: bool = False, below: Path | None = No
         private: Give access only to this user, instead of also to the parent directory's group.
         below: An ancestor that is never created. If it is missing, FileNotFoundError is raised.
     """
-    missing = list(itertools.takewhile(lambda one: one != below and not one.exists(), [path, *path.parents]))
+    missing = list(
+        itertools.takewhile(
+            lambda ancestor: ancestor != below and not ancestor.exists(), [path, *path.parents]
+        )
+    )
     for directory in reversed(missing):
         try:
             directory.mkdir(mode=0o700 if private else 0o777)

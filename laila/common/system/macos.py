@@ -26,9 +26,9 @@ def file_system(place: str | os.PathLike[str] | int) -> tuple[str, str, str]:
     name, argument = ("fstatfs", place) if isinstance(place, int) else ("statfs", os.fsencode(place))
     # On Intel processors the plain name is the function for the layout with 32-bit inodes.
     function = _function(f"{name}$INODE64") or _function(name)
-    found = ctypes.create_string_buffer(_STATFS.size)
-    _require(function(argument, found))
-    fstype, point, source = map(_text, _STATFS.unpack(found.raw))
+    buffer = ctypes.create_string_buffer(_STATFS.size)
+    _require(function(argument, buffer))
+    fstype, point, source = map(_text, _STATFS.unpack(buffer.raw))
     return fstype, point, source
 
 
@@ -36,10 +36,10 @@ def boot_id() -> str:
     """Return the id of this boot. Raises OSError."""
     import ctypes
 
-    found = ctypes.create_string_buffer(64)
-    size = ctypes.pointer(ctypes.c_size_t(len(found)))
-    _require(_function("sysctlbyname")(b"kern.bootsessionuuid", found, size, None, ctypes.c_size_t(0)))
-    return _text(found.raw)
+    buffer = ctypes.create_string_buffer(64)
+    size = ctypes.pointer(ctypes.c_size_t(len(buffer)))
+    _require(_function("sysctlbyname")(b"kern.bootsessionuuid", buffer, size, None, ctypes.c_size_t(0)))
+    return _text(buffer.raw)
 
 
 def path_of(descriptor: int) -> str:

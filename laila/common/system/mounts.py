@@ -142,7 +142,7 @@ def mount_of(path: str | os.PathLike[str] | int) -> Mount:
 
 def parse(table: str) -> dict[int, Mount]:
     """Parse the content of a `mountinfo` file into mounts by id, skipping any other lines."""
-    found: dict[int, Mount] = {}
+    mounts: dict[int, Mount] = {}
     for line in table.split("\n"):
         before, dash, after = line.partition(" - ")
         left, right = before.split(" "), after.split(" ")
@@ -152,8 +152,10 @@ def parse(table: str) -> dict[int, Mount]:
         fstype, source = _unescape(right[0]), _unescape(right[1])
         options = {*left[5].split(","), *(right[2] if len(right) > 2 else "").split(",")}
         kept = {option for option in options if option.partition("=")[0] in _RELEVANT_OPTIONS.get(fstype, ())}
-        found[int(left[0])] = Mount(fstype, source, tuple(sorted(map(_unescape, kept))), left[2], root, point)
-    return found
+        mounts[int(left[0])] = Mount(
+            fstype, source, tuple(sorted(map(_unescape, kept))), left[2], root, point
+        )
+    return mounts
 
 
 def fstab_points(file: Path) -> list[str]:

@@ -449,10 +449,10 @@ def _link(source: StrPath, target: StrPath, dir_fd: int | None) -> bool | None:
         if error.errno not in (errno.EEXIST, *NO_LINKS):
             raise
         try:
-            found = os.stat(target, dir_fd=dir_fd, follow_symlinks=False)
+            target_stat = os.stat(target, dir_fd=dir_fd, follow_symlinks=False)
         except FileNotFoundError:
             return False if error.errno == errno.EEXIST else None
-        return os.path.samestat(found, os.lstat(source))  # the request may have been sent twice
+        return os.path.samestat(target_stat, os.lstat(source))  # the request may have been sent twice
     return True
 
 

@@ -64,12 +64,14 @@ def judge(ops: Iterable[Op], within: float) -> Judgement:
     return conclude(CHECK, name, len(responses))
 
 
-def _differences(one: Op, other: Op) -> str:
+def _differences(first: Op, other: Op) -> str:
     names = sorted(
-        key for key in one.result.keys() | other.result.keys() if one.result.get(key) != other.result.get(key)
+        key
+        for key in first.result.keys() | other.result.keys()
+        if first.result.get(key) != other.result.get(key)
     )
     listed = [
-        f"{key} is {_short(one, key)} on {one.node} and {_short(other, key)} on {other.node}"
+        f"{key} is {_short(first, key)} on {first.node} and {_short(other, key)} on {other.node}"
         for key in names[:MAX_LISTED]
     ]
     more = f"; {len(names) - MAX_LISTED} more keys" if len(names) > MAX_LISTED else ""

@@ -31,8 +31,8 @@ def judge_all(ops: Iterable[Op], fenced: bool = False, leased: bool = False) -> 
         if op.op == "acquire" and op.outcome == OK:
             held[op.client] = op.result
         tokens[id(op)] = held.get(op.client)
-    found = by_key(ordered, (atomic.READ, atomic.WRITE))
-    return [judge(of_key, key, tokens if fenced else {}, leased) for key, of_key in sorted(found.items())]
+    keyed = by_key(ordered, (atomic.READ, atomic.WRITE))
+    return [judge(of_key, key, tokens if fenced else {}, leased) for key, of_key in sorted(keyed.items())]
 
 
 def judge(ops: Sequence[Op], key: str, tokens: Mapping[int, Any], leased: bool) -> Judgement:

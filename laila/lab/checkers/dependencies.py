@@ -119,10 +119,12 @@ class Dependencies:
             for number in sorted(group, key=lambda number: ops[number].start):
                 while (op := ops[group[ended]]).end < ops[number].start:
                     if op.ok:
-                        latest = [one for one in latest if ops[one].end >= op.start] + [group[ended]]
+                        latest = [earlier for earlier in latest if ops[earlier].end >= op.start] + [
+                            group[ended]
+                        ]
                     ended += 1
-                for one in latest:
-                    yield one, number
+                for earlier in latest:
+                    yield earlier, number
 
 
 class LevelCheck:

@@ -81,7 +81,7 @@ def overlaps(held: Sequence[LockInterval]) -> list[Explanation]:
     """
     explanations: list[Explanation] = []
     longest: dict[bool, LockInterval] = {}  # by whether it is shared
-    for interval in sorted((one for one in held if one.lasted), key=lambda one: (one.got, one.until)):
+    for interval in sorted((hold for hold in held if hold.lasted), key=lambda hold: (hold.got, hold.until)):
         before = [longest[kind] for kind in longest if not (kind and interval.shared)]
         last = max(before, key=lambda other: other.until, default=None)
         if last is not None and interval.got < last.until:
@@ -98,14 +98,14 @@ def stale_tokens(held: Sequence[LockInterval]) -> list[Explanation]:
 
     A shared hold may have an equal token.
     """
-    with_token = sorted((one for one in held if one.token is not None), key=lambda one: one.got)
-    exclusive = [one for one in with_token if not one.shared]
+    with_token = sorted((hold for hold in held if hold.token is not None), key=lambda hold: hold.got)
+    exclusive = [hold for hold in with_token if not hold.shared]
     greatest: list[LockInterval] = []
     for interval in exclusive:
         greatest.append(
             interval if not greatest or _number(interval) > _number(greatest[-1]) else greatest[-1]
         )
-    ends = [one.got for one in exclusive]
+    ends = [hold.got for hold in exclusive]
     explanations = []
     for interval in with_token:
         # a hold that lasted existed when its answer arrived; any other began some time after its request
@@ -144,8 +144,8 @@ def strays(lock: LockHistory) -> list[Explanation]:
     ]
 
 
-def _number(one: LockInterval) -> int:
-    return 0 if one.token is None else one.token
+def _number(hold: LockInterval) -> int:
+    return 0 if hold.token is None else hold.token
 
 
 # -- by search
@@ -158,21 +158,21 @@ def ordered_by_token(lock: LockHistory, *, leased: bool) -> bool:
     ranks: Sequence[Any] = [interval.got for interval in holds] if None in tokens else tokens
     free, last = -math.inf, -math.inf
     for number in sorted(range(len(holds)), key=ranks.__getitem__):
-        one, token = holds[number], tokens[number]
-        since, until = _release(one, leased)
-        free = max(free, one.acquired.start)
-        if free > one.acquired.end or free > until or since > until or (token is not None and token <= last):
+        hold, token = holds[number], tokens[number]
+        since, until = _release(hold, leased)
+        free = max(free, hold.acquired.start)
+        if free > hold.acquired.end or free > until or since > until or (token is not None and token <= last):
             return False
         free, last = max(free, since), last if token is None else token
     return not lock.indeterminate
 
 
-def _release(one: LockInterval, leased: bool) -> tuple[float, float]:
+def _release(hold: LockInterval, leased: bool) -> tuple[float, float]:
     """The earliest and the latest end of a hold; the latest is infinite if the hold may have ended by itself."""
-    release = one.released
+    release = hold.released
     if release is not None and release.outcome == OK and not leased:
         return release.start, release.end
-    return one.until if one.lasted else one.acquired.start, math.inf
+    return hold.until if hold.lasted else hold.acquired.start, math.inf
 
 
 def calls_of(lock: LockHistory, *, leased: bool) -> list[Unit]:
@@ -182,7 +182,7 @@ def calls_of(lock: LockHistory, *, leased: bool) -> list[Unit]:
     later release succeeded. Releases without an acquisition are left out: `strays` reports them before any search.
     """
     units: list[Unit] = []
-    for number, interval in enumerate(one for one in lock.holds if not one.shared):
+    for number, interval in enumerate(hold for hold in lock.holds if not hold.shared):
         take = ModelCall(
             (_ACQUIRE, number, interval.token), interval.acquired.start, interval.got, interval.acquired
         )
@@ -231,8 +231,8 @@ def _explain(units: Sequence[Unit], blocked: ModelCall) -> Explanation:
 
 def count_waits(lock: LockHistory) -> int:
     """Return how many times a client acquired the lock after waiting for another client."""
-    certain = sorted((one for one in lock.holds if one.got <= one.until), key=lambda one: one.got)
-    starts, waited = [one.got for one in certain], 0
+    certain = sorted((hold for hold in lock.holds if hold.got <= hold.until), key=lambda hold: hold.got)
+    starts, waited = [hold.got for hold in certain], 0
     for interval in lock.holds:
         index = bisect.bisect_left(starts, interval.got) - 1
         waited += (
@@ -321,13 +321,13 @@ def holds_by_lock(ops: Iterable[Op], lease: float = 0.0) -> dict[str, LockHistor
     `ops` are all operations of the clients, on any key: they show how long each client lived. `lease` is in seconds; 0
     means that a lock is held until it is released.
     """
-    found: dict[str, LockHistory] = defaultdict(lambda: LockHistory([], [], []))
+    histories: dict[str, LockHistory] = defaultdict(lambda: LockHistory([], [], []))
     for own in by_client(ops):
-        _of_client(own, found, lease)
-    return dict(found)
+        _of_client(own, histories, lease)
+    return dict(histories)
 
 
-def _of_client(own: Sequence[Op], found: dict[str, LockHistory], lease: float) -> None:
+def _of_client(own: Sequence[Op], histories: dict[str, LockHistory], lease: float) -> None:
     held: dict[str, Op] = {}
     indeterminate: dict[str, Op] = {}
     last = own[0]
@@ -337,11 +337,11 @@ def _of_client(own: Sequence[Op], found: dict[str, LockHistory], lease: float) -
         acquired = held.pop(key)
         at = max(at, acquired.end)
         until = min(at, acquired.start + lease) if lease else at
-        found[key].holds.append(LockInterval(acquired, until, release))
+        histories[key].holds.append(LockInterval(acquired, until, release))
 
     for op in own:
         if op.op == ACQUIRE:
-            found[op.key]  # creates the entry: a lock without holds is judged too
+            histories[op.key]  # creates the entry: a lock without holds is judged too
             if op.key in held:  # a second `acquire` ends the first hold
                 end(op.key, op.start, None)
             if op.outcome == OK:
@@ -352,9 +352,9 @@ def _of_client(own: Sequence[Op], found: dict[str, LockHistory], lease: float) -
             if op.key in held:
                 end(op.key, {OK: op.start, FAIL: last.end}.get(op.outcome, last.start), op)
             elif op.outcome == OK and op.key in indeterminate:
-                found[op.key].indeterminate.append((indeterminate.pop(op.key), op))
+                histories[op.key].indeterminate.append((indeterminate.pop(op.key), op))
             elif op.outcome == OK:
-                found[op.key].strays.append(op)
+                histories[op.key].strays.append(op)
         if op.outcome in (OK, FAIL):
             last = op
     for key in tuple(held):

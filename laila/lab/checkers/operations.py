@@ -168,8 +168,8 @@ def describe(op: Op) -> str:
     """Describe an operation for an explanation."""
     when = times(op)
     if op.op in ("read", "dequeue"):
-        found = "found nothing" if op.result is None else f"returned {short(op.result)}"
-        return f"the {op.op} by {op.client} that {found} {when}"
+        outcome = "found nothing" if op.result is None else f"returned {short(op.result)}"
+        return f"the {op.op} by {op.client} that {outcome} {when}"
     if op.op == "txn":
         return f"the {'aborted ' * (op.outcome == FAIL)}transaction by {op.client} {when}"
     if op.op == "balances":
@@ -235,10 +235,10 @@ def concurrent(ops: Iterable[Op]) -> bool:
 
 def by_client(ops: Iterable[Op]) -> Iterable[list[Op]]:
     """Return each client's operations in chronological order."""
-    found: dict[str, list[Op]] = defaultdict(list)
+    grouped: dict[str, list[Op]] = defaultdict(list)
     for op in ops:
-        found[op.client].append(op)
-    return [sorted(own, key=attrgetter("start", "end")) for own in found.values()]
+        grouped[op.client].append(op)
+    return [sorted(own, key=attrgetter("start", "end")) for own in grouped.values()]
 
 
 def by_value(ops: Iterable[Op]) -> dict[Hashable, Op] | None:
@@ -246,20 +246,20 @@ def by_value(ops: Iterable[Op]) -> dict[Hashable, Op] | None:
 
     A refused operation may be retried; the index then holds the attempt that was not refused.
     """
-    found: dict[Hashable, Op] = {}
+    writers: dict[Hashable, Op] = {}
     for op in ops:
-        other = found.setdefault(value := hashable(op.value), op)
+        other = writers.setdefault(value := hashable(op.value), op)
         if other is not op and op.outcome != FAIL:
             if other.outcome != FAIL:
                 return None
-            found[value] = op
-    return found
+            writers[value] = op
+    return writers
 
 
 def by_key(ops: Iterable[Op], kinds: Sequence[str]) -> dict[str, list[Op]]:
     """Group the operations of the given kinds by key, preserving their order."""
-    found: dict[str, list[Op]] = defaultdict(list)
+    grouped: dict[str, list[Op]] = defaultdict(list)
     for op in ops:
         if op.op in kinds:
-            found[op.key].append(op)
-    return dict(found)
+            grouped[op.key].append(op)
+    return dict(grouped)

@@ -133,8 +133,8 @@ def _mentioned(message: str, ops: Sequence[Op]) -> list[Op]:
         for value in (op.value or {}).values():
             if isinstance(value, str) and len(value) >= _MIN_IDENTIFIER and value in words:
                 users[value].append(op)
-    found = {id(op): op for group in users.values() if len(group) <= _SHOWN for op in group}
-    return sorted(found.values(), key=attrgetter("start"))
+    mentioned = {id(op): op for group in users.values() if len(group) <= _SHOWN for op in group}
+    return sorted(mentioned.values(), key=attrgetter("start"))
 
 
 # -- models
@@ -221,7 +221,7 @@ def _judge_partition(model: Model, name: str, ops: Sequence[Op]) -> Judgement:
         )
         for op in ops
     ]
-    calls = {one.what: _call(one.op) for one in searched}
+    calls = {call.what: _call(call.op) for call in searched}
 
     def step(state: Any, what: tuple[Any, ...]) -> Any:
         call, has_result = calls[what], what[0]

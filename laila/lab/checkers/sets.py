@@ -83,7 +83,7 @@ class _Listings:
         self, added: dict[Hashable, Op], removals: Sequence[Op], lists: Sequence[Op], noun: str
     ) -> None:
         self.added, self.lists, self.noun = added, lists, noun
-        self.contents = [dict.fromkeys(hashable(one) for one in op.result) for op in lists]
+        self.contents = [dict.fromkeys(hashable(item) for item in op.result) for op in lists]
         self.wrong: set[Hashable] = set()
         """The elements that a list wrongly contains or lacks."""
         self.lost_additions: list[Op] = []
@@ -151,7 +151,7 @@ class _Listings:
                     detail = f"and began after {describe(gone)} had shown the effect of its removal"
                     report(RETURNED, element, detail, gone, self.removed[element][0])
         if len(contents) < len(op.result):
-            for element, times in Counter(hashable(one) for one in op.result).items():
+            for element, times in Counter(hashable(item) for item in op.result).items():
                 if times > 1:
                     report(DOUBLE, element, f"{times} times")
         return listed[0] if listed else None
@@ -161,8 +161,8 @@ class _Listings:
 
         If that element is not lost, also explain the first one that is.
         """
-        due = [(op.end, one) for one, op in self.first.items() if one in self.added]
-        due += [(add.end, one) for one, add in self.added.items() if add.outcome == OK]
+        due = [(op.end, element) for element, op in self.first.items() if element in self.added]
+        due += [(add.end, element) for element, add in self.added.items() if add.outcome == OK]
         due.sort(key=lambda pair: pair[0])
         required: set[Hashable] = set()
         missed: dict[Hashable, Op] = {}  # the list without the element that ended first
@@ -171,22 +171,24 @@ class _Listings:
             while index < len(due) and due[index][0] < op.start:
                 required.add(due[index][1])
                 index += 1
-            for one in required - contents.keys():
-                if one not in self.removed or self.removed[one][0].start > op.end:
-                    _keep_first(missed, one, op)
-                elif one not in self.gone or op.end < self.gone[one].end:
-                    self.gone[one] = op
-        for one, op in self.gone.items():
+            for element in required - contents.keys():
+                if element not in self.removed or self.removed[element][0].start > op.end:
+                    _keep_first(missed, element, op)
+                elif element not in self.gone or op.end < self.gone[element].end:
+                    self.gone[element] = op
+        for element, op in self.gone.items():
             # a removal that ended before a list with the element began has not removed it
-            seen = self.last_seen.get(one, -math.inf)
-            if seen <= op.end and not any(seen <= by.end and by.start <= op.end for by in self.removed[one]):
-                _keep_first(missed, one, op)
+            seen = self.last_seen.get(element, -math.inf)
+            if seen <= op.end and not any(
+                seen <= by.end and by.start <= op.end for by in self.removed[element]
+            ):
+                _keep_first(missed, element, op)
         self.wrong.update(missed)
         if not missed:
             return []
-        missed = {one: missed[one] for _, one in due if one in missed}
+        missed = {element: missed[element] for _, element in due if element in missed}
         why, lost = self._explain_missing(missed, missed)
-        self.lost_additions = [self.added[one] for one in lost]
+        self.lost_additions = [self.added[element] for element in lost]
         if lost and why.anomaly != LOST_WRITE:
             return [why, self._explain_missing(lost, missed)[0]]
         return [why]
@@ -195,9 +197,11 @@ class _Listings:
         self, some: Collection[Hashable], missed: dict[Hashable, Op]
     ) -> tuple[Explanation, list[Hashable]]:
         """Explain the first list that lacks one of `some` missed elements. Also returns all that are lost."""
-        op = min((missed[one] for one in some), key=lambda op: (op.end, op.start))
-        lacking = [one for one in some if missed[one] is op]
-        acknowledged = [one for one in lacking if self.added[one].ok and self.added[one].end < op.start]
+        op = min((missed[element] for element in some), key=lambda op: (op.end, op.start))
+        lacking = [element for element in some if missed[element] is op]
+        acknowledged = [
+            element for element in lacking if self.added[element].ok and self.added[element].end < op.start
+        ]
         element = (acknowledged or lacking)[0]
         add, known = self.added[element], bool(acknowledged)
         before, was = (
@@ -211,9 +215,9 @@ class _Listings:
         # a node that listed nothing after the offender began, perhaps because it is down, shows nothing
         final = [contents for op, contents in last.values() if op.start >= why.offender.start]
         lost = [
-            one
-            for one in missed
-            if one not in self.removed and not any(one in contents for contents in final)
+            element
+            for element in missed
+            if element not in self.removed and not any(element in contents for contents in final)
         ]
         if element in lost:
             anomaly, evidence = LOST_WRITE, "no node has it at the end"

@@ -95,7 +95,9 @@ def _without_source(calls: Sequence[ModelCall], ops: Sequence[Op]) -> list[Expla
         if not (begun := bisect.bisect_right(starts.get(value := call.what[1], ()), call.end)):
             return [_explain_alone(call, calls, ops)]
         if (written := latest[value][begun - 1]) < replaced.before(call.start):
-            newer = next(one.op for one in changes if written < one.start and one.end < call.start)
+            newer = next(
+                change.op for change in changes if written < change.start and change.end < call.start
+            )
             text = f"{describe(call.op)} began after {describe(newer)} had replaced that value"
             kind = READ_WRONG if call.what[0] == READ else SWAP_WRONG
             return [lost_or_stale(Explanation.of(kind, text, (newer, call.op), call.op), ops)]
@@ -153,7 +155,7 @@ def simplified(calls: Sequence[ModelCall]) -> list[ModelCall]:
     """
     asked = {call.what[1] for call in calls if call.what[0] != WRITE}
     there = {None, *(call.what[-1] for call in calls if call.what[0] in (WRITE, SWAP))}
-    found = []
+    kept = []
     for call in calls:
         kind, new = call.what[0], call.what[-1]
         if kind == SWAP and call.open and call.what[1] not in there:
@@ -161,8 +163,8 @@ def simplified(calls: Sequence[ModelCall]) -> list[ModelCall]:
         if kind in (WRITE, SWAP) and new not in asked:
             what = (WRITE, OTHER) if kind == WRITE else (SWAP, call.what[1], OTHER)
             call = ModelCall(what, call.start, call.end, call.op)
-        found.append(call)
-    return found
+        kept.append(call)
+    return kept
 
 
 # -- explanations: the few operations that contradict each other, in words
@@ -217,14 +219,14 @@ class _Parts:
                 if call.what[0] == SWAP and call.what[1] not in asked:
                     asked.add(call.what[1])
                     front.append(call.what[1])
-        found = {id(call): call for value in asked for call in self.to[value]}
+        relevant = {id(call): call for value in asked for call in self.to[value]}
         if refusing:  # each needs at most one other value, and the earliest writes are sufficient
             count = sum(call.what[0] == KEPT for call in chosen)
-            others = (call for call in self.writes if id(call) not in found and id(call.op) not in mine)
-            found |= {id(call): call for call, _ in zip(others, range(count), strict=False)}
+            others = (call for call in self.writes if id(call) not in relevant and id(call.op) not in mine)
+            relevant |= {id(call): call for call, _ in zip(others, range(count), strict=False)}
             for value in (None, *asked, *(call.what[-1] for call in chosen if call.what[0] in (WRITE, SWAP))):
-                found |= {id(call): call for call in self.away[value]}
-        return [call for call in found.values() if id(call.op) not in mine]
+                relevant |= {id(call): call for call in self.away[value]}
+        return [call for call in relevant.values() if id(call.op) not in mine]
 
 
 def _describe_conflict(
@@ -255,12 +257,14 @@ def _describe_conflict(
 def _explain_alone(call: ModelCall, calls: Sequence[ModelCall], ops: Sequence[Op]) -> Explanation:
     """Explain a call that found a value which cannot have existed at that time."""
     op, value = call.op, call.what[1]
-    if any(one.what[0] in (WRITE, SWAP) and one.what[-1] == value for one in calls):
+    if any(other.what[0] in (WRITE, SWAP) and other.what[-1] == value for other in calls):
         kind = READ_WRONG if op.op == "read" else SWAP_WRONG
         return Explanation(
             kind, f"{describe(op)}, and no operation that had started by then explains it", (op,), op
         )
-    refused = next((one for one in ops if one.outcome == FAIL and _wrote(one) == value), None)
+    refused = next(
+        (candidate for candidate in ops if candidate.outcome == FAIL and _wrote(candidate) == value), None
+    )
     why = impossible(op, refused)
     assert why is not None
     return why

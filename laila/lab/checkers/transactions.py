@@ -81,21 +81,21 @@ class _Analysis:
     """What a history shows whatever the level: wrong reads, and the dependencies between its transactions."""
 
     def __init__(self, txns: Sequence[Op], lists: Sequence[_List]) -> None:
-        wrong_reads = [one.first_violation() for one in lists]
+        wrong_reads = [history.first_violation() for history in lists]
         commits = _commits(txns, lists)
         violations = [
-            [why for why in (wrong, one.lost(commits)) if why is not None]
-            for one, wrong in zip(lists, wrong_reads, strict=True)
+            [why for why in (wrong, history.lost(commits)) if why is not None]
+            for history, wrong in zip(lists, wrong_reads, strict=True)
         ]
         self.violations = [why for explanations in violations for why in explanations]
         committed = {number for number, op in enumerate(txns) if op.ok}
-        committed.update(one.writers[element] for one in lists for element in one.places)
+        committed.update(history.writers[element] for history in lists for element in history.places)
         self.lists, self.graph = lists, Dependencies(txns, committed)
         for key_list, explanations in zip(lists, violations, strict=True):
             # a list with a violation has no order, and would give cycles that never happened
             if not explanations:
                 self.violations += key_list.connect(self.graph, committed)
-        seen, self.missed = map(sum, zip(*(one.visibility() for one in lists), (0, 0), strict=True))
+        seen, self.missed = map(sum, zip(*(history.visibility() for history in lists), (0, 0), strict=True))
         self.vacuous = _why_vacuous(txns, lists, seen, self.missed)
 
     def check(self, level: Level, limit: int | None = None) -> tuple[list[Explanation], str]:
@@ -148,11 +148,11 @@ def _commits(ops: Sequence[Op], lists: Sequence[_List]) -> dict[int, float]:
 
 
 def _by_kind(
-    check: str, found: Iterable[Explanation], operations: int, lost: Sequence[Op]
+    check: str, anomalies: Iterable[Explanation], operations: int, lost: Sequence[Op]
 ) -> list[Judgement]:
     """Create a judgement for each kind. Reports add up their operations, so all but the first count only their own."""
     kinds: dict[str, list[Explanation]] = defaultdict(list)
-    for why in sorted(found, key=lambda why: why.offender.end):
+    for why in sorted(anomalies, key=lambda why: why.offender.end):
         kinds[why.kind].append(why)
     counts = [len(explanations[0].operations) for explanations in kinds.values()]
     counts[:1] = [max(operations - sum(counts[1:]), own) for own in counts[:1]]

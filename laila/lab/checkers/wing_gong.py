@@ -237,7 +237,9 @@ class _Search:
                 impossible.append(self.actions[number])
             number += 1
         enabling = [
-            one for one in possible if any(step(one[1], what) is not IMPOSSIBLE for what in impossible)
+            option
+            for option in possible
+            if any(step(option[1], what) is not IMPOSSIBLE for what in impossible)
         ]
         enabling.reverse()
         return enabling
@@ -294,11 +296,11 @@ def _already_visited(known: list[int], used: int) -> bool:
 def _previous_twins(opened: Sequence[ModelCall]) -> list[int]:
     """Return for each open call the previous identical one, or -1."""
     last: dict[tuple[Hashable, ...], int] = {}
-    found = []
+    twins = []
     for number, call in enumerate(opened):
-        found.append(last.get(call.what, -1))
+        twins.append(last.get(call.what, -1))
         last[call.what] = number
-    return found
+    return twins
 
 
 # -- the smallest explanation: from calls without a valid order, find a few that already have none

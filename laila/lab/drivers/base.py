@@ -278,7 +278,7 @@ def require_state(
     """Return the state of a node. Raises LabError ("cannot `action` …") unless it is one of `states`."""
     allowed = states if isinstance(states, tuple) else (states,)
     if (state := driver.state(name)) not in allowed:
-        expected = " or ".join(one.value for one in allowed)
+        expected = " or ".join(candidate.value for candidate in allowed)
         raise LabError(f"cannot {action} {name}: it is {state.value}, not {expected}")
     return state
 

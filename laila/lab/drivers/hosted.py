@@ -148,16 +148,16 @@ class HostedDriver(Driver):
 
     def _node_files(self) -> dict[str, dict[str, tuple[str, int]]]:
         """The files of each node and of its client, as `Supervisor.make` takes them."""
-        contents, client, found = launch.RunFiles(), self.topology.client, {}
+        contents, client, by_path = launch.RunFiles(), self.topology.client, {}
         of_client = read_files(client) if client is not None and client.where == BESIDE else {}
         for node in self.topology.all_nodes:
             files = {f"files/{name}": file for name, file in contents.of(node).items()}
             files |= {f"client/{name}": launch.NodeFile(data, True) for name, data in of_client.items()}
-            found[node.name] = {
+            by_path[node.name] = {
                 path: (base64.b64encode(file.data).decode(), 0o700 if file.executable else 0o600)
                 for path, file in files.items()
             }
-        return found
+        return by_path
 
     def _argv(self, name: str, argv: Sequence[str]) -> list[str]:
         """Run the command of the topology's package as a module, because a host need not have it on its PATH."""
@@ -216,13 +216,13 @@ class HostedSdkOutput(SdkOutput):
         self._request = request
 
     def read(self) -> Mapping[str, bytes | LabError]:
-        found: dict[str, bytes | LabError] = {}
+        outputs: dict[str, bytes | LabError] = {}
         for name in self._names:
             try:
-                found[name] = read_chunks(self._request, name, "assertions", stop_after=MAX_SDK_OUTPUT)
+                outputs[name] = read_chunks(self._request, name, "assertions", stop_after=MAX_SDK_OUTPUT)
             except LabError as error:
-                found[name] = error
-        return found
+                outputs[name] = error
+        return outputs
 
 
 class HostedClocks(Clocks):

@@ -257,7 +257,7 @@ class Fault(abc.ABC):
     """The fault is over once it has had its effect, so the default duration does not apply."""
 
     def __init_subclass__(cls, kind: str = "") -> None:
-        own = {name: one for name, one in vars(cls).items() if isinstance(one, Option)}
+        own = {name: attribute for name, attribute in vars(cls).items() if isinstance(attribute, Option)}
         cls.options = {**cls.options, **own}
         if kind:
             text = " ".join((cls.__doc__ or "").partition("\n\n")[0].split())
@@ -361,8 +361,8 @@ class Fault(abc.ABC):
         function, so that the message can include the last observation.
         """
         timeout = timeout or self.context.proof_timeout
-        if found := wait_until(probe, timeout):
-            return found
+        if evidence := wait_until(probe, timeout):
+            return evidence
         what = waiting_for if isinstance(waiting_for, str) else waiting_for()
         raise error(f"{self.spec}: waited {timeout:g} s for {what}")
 

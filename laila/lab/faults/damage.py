@@ -226,16 +226,16 @@ class Damage(NodeFault):
         """
 
         def caught() -> list[str]:
-            if not (found := self._snapshot(name)) or unsupported_reason(self.driver, Pausing):
-                return found
+            if not (descriptions := self._snapshot(name)) or unsupported_reason(self.driver, Pausing):
+                return descriptions
             self.driver.require(Pausing).pause(name)
-            found = []
+            descriptions = []
             try:
-                found = self._snapshot(name)
+                descriptions = self._snapshot(name)
             finally:
-                if not found:
+                if not descriptions:
                     self.driver.require(Pausing).resume(name)
-            return found
+            return descriptions
 
         return wait_until(caught, self.context.proof_timeout, interval=0.1)
 
@@ -263,13 +263,13 @@ class Damage(NodeFault):
 
     def _states(self, name: str) -> list[tuple[FileEdit, str]]:
         """Each damaged region of a node, and its state now."""
-        edits, found = self._edits[name], []
+        edits, states = self._edits[name], []
         args = [word for edit in edits for word in (edit.path, edit.offset, edit.span, edit.length)]
         for edit, line in zip(edits, _run_script(self.driver, name, _INSPECT, *args), strict=True):
             region, same_length = line.split()
             other = _INTACT if same_length == edit.good else _CHANGED
-            found.append((edit, {edit.bad: _DAMAGED, GONE: _REMOVED}.get(region, other)))
-        return found
+            states.append((edit, {edit.bad: _DAMAGED, GONE: _REMOVED}.get(region, other)))
+        return states
 
     def _prove_node(self, name: str) -> str:
         """Report each file, and whether it is still damaged. `inject` has checked that each file changed."""

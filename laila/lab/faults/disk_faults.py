@@ -155,7 +155,9 @@ class DiskFull(NodeFault, kind="disk-full"):
         for name, path in facts.get("ballast", {}).items():
             volume, state = facts["volume"], driver.state
             running = [
-                one for one in (name, *(facts["nodes"] if volume else ())) if state(one) is NodeState.RUNNING
+                user
+                for user in (name, *(facts["nodes"] if volume else ()))
+                if state(user) is NodeState.RUNNING
             ]
             if running:
                 run_script(driver, running[0], f"remove the ballast {path}", 'rm -f "$1"', path)
@@ -214,14 +216,14 @@ def _volume_mib(driver: Driver, node: str, name: str) -> int:
 
 def _fillable_volume(driver: Driver) -> str:
     """The first volume that can be filled; empty if there is none."""
-    found = [
+    fillable = [
         (node, volume.name) for node in driver.topology.names for volume in driver.topology.volumes_of(node)
     ]
-    return next((name for node, name in found if _volume_mib(driver, node, name)), "")
+    return next((name for node, name in fillable if _volume_mib(driver, node, name)), "")
 
 
 def _mounts(driver: Driver, node: str, volume: str) -> bool:
-    return any(one.name == volume for one in driver.topology.volumes_of(node))
+    return any(mounted.name == volume for mounted in driver.topology.volumes_of(node))
 
 
 class _MountFault(NodeFault):
@@ -239,8 +241,8 @@ class _MountFault(NodeFault):
         self._mounted_by: dict[str, AgentClient] = {}
         volume = self.volume
         for name in self.nodes if volume else ():
-            others = [one for one in self.driver.topology.names if one != name]
-            shared = [one for one in others if _mounts(self.driver, one, volume)]
+            others = [other for other in self.driver.topology.names if other != name]
+            shared = [other for other in others if _mounts(self.driver, other, volume)]
             if self.driver.files.volume(name, volume).read_only_of:
                 raise BadConfig(f"{spec}: {name} already mounts {volume} read-only")
             if shared and self.driver.require(Mounts).shared:

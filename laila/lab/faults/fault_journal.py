@@ -104,13 +104,13 @@ def heal(fault: Fault, entry: JournalEntry) -> None:
 
 def open_entries(run: Run) -> list[JournalEntry]:
     """Faults that are not healed yet, oldest first. Other processes may heal some meanwhile."""
-    found = []
+    entries = []
     for path in run.path.glob(f"{_DIRECTORY}/*.json"):
         with suppress(FileNotFoundError):
             written, fields = path.stat().st_mtime, json.loads(path.read_text(encoding="utf-8"))
             fields["nodes"] = tuple(fields["nodes"])
-            found.append((written, path, JournalEntry(path, **fields)))
-    return [entry for _, _, entry in sorted(found, key=lambda one: one[:2])]
+            entries.append((written, path, JournalEntry(path, **fields)))
+    return [entry for _, _, entry in sorted(entries, key=lambda item: item[:2])]
 
 
 def affected(run: Run, kinds: Collection[str], but: str = "") -> dict[str, str]:

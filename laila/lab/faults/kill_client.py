@@ -114,7 +114,7 @@ class KillClient(Fault, kind="kill-client"):
                     )
                 time.sleep(0.002)
             self._victims.append(victim)
-            self.nodes = tuple(dict.fromkeys(one.node for one in self._victims))
+            self.nodes = tuple(dict.fromkeys(victim.node for victim in self._victims))
             self._kill(victim)
 
     def _targets(self) -> Mapping[str, tuple[str, int]]:

@@ -266,7 +266,10 @@ class NoFiles(NodeFault, kind="nofile"):
 
     def _facts(self) -> dict[str, Any]:
         return {
-            "limits": {name: {one.id: one.soft for one in found} for name, found in self._baseline.items()}
+            "limits": {
+                name: {process.id: process.soft for process in processes}
+                for name, processes in self._baseline.items()
+            }
         }
 
     def _inject_into(self, name: str) -> None:
@@ -317,7 +320,7 @@ class NoFiles(NodeFault, kind="nofile"):
 
     def _prove_node_healed(self, name: str) -> str:
         """Check that each process has its former limit, and that the port answers."""
-        was = {one.id: one.soft for one in self._baseline.get(name, ())}
+        was = {process.id: process.soft for process in self._baseline.get(name, ())}
         self.wait_until_running(name)
         now = open_files(self.driver, name)
         for files in now:

@@ -263,25 +263,27 @@ class NetworkFault(Fault):
         error: type[LabError] = FaultHadNoEffect,
     ) -> dict[Route, T]:
         """Measure the routes in parallel until each has passed once. Returns the results."""
-        found: dict[Route, T] = {}
+        results: dict[Route, T] = {}
 
         def failing() -> dict[Route, T]:
-            return {route: one for route, one in found.items() if not is_expected(one)}
+            return {route: result for route, result in results.items() if not is_expected(result)}
 
         def done() -> bool:
-            found.update(in_parallel(measure, failing() or routes))
+            results.update(in_parallel(measure, failing() or routes))
             return not failing()
 
         self.wait_for(done, error, lambda: f"{waiting_for} on {shown([*failing()])} ({_counted(failing())})")
-        return found
+        return results
 
     def _connect(self, routes: Sequence[Route], error: type[LabError] = FaultHadNoEffect) -> str:
         """Wait until all of them connect."""
         dial = partial(self.control.dial, timeout=CONNECT_TIMEOUT)
-        found = self._until_all(self._sample(routes), dial, lambda one: one.ok, "new connections", error)
-        if not found:
+        results = self._until_all(
+            self._sample(routes), dial, lambda result: result.ok, "new connections", error
+        )
+        if not results:
             return "new connections could not be measured"
-        slowest = max(one.seconds for one in found.values())
+        slowest = max(result.seconds for result in results.values())
         return f"new connections answer within {slowest * 1000:.1f} ms"
 
     def _check_others(self) -> str:
@@ -298,21 +300,21 @@ class NetworkFault(Fault):
         affected = self.selection.affected
         running = routes or self._sample(affected)
         senders = set() if running else self._running()
-        found = self._until_all(
+        results = self._until_all(
             running or [route for route in affected if route[0] in senders][:_MAX_PROBED],
             partial(self.control.dial, timeout=SILENCE_TIMEOUT),
             lambda dial: not dial.ok and (not wanted or dial.outcome in wanted),
             "new connections to fail",
         )
-        return _counted(found) if running else "its nodes are not running"
+        return _counted(results) if running else "its nodes are not running"
 
     def _ping_all(self, wanted: str, error: type[LabError] = FaultHadNoEffect) -> str:
         """Wait until each kept connection does what is wanted: ANSWERED or RESET."""
         routes, ping = self._kept_routes(), partial(self.control.ping, timeout=2.0)
-        found = self._until_all(
+        results = self._until_all(
             routes, ping, lambda message: message == wanted, f"open connections to be {wanted}", error
         )
-        return f"{len(found)} of {len(found)} open connections {wanted}"
+        return f"{len(results)} of {len(results)} open connections {wanted}"
 
     def _measure(
         self,
@@ -325,16 +327,18 @@ class NetworkFault(Fault):
         """Measure a number on each route until it falls within the bounds. Returns the numbers."""
         minimum, maximum = bounds
         wanted = f"{minimum:g} to {maximum:g}{unit}"
-        found = self._until_all(routes, number, lambda one: minimum <= one <= maximum, wanted, error)
-        return ", ".join(f"{shown([route])} {one:.1f}{unit}" for route, one in found.items()) or "none"
+        values = self._until_all(routes, number, lambda value: minimum <= value <= maximum, wanted, error)
+        return ", ".join(f"{shown([route])} {value:.1f}{unit}" for route, value in values.items()) or "none"
 
 
 def _names_test(driver: Driver, spec: FaultSpec | None) -> bool:
     return spec is not None and any(driver.topology.test_name in group for group in spec.groups)
 
 
-def _counted(found: Mapping[Route, object]) -> str:
-    return ", ".join(f"{count} {one}" for one, count in sorted(Counter(map(str, found.values())).items()))
+def _counted(results: Mapping[Route, object]) -> str:
+    return ", ".join(
+        f"{count} {result}" for result, count in sorted(Counter(map(str, results.values())).items())
+    )
 
 
 class Partition(NetworkFault, kind="partition"):

@@ -143,7 +143,7 @@ class PacketControl:
         drops_all = effect.rule == Effect({}).rule and not (effect.tcp_flags or effect.once)
         if not drops_all or node not in self._context.driver.run.facts.get(interception.FACT, ()):
             return []
-        ips = {name: one.ips for name, one in addresses.items()}
+        ips = {name: address.ips for name, address in addresses.items()}
         if any({node, self._test} == set(route) for route in routes):
             ips[self._test] = self._packets.test_ips(node)
         return packet_rules.behind_relay(node, routes, ips)
@@ -323,9 +323,9 @@ class PacketControl:
         near = self._packets.subnets(route[0])
         return sorted(
             self._ips.get(route[1], ()),
-            key=lambda one: (
-                one != self._working_address.get(route),
-                not any(ip_address(one) in net for net in near),
+            key=lambda pair: (
+                pair != self._working_address.get(route),
+                not any(ip_address(pair) in net for net in near),
             ),
         )
 

@@ -75,10 +75,12 @@ class Match:
             return []
         protocol = "tcp" if tcp_flags else self.protocol
         count = f"{_NOT_A_PROBE} -m comment --comment {label(self.route)}"
-        parts = [(one, count) for one in ([protocol] if protocol else _PROTOCOLS)] + [(protocol, action)]
+        parts = [(matched, count) for matched in ([protocol] if protocol else _PROTOCOLS)] + [
+            (protocol, action)
+        ]
         return [
-            " ".join(filter(None, (self.addresses, one and f"-p {one}", self.ports, tcp_flags, last)))
-            for one, last in parts
+            " ".join(filter(None, (self.addresses, matched and f"-p {matched}", self.ports, tcp_flags, last)))
+            for matched, last in parts
         ]
 
     def exemption(self) -> str:

@@ -90,9 +90,9 @@ class PowerLoss(NodeFault, kind="power-loss"):
             ):
                 self._disks[directory.disk] = directory
         self._unaffected = [
-            f"{one.path} of {one.node} {one.why or 'is only part of a volume'}"
-            for one in storage
-            if one.disk not in self._disks
+            f"{volume.path} of {volume.node} {volume.why or 'is only part of a volume'}"
+            for volume in storage
+            if volume.disk not in self._disks
         ]
         if not self._disks:
             raise FaultHadNoEffect(f"{self.spec}: no disk can lose power: {'; '.join(self._unaffected)}")
@@ -125,12 +125,12 @@ class PowerLoss(NodeFault, kind="power-loss"):
 
     def _difference(self, place: Path) -> str:
         """How the test files differ from what a power loss leaves; empty when they do not."""
-        found = {file.suffix: file.read_bytes() for file in place.glob(f"{_TEST_FILE}.*")}
-        if found.get(".kept") != self._fsynced:
+        contents = {file.suffix: file.read_bytes() for file in place.glob(f"{_TEST_FILE}.*")}
+        if contents.get(".kept") != self._fsynced:
             return "data written with fsync is missing or changed"
-        if found.get(".over") != self._fsynced:
+        if contents.get(".over") != self._fsynced:
             return "data overwritten without fsync has changed"
-        return "data written without fsync is still there" if found.get(".new") else ""
+        return "data written without fsync is still there" if contents.get(".new") else ""
 
     def _prove_node(self, name: str) -> str:
         self._processes.prove_state(NodeState.EXITED, name)

@@ -77,8 +77,8 @@ def run_script(
 def reason(output: Output) -> str:
     """Return the errno name from a failed program's output, such as ENOSPC, or else its last line."""
     message = (output.stdout + output.stderr).decode("utf-8", "replace")
-    found = next((word for text, word in _ERRNOS.items() if text in message), "")
-    return found or last_line(message, f"exit code {output.code}")
+    known = next((word for text, word in _ERRNOS.items() if text in message), "")
+    return known or last_line(message, f"exit code {output.code}")
 
 
 # -- processes
@@ -122,7 +122,9 @@ def process_tree(driver: Driver, name: str) -> list[ProcessInfo]:
         raise LabError(f"the main process of {name} is not visible on the node{': ' * bool(stderr)}{stderr}")
     processes = [main]
     for process in processes:  # the list grows in the loop
-        processes += [one for one in seen.values() if one.parent == process.pid and one not in processes]
+        processes += [
+            child for child in seen.values() if child.parent == process.pid and child not in processes
+        ]
     return processes
 
 

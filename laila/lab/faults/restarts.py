@@ -113,7 +113,7 @@ class RestartWatch:
     def discard(self, follower: Follower) -> None:
         """Stop following a fault. Waits for any reapplication in progress, so that the fault can be healed safely."""
         with self._lock:
-            self._followers = [one for one in self._followers if one is not follower]
+            self._followers = [other for other in self._followers if other is not follower]
 
     def update(self) -> None:
         """Reapply the faults to nodes that have restarted. Raises LabError if the nodes cannot be queried."""
@@ -121,7 +121,9 @@ class RestartWatch:
             if self._followers:
                 read_at, starts = time.monotonic(), start_ids(self._driver, self._names)
                 # A pause comes last, because other faults run programs on the node.
-                for follower in sorted(self._followers, key=lambda one: one.fault.freezes_clients):
+                for follower in sorted(
+                    self._followers, key=lambda candidate: candidate.fault.freezes_clients
+                ):
                     follower.update(starts, read_at)
 
     @contextmanager

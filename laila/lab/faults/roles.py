@@ -64,21 +64,21 @@ class Roles:
         """The running nodes that have the role, in a seeded random order. Raises LabError for a missing command."""
         if role not in self._holders:
             self._answers[role] = answers = in_parallel(partial(self.query, role), self._context.names)
-            found = [node for node, why in answers.items() if not why]
-            self._holders[role] = self._context.rng.sample(found, len(found)) if found[1:] else found
+            holders = [node for node, why in answers.items() if not why]
+            self._holders[role] = self._context.rng.sample(holders, len(holders)) if holders[1:] else holders
         return self._holders[role]
 
     def need(self, role: str, spec: FaultSpec, count: int = 1, but: Collection[str] = ()) -> list[str]:
         """Wait until `count` nodes other than those in `but` have the role, and return them. Raises Unrecovered."""
 
         def enough() -> list[str]:
-            found = [node for node in self.holders(role) if node not in but]
-            if len(found) < count:
+            candidatesrs = [node for node in self.holders(role) if node not in but]
+            if len(candidatesrs) < count:
                 del self._holders[role]
-            return found if len(found) >= count else []
+            return candidatesrs if len(candidatesrs) >= count else []
 
-        if found := wait_until(enough, timeout := timeout_of(self._context, spec), interval=POLL_INTERVAL):
-            return found
+        if holders := wait_until(enough, timeout := timeout_of(self._context, spec), interval=POLL_INTERVAL):
+            return holders
         few = "no node" if count == 1 else f"fewer than {count} nodes"
         raise Unrecovered(f"{spec}: {few} had the role {role} for {timeout:g} s ({self.answers(role)})")
 
@@ -106,10 +106,10 @@ class Roles:
             role = target.removeprefix(EVERY)
             if target in self._context.names or role not in self._context.role_names:
                 return (target,)
-            found = sorted(self.need(role, spec, but=taken), key=rank)
-            found = found[:1] if role == target else sorted(found)
-            taken.update(found)
-            return found
+            holders = sorted(self.need(role, spec, but=taken), key=rank)
+            holders = holders[:1] if role == target else sorted(holders)
+            taken.update(holders)
+            return holders
 
         groups = tuple(tuple(node for target in group for node in nodes(target)) for group in spec.groups)
         return replace(spec, groups=groups)

@@ -227,8 +227,8 @@ class _Turn:
         now = time.monotonic()
         for wait, nodes in zip(waiting, holders, strict=True):
             role = wait.event.removeprefix(NEW)
-            if found := sorted(nodes - wait.known):
-                text = f"{found[0]} had the role {role} within {now - wait.since:.1f} s"
+            if new := sorted(nodes - wait.known):
+                text = f"{new[0]} had the role {role} within {now - wait.since:.1f} s"
                 self.context.progress(f"{wait.spec}: {text}")
                 if wait.record is not None:
                     wait.record.proof += f"; {text}"

@@ -123,11 +123,11 @@ def judge(records: Iterable[AssertionRecord]) -> list[Judgement]:
     """Return the judgements of all properties, each named after its message; none if there are no records."""
     properties: dict[tuple[str, str], list[Assertion]] = defaultdict(list)
     judgements = []
-    for one in records:
-        if isinstance(one, Assertion):
-            properties[one.check, one.message].append(one)
+    for record in records:
+        if isinstance(record, Assertion):
+            properties[record.check, record.message].append(record)
         else:
-            judgements.append(conclude(READABLE, one.service, 0, reason=one.error))
+            judgements.append(conclude(READABLE, record.service, 0, reason=record.error))
     for (check, message), assertions in sorted(properties.items()):
         judgements += _judge_property(check, message, assertions)
     return [replace(judgement, workload=WORKLOAD) for judgement in judgements]
@@ -152,16 +152,20 @@ def _judge_property(check: str, message: str, assertions: Sequence[Assertion]) -
         yield conclude(SOMETIMES, f'"{message}" is reached', 0, reason=reason)
 
 
-def _explain(one: Assertion) -> Explanation:
-    text = f'"{one.message}" was {"false" if one.check == ALWAYS else "reached"} {one.place}'
-    if one.end <= 0:
+def _explain(assertion: Assertion) -> Explanation:
+    text = (
+        f'"{assertion.message}" was {"false" if assertion.check == ALWAYS else "reached"} {assertion.place}'
+    )
+    if assertion.end <= 0:
         text += " before this run began"
-    if details := one.fields.get("details"):
+    if details := assertion.fields.get("details"):
         shown = _printable(json.dumps(details, ensure_ascii=False))
         text += f", with the details {shown[:MAX_DETAILS]}{'…' if len(shown) > MAX_DETAILS else ''}"
-    start, end = max(0.0, one.start), max(0.0, one.end)
-    op = Op(one.service, one.service, "assert", one.check, one.message, False, start, end)
-    return Explanation(f'failed assertion "{one.message}"', text, (op,), op)
+    start, end = max(0.0, assertion.start), max(0.0, assertion.end)
+    op = Op(
+        assertion.service, assertion.service, "assert", assertion.check, assertion.message, False, start, end
+    )
+    return Explanation(f'failed assertion "{assertion.message}"', text, (op,), op)
 
 
 def _printable(text: str) -> str:

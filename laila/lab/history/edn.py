@@ -105,10 +105,10 @@ def _map(items: list[Any]) -> dict[str, Any]:
         raise ValueError("a map has a key without a value")
     # not JSON: it would escape the quotes of inner keys, and double their length at each level of maps as keys
     keys = [key if type(key) is str else f"<{_flat(key)}>" for key in items[::2]]
-    found = dict(zip(keys, items[1::2], strict=True))
-    if len(found) < len(keys):
+    mapping = dict(zip(keys, items[1::2], strict=True))
+    if len(mapping) < len(keys):
         raise ValueError("a map has a duplicate key")
-    return found
+    return mapping
 
 
 def _flat(value: Any) -> str:

@@ -165,7 +165,9 @@ def _has_keys(pairs: Sequence[_Pair]) -> bool:
     if values := [pair.value for pair in pairs if pair.function in telling]:
         return all(map(_is_pair, values))
     swaps = [pair.value for pair in pairs if pair.function == "cas"]
-    return bool(swaps) and all(_is_pair(one) and list(map(_is_pair, one)) == [False, True] for one in swaps)
+    return bool(swaps) and all(
+        _is_pair(swap) and list(map(_is_pair, swap)) == [False, True] for swap in swaps
+    )
 
 
 def _operation(pair: _Pair, functions: Mapping[str, str], keys: dict[str, Any] | None) -> Op:

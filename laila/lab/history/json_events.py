@@ -51,14 +51,14 @@ def _skip(text: str, position: int) -> int:
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    if len(found := dict(pairs)) < len(pairs):
+    if len(mapping := dict(pairs)) < len(pairs):
         raise ValueError("an object has a duplicate key")
-    return found
+    return mapping
 
 
 def _depth(value: Any) -> int:
     depth, level = 0, [value]
-    while collections := [one for one in level if type(one) in (list, dict)]:
+    while collections := [value for value in level if type(value) in (list, dict)]:
         level = [
             item
             for collection in collections

@@ -98,7 +98,7 @@ def _check_options(model: str, options: JudgeOptions) -> None:
             raise BadConfig(f"{flag} requires --as {required}")
 
 
-def _with_indexes(one: Judgement) -> Judgement:
+def _with_indexes(judgement: Judgement) -> Judgement:
     """Reword a judgement of a history whose times are the indexes of its events, not seconds."""
 
     def reword(text: str) -> str:
@@ -107,9 +107,9 @@ def _with_indexes(one: Judgement) -> Judgement:
     why, loss = (
         explanation
         and replace(explanation, text=reword(explanation.text), evidence=reword(explanation.evidence))
-        for explanation in (one.why, one.loss)
+        for explanation in (judgement.why, judgement.loss)
     )
-    return replace(one, why=why, loss=loss, reason=reword(one.reason))
+    return replace(judgement, why=why, loss=loss, reason=reword(judgement.reason))
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,14 +176,16 @@ def _no_operations(path: Path) -> BadConfig:
     )
 
 
-def _text(found: Sequence[Judgement], untested: int, nemesis: Sequence[tuple[int, str]], by_key: bool) -> str:
+def _text(
+    judgements: Sequence[Judgement], untested: int, nemesis: Sequence[tuple[int, str]], by_key: bool
+) -> str:
     """Format the judgements. With `by_key`, each covers one key; otherwise each covers one kind of anomaly."""
-    keys = f" on {len(found):,} keys" if by_key and len(found) > 1 else ""
-    count = sum(one.operations for one in found)
-    lines = [f"{worst(found).value}: {count:,} operations{keys}, {found[0].check}"]
+    keys = f" on {len(judgements):,} keys" if by_key and len(judgements) > 1 else ""
+    count = sum(judgement.operations for judgement in judgements)
+    lines = [f"{worst(judgements).value}: {count:,} operations{keys}, {judgements[0].check}"]
     if untested:
         lines[0] += f"; {untested:,} more keys have nothing to judge"
-    bad = [one for one in found if one.verdict is not Verdict.OK or one.excuses]
+    bad = [judgement for judgement in judgements if judgement.verdict is not Verdict.OK or judgement.excuses]
     for judgement in bad[:MAX_LISTED]:
         detail = judgement.why or judgement.reason or judgement.excuses
         first = f" (the first of {judgement.violations:,} violations)" if judgement.violations > 1 else ""
@@ -196,5 +198,5 @@ def _text(found: Sequence[Judgement], untested: int, nemesis: Sequence[tuple[int
             lines.append(f"  later, {judgement.loss}")
     if len(bad) > MAX_LISTED:
         lines.append(f"and {len(bad) - MAX_LISTED:,} more; --json lists all")
-    lines += [one.remark for one in found if one.remark]
+    lines += [judgement.remark for judgement in judgements if judgement.remark]
     return "\n".join(lines)

@@ -39,12 +39,12 @@ def _judge(ops: Sequence[Op], key: str, bounds: Bounds) -> Judgement:
         # an unanswered change that no get shows need not have happened
         if op.ok or any(op.value in result for result in model.results)
     ]
-    found = search(model.state(""), model.step, calls, bounds, cumulative=True)
+    outcome = search(model.state(""), model.step, calls, bounds, cumulative=True)
     count = sum(op.ok for op in ops)
-    if found.blocked is not None:
-        return conclude(CHECK, key, count, [_explain(found.blocked.op, gets, changes)])
+    if outcome.blocked is not None:
+        return conclude(CHECK, key, count, [_explain(outcome.blocked.op, gets, changes)])
     tested = gets and changes and min(op.end for op in changes) < max(op.start for op in gets)
-    return conclude(CHECK, key, count, reason=found.reason or ("" if tested else UNTESTED))
+    return conclude(CHECK, key, count, reason=outcome.reason or ("" if tested else UNTESTED))
 
 
 class _Model:

@@ -57,20 +57,20 @@ def judge_history(lines: Iterable[str | bytes]) -> list[Judgement]:
     """Judge every workload, in the order in which they first appear; damaged lines come last."""
     saved = read(lines)
     judged = [(workload, _judge(workload, saved)) for workload in saved.options]
-    found = [replace(judgement, workload=name) for name, judgements in judged for judgement in judgements]
-    found += assertions.judge(saved.sdk_assertions)
+    named = [replace(judgement, workload=name) for name, judgements in judged for judgement in judgements]
+    named += assertions.judge(saved.sdk_assertions)
     if saved.damaged:
         why = f"line {saved.damaged[0][0]} cannot be read and may hold the missing operation; without it"
-        found = [*(mark_uncertain(judgement, why) for judgement in found), *_damaged_lines(saved.damaged)]
+        named = [*(mark_uncertain(judgement, why) for judgement in named), *_damaged_lines(saved.damaged)]
     if saved.incomplete:
-        return as_incomplete(found)
-    return found or [conclude(CHECK, "", 0, reason="it contains no workload operations")]
+        return as_incomplete(named)
+    return named or [conclude(CHECK, "", 0, reason="it contains no workload operations")]
 
 
-def as_incomplete(found: Iterable[Judgement]) -> list[Judgement]:
+def as_incomplete(judgements: Iterable[Judgement]) -> list[Judgement]:
     """Return a judgement that the history is incomplete, followed by the others with violations made unknown."""
     reason = f"the history is incomplete, because its run was killed or the file was truncated: {INCOMPLETE}"
-    uncertain = (mark_uncertain(judgement, f"{INCOMPLETE}; without them") for judgement in found)
+    uncertain = (mark_uncertain(judgement, f"{INCOMPLETE}; without them") for judgement in judgements)
     return [conclude(CHECK, "last line", 0, reason=reason), *uncertain]
 
 
@@ -154,13 +154,13 @@ def _judge(workload: str, saved: SavedHistory) -> list[Judgement]:
     return judge.judge(ops)
 
 
-def mark_uncertain(one: Judgement, because: str) -> Judgement:
+def mark_uncertain(judgement: Judgement, because: str) -> Judgement:
     """Turn an illegal verdict into an unknown one, because the history is incomplete."""
-    if one.why is None:
-        return one
-    reason = f"{because}: {one.why.kind}: {one.why.text}"
+    if judgement.why is None:
+        return judgement
+    reason = f"{because}: {judgement.why.kind}: {judgement.why.text}"
     return replace(
-        one, verdict=Verdict.UNKNOWN, why=None, loss=None, affected=(), violations=0, reason=reason
+        judgement, verdict=Verdict.UNKNOWN, why=None, loss=None, affected=(), violations=0, reason=reason
     )
 
 

@@ -121,10 +121,10 @@ class HistorySummary:
         self.counts[f"{workload} {op.op} {op.outcome}"] += 1
         self._add((workload, op))
 
-    def _add(self, one: Invoked) -> None:
-        (self.succeeded if one[1].outcome == OK else self.unsuccessful).add(one)
-        if one[1].outcome != OK:
-            self.errors.add(one[1])
+    def _add(self, invoked: Invoked) -> None:
+        (self.succeeded if invoked[1].outcome == OK else self.unsuccessful).add(invoked)
+        if invoked[1].outcome != OK:
+            self.errors.add(invoked[1])
 
 
 class History(HistorySummary, Closable):

@@ -408,12 +408,12 @@ def hold(number: int, seconds: float, jitter: float, pace: float) -> None:
 
 def attributes(message: bytes) -> dict[int, bytes]:
     """Return a packet message's attributes by number: 1 holds the packet id, and 10 its first bytes."""
-    found, at = dict[int, bytes](), 20
+    by_type, at = dict[int, bytes](), 20
     while at + 4 <= len(message):
         size, attribute = struct.unpack_from("=HH", message, at)
-        found[attribute] = message[at + 4 : at + size]
+        by_type[attribute] = message[at + 4 : at + size]
         at += max(4, (size + 3) & ~3)
-    return found
+    return by_type
 
 
 def flow_of(head: bytes) -> tuple[bytes, int]:
@@ -654,9 +654,9 @@ def _socket(written: str) -> tuple[str, int]:
     packed = struct.pack(
         f"={len(address) // 8}I", *(int(address[n : n + 8], 16) for n in range(0, len(address), 8))
     )
-    found = ipaddress.ip_address(packed)
-    mapped = found.ipv4_mapped if isinstance(found, ipaddress.IPv6Address) else None
-    return str(mapped or found), int(port, 16)
+    ip = ipaddress.ip_address(packed)
+    mapped = ip.ipv4_mapped if isinstance(ip, ipaddress.IPv6Address) else None
+    return str(mapped or ip), int(port, 16)
 
 
 # -- the agent
@@ -992,8 +992,8 @@ def main() -> int:
     agent = Agent(args.pid, args.lease, Tables(args.spare, args.book, disabled=args.measure_only))
     serve(agent)
     failed = agent.undo_all()
-    for one in failed:
-        print(f"fault agent: could not undo {one}", file=sys.stderr)
+    for failure in failed:
+        print(f"fault agent: could not undo {failure}", file=sys.stderr)
     sys.stderr.flush()
     os._exit(1 if failed else 0)  # does not wait for threads that still measure
 

@@ -68,11 +68,11 @@ def _first_process(owner: str) -> int:
 
 
 def _threads(container: str) -> set[int]:
-    found = set()
+    thread_ids = set()
     for pid in processes(container):
         with contextlib.suppress(OSError):  # it has just exited
-            found |= {int(path.name) for path in (_PROC / str(pid) / "task").iterdir()}
-    return found
+            thread_ids |= {int(path.name) for path in (_PROC / str(pid) / "task").iterdir()}
+    return thread_ids
 
 
 def _ptrace(request: int, thread: int, data: int = 0) -> None:

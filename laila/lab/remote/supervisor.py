@@ -222,12 +222,12 @@ def mounted(below: Path, device: str = "", process: str = "self") -> list[Path]:
         return []  # no /proc here, and nothing of ours is mounted; or the process ended
     below, entries = below.resolve(), [line.split()[:2] for line in lines]
     # In this list a space is \040.
-    found = [
+    points = [
         re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), place)
         for what, place in entries
         if not device or what == device
     ]
-    return [Path(place) for place in found if Path(place).is_relative_to(below)]
+    return [Path(place) for place in points if Path(place).is_relative_to(below)]
 
 
 def unmount(below: Path) -> list[str]:
@@ -545,18 +545,18 @@ class Host(Supervisor):
 
     def _hold(self, ports: list[int], ipv6: bool) -> bool:
         """Bind all of these ports, or none. Returns whether that worked."""
-        made: list[socket.socket] = []
+        opened: list[socket.socket] = []
         try:
             for port in ports:
-                made.append(socket.socket(socket.AF_INET6 if ipv6 else socket.AF_INET))
-                made[-1].bind(("", port))  # fails when any program has it, listening or not
+                opened.append(socket.socket(socket.AF_INET6 if ipv6 else socket.AF_INET))
+                opened[-1].bind(("", port))  # fails when any program has it, listening or not
                 # So that a node may bind it too.
-                made[-1].setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                opened[-1].setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         except OSError:
-            for one in made:
-                one.close()
+            for directory in opened:
+                directory.close()
             return False
-        self._held += made
+        self._held += opened
         return True
 
     # -- for faults
@@ -587,14 +587,14 @@ class Host(Supervisor):
 
     def op_sources(self, targets: list[str]) -> dict[str, Any]:
         """Return the source addresses that this host uses for packets to these targets."""
-        found = set()
+        sources = set()
         for target in targets:
             family = socket.AF_INET6 if ":" in target else socket.AF_INET
             # Without a route to the target, `connect` fails.
             with socket.socket(family, socket.SOCK_DGRAM) as probe, contextlib.suppress(OSError):
                 probe.connect((target, 9))  # sends nothing
-                found.add(str(probe.getsockname()[0]))
-        return {"ips": sorted(found)}
+                sources.add(str(probe.getsockname()[0]))
+        return {"ips": sorted(sources)}
 
 
 def make_volume(spec: dict[str, Any]) -> str:

@@ -62,11 +62,11 @@ def _extensions(hello: bytes) -> dict[int, bytes]:
     at = 5 + 4 + 2 + 32
     for width in (1, 2, 1):  # the session, the cipher suites, the compression methods
         at += width + int.from_bytes(hello[at : at + width], "big")
-    found, at = {}, at + 2
+    extensions, at = {}, at + 2
     while at + 4 <= len(hello):
         end = at + 4 + int.from_bytes(hello[at + 2 : at + 4], "big")
-        found[int.from_bytes(hello[at : at + 2], "big")], at = hello[at + 4 : end], end
-    return found
+        extensions[int.from_bytes(hello[at : at + 2], "big")], at = hello[at + 4 : end], end
+    return extensions
 
 
 def _protocols(extension: bytes) -> tuple[str, ...]:

@@ -53,8 +53,10 @@ def grouped(judgements: Iterable[Record]) -> list[list[Record]]:
         if judgement.get("loss")
     ]
     groups: dict[tuple[str, str], list[Record]] = {}
-    for one in sorted(illegal, key=lambda one: _times(one["why"])[2]):
-        groups.setdefault((one["check"], one["why"].get("anomaly") or one["why"]["kind"]), []).append(one)
+    for violation in sorted(illegal, key=lambda record: _times(record["why"])[2]):
+        groups.setdefault(
+            (violation["check"], violation["why"].get("anomaly") or violation["why"]["kind"]), []
+        ).append(violation)
     return list(groups.values())
 
 
@@ -130,7 +132,7 @@ def logs_after(faults: Sequence[Record], started: float, logs: Path) -> list[dic
     for fault in faults[-MAX_RECENT_FAULTS:]:
         for node in (*fault["nodes"], *(name for link in fault["traffic"] for name in link["link"])):
             since.setdefault(node, fault["from"])
-    found = []
+    excerpts = []
     for node, file in ((node, logs / f"{node}.log") for node in since):
         lines = [(at, text) for at, text in _lines(file, started) if at is None or at >= since[node]]
         alarming = [line for line in lines if _ALARMING.search(line[1])]
@@ -138,10 +140,10 @@ def logs_after(faults: Sequence[Record], started: float, logs: Path) -> list[dic
         chosen = alarming or lines
         chosen = chosen[:LOG_LINES] if chosen and chosen[0][0] is not None else chosen[-LOG_LINES:]
         if file.is_file():
-            found.append(
+            excerpts.append(
                 {"node": node, "lines": [_shown(*line) for line in chosen], "has_errors": bool(alarming)}
             )
-    return sorted(found, key=lambda log: not log["has_errors"])
+    return sorted(excerpts, key=lambda log: not log["has_errors"])
 
 
 def as_text(causes: Iterable[Record]) -> str:

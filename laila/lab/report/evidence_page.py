@@ -100,7 +100,7 @@ def page_data(run: SavedRun) -> dict[str, Any]:
 # -- results ------------------------------------------------------------------------------------------------
 
 
-def finding(result: RunResult, found: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+def finding(result: RunResult, judgements: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Decide where the page states each failure, so that none is repeated. `found` are the run's causes.
 
     `sentence` is the header. The others are indexes of steps: `step` is the one in the header, if any; `explained` are
@@ -111,7 +111,7 @@ def finding(result: RunResult, found: Sequence[Mapping[str, Any]]) -> dict[str, 
     problems = [result.steps.index(step) for step in bad if step not in explained]
     sentence, first = result.sentence, None
     if bad and bad[0] in explained:
-        sentence = found[0]["headline"]
+        sentence = judgements[0]["headline"]
     elif bad:
         first = problems.pop(0)
     return {
@@ -360,14 +360,14 @@ def operations(history: HistorySummary) -> dict[str, Any]:
     }
 
 
-def columns(found: Iterable[Invoked]) -> dict[str, Any]:
+def columns(invoked: Iterable[Invoked]) -> dict[str, Any]:
     """The operations as columns, sorted by their start.
 
     `start` is the delta from the previous operation, and `length` is -1 for an open end; both are in microseconds.
     `kind` is an index into `kinds`, whose rows are indexes into `tables`. `value` and `answer` (the result, or the
     error) are indexes into `texts`, whose first item is empty.
     """
-    ops = sorted(found, key=lambda pair: pair[1].start)
+    ops = sorted(invoked, key=lambda pair: pair[1].start)
     texts: dict[str, int] = {"": 0}
     kinds: dict[tuple[str, ...], int] = {}
     tables: dict[str, dict[str, int]] = {name: {} for name in TABLES}

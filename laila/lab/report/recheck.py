@@ -83,10 +83,10 @@ def recheck(directory: str | Path, *, write: bool = False) -> Rechecked:
 # -- comparison with the run --------------------------------------------------------------------------------
 
 
-def _with_judgements(run: run_folder.SavedRun, found: Sequence[Judgement]) -> RunResult:
+def _with_judgements(run: run_folder.SavedRun, judgements: Sequence[Judgement]) -> RunResult:
     """The run's result with these judgements, and with the states of steps that follow from them."""
     by_step: dict[str, list[Judgement]] = {}
-    for judgement in found:
+    for judgement in judgements:
         by_step.setdefault(_step_of(judgement, run.result), []).append(judgement)
     steps = [_updated_step(step, by_step.pop(step.key, ())) for step in run.result.steps]
     if left := [judgement for judged in by_step.values() for judgement in judged]:
@@ -94,15 +94,15 @@ def _with_judgements(run: run_folder.SavedRun, found: Sequence[Judgement]) -> Ru
         detail = str(worst_first(left)[0]) if state != "ok" else f"{len(left)} histories are correct"
         steps.append(StepResult("recheck", "judge the history again", state, detail))
     return replace(
-        run.result, steps=tuple(steps), judgements=tuple(judgement.to_dict() for judgement in found)
+        run.result, steps=tuple(steps), judgements=tuple(judgement.to_dict() for judgement in judgements)
     )
 
 
-def _step_of(one: Judgement, result: RunResult) -> str:
+def _step_of(judgement: Judgement, result: RunResult) -> str:
     """The key of the step that made this judgement in the run; empty when there is none."""
     keys = {step.key for step in result.steps}
-    judge = f"judge-{one.workload}"
-    return next((key for key in (f"{judge}-{one.check}-{one.name}", judge) if key in keys), "")
+    judge = f"judge-{judgement.workload}"
+    return next((key for key in (f"{judge}-{judgement.check}-{judgement.name}", judge) if key in keys), "")
 
 
 def _updated_step(step: StepResult, judged: Sequence[Judgement]) -> StepResult:
@@ -112,22 +112,22 @@ def _updated_step(step: StepResult, judged: Sequence[Judgement]) -> StepResult:
     return replace(step, state=state, detail=f"judged again: {worst_first(judged)[0]}", evidence=())
 
 
-def _differences(result: RunResult, found: Sequence[Judgement]) -> list[str]:
+def _differences(result: RunResult, judgements: Sequence[Judgement]) -> list[str]:
     """The judgements that differ from the run's, as text."""
     before = {_key(judgement): str(judgement["verdict"]) for judgement in result.judgements}
-    now = {_key(judgement.to_dict()): judgement for judgement in found}
+    now = {_key(judgement.to_dict()): judgement for judgement in judgements}
     differing = []
-    for key, one in now.items():
+    for key, current in now.items():
         was = before.get(key)
-        if was != one.verdict.value:
+        if was != current.verdict.value:
             previous = f"the run said {was}" if was else "the run had no verdict on it"
-            differing.append(f"{previous}, now it is {one}")
+            differing.append(f"{previous}, now it is {current}")
     gone = [f"{' '.join(key[1:])}: the run said {was}" for key, was in before.items() if key not in now]
     return differing + [f"{judgement}, and it is not in the history" for judgement in gone]
 
 
-def _key(one: Mapping[str, Any]) -> tuple[str, str, str]:
-    return str(one.get("workload", "")), str(one["check"]), str(one["name"])
+def _key(judgement: Mapping[str, Any]) -> tuple[str, str, str]:
+    return str(judgement.get("workload", "")), str(judgement["check"]), str(judgement["name"])
 
 
 # -- text ---------------------------------------------------------------------------------------------------
@@ -136,12 +136,12 @@ def _key(one: Mapping[str, Any]) -> tuple[str, str, str]:
 def _text(
     run: run_folder.SavedRun,
     result: RunResult,
-    found: Sequence[Judgement],
+    judgements: Sequence[Judgement],
     differing: Sequence[str],
     why: str,
 ) -> str:
-    operations = sum(judgement.operations for judgement in found)
-    lines = [f"{result.verdict.value}: {len(found)} histories of {operations:,} operations judged again"]
+    operations = sum(judgement.operations for judgement in judgements)
+    lines = [f"{result.verdict.value}: {len(judgements)} histories of {operations:,} operations judged again"]
     if run.interrupted:
         lines.append("the run was interrupted, so in-flight operations are missing and there is no verdict")
     elif differing:
@@ -156,13 +156,13 @@ def _text(
     if result.verdict is RunVerdict.OK and result.skipped_faults:
         lines.append(f"Faults that were skipped: {', '.join(result.skipped_faults)}.")
     lines += [why] if why else []
-    shown = worst_first(found)
+    shown = worst_first(judgements)
     lines += [
         f"  {replace(judgement, why=None)} ({judgement.operations:,} operations)"
         for judgement in shown[:MAX_LISTED]
     ]
     if len(shown) > MAX_LISTED:
-        counts = Counter(judgement.verdict.value for judgement in found)
+        counts = Counter(judgement.verdict.value for judgement in judgements)
         previous = ", ".join(f"{count} {verdict}" for verdict, count in counts.items())
         lines.append(f"  and {len(shown) - MAX_LISTED} more; in all {previous}")
     return "\n".join(lines)

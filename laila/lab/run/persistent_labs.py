@@ -160,10 +160,10 @@ def labelled() -> Iterator[run_registry.Run]:
     """
     for driver, source in (("docker", _containers), ("kubernetes", _namespaces)):
         try:
-            found, facts = source()
+            run_ids, facts = source()
         except LabError:
             continue
-        for run_id, mode, controller in found:
+        for run_id, mode, controller in run_ids:
             if (process := ProcessId.from_text(controller)) is not None:
                 yield run_registry.Run(run_id, driver, _UNRECORDED.to_dict(), mode, process, facts=facts)
 

@@ -74,18 +74,18 @@ def parse(arguments: Iterable[str]) -> dict[str, tuple[str, dict[str, str]]]:
 
     Raises BadConfig for an option without a value, and for a workload that is given twice with different settings.
     """
-    found: dict[str, tuple[str, dict[str, str]]] = {}
+    parsed: dict[str, tuple[str, dict[str, str]]] = {}
     for argument in arguments:
         head, *parts = argument.split(":")
         name, _, client_kind = head.partition("=")
         if wrong := [part for part in parts if "=" not in part]:
             raise BadConfig(f"write a workload option as {name}:OPTION=VALUE, not {wrong[0]!r}")
         settings = client_kind, dict(part.split("=", 1) for part in parts)
-        if found.setdefault(name, settings) != settings:
+        if parsed.setdefault(name, settings) != settings:
             raise BadConfig(
                 f"the workload {name} is named twice; a trial runs it once, with one set of options"
             )
-    return found
+    return parsed
 
 
 def defaults(name: str) -> dict[str, Any]:

@@ -256,7 +256,8 @@ class LockWorkload(Limited, Keyed):
 
     def needs_more(self, ops: Sequence[Op]) -> bool:
         return any(
-            0 < locks.count_waits(one) < self.waits for one in locks.holds_by_lock(ops, self.lease).values()
+            0 < locks.count_waits(history) < self.waits
+            for history in locks.holds_by_lock(ops, self.lease).values()
         )
 
     def judge(self, ops: Sequence[Op]) -> list[Judgement]:
@@ -465,7 +466,7 @@ class Convergence(Limited, Keyed):
             if response.ok:
                 self._last[client_id.node] = response.result
             last = [self._last.get(node) for node in client_id.nodes]
-            return all(one is not None and one == last[0] for one in last)
+            return all(result is not None and result == last[0] for result in last)
 
         yield from _poll_until(Invocation("digest", "all"), equal, self.every, self.within)
 

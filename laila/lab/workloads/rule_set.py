@@ -82,8 +82,8 @@ def _load_model(reference: str) -> type[Model]:
     ]
     if any(
         isinstance(member, ast.FunctionDef) and member.name == "step"
-        for one in classes
-        for member in one.body
+        for rules_class in classes
+        for member in rules_class.body
     ):
         model = user_code.load(reference, "model")
         if isinstance(model, type) and issubclass(model, Model):

@@ -306,14 +306,14 @@ class Channel(ABC):
             if self._driven or self._driver is not None:
                 self._driven = False
                 return Patrol.BUSY
-            found, self._patrolled = Patrol.DONE, False
+            outcome, self._patrolled = Patrol.DONE, False
             if self.session.has_output and not self._blocked:
                 self.flush_locked()
-                found = Patrol.LATE
+                outcome = Patrol.LATE
             if self._claimed:
-                self._claimed, found = False, Patrol.LATE
+                self._claimed, outcome = False, Patrol.LATE
             self._update_mask()  # in any case: a signal may have kept a caller from doing it
-            return found
+            return outcome
 
     def _connected(self) -> bool:
         self._connecting = False

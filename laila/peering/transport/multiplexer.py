@@ -176,7 +176,7 @@ class Multiplexer(Channel):
                 newest.pop(self, None)  # they get their ids later
             last = self.session.newest if parked else newest.setdefault(self, self.session.newest)
             return (
-                parked + sum(one <= last for one in list(self.pending)),
+                parked + sum(request_id <= last for request_id in list(self.pending)),
                 self.session.unsent,
                 self._receipts,
             )
@@ -263,7 +263,7 @@ class Multiplexer(Channel):
             raise Busy(f"{self.where()} has {limit} requests in flight already; try again later")
         deadline = time.monotonic() + timeout
         while len(self.pending) + self._order.waiting >= limit and self.state is LinkState.OPEN:
-            oldest = next((one for one in list(self.pending.values()) if not _is_long_poll(one[0])), None)
+            oldest = next((call for call in list(self.pending.values()) if not _is_long_poll(call[0])), None)
             if oldest is not None and isinstance(oldest[0], Future):
                 self.drive(oldest[0], min(deadline, time.monotonic() + _ROOM_INTERVAL))
             else:
@@ -438,8 +438,8 @@ class Multiplexer(Channel):
             self._decline(event, Busy(f"this node has no memory for {event.size} bytes now ({error})"))
             return False
         try:
-            for one in events:
-                self.handle(one)
+            for received in events:
+                self.handle(received)
         except LailaError as error:  # an error of this link; the calling thread may be reading another one
             self.refuse(error)
         return True

@@ -124,12 +124,12 @@ class SelectorPoller:
         self._waiting = True  # first, so that a change is either applied now or wakes this thread
         broken = self._apply() if self._changed else []
         try:
-            found = self._selector.select(0 if broken else timeout)
+            selected = self._selector.select(0 if broken else timeout)
         except OSError:  # poll refuses more sockets than the limit of open files: then try to read them all
             time.sleep(_RETRY)
-            found = [(key, selectors.EVENT_READ) for key in self._selector.get_map().values()]
+            selected = [(key, selectors.EVENT_READ) for key in self._selector.get_map().values()]
         self._waiting = False
-        ready = ((key.fd, events & self._wanted.get(key.fd, 0)) for key, events in found)
+        ready = ((key.fd, events & self._wanted.get(key.fd, 0)) for key, events in selected)
         return broken + [(descriptor, _MASKS[events]) for descriptor, events in ready if events]
 
     def _apply(self) -> list[tuple[int, int]]:

@@ -138,7 +138,7 @@ def make_context(
     if server:
         context.num_tickets = 0
     context.load_verify_locations(
-        cadata="".join(_trust_anchors(one, server) for one in (secret, *also_accept))
+        cadata="".join(_trust_anchors(accepted, server) for accepted in (secret, *also_accept))
     )
     load = _load_from_memory if os.access(_DESCRIPTORS, os.F_OK) and not forced() else _load_encrypted
     load(context, leaf.public_bytes(serialization.Encoding.PEM), identity)

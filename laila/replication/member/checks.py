@@ -36,8 +36,8 @@ def damage_of(directory: Directory, row: Row) -> str:
     """In a job: read a row's value and its published file, and return what is wrong with them, or ""."""
     if not _has_value(directory, row):
         return "its value is damaged"
-    if row.key.startswith(FILE) and (found := digest_of(directory.files.path(row.key))) != row.digest:
-        return "its file is missing" if found is None else "its file is damaged, or was replaced"
+    if row.key.startswith(FILE) and (digest := digest_of(directory.files.path(row.key))) != row.digest:
+        return "its file is missing" if digest is None else "its file is damaged, or was replaced"
     return ""
 
 

@@ -172,7 +172,7 @@ class Housekeeping:
             return
         log = self._raft.log
         in_log = {digest for entry in log.slice(log.base + 1) for digest, _ in entry.values}
-        unused = [one for one in candidates - in_log - in_use.keys() if not self._table.uses(one)]
+        unused = [digest for digest in candidates - in_log - in_use.keys() if not self._table.uses(digest)]
         candidates &= in_log
         if paths := list(filter(None, map(self._directory.values.retire, unused))):
             self._host.spawn(partial(_remove, paths), lambda _: None)

@@ -102,7 +102,7 @@ class Leadership:
                 reply(True)
             elif type(outcome) is int or len(outcomes) == len(voters):
                 needed = 0
-                errors = [one for one in outcomes.values() if isinstance(one, StorageError)]
+                errors = [outcome for outcome in outcomes.values() if isinstance(outcome, StorageError)]
                 reply(outcome if type(outcome) is int else errors[0] if errors else 0)
 
         if not needed:

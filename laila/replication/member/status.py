@@ -67,7 +67,7 @@ def status_of(member: Member, host: Host) -> dict[str, Any]:
 
 def _state(member: Member, host: Host, lag: int, problems: dict[str, str]) -> tuple[str, str]:
     raft = member.raft
-    own = next((one for one in raft.log.membership if one.id == raft.id), None)
+    own = next((peer for peer in raft.log.membership if peer.id == raft.id), None)
     led = bool(raft.leader_id) or host.now() - member.led_at < timeouts.ANSWER
     if not member.directory.identity.store:
         return BLANK, "it belongs to no store"
@@ -81,7 +81,7 @@ def _state(member: Member, host: Host, lag: int, problems: dict[str, str]) -> tu
             "it waits for a leader to rebuild it; without a majority, run `laila replicas recover`",
         )
     if not led:
-        voters = sum(one.voter for one in raft.log.membership)
+        voters = sum(peer.voter for peer in raft.log.membership)
         details = "".join(f"; {address}: {problem}" for address, problem in problems.items())
         return NO_QUORUM, f"it reaches no majority of the {voters} members of its store{details}"
     return (BEHIND, f"it lacks {lag:,} entries of the log") if lag > MAX_LAG else (OK, "")

@@ -92,10 +92,10 @@ class History:
         return first
 
     def value(self, key: bytes, digest: bytes) -> bytes | None:
-        found = self._execute(
+        result = self._execute(
             "SELECT value FROM history WHERE key = ? AND digest = ?", (key, digest)
         ).fetchone()
-        return None if found is None else bytes(found[0] or b"")
+        return None if result is None else bytes(result[0] or b"")
 
     def uses(self, digest: bytes) -> bool:
         query = "SELECT 1 FROM history WHERE digest = ? AND value IS NULL AND digest IS NOT NULL"

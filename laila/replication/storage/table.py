@@ -168,8 +168,8 @@ class Table:
     def next_due(self) -> tuple[float, bytes] | None:
         """Return the time and the key of the row that expires first."""
         query = "SELECT due, key FROM rows WHERE due IS NOT NULL ORDER BY due, key LIMIT 1"
-        found: tuple[float, bytes] | None = self._execute(query).fetchone()
-        return found
+        due: tuple[float, bytes] | None = self._execute(query).fetchone()
+        return due
 
     def hold(self, key: bytes) -> None:
         """Keep a row from expiring until its keeper is released."""
@@ -182,8 +182,8 @@ class Table:
 
     def uses(self, digest: bytes) -> bool:
         """Whether a row or the history has this large value."""
-        found = self._execute("SELECT 1 FROM rows WHERE digest = ? AND value IS NULL", (digest,)).fetchone()
-        return found is not None or self.history.uses(digest)
+        user = self._execute("SELECT 1 FROM rows WHERE digest = ? AND value IS NULL", (digest,)).fetchone()
+        return user is not None or self.history.uses(digest)
 
     def commit(self, *, durable: bool, shrink: bool = False) -> bool:
         """Make the changes visible to other connections, and return whether the files have unused space.

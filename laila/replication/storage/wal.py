@@ -203,9 +203,13 @@ def _replay(log: StoredLog, segment: _Segment, data: bytes, *, continues: bool) 
 def _payload_at(data: bytes, offset: int, salt: bytes) -> memoryview | None:
     if offset + _HEADER.size > len(data):
         return None
-    found, size, checksum = _HEADER.unpack_from(data, offset)
+    stored_magic, size, checksum = _HEADER.unpack_from(data, offset)
     payload = memoryview(data)[offset + _HEADER.size : offset + _HEADER.size + size]
-    return payload if found == salt and 0 < size == len(payload) and zlib.crc32(payload) == checksum else None
+    return (
+        payload
+        if stored_magic == salt and 0 < size == len(payload) and zlib.crc32(payload) == checksum
+        else None
+    )
 
 
 def _has_record_after(data: bytes, segment: _Segment) -> bool:

@@ -26,5 +26,5 @@ def kind(name: str) -> type[ClientBase]:
     if name not in KINDS:
         raise BadConfig(f"unknown kind of client {name!r}; choose from {', '.join(KINDS)}")
     module, _, class_name = KINDS[name].partition(".")
-    found: type[ClientBase] = getattr(import_module(f"{__name__}.{module}"), class_name)
-    return found
+    client_class: type[ClientBase] = getattr(import_module(f"{__name__}.{module}"), class_name)
+    return client_class

@@ -147,5 +147,5 @@ def encode_name(value: str) -> str:
 
 def decode_name(name: str) -> str:
     """Decode a name produced by `encode_name`."""
-    found = re.sub(rb"_([0-9a-f]{2})", lambda hit: bytes([int(hit[1], 16)]), name.encode())
-    return found.decode("utf-8", "replace").removeprefix("x")
+    decoded = re.sub(rb"_([0-9a-f]{2})", lambda hit: bytes([int(hit[1], 16)]), name.encode())
+    return decoded.decode("utf-8", "replace").removeprefix("x")

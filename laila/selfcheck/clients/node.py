@@ -87,9 +87,9 @@ class NodeClient(ClientBase):
 
     def memorize(self, request: Request, timeout: float) -> dict[str, Any]:
         """Store entries `{"nickname", "value"}` in one call; returns their ids and fingerprints."""
-        made = [(item["nickname"], values.make(item["value"])) for item in request["entries"]]
-        prints = [values.fingerprint(value) for _, value in made]
-        entries = [constant(value, nickname=nickname) for nickname, value in made]
+        named_values = [(item["nickname"], values.make(item["value"])) for item in request["entries"]]
+        prints = [values.fingerprint(value) for _, value in named_values]
+        entries = [constant(value, nickname=nickname) for nickname, value in named_values]
         node = self.node(request.get("at"))
         started = time.monotonic()
         node.memorize(entries=entries, pool_nickname=request.get("pool")).wait(timeout)
@@ -138,17 +138,17 @@ class NodeClient(ClientBase):
 
     def peers(self, request: Request, timeout: float) -> dict[str, Any]:
         """The node's own list of its links, without client programs like this one."""
-        found = self.node(request.get("at")).peers
-        return {"peers": [dict(item) for item in found if item.get("peer_name") != CLIENT_NAME]}
+        peers = self.node(request.get("at")).peers
+        return {"peers": [dict(item) for item in peers if item.get("peer_name") != CLIENT_NAME]}
 
     def ping(self, request: Request, timeout: float) -> dict[str, Any]:
         return {"rtt": self.node(request.get("at")).ping()}
 
     def status(self, request: Request, timeout: float) -> dict[str, Any]:
         """Return the status that the local node reports on its status port."""
-        found = json.loads(status_page("/status.json", timeout, self._status))
-        found["peers"] = [item for item in found.get("peers", []) if item.get("peer_name") != CLIENT_NAME]
-        return {"status": found}
+        status = json.loads(status_page("/status.json", timeout, self._status))
+        status["peers"] = [item for item in status.get("peers", []) if item.get("peer_name") != CLIENT_NAME]
+        return {"status": status}
 
     def metrics(self, request: Request, timeout: float) -> dict[str, Any]:
         """Return the local node's metrics whose names start with `prefix`, as a mapping of `name{labels}` to value."""
@@ -192,8 +192,8 @@ class MemoryClient(NodeClient):
 
     def peers(self, request: Request, timeout: float) -> dict[str, Any]:
         """The nodes that the program's own node lists as up."""
-        found = super().peers(request, timeout)["peers"]
-        names = {str(item.get("peer_name")) for item in found if item.get("state") == "up"}
+        peers = super().peers(request, timeout)["peers"]
+        names = {str(item.get("peer_name")) for item in peers if item.get("state") == "up"}
         return {"peers": sorted(names & set(self._names))}
 
     def _home(self, key: str) -> Any:

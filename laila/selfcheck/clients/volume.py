@@ -118,13 +118,13 @@ class LocksClient(ClientBase):
 
     def read(self, request: Request, timeout: float) -> dict[str, Any]:
         try:
-            found = (self._values / encode_name(string_field(request, "key"))).read_bytes().strip()
+            content = (self._values / encode_name(string_field(request, "key"))).read_bytes().strip()
         except FileNotFoundError:
             return {"value": None}
         try:
-            return {"value": json.loads(found) if found else None}
+            return {"value": json.loads(content) if content else None}
         except ValueError:
-            return {"value": found.decode("utf-8", "replace")}  # the checker says what is wrong with it
+            return {"value": content.decode("utf-8", "replace")}  # the checker says what is wrong with it
 
     def write(self, request: Request, timeout: float) -> dict[str, Any]:
         """Write as an ordinary program does: open, write, close. No temporary file and no rename."""
@@ -166,7 +166,7 @@ class AgentsClient(ClientBase):
 
     def list(self, request: Request, timeout: float) -> dict[str, Any]:
         reader = self._reader(string_field(request, "key"))
-        done = {one["task_id"] for one in reader.results() if one["status"] == "ok"}
+        done = {result["task_id"] for result in reader.results() if result["status"] == "ok"}
         names = [agent["agent_id"] for agent in reader.get_active_agents()]
         return {"values": [decode_name(name) for name in names if name in done]}
 

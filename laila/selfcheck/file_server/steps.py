@@ -58,8 +58,8 @@ def reads_are_current(session: FileServerSession) -> str:
                 expected = [*expected, writer] if op == "add" else []
             for reader in session.clients:
                 reads += 1
-                if (found := session.must(reader, "list", **target)["values"]) != expected:
-                    session.context.fail(f"{reader} read {found} from an {form} that holds {expected}")
+                if (values := session.must(reader, "list", **target)["values"]) != expected:
+                    session.context.fail(f"{reader} read {values} from an {form} that holds {expected}")
     return f"{reads} reads, each right after another client's change"
 
 
@@ -90,10 +90,10 @@ def late_writes_are_refused(session: FileServerSession) -> str:
             )
     outcomes = {change: future.result() for change, future in pending.items()}
     findings = [
-        f"{reader} reads {found} after the late {op} of an {form} ({outcomes[op, form]})"
+        f"{reader} reads {values} after the late {op} of an {form} ({outcomes[op, form]})"
         for (op, form), target in targets.items()
         for reader in session.clients[:2]
-        if (found := session.must(reader, "list", **target)["values"]) != ["first", *texts]
+        if (values := session.must(reader, "list", **target)["values"]) != ["first", *texts]
     ]
     session.context.fail_on(
         findings, f"a late write of {late} erased writes that were acknowledged to {successor}"

@@ -122,5 +122,5 @@ def stateless(kind: str, count: int = 3) -> Topology:
 def _find(program: str) -> str:
     """Return the path of a program, or ''. Debian keeps those of PostgreSQL outside of the PATH."""
     debian = sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{program}"), reverse=True)
-    found = shutil.which(program) or next(iter(debian), None)
-    return str(Path(found).resolve()) if found else ""
+    executable = shutil.which(program) or next(iter(debian), None)
+    return str(Path(executable).resolve()) if executable else ""

@@ -84,9 +84,11 @@ def _judge(session: LailaSession, live: Collection[str], silent: Collection[str]
             lambda node: session.must(session.programs.at(node, "agents"), "active", key=_KEY)
         )
         seen = {f"the {age} reader on {node}": ids for node in lists for age, ids in lists[node].items()}
-        missing = [f"{by} does not list {one}" for by, ids in seen.items() for one in live if one not in ids]
+        missing = [
+            f"{by} does not list {agent}" for by, ids in seen.items() for agent in live if agent not in ids
+        ]
         session.fail_on(missing, f"agents counted as dead within their expiry, {when}")
-        return [f"{by} lists {one}" for by, ids in seen.items() for one in silent if one in ids]
+        return [f"{by} lists {agent}" for by, ids in seen.items() for agent in silent if agent in ids]
 
     within = session.thresholds.heal_within
     session.fail_on(

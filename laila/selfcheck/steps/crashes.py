@@ -257,8 +257,10 @@ def _judge_executed(session: LailaSession, load: Load, victim: str, calls: Mappi
     for begin in range(0, len(load.unsent), _BATCH):
         ids = load.unsent[begin : begin + _BATCH]
         exists = session.must(victim, "exists", ids=ids, pool="durable")["exists"]
-        stored = [one for one, present in zip(ids, exists, strict=True) if present]
-        wrong += [f"the write of {one} ended with executed='no', and {victim} has it" for one in stored]
+        stored = [entry_id for entry_id, present in zip(ids, exists, strict=True) if present]
+        wrong += [
+            f"the write of {entry_id} ended with executed='no', and {victim} has it" for entry_id in stored
+        ]
     session.fail_on(wrong[:_MAX_LISTED], f"PeerLost.executed was wrong for {len(wrong)} calls")
     if "maybe" not in calls and not unsupported_reason(session.driver, Pausing):
         raise LabError(
@@ -299,13 +301,15 @@ def nothing_is_lost(session: LailaSession) -> str:
     for begin in range(0, len(ids), _BATCH):
         part = ids[begin : begin + _BATCH]
         exists = session.must(victim, "exists", ids=part, pool="durable")["exists"]
-        stored = [one for one, present in zip(part, exists, strict=True) if present]
+        stored = [entry_id for entry_id, present in zip(part, exists, strict=True) if present]
         fingerprints = (
             session.must(victim, "remember", ids=stored, pool="durable")["prints"] if stored else []
         )
         now = dict(zip(stored, fingerprints, strict=True))
         lost += [
-            f"{one} {'changed' if one in now else 'is gone'}" for one in part if now.get(one) != known[one]
+            f"{entry_id} {'changed' if entry_id in now else 'is gone'}"
+            for entry_id in part
+            if now.get(entry_id) != known[entry_id]
         ]
         session.set_status(f"{begin + len(part)} of {len(ids)} entries compared")
     session.findings |= {"acknowledged": len(ids), "lost": len(lost)}
@@ -416,8 +420,8 @@ def _dial_with_wrong_secret(session: LailaSession, name: str) -> None:
 
 def _check_not_listed(session: LailaSession, name: str) -> None:
     wrong = [f"{node} lists {name}" for node in session.names if _lists(session, node, name)]
-    if found := session.must(name, "peers")["peers"]:
-        wrong.append(f"{name} lists {', '.join(str(item.get('peer_name')) for item in found)}")
+    if peers := session.must(name, "peers")["peers"]:
+        wrong.append(f"{name} lists {', '.join(str(item.get('peer_name')) for item in peers)}")
     session.fail_on(wrong, "the stranger is a peer")
 
 

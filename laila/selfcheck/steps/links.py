@@ -38,9 +38,9 @@ def peer_lists_agree(session: LailaSession) -> str:
         views_of_node["its status page"] = session.must(name, "status")["status"]["peers"]
         for other in expected:
             views_of_node[f"a query through {other}"] = session.must(other, "peers", at=name)["peers"]
-        for source, found in views_of_node.items():
+        for source, own_views in views_of_node.items():
             views += 1
-            listed = sorted(str(item.get("peer_name")) for item in found if item.get("state") == "up")
+            listed = sorted(str(item.get("peer_name")) for item in own_views if item.get("state") == "up")
             if listed != expected:
                 wrong.append(
                     f"{name}, according to {source}, lists {listed or 'nobody'} instead of {expected}"
@@ -54,15 +54,15 @@ def peer_lists_agree(session: LailaSession) -> str:
 
 def no_crash_logged(session: LailaSession) -> str:
     """Search all log lines of all nodes for crashes."""
-    found, lines = [], 0
+    findings, lines = [], 0
     for name in session.topology.all_names:
         log = session.driver.logs(name).decode("utf-8", "replace").splitlines()
         lines += len(log)
         crashes = [line for line in log if CRASH.search(line)]
         if crashes:
-            found.append(f"{name}, {len(crashes)} times; the first: {_summary(crashes[0])}")
+            findings.append(f"{name}, {len(crashes)} times; the first: {_summary(crashes[0])}")
             session.history.event("bad", f"{name} logged a crash", node=name)
-    session.fail_on(found, "a node logged unexpected errors")
+    session.fail_on(findings, "a node logged unexpected errors")
     if not lines:
         raise LabError("no node has written a line, so the logs cannot be checked")
     return f"{lines} lines of their logs, no crash"
@@ -113,9 +113,11 @@ def _check_direction(
     }
     labels = [str(value.get("name") or f"{what} {number}") for number, value in enumerate(descriptions)]
 
-    def store(client: str, made: Descriptions) -> dict[str, Any]:
-        names = [f"{worker}-{owner}-{pool}-{what}-{number}" for number in range(len(made))]
-        entries = [{"nickname": name, "value": value} for name, value in zip(names, made, strict=True)]
+    def store(client: str, descriptions: Descriptions) -> dict[str, Any]:
+        names = [f"{worker}-{owner}-{pool}-{what}-{number}" for number in range(len(descriptions))]
+        entries = [
+            {"nickname": name, "value": value} for name, value in zip(names, descriptions, strict=True)
+        ]
         return session.must(client, "memorize", at=owner, entries=entries, **fields)
 
     def compare(message: str, expected: Sequence[str], got: Sequence[str]) -> None:

@@ -144,10 +144,10 @@ def replace_disk_under_load(session: LailaSession) -> str:
                 session.history.event("damage", f"{victim}: its replica is now empty", node=victim)
             read = background.submit(replicas.must, session, reader, "read", key=key)
             wait([read], _ELECTION)
-        if (found := read.result()["value"]) != "newer":
+        if (read_value := read.result()["value"]) != "newer":
             session.fail(
                 f"the empty disk of {victim} counted before it was rebuilt",
-                [f"{reader} read {found!r} after the write of 'newer' was acknowledged"],
+                [f"{reader} read {read_value!r} after the write of 'newer' was acknowledged"],
             )
         resumed = time.monotonic()
         _wait_for_voters(session, victim, len(session.names), f"after the disk of {victim} was replaced")
@@ -161,10 +161,10 @@ def _wait_for_voters(session: LailaSession, node: str, count: int, when: str) ->
 
     def problems() -> list[str]:
         rows = replicas.must(session, node, "members")["replicas"]
-        found = [
+        problems = [
             f"{row['address']} is {row['state']}: {row['error']}" for row in rows if row["state"] != "ok"
         ]
-        return found if len(rows) == count else [f"it has {len(rows)} members", *found]
+        return problems if len(rows) == count else [f"it has {len(rows)} members", *problems]
 
     within = session.thresholds.converge_within
     session.fail_on(

@@ -58,12 +58,12 @@ def leader(session: LailaSession) -> str:
     """Start the program on each node, and return the node that leads the store; the step fails if none does."""
     session.each(partial(store_at, session))
     within = session.thresholds.heal_within
-    found = wait_until(
+    elected = wait_until(
         lambda: [node for node in session.names if _leads(session, node)], within, interval=_POLL_INTERVAL
     )
-    if not found:
+    if not elected:
         session.fail(f"the store had no leader for {within:g} s")
-    return found[0]
+    return elected[0]
 
 
 def can_pause(session: LailaSession) -> bool:
@@ -99,8 +99,8 @@ def equal_digests(session: LailaSession) -> dict[str, str]:
         ]
 
     within = session.thresholds.converge_within
-    found = wait_until(differences, within, interval=_POLL_INTERVAL, done=operator.not_)
-    session.fail_on(found[:_MAX_LINES], f"the replicas were not equal within {within:g} s")
+    remaining = wait_until(differences, within, interval=_POLL_INTERVAL, done=operator.not_)
+    session.fail_on(remaining[:_MAX_LINES], f"the replicas were not equal within {within:g} s")
     return digests
 
 

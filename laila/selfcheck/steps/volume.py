@@ -310,7 +310,7 @@ def damage_is_refused(session: LailaSession) -> str:
 
 
 def _cases(session: LailaSession, editor: ProgramClient) -> list[_Case]:
-    layout, found = session.must(editor, "sections", path=_FILE), []
+    layout, cases = session.must(editor, "sections", path=_FILE), []
     for section, begin, end in layout["sections"]:
         fields = {
             "path": _FILE,
@@ -320,7 +320,7 @@ def _cases(session: LailaSession, editor: ProgramClient) -> list[_Case]:
         # In a file's head a damaged lineage looks like a missing one, as in files that are older than lineages.
         cached = ("RolledBack",) if section == "the lineage" else ()
         what = f"a bit of {section} is flipped (byte {fields['at']})"
-        found.append(_Case(what, "flip", fields, _CORRUPT, cached))
+        cases.append(_Case(what, "flip", fields, _CORRUPT, cached))
     size, (_, block, _) = layout["size"], layout["sections"][3]
     for what, left in (
         ("its last byte", size - 1),
@@ -328,7 +328,7 @@ def _cases(session: LailaSession, editor: ProgramClient) -> list[_Case]:
         ("all but the header", block),
         ("everything", 0),
     ):
-        found.append(_Case(f"{what} is cut off", "cut", {"path": _FILE, "size": left}, _CORRUPT))
+        cases.append(_Case(f"{what} is cut off", "cut", {"path": _FILE, "size": left}, _CORRUPT))
     for kind, what, error in (
         ("stranger", "a next version signed with an unknown key replaces it", "UntrustedSigner"),
         ("resigned", "it is signed again with an unknown key", "UntrustedSigner"),
@@ -338,8 +338,8 @@ def _cases(session: LailaSession, editor: ProgramClient) -> list[_Case]:
     ):
         if kind != "old":
             session.must(editor, "forge", path=_FILE, to=f"{_BACKUPS}/{kind}", kind=kind)
-        found.append(_Case(what, "copy", {"path": f"{_BACKUPS}/{kind}", "to": _FILE}, (error,)))
-    return found
+        cases.append(_Case(what, "copy", {"path": f"{_BACKUPS}/{kind}", "to": _FILE}, (error,)))
+    return cases
 
 
 def _check_case(

@@ -116,8 +116,8 @@ class AgentDirectory:
         Raises:
             StorageError: The directory cannot be read.
         """
-        found = [agent for agent in self.agents() if agent["status"] == ACTIVE]
-        return [agent for agent in found if capability is None or capability in agent["capabilities"]]
+        active = [agent for agent in self.agents() if agent["status"] == ACTIVE]
+        return [agent for agent in active if capability is None or capability in agent["capabilities"]]
 
     def agents(self) -> list[dict[str, Any]]:
         """Like `get_active_agents`, but return every agent, whatever its status.
@@ -175,18 +175,18 @@ class AgentDirectory:
             DeadlineExceeded: No result appeared in time. The errors of `get_result` are raised too.
         """
         delays = self._poll_delays(task_id, timeout)
-        while (found := self._poll_result(task_id)) is None:
+        while (result := self._poll_result(task_id)) is None:
             time.sleep(next(delays))
-        return found
+        return result
 
     async def wait_result_async(self, task_id: str, timeout: float | None = None) -> dict[str, Any]:
         """`wait_result` for coroutines. It reads in a thread, so a slow volume does not block the event loop."""
         import asyncio  # importing it costs more than this module, and only this method needs it
 
         delays = self._poll_delays(task_id, timeout)
-        while (found := await asyncio.to_thread(self._poll_result, task_id)) is None:
+        while (result := await asyncio.to_thread(self._poll_result, task_id)) is None:
             await asyncio.sleep(next(delays))
-        return found
+        return result
 
     def _poll_delays(self, task_id: str, timeout: float | None) -> Iterator[float]:
         """Yield the seconds to sleep between polls. Raises DeadlineExceeded at the end, BadValue for a bad timeout."""

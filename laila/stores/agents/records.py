@@ -120,10 +120,10 @@ def check_capabilities(capabilities: Iterable[str]) -> tuple[str, ...]:
     """The capabilities, sorted and without duplicates. Raises BadName, BadValue, LimitExceeded."""
     if isinstance(capabilities, str | bytes):
         raise BadValue("capabilities must be a list of names; wrap a single name in a list")
-    found = tuple(sorted({check_name("capability", name) for name in capabilities}))
-    if len(found) > MAX_CAPABILITIES:
-        raise _limit_error("an agent's capabilities", "max_capabilities", MAX_CAPABILITIES, len(found))
-    return found
+    names = tuple(sorted({check_name("capability", name) for name in capabilities}))
+    if len(names) > MAX_CAPABILITIES:
+        raise _limit_error("an agent's capabilities", "max_capabilities", MAX_CAPABILITIES, len(names))
+    return names
 
 
 def as_json(what: str, value: Mapping[str, Any], limit: str, maximum: int) -> dict[str, Any]:

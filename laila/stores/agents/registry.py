@@ -60,16 +60,16 @@ def describe_agent(
     agent_id: str, status: str, problem: str = "", stored: SignedRegistration | None = None
 ) -> dict[str, Any]:
     """Return an agent's entry in a listing: a dict with a superset of the keys that public MAIF programs use."""
-    found: dict[str, Any] = {"agent_id": agent_id, "status": status, "capabilities": [], "metadata": {}}
+    description: dict[str, Any] = {"agent_id": agent_id, "status": status, "capabilities": [], "metadata": {}}
     unknown = ("registered_at", "last_seen", "age", "expiry", "node", "host", "pid", "signed_by", "signer")
-    found |= dict.fromkeys(unknown)
+    description |= dict.fromkeys(unknown)
     if stored is not None:
         registration, signed = asdict(stored.registration), stored.signed
-        found |= {name: registration[name] or None for name in ("expiry", "node", "host", "pid")}
-        found |= {name: registration[name] for name in ("registered_at", "metadata")}
-        found |= {"capabilities": list(registration["capabilities"])}
-        found |= {"signed_by": signed.signed_by, "signer": signed.signer}
-    return found | {"problem": problem or None}
+        description |= {name: registration[name] or None for name in ("expiry", "node", "host", "pid")}
+        description |= {name: registration[name] for name in ("registered_at", "metadata")}
+        description |= {"capabilities": list(registration["capabilities"])}
+        description |= {"signed_by": signed.signed_by, "signer": signed.signer}
+    return description | {"problem": problem or None}
 
 
 class AgentRegistry:
@@ -118,16 +118,16 @@ class AgentRegistry:
 
     def all(self) -> list[dict[str, Any]]:
         """Every agent that has a registration of its own. Raises StorageError."""
-        found: list[dict[str, Any]] = []
+        descriptions: list[dict[str, Any]] = []
         stored: list[SignedRegistration] = []
         for agent_id in names_in(self._files.agents, SUFFIX):
             try:
                 agent = self.find(agent_id, expected=True)
             except ArtifactError as error:
-                found.append(describe_agent(agent_id, status_of(error), str(error)))
+                descriptions.append(describe_agent(agent_id, status_of(error), str(error)))
             else:
                 stored += [agent] if agent is not None else []
-        return found + self.describe(stored)
+        return descriptions + self.describe(stored)
 
     def describe(self, agents: list[SignedRegistration]) -> list[dict[str, Any]]:
         """The agents with their status and the age of their last heartbeats. Raises StorageError."""
@@ -138,14 +138,14 @@ class AgentRegistry:
             if self._clock.was_stopped and (beat := self.own_heartbeat()) is not None:
                 beat()
             ages = self._ages(agents)
-        found, wall = [], self._clock.wall()
+        descriptions, wall = [], self._clock.wall()
         for agent in agents:
             registration, age = agent.registration, ages[agent.registration.agent_id]
             status = ACTIVE if age < registration.expiry else EXPIRED
             status = GONE if registration.status == GONE else status
             times = {"age": round(age, 3), "last_seen": iso(wall - age)}
-            found.append(describe_agent(registration.agent_id, status, stored=agent) | times)
-        return found
+            descriptions.append(describe_agent(registration.agent_id, status, stored=agent) | times)
+        return descriptions
 
     def _ages(self, agents: list[SignedRegistration]) -> dict[str, float]:
         """Seconds since each agent's last heartbeat."""

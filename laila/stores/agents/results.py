@@ -121,10 +121,10 @@ class Results:
 
     def tasks(self) -> list[str]:
         """Every task that has a result, sorted. Raises StorageError."""
-        found = set(names_in(self._files.results, SUFFIX))
+        task_ids = set(names_in(self._files.results, SUFFIX))
         for shard in names_in(self._files.by_agent):
-            found.update(names_in(self._files.by_agent / shard))
-        return sorted(found)
+            task_ids.update(names_in(self._files.by_agent / shard))
+        return sorted(task_ids)
 
     def read(self, path: Path, task_id: str, agent_id: str = "") -> ResultFile | None:
         """Read one result, or None if it is missing. An empty `agent_id` matches any agent. Raises StorageError."""
@@ -177,21 +177,21 @@ class Results:
         if committed is None:
             self.require_own_key(result.agent_id)
         self._files.make_directory(path.parent)
-        found = self._existing(path, result)
-        if found is None:
+        existing = self._existing(path, result)
+        if existing is None:
             if committed is None:
                 self._files.add(path, self._files.encode(RESULT, result.task_id, result.text()))
             else:
                 self._files.add_name(committed, path)
-            found = self.read(path, result.task_id, result.agent_id)
-        if found is None or found.error:
+            existing = self.read(path, result.task_id, result.agent_id)
+        if existing is None or existing.error:
             raise StorageError(f"{path} was removed or changed as soon as it was published; find the cause")
-        _require_same(found, result)
+        _require_same(existing, result)
         self._link_as_first(path, result.task_id)
         with reported(f"make {path} durable"):
             sync_directory(path.parent)
             sync_directory(self._files.results)
-        return found
+        return existing
 
     def _existing(self, path: Path, result: Result) -> ResultFile | None:
         """The result that this agent published before. A damaged or untrusted file is moved to quarantine.
@@ -232,9 +232,9 @@ def _same_file(path: Path, other: Path) -> bool:
     return False
 
 
-def _require_same(found: ResultFile, result: Result) -> None:
-    if json.dumps(found.result.result, sort_keys=True) != json.dumps(result.result, sort_keys=True):
+def _require_same(existing: ResultFile, result: Result) -> None:
+    if json.dumps(existing.result.result, sort_keys=True) != json.dumps(result.result, sort_keys=True):
         raise AlreadyPublished(
             f"agent {result.agent_id!r} published a different result for task {result.task_id!r} at "
-            f"{found.result.timestamp}; results are written once: use another task id"
+            f"{existing.result.timestamp}; results are written once: use another task id"
         )

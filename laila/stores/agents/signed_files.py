@@ -374,15 +374,15 @@ def _verify(source: InputBuffer) -> SignedFile:
 
 def _texts(document: ParsedFile) -> tuple[Text, ...]:
     """The text blocks, decoded as UTF-8. Invalid bytes become the replacement character."""
-    found = []
+    texts = []
     for block in document.blocks:
         if block.kind == b"TEXT":
             try:
                 title = parse_metadata(document.metadata(block)).get("title", "")
             except ValueError:
                 title = ""
-            found.append(Text(str(title), bytes(document.data(block)).decode("utf-8", "replace")))
-    return tuple(found)
+            texts.append(Text(str(title), bytes(document.data(block)).decode("utf-8", "replace")))
+    return tuple(texts)
 
 
 def _fence(files: AgentFiles, path: Path) -> int:

@@ -79,7 +79,7 @@ class Contents:
             else:  # the last item of an agent counts, and keeps its place
                 agents.pop(registration.agent_id, None)
                 agents[registration.agent_id] = text, registration
-        foreign = tuple(one for _, one in agents.values() if not one.sequence)
+        foreign = tuple(record for _, record in agents.values() if not record.sequence)
         return cls({name: text for name, (text, _) in agents.items()}, tuple(others), signed, foreign)
 
     @property

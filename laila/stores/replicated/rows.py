@@ -116,7 +116,8 @@ def renew_certificates(client: Client, trust: TrustSet, secrets: Sequence[str]) 
     """Certify the trusted signers of all artifacts under each secret, and return how many needed it."""
     trust.learn(certificates(client))
     signers = {
-        (bytes.fromhex(one.signer), one.certificate) for one in map(VersionSummary.in_row, client.scan(FILE))
+        (bytes.fromhex(summary.signer), summary.certificate)
+        for summary in map(VersionSummary.in_row, client.scan(FILE))
     }
     return add_certificates(
         client, {key for key, certificate in signers if trust.trusts(key, certificate)}, secrets

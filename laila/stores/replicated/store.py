@@ -441,7 +441,7 @@ class ReplicatedStore(Closable):
         return artifact
 
     def _verdict(self, answer: tuple[Row | None, str] | LailaError, newest: Row | None) -> dict[str, Any]:
-        found: dict[str, Any] = {
+        verdict: dict[str, Any] = {
             "exists": False,
             "valid": False,
             "version": None,
@@ -449,17 +449,17 @@ class ReplicatedStore(Closable):
             "lag": None,
         }
         if isinstance(answer, LailaError):
-            return found | {"error": str(answer)}
+            return verdict | {"error": str(answer)}
         row, error = answer
         if row is None or newest is None:
-            return found | {"error": "it does not have the artifact"}
+            return verdict | {"error": "it does not have the artifact"}
         summary = VersionSummary.in_row(row)
         if not error and self._trust.trusts(bytes.fromhex(summary.signer), summary.certificate) is None:
             error = f"its signer is not trusted: {self._trust.advice(summary.certificate)}"
         lag = max(0, VersionSummary.in_row(newest).sequence - summary.sequence)
-        found = {"exists": "missing" not in error, "valid": not error, "version": summary.sequence}
+        verdict = {"exists": "missing" not in error, "valid": not error, "version": summary.sequence}
         behind = "it has an earlier version" if row.revision < newest.revision else ""
-        return found | {"digest": summary.digest, "lag": lag, "error": error or behind}
+        return verdict | {"digest": summary.digest, "lag": lag, "error": error or behind}
 
     def _watch(self, key: bytes, timeout: float) -> Iterator[Artifact]:
         name, written, after = key.removeprefix(FILE).decode(), threading.Event(), None

@@ -269,12 +269,12 @@ class Cache:
 
     def _list_copies(self) -> list[tuple[float, int, str]]:
         """(last use, bytes, digest) of every copy."""
-        found = []
+        copies = []
         for path in self._copies.iterdir():
             with contextlib.suppress(FileNotFoundError):  # evicted by another process meanwhile
                 status, digest = path.stat(), path.stem
                 used = status.st_mtime
                 with contextlib.suppress(FileNotFoundError):
                     used = (self._used / digest).stat().st_mtime
-                found.append((used, max(status.st_size, _MIN_FILE_SIZE), digest))
-        return found
+                copies.append((used, max(status.st_size, _MIN_FILE_SIZE), digest))
+        return copies

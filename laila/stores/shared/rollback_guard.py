@@ -154,9 +154,9 @@ def rollback_error(
         return None
     if mark.sequence == known.sequence:
         return fork_error(name, known, mark)
-    found = f"version {mark.sequence}" if mark.sequence else "a file without a version"
+    held = f"version {mark.sequence}" if mark.sequence else "a file without a version"
     return RolledBack(
-        f"{path} holds {found} of {name!r}, but version {known.sequence} was seen before: an older file was put back, "
+        f"{path} holds {held} of {name!r}, but version {known.sequence} was seen before: an older file was put back, "
         "or this volume shows stale data; restore the newest one, or call forget_seen() if the rollback is intended; "
         "after a backup was restored, `laila volume restored DIRECTORY` tells all readers",
         path=path,

@@ -102,13 +102,13 @@ class StoreDirectory:
 
     def unfinished(self) -> dict[str, list[Path]]:
         """The temporary files by artifact: of versions that are being written, and of writers that were killed."""
-        found: dict[str, list[Path]] = {}
+        by_name: dict[str, list[Path]] = {}
         with reported_unless_missing(f"list {self.root}"), os.scandir(self.root) as entries:
             for entry in entries:
                 match = _TEMPORARY.fullmatch(entry.name)
                 if match and is_name(match["name"]):
-                    found.setdefault(match["name"], []).append(Path(entry.path))
-        return found
+                    by_name.setdefault(match["name"], []).append(Path(entry.path))
+        return by_name
 
     def make_tombstone_directory(self) -> None:
         """Create the directory for `removed` durably. Symbolic links in its path are refused."""

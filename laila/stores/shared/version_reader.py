@@ -116,9 +116,9 @@ class VersionReader:
         self._check_version(name, floor, head)
         return head
 
-    def _check_version(self, name: str, floor: HighWaterMark | None, found: Artifact | Head) -> None:
+    def _check_version(self, name: str, floor: HighWaterMark | None, loaded: Artifact | Head) -> None:
         """Raise RolledBack for a version below `floor`, and ArtifactCorrupt or BadName for one with another name."""
-        path, version = self._directory.artifact(name), found.version
+        path, version = self._directory.artifact(name), loaded.version
         if version is not None and version.name != name:
             refuse_case_clash(path, name, version.name)
             raise ArtifactCorrupt(
@@ -127,7 +127,7 @@ class VersionReader:
                 path=str(path),
                 findings=(f"the lineage names {version.name!r} instead of {name!r}",),
             )
-        mark = HighWaterMark(found.sequence, found.root)
+        mark = HighWaterMark(loaded.sequence, loaded.root)
         error = rollback_error(name, floor, mark, str(path))
         if error is not None and self.apply_restore_record():
             error = rollback_error(name, self._guard.highest(name), mark, str(path))

@@ -12,7 +12,7 @@ from laila.lab.report import evidence_page
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "message"),
     [
         (("--clients", "0"), "--clients must be at least 1, not 0"),
         (("--time", "-5"), "--time must be 0 or more seconds, not -5"),
@@ -23,16 +23,16 @@ from laila.lab.report import evidence_page
     ],
 )
 def test_a_trial_of_nothing_is_refused(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], words: tuple[str, ...], said: str
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], words: tuple[str, ...], message: str
 ) -> None:
     nowhere = tmp_path / "file"  # should it be begun all the same, it ends here
     nowhere.touch()
     assert main(["lab", "check", "--driver", "process", "--out", str(nowhere), *words]) == 2
-    assert said in capsys.readouterr().err
+    assert message in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "message"),
     [
         (("inject", "pause", "--for", "nan"), "--for must be greater than 0, not nan"),
         (("heal", "--after", "nan"), "--after must be between 0 and 86400 seconds, not nan"),
@@ -41,10 +41,10 @@ def test_a_trial_of_nothing_is_refused(
     ],
 )
 def test_times_that_are_none_are_refused(
-    capsys: pytest.CaptureFixture[str], words: tuple[str, ...], said: str
+    capsys: pytest.CaptureFixture[str], words: tuple[str, ...], message: str
 ) -> None:
     assert main(["lab", "fault", *words]) == 2
-    assert said in capsys.readouterr().err
+    assert message in capsys.readouterr().err
 
 
 def test_different_values_look_different() -> None:

@@ -205,9 +205,10 @@ def test_late_is_told_from_lost_and_a_quiet_system_is_checked(
         def setup(self):
             self.first_check, self.started = math.inf, []
 
-        @operation
-        def work(self):
+        @operation(entry=unique)
+        def book(self, entry):
             self.started.append(time.monotonic())
+            super().book(entry)
 
         @eventually(within=0.3)
         def catches_up(self):

@@ -59,7 +59,6 @@ def test_sign():
 """
 PYTEST = [sys.executable, "-m", "pytest", "-q", "--assert=plain", "-pno:cacheprovider", "test_guestbook.py"]
 SCRIPT = [sys.executable, "-Sc", "import test_guestbook; test_guestbook.test_sign()"]
-ON_FIXED_PORTS = pytest.mark.group("container port 8400")
 LOSS = "fail-request:call=POST_/append/*@api/store"
 
 
@@ -206,9 +205,9 @@ def test_a_command_that_does_not_end_is_killed_with_its_children() -> None:
 @pytest.mark.parametrize(
     ("application", "bug", "rule"),
     [
-        pytest.param("docs/examples/shop", "early-ack", "no_effect_is_lost", marks=ON_FIXED_PORTS),
-        pytest.param("docs/examples/shop", "retry", "no_effect_is_repeated", marks=ON_FIXED_PORTS),
-        pytest.param("docs/examples/shop", "", "", marks=ON_FIXED_PORTS),
+        ("docs/examples/shop", "early-ack", "no_effect_is_lost"),
+        ("docs/examples/shop", "retry", "no_effect_is_repeated"),
+        ("docs/examples/shop", "", ""),
         ("tests/applications/cache", "1", "no_effect_is_lost"),
         ("tests/applications/cache", "", ""),
         ("tests/applications/mailer", "1", "no_effect_is_lost"),
@@ -241,7 +240,7 @@ def test_an_ordinary_test_shows_a_planted_bug_and_no_other(
     done = subprocess.run(
         argv,
         cwd=ROOT / application,
-        env=os.environ | {"BUG": bug, "API_PORT": str(free_port())},
+        env=os.environ | {"BUG": bug, "API_PORT": str(free_port()), "PSP_PORT": str(free_port())},
         capture_output=True,
         timeout=3000,
         check=False,

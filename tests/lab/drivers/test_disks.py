@@ -45,7 +45,7 @@ def run(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.fixture
-def made(run: Path) -> LoopDisks:
+def loop_disks(run: Path) -> LoopDisks:
     """Two disks that nobody mounted yet."""
     loop_disks = LoopDisks(run / "disks", 16)
     assert loop_disks.create(("a", "b"), os.getuid(), os.getgid(), 0o700) == ""
@@ -65,21 +65,21 @@ def put(path: Path, data: bytes, *, fsync: bool) -> None:
             os.fsync(file.fileno())
 
 
-def mounted(them: LoopDisks, name: str) -> Path:
-    place = them.directory.parent / name
+def mounted(loop_disks: LoopDisks, name: str) -> Path:
+    place = loop_disks.directory.parent / name
     place.mkdir(exist_ok=True)
-    them.mount(name, place)
-    assert them.holds(name, place)
+    loop_disks.mount(name, place)
+    assert loop_disks.holds(name, place)
     return place
 
 
-def power_fails(them: LoopDisks, name: str, place: Path) -> None:
-    them.cut(name, place)
-    them.unmount(name)
+def power_fails(loop_disks: LoopDisks, name: str, place: Path) -> None:
+    loop_disks.cut(name, place)
+    loop_disks.unmount(name)
 
 
-def test_what_was_not_fsynced_is_gone_and_the_rest_is_there(made: LoopDisks) -> None:
-    place = mounted(made, "a")
+def test_what_was_not_fsynced_is_gone_and_the_rest_is_there(loop_disks: LoopDisks) -> None:
+    place = mounted(loop_disks, "a")
     put(place / "over", b"before" * 1000, fsync=True)
     put(place / "renamed.new", b"x" * 5000, fsync=False)
     (place / "renamed.new").rename(place / "over-renamed")
@@ -88,20 +88,20 @@ def test_what_was_not_fsynced_is_gone_and_the_rest_is_there(made: LoopDisks) -> 
     put(place / "unsynced", b"u" * 100_000, fsync=False)
     put(place / "synced", b"s" * 100_000, fsync=True)
     put(place / "later", b"l" * 100_000, fsync=False)
-    power_fails(made, "a", place)
+    power_fails(loop_disks, "a", place)
     assert list(place.iterdir()) == []
-    made.mount("a", place)
+    loop_disks.mount("a", place)
     assert (place / "synced").read_bytes() == b"s" * 100_000
     assert (place / "over").read_bytes() == b"before" * 1000
     left = {path.name: path.stat().st_size for path in place.iterdir()}
     assert left.get("unsynced", 0) == left.get("later", 0) == left.get("over-renamed", 0) == 0
 
 
-def test_whoever_is_still_there_gets_an_error_and_no_promise(made: LoopDisks) -> None:
-    place = mounted(made, "a")
+def test_whoever_is_still_there_gets_an_error_and_no_promise(loop_disks: LoopDisks) -> None:
+    place = mounted(loop_disks, "a")
     with (place / "open").open("wb", buffering=0) as file:
         file.write(b"1")
-        made.cut("a", place)
+        loop_disks.cut("a", place)
         with pytest.raises(OSError, match="Input/output") as refused:
             os.fsync(file.fileno())
         assert refused.value.errno == errno.EIO
@@ -109,24 +109,26 @@ def test_whoever_is_still_there_gets_an_error_and_no_promise(made: LoopDisks) ->
             rf"the disk of a \(/dev/loop\d+\) .* held by process {os.getpid()} \(.*\) with files open there"
         )
         with pytest.raises(LabError, match=held):
-            impatient(made)
-    made.unmount("a")
+            impatient(loop_disks)
+    loop_disks.unmount("a")
 
 
-def test_a_copy_of_its_mount_in_another_namespace_holds_nothing(made: LoopDisks) -> None:
-    place = mounted(made, "a")
+def test_a_copy_of_its_mount_in_another_namespace_holds_nothing(loop_disks: LoopDisks) -> None:
+    place = mounted(loop_disks, "a")
     with subprocess.Popen(
         ["unshare", "-m", "sh", "-c", "echo here; exec sleep 600"], stdout=subprocess.PIPE
     ) as other:
         assert other.stdout is not None
         other.stdout.readline()
         assert str(place) in Path(f"/proc/{other.pid}/mounts").read_text().replace("\\040", " ")
-        made.unmount("a")
+        loop_disks.unmount("a")
         other.kill()
 
 
-def test_a_process_that_uses_it_in_another_namespace_is_named_and_stops_no_removal(made: LoopDisks) -> None:
-    place = mounted(made, "a")
+def test_a_process_that_uses_it_in_another_namespace_is_named_and_stops_no_removal(
+    loop_disks: LoopDisks,
+) -> None:
+    place = mounted(loop_disks, "a")
     with subprocess.Popen(
         ["unshare", "-m", "sh", "-c", 'cd "$0"; echo here; exec sleep 600', str(place)],
         stdout=subprocess.PIPE,
@@ -134,23 +136,23 @@ def test_a_process_that_uses_it_in_another_namespace_is_named_and_stops_no_remov
         assert other.stdout is not None
         other.stdout.readline()
         with pytest.raises(LabError, match=rf"process {other.pid} \(sleep\) in a mount namespace of its own"):
-            impatient(made)
-        assert made.remove() == []
-        assert made.leftovers() == []
+            impatient(loop_disks)
+        assert loop_disks.remove() == []
+        assert loop_disks.leftovers() == []
         other.kill()
-    below = str(made.directory)
+    below = str(loop_disks.directory)
     wait_until(lambda: below not in attached(), "the device to go")
 
 
-def impatient(them: LoopDisks) -> None:
+def impatient(other_disks: LoopDisks) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(disks, "_TIMEOUT", 0.3)
-        them.unmount("a")
+        other_disks.unmount("a")
 
 
-def test_a_disk_that_lost_power_again_and_again_is_whole(made: LoopDisks) -> None:
+def test_a_disk_that_lost_power_again_and_again_is_whole(loop_disks: LoopDisks) -> None:
     """Failures at any moment of busy writing; the file system is right each time, by its own checker."""
-    place = mounted(made, "a")
+    place = mounted(loop_disks, "a")
     writing = (
         "import os, sys\n"
         "for n in range(10**9):\n"
@@ -172,36 +174,36 @@ def test_a_disk_that_lost_power_again_and_again_is_whole(made: LoopDisks) -> Non
             assert writer.stdout is not None
             for _ in range(20):
                 writer.stdout.readline()
-            made.cut("a", place)
+            loop_disks.cut("a", place)
             writer.kill()
-        made.unmount("a")
-        made.mount("a", place)
+        loop_disks.unmount("a")
+        loop_disks.mount("a", place)
         for path in place.iterdir():
             if not path.name.endswith(".new"):
                 words = path.read_text().split()
                 assert len(set(words)) == 1, f"{path.name} is torn"
                 assert len(words) == 500, f"{path.name} was fsynced, and is not whole"
-        made.unmount("a")
+        loop_disks.unmount("a")
         checked = subprocess.run(
-            [str(volume_mounts.program("e2fsck")), "-fn", made.device("a")],
+            [str(volume_mounts.program("e2fsck")), "-fn", loop_disks.device("a")],
             capture_output=True,
             text=True,
             check=False,
         )
         assert checked.returncode == 0, checked.stdout
-        made.mount("a", place)
+        loop_disks.mount("a", place)
 
 
-def test_only_the_one_disk_loses_power(made: LoopDisks) -> None:
-    first, second = mounted(made, "a"), mounted(made, "b")
+def test_only_the_one_disk_loses_power(loop_disks: LoopDisks) -> None:
+    first, second = mounted(loop_disks, "a"), mounted(loop_disks, "b")
     put(second / "other", b"o" * 5000, fsync=False)
-    power_fails(made, "a", first)
+    power_fails(loop_disks, "a", first)
     put(second / "more", b"m", fsync=True)
     assert (second / "other").read_bytes() == b"o" * 5000
 
 
-def test_it_is_as_large_as_was_said_and_then_full(made: LoopDisks) -> None:
-    place = mounted(made, "a")
+def test_it_is_as_large_as_was_said_and_then_full(loop_disks: LoopDisks) -> None:
+    place = mounted(loop_disks, "a")
     with pytest.raises(OSError, match="No space") as full:
         (place / "file").write_bytes(b"x" * (16 << 20))
     assert full.value.errno == errno.ENOSPC
@@ -255,11 +257,11 @@ def test_removal_takes_what_is_mounted_and_what_another_process_made(run: Path) 
     assert loop_disks.remove() == [], "twice is once"
 
 
-def test_a_file_that_is_gone_already_does_not_hide_its_device(made: LoopDisks) -> None:
-    made.attach("a")
-    (made.directory / "a.ext4").unlink()
-    assert any(what.startswith("loop device") for what in made.leftovers())
-    assert made.remove() == []
+def test_a_file_that_is_gone_already_does_not_hide_its_device(loop_disks: LoopDisks) -> None:
+    loop_disks.attach("a")
+    (loop_disks.directory / "a.ext4").unlink()
+    assert any(what.startswith("loop device") for what in loop_disks.leftovers())
+    assert loop_disks.remove() == []
 
 
 @collects
@@ -320,7 +322,7 @@ def test_a_disk_on_which_no_node_can_live_is_refused(run: Path, size: int) -> No
         LoopDisks(run / "disks", size).create(("a",), 0, 0, 0o700)
 
 
-def test_no_other_file_system_loses_power(made: LoopDisks, tmp_path: Path) -> None:
+def test_no_other_file_system_loses_power(loop_disks: LoopDisks, tmp_path: Path) -> None:
     """A disk that is not mounted where it should be must not take the machine's own with it."""
     with pytest.raises(LabError, match="is not on the disk of a"):
-        made.cut("a", tmp_path)
+        loop_disks.cut("a", tmp_path)

@@ -77,7 +77,7 @@ class TestOverSsh:
         assert done.returncode == 0, done.stdout + done.stderr
 
     @pytest.mark.parametrize(
-        ("host", "said"),
+        ("host", "message"),
         [
             ("ssh://nobody@engine", r"ssh: nobody@.*Permission denied \(publickey\)"),
             ("ssh://engine:2022", "ssh: connect to host .* port 2022: Connection refused"),
@@ -85,10 +85,10 @@ class TestOverSsh:
         ],
     )
     def test_an_error_has_the_words_of_ssh(
-        self, monkeypatch: pytest.MonkeyPatch, host: str, said: str
+        self, monkeypatch: pytest.MonkeyPatch, host: str, message: str
     ) -> None:
         monkeypatch.setenv("DOCKER_HOST", host)
-        with pytest.raises(LabError, match=f"no container engine answers .{host}: {said}"):
+        with pytest.raises(LabError, match=f"no container engine answers .{host}: {message}"):
             engine.connect()
 
 

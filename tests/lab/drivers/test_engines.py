@@ -116,7 +116,7 @@ def test_a_context_works_without_a_config_file(
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ('{"currentContext": "gone"}', "the docker context 'gone' is not in .*docker context use NAME"),
         ('{"currentContext": "gon', "config.json cannot be read .*repair it"),
@@ -125,12 +125,12 @@ def test_a_context_works_without_a_config_file(
     ],
 )
 def test_the_local_engine_never_replaces_that_of_a_context(
-    start: Start, config: Path, text: str, said: str
+    start: Start, config: Path, text: str, message: str
 ) -> None:
     local = start()
     add_context(config, "off", "unix:///off.sock")
     (config / "config.json").write_text(text)
-    with pytest.raises(LabError, match=said):
+    with pytest.raises(LabError, match=message):
         drivers.choose("docker", replicated())
     assert local.asked == []
 

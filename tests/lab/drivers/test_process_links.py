@@ -96,11 +96,11 @@ def nodes(home: Path) -> Iterator[Nodes]:
         with drivers.make(run, shape()) as driver:
             assert isinstance(driver, ProcessDriver)
             driver.prepare()
-            made = Nodes(driver)
-            made.start()
-            yield made
+            started = Nodes(driver)
+            started.start()
+            yield started
             patch.setenv("LAILA_LAB_HOME", str(home))
-            for client in made.clients.values():
+            for client in started.clients.values():
                 client.close()
 
 

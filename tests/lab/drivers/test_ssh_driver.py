@@ -407,7 +407,7 @@ class TestUnreachableHosts:
         assert f"root@{hosts.each[0].address} refuses the key {key}" in message
 
     @pytest.mark.parametrize(
-        ("changes", "said"),
+        ("changes", "expected_text"),
         [
             ({"port": 2022}, "cannot reach root@.*refused"),
             ({"python": "/no/python"}, "/no/python on root@.* cannot be used: .*No such file"),
@@ -417,14 +417,16 @@ class TestUnreachableHosts:
             ({"home": "/proc"}, "/proc/laila-lab"),
         ],
     )
-    def test_a_host_that_cannot_be_used(self, hosts: Machines, changes: dict[str, Any], said: str) -> None:
+    def test_a_host_that_cannot_be_used(
+        self, hosts: Machines, changes: dict[str, Any], expected_text: str
+    ) -> None:
         host = hosts.host(1, **changes)
         if "port" in changes:
             known = hosts.folder / "with-ports"
             known.write_text(f"[{host.address}]:2022 {hosts.each[1].host_key.public.decode()}\n")
             host = replace(host, known_hosts=str(known))
-        shape = replace(hosts.topology(2), package=PACKAGE if "no laila" in said else None)
-        assert re.search(said, refused(with_host(shape, "node2", host)))
+        shape = replace(hosts.topology(2), package=PACKAGE if "no laila" in expected_text else None)
+        assert re.search(expected_text, refused(with_host(shape, "node2", host)))
 
     def test_gc_cleans_up_after_a_killed_controller_and_says_whom_it_cannot_reach(
         self, hosts: Machines, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -613,7 +615,7 @@ class TestWhatOpenSshAccepts:
             log_in(hosts.host(0, key=str(tmp_path / "key")))
 
     @pytest.mark.parametrize(
-        ("lines", "said"),
+        ("lines", "expected_text"),
         [
             ("{host} {key}\n{host} {other}", ""),
             ("{host} {other}\n{host} {key}", ""),
@@ -626,7 +628,7 @@ class TestWhatOpenSshAccepts:
             ("@cert-authority * {key}", "only through @cert-authority.*ssh-keyscan"),
         ],
     )
-    def test_known_hosts(self, hosts: Machines, tmp_path: Path, lines: str, said: str) -> None:
+    def test_known_hosts(self, hosts: Machines, tmp_path: Path, lines: str, expected_text: str) -> None:
         machine, file = hosts.each[0], tmp_path / "known_hosts"
         key = machine.host_key.public.decode()
         file.write_text(f"{machine.address} {key}\n")
@@ -635,7 +637,7 @@ class TestWhatOpenSshAccepts:
         file.write_text(
             lines.format(**fields, spaced=key.replace(" ", "  "), other=Key.make().public.decode())
         )
-        with pytest.raises(LabError, match=said) if said else nullcontext():
+        with pytest.raises(LabError, match=expected_text) if expected_text else nullcontext():
             log_in(hosts.host(0, known_hosts=str(file)))
 
 
@@ -663,7 +665,7 @@ class TestVolumes:
         assert first.run("ls", CHECKOUT).split() == ["laila"]
 
     @pytest.mark.parametrize(
-        ("at", "said"),
+        ("at", "expected_text"),
         [
             (
                 "/opt",
@@ -673,10 +675,10 @@ class TestVolumes:
         ],
     )
     def test_what_is_not_is_told(
-        self, hosts: Machines, at: str, said: str, monkeypatch: pytest.MonkeyPatch
+        self, hosts: Machines, at: str, expected_text: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr("laila.lab.drivers.ssh.host.SHARED_VOLUME_TIMEOUT", 0.5)
-        assert re.search(said, refused(self.shape(hosts, at)))
+        assert re.search(expected_text, refused(self.shape(hosts, at)))
         assert hosts.each[0].run("ls", "/opt").split() == ["checkout", "laila"]
 
 

@@ -140,13 +140,13 @@ class Spoil(Cut, kind="spoil"):
 
 @pytest.fixture
 def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    made = Cluster(tmp_path)
+    cluster = Cluster(tmp_path)
     for module in (turns, concurrency):
         monkeypatch.setattr(
-            module, "time", SimpleNamespace(monotonic=made.clock.now, sleep=made.clock.advance)
+            module, "time", SimpleNamespace(monotonic=cluster.clock.now, sleep=cluster.clock.advance)
         )
     monkeypatch.setattr(faults, "KINDS", {"cut": Cut, "stop": Stop, "spoil": Spoil})
-    return made
+    return cluster
 
 
 @pytest.mark.parametrize(

@@ -30,8 +30,8 @@ def result(*steps: StepResult, **more: Any) -> RunResult:
     )
 
 
-def suite(made: RunResult) -> xml.Element:
-    root = xml.fromstring(report.junit(made))  # noqa: S314  our own
+def suite(run_result: RunResult) -> xml.Element:
+    root = xml.fromstring(report.junit(run_result))  # noqa: S314  our own
     assert root.tag == "testsuites"
     (found,) = root
     return found
@@ -42,8 +42,8 @@ def ended(case: xml.Element) -> str:
     return next((child.tag for child in case if child.tag in ("failure", "error", "skipped")), "passed")
 
 
-def cases(made: RunResult) -> dict[str, xml.Element]:
-    return {str(case.get("name")): case for case in suite(made).iter("testcase")}
+def cases(run_result: RunResult) -> dict[str, xml.Element]:
+    return {str(case.get("name")): case for case in suite(run_result).iter("testcase")}
 
 
 @pytest.mark.parametrize(

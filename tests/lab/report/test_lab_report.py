@@ -52,7 +52,7 @@ def result(
     )
 
 
-def page(made: RunResult, folder: Path) -> Path:
+def page(run_result: RunResult, folder: Path) -> Path:
     with History(folder / "history.jsonl") as history:
         history.events.extend(EVENTS)
         history.op(
@@ -61,7 +61,7 @@ def page(made: RunResult, folder: Path) -> Path:
     (folder / "logs").mkdir()
     (folder / "logs" / "a.log").touch()
     report.publish(
-        folders.SavedRun(folder, made, history, {"topology": {"extra_nodes": [{"name": "stranger"}]}})
+        folders.SavedRun(folder, run_result, history, {"topology": {"extra_nodes": [{"name": "stranger"}]}})
     )
     return folder / "report.html"
 

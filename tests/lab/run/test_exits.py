@@ -62,9 +62,9 @@ def watch(nodes: Nodes) -> Iterator[Callable[..., ExitWatch]]:
     with ExitStack() as stack:
 
         def begun(**more: Any) -> ExitWatch:
-            made = ExitWatch(nodes, **more)  # type: ignore[arg-type]  # all that it asks for
-            stack.enter_context(made.watching())
-            return made
+            exit_watch = ExitWatch(nodes, **more)  # type: ignore[arg-type]  # all that it asks for
+            stack.enter_context(exit_watch.watching())
+            return exit_watch
 
         yield begun
 

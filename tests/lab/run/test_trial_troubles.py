@@ -65,15 +65,15 @@ class Program(Client):
     def close(self) -> None: ...
 
 
-def inject_fault(made: Trial, specs: Sequence[Any], hold: float, *, is_last: bool) -> None:
+def inject_fault(running: Trial, specs: Sequence[Any], hold: float, *, is_last: bool) -> None:
     """Breaks nothing, and says that it did: no driver is needed."""
     began = time.monotonic()
     NOW.update(faults=NOW["faults"] + 1, broken=True)
     time.sleep(LASTS)
     NOW["broken"] = False
     healed = time.monotonic()
-    made.records.append(FaultRecord("pause@east", "pause", ("east",), began, began, healed, healed))
-    made._wait_for_progress("after pause", healed)
+    running.records.append(FaultRecord("pause@east", "pause", ("east",), began, began, healed, healed))
+    running._wait_for_progress("after pause", healed)
 
 
 @pytest.fixture
@@ -94,7 +94,7 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial
         lock = threading.Lock()
         context = FaultContext(None, ("east", "west"), random.Random(3))  # type: ignore[arg-type]  # noqa: S311  repeatable
         with History(tmp_path / "history.jsonl") as history:
-            made = Trial(
+            new_trial = Trial(
                 (workloads.make("register"),),
                 schedule("pause,pause,pause"),
                 context,
@@ -110,8 +110,8 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial
                 warmup=0.2,
                 progress_timeout=progress_timeout,
             )
-            made.run()
-        return made
+            new_trial.run()
+        return new_trial
 
     return played
 
@@ -173,16 +173,16 @@ def test_a_store_whose_transactions_can_only_read_has_not_recovered(
     workload = workloads.make("transactions")
     context = FaultContext(None, ("east",), random.Random(3))  # type: ignore[arg-type]  # noqa: S311  repeatable
     with History(tmp_path / "history.jsonl") as history:
-        made = Trial((workload,), (), context, history, None, no_exits(), seed=3)  # type: ignore[arg-type]  # no clients
+        running = Trial((workload,), (), context, history, None, no_exits(), seed=3)  # type: ignore[arg-type]  # no clients
         for at, (what, outcome) in enumerate([("append", "ok"), ("append", "fail"), ("r", "ok")]):
             (client_id,) = workload.client_ids(["east"], (), 1)
-            made._sink(
+            running._sink(
                 workload,
                 client_id,
                 Op("east/0", "east", "txn", "", [[what, "x", None]], None, at, at, outcome),
             )
         with pytest.raises(Unrecovered, match="no client could append, which worked before"):
-            made._every_kind_served(history.began + 0.5)
+            running._every_kind_served(history.began + 0.5)
 
 
 def test_a_system_that_refuses_for_a_moment_after_a_fault_has_recovered(
@@ -196,6 +196,6 @@ def test_a_system_that_refuses_for_a_moment_after_a_fault_has_recovered(
             healed[NOW["faults"]] = time.monotonic() + LASTS + 0.4
         return time.monotonic() < healed.get(NOW["faults"], 0.0)
 
-    made = play(refused=refused, progress_timeout=60.0)
-    assert {one.verdict for one in made.judgements} == {Verdict.OK}
+    played = play(refused=refused, progress_timeout=60.0)
+    assert {one.verdict for one in played.judgements} == {Verdict.OK}
     assert NOW["faults"] == 3

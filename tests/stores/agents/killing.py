@@ -54,14 +54,14 @@ def ended(pid: int, pipe: int) -> tuple[list[str], bool]:
     return read_all(pipe).decode().split(), killed(pid)
 
 
-def judged(shared: str, said: dict[int, list[str]], killed: bool) -> dict[str, Any]:
+def judged(shared: str, printed: dict[int, list[str]], killed: bool) -> dict[str, Any]:
     """Everything that was acknowledged so far is there, and nothing is torn."""
     missing, torn = [], []
     with DistributedAgent("reader", shared) as reader:
         known = {one["agent_id"]: one["status"] for one in reader.agents()}
         results = {one["task_id"]: one["status"] for one in reader.results()}
     seen = {one["agent_id"] for one in seed_class()("reader", shared).get_active_agents()}
-    for number, fields in said.items():
+    for number, fields in printed.items():
         name = f"agent-{number}"
         missing += [name] if "registered" in fields and known.get(name) not in ("active", "expired") else []
         missing += [f"{name} for the seed"] if "registered" in fields and name not in seen else []
@@ -76,7 +76,12 @@ def judged(shared: str, said: dict[int, list[str]], killed: bool) -> dict[str, A
         for path in [Path(shared) / "agent_states.maif"]
         if path.exists() and not load_maif(path).verify()
     ]
-    return {"killed": killed, "acknowledged": sum(map(len, said.values())), "missing": missing, "torn": torn}
+    return {
+        "killed": killed,
+        "acknowledged": sum(map(len, printed.values())),
+        "missing": missing,
+        "torn": torn,
+    }
 
 
 def at_lines(shared: str, kills: int) -> Iterator[dict[str, Any]]:

@@ -23,11 +23,11 @@ OLD_SECRET, NEW_SECRET = "0123456789abcdef" * 4, "fedcba9876543210" * 4
 
 
 def artifact(text: str, data: bytes = b"") -> Artifact:
-    made = create_maif("writer")
-    made.add_text(text)
+    created = create_maif("writer")
+    created.add_text(text)
     if data:
-        made.add_value(data)
-    return made
+        created.add_value(data)
+    return created
 
 
 def damage(path: Path) -> None:

@@ -54,13 +54,13 @@ def disk(tmp_path: Path) -> Iterator[tuple[disks.LoopDisks, Path]]:
     assert loop_disks.remove() == []
 
 
-def cut(made: disks.LoopDisks, place: Path, child: Child) -> None:
+def cut(loop_disks: disks.LoopDisks, place: Path, child: Child) -> None:
     """The power fails before the writer goes on."""
-    made.cut("disk", place)
+    loop_disks.cut("disk", place)
     child.process.kill()
     child.process.wait()
-    made.unmount("disk")
-    made.mount("disk", place)
+    loop_disks.unmount("disk")
+    loop_disks.mount("disk", place)
 
 
 def test_a_version_that_was_read(disk: tuple[disks.LoopDisks, Path]) -> None:

@@ -40,7 +40,9 @@ class AttachedContainers(ContainerSource):
 
     def containers(self) -> dict[str, Any]:
         """Return the containers of the system under test, by the names that reports use."""
-        return {name: one for name in self._topology.names if (one := self.find(name)) is not None}
+        return {
+            name: container for name in self._topology.names if (container := self.find(name)) is not None
+        }
 
     def _record_states(self) -> None:
         """Save the state of each node for `release`."""
@@ -147,13 +149,13 @@ class RunningProject(AttachedContainers):
 
     def containers(self) -> dict[str, Any]:
         """Services that are not nodes are included. Further replicas have the names of their containers."""
-        found, client = super().containers(), self._nodes.engine.client
+        by_node, client = super().containers(), self._nodes.engine.client
         labels = [f"{PROJECT_LABEL}={self._topology.attach}", f"{ONE_OFF_LABEL}=False"]
-        for one in client.containers.list(all=True, filters={"label": labels}, ignore_removed=True):
-            if one not in found.values():
-                service = one.labels[SERVICE_LABEL]
-                found[one.name if service in found else service] = one
-        return found
+        for container in client.containers.list(all=True, filters={"label": labels}, ignore_removed=True):
+            if container not in by_node.values():
+                service = container.labels[SERVICE_LABEL]
+                by_node[container.name if service in by_node else service] = container
+        return by_node
 
     def start(self, name: str) -> None:
         if self._nodes.state(name) is not NodeState.RUNNING:  # otherwise it was running before this run
@@ -171,12 +173,12 @@ class AdoptedContainers(AttachedContainers):
         self._record_states()
 
     def describe(self) -> dict[str, str]:
-        found = self.containers()
+        by_node = self.containers()
         return {
             "nodes are": "containers that the lab did not start",
-            "containers": ", ".join(f"{name} is {one.name}" for name, one in found.items()),
+            "containers": ", ".join(f"{name} is {container.name}" for name, container in by_node.items()),
             **self._nodes.engine.describe(
-                sorted({str(one.attrs["Config"]["Image"]) for one in found.values()})
+                sorted({str(container.attrs["Config"]["Image"]) for container in by_node.values()})
             ),
         }
 
@@ -222,7 +224,9 @@ def topology_of(containers: Mapping[str, Any]) -> tuple[Topology, dict[str, str]
     nodes = tuple(NodeSpec(name) for name in containers)
     with closing(connect()) as client:
         ids = {name: _container_id(client, name, container) for name, container in containers.items()}
-    if duplicates := [name for name, one in ids.items() if list(ids.values()).count(one) > 1]:
+    if duplicates := [
+        name for name, container_id in ids.items() if list(ids.values()).count(container_id) > 1
+    ]:
         raise BadConfig(f"{' and '.join(duplicates)} are the same container")
     return Topology(ADOPTED, nodes), ids
 

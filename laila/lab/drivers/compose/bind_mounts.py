@@ -35,7 +35,9 @@ def sources(table: Table) -> Iterator[tuple[Table, str]]:
     for service in table["services"].values():
         yield from ((mount, "source") for mount in service["volumes"] if mount["type"] == "bind")
     for kind in ("secrets", "configs"):
-        yield from ((one, "file") for one in (table.get(kind) or {}).values() if "file" in one)
+        yield from (
+            (definition, "file") for definition in (table.get(kind) or {}).values() if "file" in definition
+        )
     for volume in (table.get("volumes") or {}).values():
         options = (volume or {}).get("driver_opts") or {}
         if {"bind", "rbind"} & set(options.get("o", "").split(",")) and "device" in options:
@@ -99,7 +101,7 @@ class BindSources:
     def _on_engines_machine(self, path: Path) -> str:
         """The engine's path of a file that the job's container has mounted; empty for other files."""
         points = {Path(point).resolve(): source for point, source in (self._job_mounts or {}).items()}
-        point = next((one for one in (path, *path.parents) if one in points), None)
+        point = next((ancestor for ancestor in (path, *path.parents) if ancestor in points), None)
         if point is None or not points[point]:
             return ""
         return str(PurePosixPath(points[point], path.relative_to(point)))

@@ -41,18 +41,18 @@ def name_volumes(table: Table, service: str, of_image: Iterable[str], labels: Ma
     mounts, in_memory = settings["volumes"], settings.get("tmpfs") or ()
     taken = {mount["target"].rstrip("/") for mount in mounts}
     taken |= {
-        one.partition(":")[0].rstrip("/")
-        for one in ([in_memory] if isinstance(in_memory, str) else in_memory)
+        entry.partition(":")[0].rstrip("/")
+        for entry in ([in_memory] if isinstance(in_memory, str) else in_memory)
     }
     for path in (
         () if settings.get("volumes_from") else of_image
     ):  # otherwise another service may bring the path
         if path.rstrip("/") not in taken:
             mounts.append({"type": "volume", "target": path})
-    for number, one in enumerate(mounts):
-        if one["type"] == "volume" and not one.get("source"):
-            one["source"] = f"laila-lab-{service}-{number}"
-            table["volumes"][one["source"]] = {"labels": dict(labels)}
+    for number, declared in enumerate(mounts):
+        if declared["type"] == "volume" and not declared.get("source"):
+            declared["source"] = f"laila-lab-{service}-{number}"
+            table["volumes"][declared["source"]] = {"labels": dict(labels)}
 
 
 def plan(table: Table, nodes: Mapping[str, tuple[str, str]]) -> DiskPlan:
@@ -61,7 +61,7 @@ def plan(table: Table, nodes: Mapping[str, tuple[str, str]]) -> DiskPlan:
     Raises BadConfig if a node mounts nothing at that directory.
     """
     written = {service: _written(table, service) for service in table["services"]}
-    found = DiskPlan()
+    disk_plan = DiskPlan()
     for service, (node, state) in nodes.items():
         if state and all(volume["target"] != state for volume in table["services"][service]["volumes"]):
             raise BadConfig(
@@ -70,19 +70,21 @@ def plan(table: Table, nodes: Mapping[str, tuple[str, str]]) -> DiskPlan:
         others = {
             volume for other, volumes in written.items() if other != service for volume in volumes.values()
         }
-        found.disks |= {volume: f"volume.{volume}" for volume in written[service].values()}
+        disk_plan.disks |= {volume: f"volume.{volume}" for volume in written[service].values()}
         own = [
             path for path, volume in written[service].items() if volume not in others and state in ("", path)
         ]
         if len(own) == 1:
-            found.disks[written[service][own[0]]], found.states[node] = node, own[0]
+            disk_plan.disks[written[service][own[0]]], disk_plan.states[node] = node, own[0]
         elif own:
-            found.why = f"{node} has volumes at {', '.join(own)}: set `state` in its [[nodes]] to one of them"
+            disk_plan.why = (
+                f"{node} has volumes at {', '.join(own)}: set `state` in its [[nodes]] to one of them"
+            )
         else:
-            found.why = (
+            disk_plan.why = (
                 f"{node} has no disk of its own: it must mount a plain volume that no other service writes"
             )
-    return found
+    return disk_plan
 
 
 def _written(table: Table, service: str) -> dict[str, str]:
@@ -96,7 +98,9 @@ def _written(table: Table, service: str) -> dict[str, str]:
         )
 
     mounts = (
-        one for one in table["services"][service]["volumes"] if one["type"] == "volume" and one.get("source")
+        mount
+        for mount in table["services"][service]["volumes"]
+        if mount["type"] == "volume" and mount.get("source")
     )
     return {
         mount["target"]: mount["source"]
@@ -118,12 +122,14 @@ def storage(
     directories = []
     for service, node in nodes.items():
         written = [
-            one for one in mounts.get(service, ()) if one.get("RW") and one["Destination"] not in LAB_MOUNTS
+            mount
+            for mount in mounts.get(service, ())
+            if mount.get("RW") and mount["Destination"] not in LAB_MOUNTS
         ]
         if not written:
             directories.append(DataDirectory(node, "/", why=_NONE))
-        for one in sorted(written, key=lambda one: str(one["Destination"])):
-            name = one.get("Name", "")
+        for volume_mount in sorted(written, key=lambda mount: str(mount["Destination"])):
+            name = volume_mount.get("Name", "")
             if name in disks:
                 users = {
                     other
@@ -131,11 +137,15 @@ def storage(
                     if any(mount.get("Name") == name for mount in volumes)
                 }
                 why = shared_with(users - set(nodes))
-                directories.append(DataDirectory(node, one["Destination"], "" if why else disks[name], why))
-            elif one["Type"] != "tmpfs":  # a tmpfs is erased with its container
+                directories.append(
+                    DataDirectory(node, volume_mount["Destination"], "" if why else disks[name], why)
+                )
+            elif volume_mount["Type"] != "tmpfs":  # a tmpfs is erased with its container
                 directories.append(
                     DataDirectory(
-                        node, one["Destination"], why=_BIND if one["Type"] == "bind" else _UNMANAGED
+                        node,
+                        volume_mount["Destination"],
+                        why=_BIND if volume_mount["Type"] == "bind" else _UNMANAGED,
                     )
                 )
     return directories

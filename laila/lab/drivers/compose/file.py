@@ -133,7 +133,11 @@ def normalized(table: Table) -> Table:
     Every service has `environment` and `volumes`, and no `profiles`. Raises BadConfig.
     """
     original, project = copy.deepcopy(table.get("services") or {}), table.get("name", "compose")
-    containers = {one["container_name"]: name for name, one in original.items() if one.get("container_name")}
+    containers = {
+        definition["container_name"]: name
+        for name, definition in original.items()
+        if definition.get("container_name")
+    }
     services: dict[str, Table] = {}
     replicas = {name: _replicas(name, service) for name, service in original.items()}
     for name, service in original.items():
@@ -143,20 +147,22 @@ def normalized(table: Table) -> Table:
         _refer_to_services(service, containers)
         dependencies = service.get("depends_on") or {}
         service["depends_on"] = {
-            one: options for other, options in dependencies.items() for one in replicas.get(other, ())
+            instance: options
+            for other, options in dependencies.items()
+            for instance in replicas.get(other, ())
         }
         if service.get("build") and not service.get("image"):
             service["image"] = f"{project}-{name}"  # compose's own default, so that the image is built once
         for number, replica in enumerate(replicas[name], 1):
-            services[replica] = one = copy.deepcopy(service)
-            _add_alias(one, one.pop("container_name", None) or f"{project}-{name}-{number}")
+            services[replica] = instance = copy.deepcopy(service)
+            _add_alias(instance, instance.pop("container_name", None) or f"{project}-{name}-{number}")
             if number > 1:
                 if replica in original:
                     raise BadConfig(
                         f"replica {number} of {name} would have the same name as the service {replica}"
                     )
-                _add_alias(one, name)
-                one.pop("build", None)
+                _add_alias(instance, name)
+                instance.pop("build", None)
     return {**table, "services": services, "volumes": table.get("volumes") or {}}
 
 
@@ -259,15 +265,15 @@ def adapt(
             service["logging"] = {"driver": "json-file"}  # the lab reads logs, and no collector must get them
         _publish(service, publish if name in publishing else 0, keep_ports)
     for kind in ("networks", "volumes"):
-        for name, one in (adapted.get(kind) or {}).items():
-            if not (one or {}).get("external"):
-                kept = {key: value for key, value in (one or {}).items() if key != "name"}
+        for name, definition in (adapted.get(kind) or {}).items():
+            if not (definition or {}).get("external"):
+                kept = {key: value for key, value in (definition or {}).items() if key != "name"}
                 kept.get("driver_opts", {}).pop("com.docker.network.bridge.name", None)
                 adapted[kind][name] = {**kept, "labels": {**kept.get("labels", {}), **labels}}
     for kind in ("secrets", "configs"):
-        for one in (adapted.get(kind) or {}).values():
-            if not one.get("external"):
-                one.pop("name", None)
+        for definition in (adapted.get(kind) or {}).values():
+            if not definition.get("external"):
+                definition.pop("name", None)
     return adapted
 
 
@@ -309,7 +315,11 @@ def _adapt_node(name: str, service: Table, nodes: Collection[str]) -> None:
 def _has_inline_files(table: Table, service: Table) -> bool:
     """Whether a service has configs or secrets from `content` or `environment`, which compose copies into it."""
     kinds = ("configs", "secrets")
-    return any("file" not in table[kind][one["source"]] for kind in kinds for one in service.get(kind) or ())
+    return any(
+        "file" not in table[kind][reference["source"]]
+        for kind in kinds
+        for reference in service.get(kind) or ()
+    )
 
 
 def is_fixed(port: Table) -> bool:
@@ -353,7 +363,9 @@ def restarts(policy: str, code: int | None, count: int) -> bool:
 def without(table: Table, unwanted: Iterable[str]) -> Table:
     """The table without some services, and without dependencies on them."""
     removed = set(unwanted)
-    services = {name: dict(one) for name, one in table["services"].items() if name not in removed}
+    services = {
+        name: dict(definition) for name, definition in table["services"].items() if name not in removed
+    }
     for service in services.values():
         if depends := service.get("depends_on"):
             service["depends_on"] = {
@@ -367,7 +379,7 @@ def without(table: Table, unwanted: Iterable[str]) -> Table:
 
 def mount(table: Table, service: Table, volume: str, target: str, **options: Any) -> None:
     """Mount a volume in a service, declaring it if necessary. Does nothing if `target` is already a mount point."""
-    if any(one["target"] == target for one in service["volumes"]):
+    if any(mount["target"] == target for mount in service["volumes"]):
         return
     table["volumes"].setdefault(volume, {})
     service["volumes"].append({"type": "volume", "source": volume, "target": target, **options})

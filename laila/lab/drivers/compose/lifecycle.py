@@ -181,7 +181,7 @@ class OwnedServices(ContainerSource):
 
         `waiting_since` holds the time at which the wait for each dependency began.
         """
-        for service in [one for one in self._unstarted if one in services]:
+        for service in [unstarted for unstarted in self._unstarted if unstarted in services]:
             if all(
                 self._dependency_met(service, other, waiting_since) for other in self._depends_on(service)
             ):

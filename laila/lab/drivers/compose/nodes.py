@@ -104,7 +104,7 @@ class NodeServices:
         topology, service = self._topology, table["services"][service_of(self._topology, node.name)]
         layout = launch.Layout(FILES_DIR, lambda peer: peer_address(topology, peer))
         if node.command:
-            service["entrypoint"] = [_literal(one) for one in launch.command(topology, node.name, layout)]
+            service["entrypoint"] = [_literal(word) for word in launch.command(topology, node.name, layout)]
             service["command"] = []
         environment = launch.environment(topology, node.name, layout)
         service["environment"] |= {name: _literal(value) for name, value in environment.items()}
@@ -120,7 +120,9 @@ class NodeServices:
         files = self._files.of(node)
         own = service.get("secrets") or ()
         service["secrets"] = [
-            one for one in own if Path(one.get("target") or one["source"]).name not in files
+            reference
+            for reference in own
+            if Path(reference.get("target") or reference["source"]).name not in files
         ]
         for name, file in files.items():
             source = f"laila-lab-{node.name}.{name}"

@@ -84,11 +84,11 @@ def host_reference(table: Table, directory: str, engine_host: str = "") -> str:
         if service.get("network_mode") == "host":
             return f"{name} uses the host's network"
         settings = _settings(table, service)
-        if found := _host_in(settings, own, engine_host) or _port_in(settings, ports, own):
-            return f"the settings of {name} contain {found}"
+        if reference := _host_in(settings, own, engine_host) or _port_in(settings, ports, own):
+            return f"the settings of {name} contain {reference}"
         for file in _files(table, service, Path(directory), searched):
-            if found := _host_in(_read(file), own, engine_host):
-                return f"{file}, a file of {name}, contains {found}"
+            if reference := _host_in(_read(file), own, engine_host):
+                return f"{file}, a file of {name}, contains {reference}"
     return ""
 
 
@@ -100,7 +100,7 @@ def conflict(client: Any, ports: Sequence[FixedPort], project: str) -> str:
     containers = client.containers.list(all=True, ignore_removed=True)
     others = [container for container in containers if container.labels.get(PROJECT_LABEL) != project]
     for port in ports:
-        holders = [f"the container {one.name}" for one in others if _publishes(one, port)]
+        holders = [f"the container {container.name}" for container in others if _publishes(container, port)]
         if not holders and client.endpoint.socket and any(_in_use(port, number) for number in port.numbers):
             holders = ["another program"]
         if holders:
@@ -173,7 +173,7 @@ def _files(table: Table, service: Table, directory: Path, searched: set[Path]) -
     """
     sources = [volume["source"] for volume in service["volumes"] if volume.get("type") == "bind"]
     for kind in ("configs", "secrets"):
-        sources += [table[kind][one["source"]].get("file") for one in service.get(kind) or ()]
+        sources += [table[kind][reference["source"]].get("file") for reference in service.get(kind) or ()]
     context = (service.get("build") or {}).get("context")
     for source in map(Path, filter(None, (*sources, context))):
         is_directory = os.path.isdir(source)  # noqa: PTH112  Path.is_dir raises without permission

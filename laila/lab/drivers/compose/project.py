@@ -161,7 +161,7 @@ class ComposeProject:
             used = _subnets((other.attrs.get("IPAM") or {}).get("Config"), "Subnet")
             for name, network in (table.get("networks") or {}).items() if project != self.name else ():
                 for subnet in _subnets((network.get("ipam") or {}).get("config"), "subnet"):
-                    if any(subnet.overlaps(one) for one in used):
+                    if any(subnet.overlaps(taken) for taken in used):
                         owner = f" of the compose project {project}" if project else ""
                         return (
                             f"the network {name} has the fixed subnet {subnet}, which overlaps the network "
@@ -277,7 +277,7 @@ class ComposeProject:
         """A distinct name for each service: that of its node, if it is one."""
         nodes = {service_of(self._topology, name): name for name in self._topology.all_names}
         others = [service for service in table["services"] if service not in nodes]
-        return nodes | {one: f"{one}.service" if one in nodes.values() else one for one in others}
+        return nodes | {other: f"{other}.service" if other in nodes.values() else other for other in others}
 
 
 def _health_checks(table: Table) -> list[Table]:

@@ -126,8 +126,8 @@ def host_of(engine: Any, container: Any) -> str:
     networks = [
         network for _, network in sorted((container.attrs["NetworkSettings"]["Networks"] or {}).items())
     ]
-    found = [network.get(key) for key in ("IPAddress", "GlobalIPv6Address") for network in networks]
-    if not (address := next(filter(None, found), "")):
+    addresses = [network.get(key) for key in ("IPAddress", "GlobalIPv6Address") for network in networks]
+    if not (address := next(filter(None, addresses), "")):
         raise LabError(
             f"the container {container.name} has no address: it is not running, or not on any network"
         )
@@ -168,7 +168,7 @@ def interfaces(container: Any) -> tuple[Interface, ...]:
 
     The engine reports no gateway for an internal network, but the host has the first address there too.
     """
-    found = []
+    interfaces = []
     for network in container.attrs["NetworkSettings"]["Networks"].values():
         for ip, prefix, gateway in (
             ("IPAddress", "IPPrefixLen", "Gateway"),
@@ -177,8 +177,8 @@ def interfaces(container: Any) -> tuple[Interface, ...]:
             if network.get(ip):
                 address = ipaddress.ip_interface(f"{network[ip]}/{network[prefix]}")
                 host = network.get(gateway) or address.network.network_address + 1
-                found.append(Interface(address, ipaddress.ip_address(host)))
-    return tuple(found)
+                interfaces.append(Interface(address, ipaddress.ip_address(host)))
+    return tuple(interfaces)
 
 
 def local_pid(container: Any) -> int:

@@ -93,13 +93,13 @@ class EngineEndpoint:
 def _read(file: Path, *keys: str) -> Any:
     """A value of one of docker's JSON files; None when the file or the value is missing. Raises LabError."""
     try:
-        found = json.loads(file.read_bytes().strip() or b"{}")
+        content = json.loads(file.read_bytes().strip() or b"{}")
         for key in keys:
-            found = (found or {}).get(key)
+            content = (content or {}).get(key)
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (OSError, ValueError, AttributeError) as error:
         raise LabError(
             f"the docker context is unknown, because {file} cannot be read ({error}); repair it, or set DOCKER_HOST"
         ) from error
-    return found
+    return content

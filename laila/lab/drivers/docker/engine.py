@@ -172,11 +172,11 @@ def labelled(client: Any, label: str) -> Iterator[tuple[str, Any]]:
 
 def labelled_runs(client: Any) -> list[tuple[str, str, str]]:
     """Return the distinct (run id, mode, controller) of all labelled resources, for `laila lab gc`."""
-    found = [
+    resources = [
         (labels[RUN_LABEL], labels.get(MODE_LABEL, ""), labels.get(CONTROLLER_LABEL, ""))
         for labels in _run_labels(client)
     ]
-    return list(dict.fromkeys(found))
+    return list(dict.fromkeys(resources))
 
 
 def runs_of_other_jobs(client: Any) -> dict[str, bool]:

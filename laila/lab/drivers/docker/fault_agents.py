@@ -64,8 +64,8 @@ def missing_host_features() -> Mapping[str, str]:
     try:
         result = supervisor.run_program([*AGENT, "--try"], 60)
         result.check_returncode()
-        found: dict[str, str] = json.loads(result.stdout)
-        return found
+        missing: dict[str, str] = json.loads(result.stdout)
+        return missing
     except (subprocess.SubprocessError, ValueError) as error:
         return {"drop": f"the fault agent failed its self-test here: {error_summary(error)}"}
 
@@ -147,8 +147,8 @@ class AgentLauncher:
     def _side_container(self, node: str, container: Any) -> Any:
         """Return the running side container of a node. It is replaced after a restart gives the node a new network."""
         side_name, started = self._engine.name(f"agent-{node}"), str(container.attrs["State"]["StartedAt"])
-        found = self._client.containers.list(all=True, filters={"name": f"^/?{side_name}$"})
-        for old in found:
+        matches = self._client.containers.list(all=True, filters={"name": f"^/?{side_name}$"})
+        for old in matches:
             if old.labels.get(AGENT_LABEL) == started and old.status == "running":
                 return old
             old.remove(force=True)

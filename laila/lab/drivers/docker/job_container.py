@@ -31,13 +31,18 @@ def _candidates() -> tuple[str, ...]:
     The id appears in the cgroup path, unless a namespace hides it (usual with cgroup v2). It also names the directory
     from which the engine mounts three files, and the default host name is a prefix of it.
     """
-    found = []
+    ids = []
     with suppress(OSError):  # macOS has no /proc
-        found += _ID.findall(Path("/proc/self/cgroup").read_text(errors="replace"))[::-1]
+        ids += _ID.findall(Path("/proc/self/cgroup").read_text(errors="replace"))[::-1]
         table = mounts.parse(mounts.MOUNTINFO.read_text(errors="replace")).values()
-        found += [one for mount in table if mount.point in _ENGINE_FILES for one in _ID.findall(mount.root)]
-    found += re.findall(r"^[0-9a-f]{12}$", socket.gethostname())
-    return tuple(dict.fromkeys(found))
+        ids += [
+            container_id
+            for mount in table
+            if mount.point in _ENGINE_FILES
+            for container_id in _ID.findall(mount.root)
+        ]
+    ids += re.findall(r"^[0-9a-f]{12}$", socket.gethostname())
+    return tuple(dict.fromkeys(ids))
 
 
 def in_container() -> bool:
@@ -48,15 +53,15 @@ def in_container() -> bool:
 def own_id(client: Any) -> str:
     """The id of the container of this engine in which this process runs; empty when there is none."""
     for candidate in _candidates():
-        for found in client.api.containers(filters={"id": candidate}):
-            return str(found["Id"])
+        for container in client.api.containers(filters={"id": candidate}):
+            return str(container["Id"])
     return ""
 
 
 def has_ended(client: Any, container_id: str) -> bool:
     """Whether a container has stopped or been removed. A paused container has not ended."""
     listed = client.api.containers(all=True, filters={"id": container_id})
-    return all(found["State"] in ("exited", "dead") for found in listed)
+    return all(container["State"] in ("exited", "dead") for container in listed)
 
 
 class JobContainer:
@@ -70,12 +75,12 @@ class JobContainer:
 
     def mounts(self) -> dict[str, str]:
         """Map each mount point to its path on the engine's machine, which is empty if there is none, as for a tmpfs."""
-        found = self._client.api.inspect_container(self.id).get("Mounts") or ()
+        listed = self._client.api.inspect_container(self.id).get("Mounts") or ()
         return {
             mount["Destination"]: mount.get("Source", "")
             if mount.get("Driver") in (None, "", "local")
             else ""
-            for mount in found
+            for mount in listed
         }
 
     def address_of(self, container: Any) -> str:
@@ -121,11 +126,11 @@ def disconnect(client: Any, container_id: str, network_id: str) -> None:
 
     Otherwise a stopped container could not start again once the network is removed.
     """
-    for found in client.api.containers(all=True, filters={"id": container_id}):
-        kind, _, owner = found["HostConfig"]["NetworkMode"].partition(":")
+    for container in client.api.containers(all=True, filters={"id": container_id}):
+        kind, _, owner = container["HostConfig"]["NetworkMode"].partition(":")
         if kind == "container":
             disconnect(client, owner, network_id)
-        for name, endpoint in (found["NetworkSettings"]["Networks"] or {}).items():
+        for name, endpoint in (container["NetworkSettings"]["Networks"] or {}).items():
             if endpoint["NetworkID"] == network_id:
                 client.api.disconnect_container_from_network(container_id, name, force=True)
 
@@ -147,7 +152,7 @@ def _first_address(container: Any, *keys: str, among: Any = ()) -> str:
 
 def _highest_free(network: dict[str, Any], endpoint: dict[str, Any]) -> str:
     subnet = ipaddress.ip_network(f"{endpoint['IPAddress']}/{endpoint['IPPrefixLen']}", strict=False)
-    used = {one["IPv4Address"].partition("/")[0] for one in network["Containers"].values()}
+    used = {endpoint["IPv4Address"].partition("/")[0] for endpoint in network["Containers"].values()}
     used |= {pool.get("Gateway") for pool in network["IPAM"]["Config"]}
     address = subnet.broadcast_address - 1
     while str(address) in used:

@@ -30,8 +30,8 @@ def version(client: Any) -> tuple[int, ...]:
 
 def no_updates_reason(client: Any) -> str:
     """Say why the engine cannot change the limits of a container; empty if it can."""
-    if () < (found := version(client)) < (5, 1):
-        return f"podman {'.'.join(map(str, found))} cannot change limits through the Docker API; use 5.1 or later"
+    if () < (release := version(client)) < (5, 1):
+        return f"podman {'.'.join(map(str, release))} cannot change limits through the Docker API; use 5.1 or later"
     return ""
 
 

@@ -198,9 +198,9 @@ class RunEngine:
 
     def leftovers(self) -> list[str]:
         """List the resources of this run that still exist."""
-        found = [f"{kind} {resource.name}" for kind, resource in self.resources()]
-        found += [f"fault agent {pid}" for pid in supervisor.agents_of(self.run_id)]
-        return sorted(found + self.disks.leftovers())  # the engine's order is arbitrary
+        descriptions = [f"{kind} {resource.name}" for kind, resource in self.resources()]
+        descriptions += [f"fault agent {pid}" for pid in supervisor.agents_of(self.run_id)]
+        return sorted(descriptions + self.disks.leftovers())  # the engine's order is arbitrary
 
     def _disconnect_jobs(self) -> list[str]:
         """Disconnect the lab's own containers from the networks that they joined. Returns the failures."""

@@ -92,14 +92,14 @@ class AttachedSdkOutput(SdkOutput):
         return "" if self._files else f"no container sets {SDK_VARIABLE}; set it to the path of a file"
 
     def read(self) -> Mapping[str, bytes | LabError]:
-        found: dict[str, bytes | LabError] = {}
+        outputs: dict[str, bytes | LabError] = {}
         for name, (container, path) in self._files.items():
             try:
                 read = partial(self._read_file, container, path)
-                found[name] = self._engine.request(f"read {path} of {name}", read)
+                outputs[name] = self._engine.request(f"read {path} of {name}", read)
             except LabError as error:
-                found[name] = error
-        return found
+                outputs[name] = error
+        return outputs
 
     @cached_property
     def _files(self) -> dict[str, tuple[Any, str]]:

@@ -102,7 +102,7 @@ class SshDialer:
         except FileNotFoundError:
             raise ConnectionError("`ssh` was not found; install OpenSSH's client") from None
         with self._lock:
-            self._processes = [*(one for one in self._processes if one.poll() is None), process]
+            self._processes = [*(earlier for earlier in self._processes if earlier.poll() is None), process]
         return process
 
 

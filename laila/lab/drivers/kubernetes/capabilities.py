@@ -61,7 +61,7 @@ class PodPackets(Packets):
         return tuple(sorted(ports))
 
     def service_ports(self, name: str) -> tuple[tuple[str, int], ...]:
-        pod, found = self._pods.get(name), set()
+        pod, ports = self._pods.get(name), set()
         numbers = {
             port.name: port.container_port
             for container in pod.spec.containers
@@ -69,13 +69,13 @@ class PodPackets(Packets):
         }
         for service in self._services:
             if service.cluster_ip != "None" and service.selector.items() <= pod.metadata.labels.items():
-                found |= {
+                ports |= {
                     (port.protocol, numbers.get(port.target_port, port.target_port)) for port in service.ports
                 }
         return tuple(
             sorted(
                 (kind.lower(), port)
-                for kind, port in found
+                for kind, port in ports
                 if isinstance(port, int) and kind in ("TCP", "UDP")
             )
         )

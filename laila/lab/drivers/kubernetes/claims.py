@@ -30,26 +30,26 @@ class NamespaceClaims(VolumeClaims):
     def of(self, name: str) -> list[VolumeClaim]:
         pod, claims = self._pods.get(name), []
         for volume, claim_name in _mounted(pod).items():
-            if (found := self._read(claim_name)) is None:
+            if (stored := self._read(claim_name)) is None:
                 continue
             others = [
-                one
-                for one in self._users(claim_name)
-                if one.metadata.name != pod.metadata.name and not one.metadata.deletion_timestamp
+                user
+                for user in self._users(claim_name)
+                if user.metadata.name != pod.metadata.name and not user.metadata.deletion_timestamp
             ]
             if claim_name == f"{volume}-{pod.metadata.name}":  # from a volumeClaimTemplate
                 manifest = None
-            elif _is_shared(found, others):
+            elif _is_shared(stored, others):
                 continue
             else:
-                manifest = self._blank_copy(found)
-            held_by = [one.metadata.name for one in others]
-            claims.append(VolumeClaim(claim_name, found.metadata.uid, _owner(pod), manifest, held_by))
+                manifest = self._blank_copy(stored)
+            held_by = [holder.metadata.name for holder in others]
+            claims.append(VolumeClaim(claim_name, stored.metadata.uid, _owner(pod), manifest, held_by))
         return claims
 
     def find(self, claim_name: str) -> VolumeClaim | None:
-        found = self._read(claim_name)
-        return None if found is None else VolumeClaim(claim_name, found.metadata.uid)
+        stored = self._read(claim_name)
+        return None if stored is None else VolumeClaim(claim_name, stored.metadata.uid)
 
     def delete(self, claim: VolumeClaim) -> None:
         delete_by_uid(self._pods, self._core.delete_namespaced_persistent_volume_claim, claim.name, claim.uid)
@@ -58,13 +58,13 @@ class NamespaceClaims(VolumeClaims):
         users = self._users(
             claim.name
         )  # first: a pod that is listed after the claim may already use its successor
-        found = self._read(claim.name)
-        if found is None and claim.manifest is not None:
+        stored = self._read(claim.name)
+        if stored is None and claim.manifest is not None:
             create = self._core.create_namespaced_persistent_volume_claim
             self._cluster.request(
                 f"create the claim {claim.name}", create, self._pods.namespace, claim.manifest
             )
-        if found is None or found.metadata.uid != claim.uid or not found.metadata.deletion_timestamp:
+        if stored is None or stored.metadata.uid != claim.uid or not stored.metadata.deletion_timestamp:
             return True
         for pod in users:
             if pod.spec.node_name and _owner(pod) == claim.owner and not pod.metadata.deletion_timestamp:

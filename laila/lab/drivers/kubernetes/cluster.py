@@ -110,7 +110,7 @@ class Cluster:
         thread = threading.Thread(target=function, args=args, daemon=True)
         with self._threads_lock:
             thread.start()
-            self._threads = [one for one in (*self._threads, thread) if one.is_alive()]
+            self._threads = [started for started in (*self._threads, thread) if started.is_alive()]
 
     def close(self) -> None:
         # A thread that is inside OpenSSL when the interpreter exits can abort the process.
@@ -121,7 +121,7 @@ class Cluster:
         """The paths of the kubeconfig's files, so that another command finds the same ones."""
         files = filter(None, self.kubeconfig.split(os.pathsep))
         # Unlike Path's method, this function raises no error for a user without a home.
-        return os.pathsep.join(str(Path(one).absolute()) for one in map(os.path.expanduser, files))
+        return os.pathsep.join(str(Path(file).absolute()) for file in map(os.path.expanduser, files))
 
     def request(self, action: str, request: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         """Call the API server. Its errors become a LabError that reads "the cluster did not `action`"."""
@@ -194,7 +194,7 @@ class Cluster:
         """Return the metadata of the namespaces that have a label. The request times out after five seconds."""
         request = self.core.list_namespace
         listed = self.request("list namespaces", request, label_selector=label, _request_timeout=5).items
-        return [self.api.sanitize_for_serialization(one.metadata) for one in listed]
+        return [self.api.sanitize_for_serialization(resource.metadata) for resource in listed]
 
     def last_warning(self, namespace: str, *names: str) -> str:
         """Return the latest warning about one of these objects, as the end of a message; empty if there is none."""
@@ -204,7 +204,9 @@ class Cluster:
         except LabError:  # it would hide the error that the warning should explain
             return ""
         about = [event for event in events if (event.involved_object.name or "").startswith(names)]
-        last = max(about, key=lambda one: one.last_timestamp or one.metadata.creation_timestamp, default=None)
+        last = max(
+            about, key=lambda event: event.last_timestamp or event.metadata.creation_timestamp, default=None
+        )
         return "" if last is None else f"; last warning: {' '.join(str(last.message).split())[:400]}"
 
 

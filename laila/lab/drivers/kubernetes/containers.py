@@ -105,14 +105,14 @@ class PodContainers(Restarts):
             return False
         kind, _, owner = self._driver.topology.node(name).workload.partition("/")
         if kind == "deployment" or all(
-            self._is_ready(one) for one in self._driver.topology.names if one != name
+            self._is_ready(other) for other in self._driver.topology.names if other != name
         ):
             return True
         cluster = self._pods.cluster
-        found = cluster.request(
+        workload = cluster.request(
             f"find {owner}", cluster.apps.read_namespaced_stateful_set, owner, self._pods.namespace
         )
-        return bool(found.spec.pod_management_policy == "Parallel")
+        return bool(workload.spec.pod_management_policy == "Parallel")
 
     def wait_ready(self, name: str, timeout: float) -> None:
         self._wait_until_running(name, START_TIMEOUT)

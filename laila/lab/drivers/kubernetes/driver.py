@@ -195,7 +195,7 @@ class KubernetesDriver(Driver):
     def describe(self) -> dict[str, str]:
         spec = self.topology.kubernetes
         pods = [pod for pod in map(self.pods.find, self.topology.names) if pod is not None]
-        found = {
+        facts = {
             "nodes are": "pods",
             "cluster": f"{self.cluster.where}, Kubernetes {self.cluster.version()}",
             "namespace": f"attached to {self.namespace}" if self.borrowed else self.namespace,
@@ -204,7 +204,7 @@ class KubernetesDriver(Driver):
                 sorted({container.image for pod in pods for container in pod.spec.containers})
             ),
         }
-        return {key: value for key, value in found.items() if value}
+        return {key: value for key, value in facts.items() if value}
 
     def close(self) -> None:
         for part in (self._helpers, self._forwards, self._logs, self.pods, self.cluster):
@@ -305,7 +305,9 @@ class PodFiles(Files):
             return state
         spec = self._pods.get(name).spec
         claims = {volume.name for volume in spec.volumes or () if volume.persistent_volume_claim}
-        container = next(one for one in spec.containers if one.name == self._pods.container(name))
+        container = next(
+            candidate for candidate in spec.containers if candidate.name == self._pods.container(name)
+        )
         paths = [str(mount.mount_path) for mount in container.volume_mounts or () if mount.name in claims]
         if len(paths) != 1:
             mounts = ", ".join(paths) or "no claim"

@@ -134,10 +134,10 @@ class MachineHelpers:
     # -- Pod Security, which is checked only when a pod is created
 
     def _lift_level(self, undo: contextlib.ExitStack) -> None:
-        found = self._cluster.request(
+        namespace = self._cluster.request(
             "find the namespace", self._cluster.core.read_namespace, self._pods.namespace
         )
-        level = (found.metadata.labels or {}).get(ENFORCE)
+        level = (namespace.metadata.labels or {}).get(ENFORCE)
         if level != "privileged":  # otherwise another run has just lifted it, and will restore it
             record(self._driver, original_labels={ENFORCE: level})
             label = f"{ENFORCE}={level}" if level else f"{ENFORCE}-"
@@ -168,7 +168,8 @@ class MachineHelpers:
         """
         cluster, namespace = self._cluster, self._pods.namespace
         ports = [
-            {"protocol": one, "port": PROBE_PORTS[0], "endPort": PROBE_PORTS[-1]} for one in ("TCP", "UDP")
+            {"protocol": protocol, "port": PROBE_PORTS[0], "endPort": PROBE_PORTS[-1]}
+            for protocol in ("TCP", "UDP")
         ]
         owner = {"apiVersion": "batch/v1", "kind": "Job", "name": job.metadata.name, "uid": job.metadata.uid}
         metadata = {

@@ -72,10 +72,10 @@ class ClusterTools:
 
     def plain_objects(self, spec: KubernetesSpec) -> list[Object]:
         """Return the objects of `manifests` and `kustomize`."""
-        found = (
+        flattened = (
             self._parse(*(f"--filename={manifest}" for manifest in spec.manifests)) if spec.manifests else []
         )
-        return found + (self._parse("--kustomize", spec.kustomize) if spec.kustomize else [])
+        return flattened + (self._parse("--kustomize", spec.kustomize) if spec.kustomize else [])
 
     def chart_objects(self, spec: KubernetesSpec, namespace: str, *options: str) -> list[Object]:
         """Return the objects that installing the chart would create, including its hooks."""
@@ -93,12 +93,12 @@ class ClusterTools:
             raise BadConfig(
                 str(error).replace("`kubectl patch` failed", "kubectl cannot read the manifests")
             ) from error
-        found, decoder = [], json.JSONDecoder()
+        documents, decoder = [], json.JSONDecoder()
         while text := text.lstrip():
-            one, end = decoder.raw_decode(text)
-            found.append(one)
+            document, end = decoder.raw_decode(text)
+            documents.append(document)
             text = text[end:]
-        return found
+        return documents
 
 
 def nodes_of(spec: KubernetesSpec) -> tuple[NodeSpec, ...]:
@@ -128,14 +128,18 @@ def select_nodes(spec: KubernetesSpec, objects: Sequence[Object]) -> tuple[NodeS
     """Return a node for each pod of the StatefulSets and Deployments that the selector matches. Raises BadConfig."""
     nodes: list[NodeSpec] = []
     seen = []
-    for one in (resource for resource in objects if resource["kind"] in ("StatefulSet", "Deployment")):
+    for workload in (resource for resource in objects if resource["kind"] in ("StatefulSet", "Deployment")):
         try:
-            labels = one["spec"]["template"]["metadata"]["labels"]
-            seen.append(f"{one['metadata']['name']} ({','.join(f'{key}={labels[key]}' for key in labels)})")
+            labels = workload["spec"]["template"]["metadata"]["labels"]
+            seen.append(
+                f"{workload['metadata']['name']} ({','.join(f'{key}={labels[key]}' for key in labels)})"
+            )
             if matches(spec.selector, labels):
-                nodes += _replicas(one, spec.container)
+                nodes += _replicas(workload, spec.container)
         except (LookupError, TypeError) as error:
-            raise BadConfig(f"a {one['kind']} in the manifests is incomplete or invalid: {error}") from error
+            raise BadConfig(
+                f"a {workload['kind']} in the manifests is incomplete or invalid: {error}"
+            ) from error
     if not nodes:
         where = f"the namespace {spec.attach}" if spec.attach else "the manifests"
         matching = f" that match {spec.selector!r}" if spec.selector else ""
@@ -147,7 +151,7 @@ def select_nodes(spec: KubernetesSpec, objects: Sequence[Object]) -> tuple[NodeS
 
 def _replicas(workload: Object, container: str) -> Iterator[NodeSpec]:
     name, spec = workload["metadata"]["name"], workload["spec"]
-    containers = {one["name"]: one for one in spec["template"]["spec"]["containers"]}
+    containers = {container["name"]: container for container in spec["template"]["spec"]["containers"]}
     annotations = spec["template"]["metadata"].get("annotations") or {}
     container = container or annotations.get(DEFAULT_CONTAINER) or next(iter(containers), "")
     if container not in containers:
@@ -206,7 +210,11 @@ def move(objects: Sequence[Object], namespace: str) -> None:
             "yourself, and `attach` to the namespace of the nodes"
         )
     for old in named - {namespace}:
-        short = [f"{one['metadata'].get('name')}.{old}" for one in objects if one["kind"] == "Service"]
+        short = [
+            f"{resource['metadata'].get('name')}.{old}"
+            for resource in objects
+            if resource["kind"] == "Service"
+        ]
         address = "|".join([rf"(?<!kubernetes)\.{re.escape(old)}\.svc", *map(re.escape, short)])
         for resource in objects:
             # The nodes would dial whatever runs in that namespace, perhaps in production.

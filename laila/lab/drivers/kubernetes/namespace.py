@@ -65,19 +65,26 @@ class RunNamespace:
         plain = tools.plain_objects(spec)
         manifests.move(plain, self._name)
         of_chart = self._chart_objects() if spec.chart else []
-        own: Object = next((one["metadata"] for one in plain if one["kind"] == "Namespace"), {})
-        plain = [one for one in plain if one["kind"] != "Namespace"]
+        own: Object = next(
+            (resource["metadata"] for resource in plain if resource["kind"] == "Namespace"), {}
+        )
+        plain = [resource for resource in plain if resource["kind"] != "Namespace"]
         self._create(own.get("labels") or {}, own.get("annotations") or {})
         new = self._claim_cluster_objects(plain + of_chart)
         self._create_secrets()
-        definitions = [one for one in plain if one["kind"] == _DEFINITION and _reference(one) in new]
+        definitions = [
+            resource for resource in plain if resource["kind"] == _DEFINITION and _reference(resource) in new
+        ]
         tools.kubectl(definitions, "create")
         tools.kubectl(definitions, "wait", "--for=condition=Established")
-        others = [one for one in plain if one["kind"] != _DEFINITION]
+        others = [resource for resource in plain if resource["kind"] != _DEFINITION]
         tools.kubectl(others, "create", "--save-config", "--namespace", self._name)
         if spec.chart:
             tools.helm("install", spec, self._name, f"--timeout={manifests.INSTALL_TIMEOUT}s")
-        record(self._driver, cluster_uids=[one["metadata"]["uid"] for one in self._own_objects().values()])
+        record(
+            self._driver,
+            cluster_uids=[resource["metadata"]["uid"] for resource in self._own_objects().values()],
+        )
 
     def _chart_objects(self) -> list[Object]:
         """Render the chart with this cluster's capabilities, on which its objects may depend."""
@@ -134,7 +141,7 @@ class RunNamespace:
             if (resource["apiVersion"], resource["kind"]) in scopes
         ]
         existing = self._existing(references)
-        if taken := [one for one in existing if not one.startswith(_DEFINITION.lower())]:
+        if taken := [reference for reference in existing if not reference.startswith(_DEFINITION.lower())]:
             raise BadConfig(
                 f"the cluster already has {', '.join(taken)}, which the lab does not take over: leave it out or "
                 "rename it, or run `laila lab gc` if an earlier run has left it"
@@ -145,22 +152,22 @@ class RunNamespace:
 
     def _cluster_kinds(self, versions: Iterable[str]) -> set[tuple[str, str]]:
         """Return the API version and kind of the cluster-scoped resources in these API versions."""
-        found = set()
+        kinds = set()
         for version in set(self._tools.run("kubectl", "api-versions").split()).intersection(versions):
             path = f"/apis/{version}" if "/" in version else f"/api/{version}"
             resources = json.loads(self._tools.run("kubectl", "get", "--raw", path))["resources"]
-            found |= {(version, resource["kind"]) for resource in resources if not resource["namespaced"]}
-        return found
+            kinds |= {(version, resource["kind"]) for resource in resources if not resource["namespaced"]}
+        return kinds
 
     def _existing(self, references: Sequence[str]) -> dict[str, Object]:
-        return {_reference(one): one for one in self._get(*references)} if references else {}
+        return {_reference(resource): resource for resource in self._get(*references)} if references else {}
 
     def _get(self, *arguments: str) -> list[Object]:
         text = self._tools.run("kubectl", "get", "--ignore-not-found", "--output=json", *arguments)
         if not text.strip():
             return []
-        found = json.loads(text)
-        return list(found["items"]) if found["kind"] == "List" else [found]
+        answer = json.loads(text)
+        return list(answer["items"]) if answer["kind"] == "List" else [answer]
 
     def _own_objects(self) -> dict[str, Object]:
         """Return the run's cluster-scoped objects. An installation that did not finish has recorded no UIDs."""
@@ -172,18 +179,22 @@ class RunNamespace:
             return (metadata.get("annotations") or {}).get(_RELEASE_NAMESPACE) in (None, self._name)
 
         existing = self._existing(facts.get("cluster_objects", ()))
-        return {reference: one for reference, one in existing.items() if is_own(one["metadata"])}
+        return {
+            reference: resource for reference, resource in existing.items() if is_own(resource["metadata"])
+        }
 
-    def _is_used_elsewhere(self, one: Object) -> bool:
+    def _is_used_elsewhere(self, resource: Object) -> bool:
         """Whether deleting this object would delete custom resources in other namespaces."""
-        if one["kind"] != _DEFINITION or "deletionTimestamp" in one["metadata"]:
+        if resource["kind"] != _DEFINITION or "deletionTimestamp" in resource["metadata"]:
             return False
-        resources = self._get(one["metadata"]["name"], "--all-namespaces")
+        resources = self._get(resource["metadata"]["name"], "--all-namespaces")
         return bool(manifests.named_namespaces(resources) - {self._name})
 
     def _delete_cluster_objects(self) -> None:
         if own := self._own_objects():
-            unused = [reference for reference, one in own.items() if not self._is_used_elsewhere(one)]
+            unused = [
+                reference for reference, resource in own.items() if not self._is_used_elsewhere(resource)
+            ]
             record(self._driver, cluster_objects=unused)
             if unused:
                 self._tools.run("kubectl", "delete", "--ignore-not-found", "--wait=false", *unused)
@@ -222,11 +233,14 @@ class RunNamespace:
 
     def _exists(self) -> bool:
         """Whether the namespace exists, and this run has created it."""
-        found = self._cluster.find("find its namespace", self._cluster.core.read_namespace, self._name)
-        return found is not None and (found.metadata.labels or {}).get(RUN_LABEL) == self._driver.run.run_id
+        namespace = self._cluster.find("find its namespace", self._cluster.core.read_namespace, self._name)
+        return (
+            namespace is not None
+            and (namespace.metadata.labels or {}).get(RUN_LABEL) == self._driver.run.run_id
+        )
 
 
-def _reference(one: Object) -> str:
+def _reference(resource: Object) -> str:
     """Name an object as `kubectl get --output=name` does."""
-    group = one["apiVersion"].rpartition("/")[0]
-    return f"{one['kind'].lower()}{'.' if group else ''}{group}/{one['metadata'].get('name')}"
+    group = resource["apiVersion"].rpartition("/")[0]
+    return f"{resource['kind'].lower()}{'.' if group else ''}{group}/{resource['metadata'].get('name')}"

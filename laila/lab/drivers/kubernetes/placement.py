@@ -47,7 +47,11 @@ class PodPlacement(Pods):
             "delete-claims": [(verb, "", _CLAIMS) for verb in ("get", "delete")],
             "create-claims": [("create", "", _CLAIMS)],
         }
-        reasons = [self._pods.denied([one for action in actions for one in permissions.get(action, ())])]
+        reasons = [
+            self._pods.denied(
+                [permission for action in actions for permission in permissions.get(action, ())]
+            )
+        ]
         if "cordon" in actions:
             reasons.append(self._cluster.denied([(verb, "", "nodes") for verb in ("get", "list", "patch")]))
         return "; ".join(filter(None, reasons))
@@ -55,8 +59,8 @@ class PodPlacement(Pods):
     # -- pods
 
     def pod(self, name: str) -> Pod | None:
-        found = self._pods.find(name)
-        return None if found is None else _summarize(found)
+        pod = self._pods.find(name)
+        return None if pod is None else _summarize(pod)
 
     def delete(self, pod: Pod) -> None:
         delete_by_uid(self._pods, self._cluster.core.delete_namespaced_pod, pod.name, pod.uid)
@@ -146,13 +150,13 @@ class PodPlacement(Pods):
     # -- machines
 
     def cordon(self, machine: str) -> None:
-        found = self._cluster.request(f"find the machine {machine}", self._cluster.core.read_node, machine)
-        if found.spec.unschedulable and not self._ours(found):
+        node = self._cluster.request(f"find the machine {machine}", self._cluster.core.read_node, machine)
+        if node.spec.unschedulable and not self._ours(node):
             raise LabError(
                 f"{machine} is already cordoned, and not by this run: choose another node, or uncordon it"
             )
         try:
-            self._set_unschedulable(machine, True, resourceVersion=found.metadata.resource_version)
+            self._set_unschedulable(machine, True, resourceVersion=node.metadata.resource_version)
         except LabError as error:
             if self._cluster.status(error) != 409:
                 raise
@@ -166,7 +170,7 @@ class PodPlacement(Pods):
             if self._cluster.status(error) == 403:
                 return ()
             raise
-        return tuple(str(one.metadata.name) for one in listed if self._ours(one))
+        return tuple(str(node.metadata.name) for node in listed if self._ours(node))
 
     def uncordon(self, machines: Sequence[str]) -> None:
         for machine in self.cordoned():

@@ -93,6 +93,6 @@ def progress(pod: Any | None) -> str:
 def ips(pod: Any) -> tuple[str, ...]:
     """All addresses of a pod. The client library has had two names for that field."""
     every = getattr(pod.status, "pod_ips", None) or getattr(pod.status, "pod_i_ps", None) or ()
-    return tuple(str(one.ip) for one in every if one.ip) or (
+    return tuple(str(address.ip) for address in every if address.ip) or (
         (str(pod.status.pod_ip),) if pod.status.pod_ip else ()
     )

@@ -31,7 +31,9 @@ _FAILURE_TIMEOUT = 20.0
 
 def workload_of(pod: Any) -> str:
     """Return the owner of a pod in the form of `NodeSpec.workload`; empty if it has none."""
-    owner = next((one for one in pod.metadata.owner_references or () if one.controller), None)
+    owner = next(
+        (reference for reference in pod.metadata.owner_references or () if reference.controller), None
+    )
     if owner is None:
         return ""
     if owner.kind == "ReplicaSet" and (revision := (pod.metadata.labels or {}).get("pod-template-hash")):

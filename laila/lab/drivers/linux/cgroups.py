@@ -71,13 +71,15 @@ def _controllers() -> dict[str, _Controller]:
             name: _Controller(name, _ROOT, *fields) for name, fields in files.items() if name in available
         }
     memory = ("memory.limit_in_bytes", "memory.usage_in_bytes", "-1")
-    found = {
+    controllers = {
         MEMORY: _Controller("memory", _ROOT / "memory", *memory),
         PIDS: _Controller("pids", _ROOT / "pids", *pids),
         IO: _Controller("blkio", _ROOT / "blkio", "blkio.throttle.write_bps_device"),
     }
     return {
-        name: controller for name, controller in found.items() if (controller.root / "cgroup.procs").exists()
+        name: controller
+        for name, controller in controllers.items()
+        if (controller.root / "cgroup.procs").exists()
     }
 
 
@@ -227,10 +229,10 @@ def throttle(pid: int, device: str, rate: int) -> None:
 def process_tree(pid: int) -> list[int]:
     """Return a process and all its descendants."""
     parents = {int(path.name): _stat_number(int(path.name), _PARENT) for path in PROC.glob("[0-9]*")}
-    found = [pid]
-    for one in found:  # the list grows during this loop
-        found += [child for child, parent in parents.items() if parent == one and child not in found]
-    return found
+    tree = [pid]
+    for ancestor in tree:  # the list grows during this loop
+        tree += [child for child, parent in parents.items() if parent == ancestor and child not in tree]
+    return tree
 
 
 def with_prefix(prefix: str) -> list[Group]:

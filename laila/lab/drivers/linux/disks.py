@@ -156,8 +156,8 @@ class LoopDisks:
         """Return the disk's major and minor device numbers, such as 7:3. Raises LabError if it is not attached."""
         if not (device := self.device(name)):
             raise LabError(f"the disk of {name} is not attached")
-        found = Path(device).stat().st_rdev
-        return f"{os.major(found)}:{os.minor(found)}"
+        device_number = Path(device).stat().st_rdev
+        return f"{os.major(device_number)}:{os.minor(device_number)}"
 
     def attach(self, name: str) -> str:
         """Attach the disk if it is not attached, and return its loop device. Raises LabError."""
@@ -301,7 +301,7 @@ def _one_of_each_namespace() -> Iterator[Path]:
 
 def _holders(number: str) -> str:
     """Describe the processes that keep a device busy, through a mount in another namespace or through open files."""
-    found = []
+    holders = []
     ours = Path("/proc/self/ns/mnt").readlink()
     for process in Path("/proc").glob("[0-9]*"):
         try:
@@ -310,12 +310,12 @@ def _holders(number: str) -> str:
             if other_namespace and f" {number} " in (process / "mountinfo").read_text(
                 "utf-8", "surrogateescape"
             ):
-                found.append(f"process {process.name} ({name}) in a mount namespace of its own")
+                holders.append(f"process {process.name} ({name}) in a mount namespace of its own")
             elif not other_namespace and any(_number(path) == number for path in (process / "fd").iterdir()):
-                found.append(f"process {process.name} ({name}) with files open there")
+                holders.append(f"process {process.name} ({name}) with files open there")
         except OSError:
             continue  # it has exited
-    return ", ".join(found[:3]) or "no process that is visible from here"
+    return ", ".join(holders[:3]) or "no process that is visible from here"
 
 
 def _number(open_file: Path) -> str:

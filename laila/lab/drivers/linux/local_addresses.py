@@ -15,13 +15,13 @@ _GLOBAL_SCOPE = "00"
 def assigned() -> set[str]:
     """Return the addresses of all interfaces, except for loopback and IPv6 link-local addresses."""
     routes = Path("/proc/net/fib_trie").read_text(encoding="ascii")
-    found = [ip_address(text) for text in _LOCAL_ROUTE.findall(routes)]
+    addresses = [ip_address(text) for text in _LOCAL_ROUTE.findall(routes)]
     with suppress(FileNotFoundError):  # a kernel without IPv6
         for line in Path("/proc/net/if_inet6").read_text(errors="replace").splitlines():
             digits, _, _, scope, *_ = line.split()
             if scope == _GLOBAL_SCOPE:
-                found.append(ip_address(bytes.fromhex(digits)))
-    return {str(address) for address in found if not address.is_loopback}
+                addresses.append(ip_address(bytes.fromhex(digits)))
+    return {str(address) for address in addresses if not address.is_loopback}
 
 
 def source_for(ip: str) -> str:

@@ -105,7 +105,7 @@ def run(name: str, *arguments: str) -> str:
 def depth(path: Path) -> int:
     """Return the number of mounts that are stacked at `path`."""
     path = path.resolve()
-    return sum(one == path for one in mounted(path))
+    return sum(point == path for point in mounted(path))
 
 
 def uncover(path: Path, down_to: int) -> None:

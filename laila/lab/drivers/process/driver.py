@@ -134,11 +134,11 @@ class ProcessDriver(HostedDriver):
         return left or supervisor.remove_tree(self._supervisor.root)
 
     def leftovers(self) -> list[str]:
-        found = [f"process {pid}" for pid in supervisor.marked((supervisor.RUN, self.run.run_id))]
-        found += [f"control group {group.name}" for group in self._control_groups()]
+        descriptions = [f"process {pid}" for pid in supervisor.marked((supervisor.RUN, self.run.run_id))]
+        descriptions += [f"control group {group.name}" for group in self._control_groups()]
         if self._supervisor.root.exists():
-            found.append(str(self._supervisor.root))
-        return found + self._disks.devices.leftovers()
+            descriptions.append(str(self._supervisor.root))
+        return descriptions + self._disks.devices.leftovers()
 
     def _control_groups(self) -> list[cgroups.Group]:
         return cgroups.with_prefix(control_group(self, "").name)

@@ -362,7 +362,7 @@ class ProxyProgram:
                 new_rule.watch(forwarder, connection)
         self._apply_rules()
         if new_rule.reset:
-            for connection in [one for forwarder in touched for one in forwarder.connections]:
+            for connection in [forwarded for forwarder in touched for forwarded in forwarder.connections]:
                 connection.close(reset=True)
         if seconds:
             asyncio.get_running_loop().call_later(seconds, self._drop, [new_rule])

@@ -209,9 +209,9 @@ class ProxyControlClient(Links):
         return answer["result"]
 
     def _request_for_rule(self, op: str, id: str) -> Any:
-        if (found := self._request(op, rule=id)) is None:
+        if (answer := self._request(op, rule=id)) is None:
             raise LabError(f"there is no rule {id!r} for the links any more")
-        return found
+        return answer
 
     def _disconnect(self) -> None:
         for end in self._control or ():
@@ -276,11 +276,11 @@ def start_proxy(
             cwd=path,
             start_new_session=True,
         )
-    control, found = ProxyControlClient(path / CONTROL, {}), dict[str, Any]()
+    control, answer = ProxyControlClient(path / CONTROL, {}), dict[str, Any]()
 
     def answers() -> bool:
         try:
-            found.update(control.hello())
+            answer.update(control.hello())
         except LabError:
             if process.poll() is None:
                 return False
@@ -295,4 +295,4 @@ def start_proxy(
         raise
     finally:
         control.close()
-    return process, found
+    return process, answer

@@ -37,11 +37,11 @@ DEFAULT_KNOWN_HOSTS = "~/.ssh/known_hosts"
 def library() -> Any:
     """Import and return paramiko. Raises LabError with installation instructions if it is missing."""
     try:
-        found = importlib.import_module("paramiko")
+        module = importlib.import_module("paramiko")
     except ImportError as error:
         raise LabError("the ssh driver needs paramiko: pip install 'laila-kit[lab]'") from error
     logging.getLogger("paramiko").addHandler(logging.NullHandler())  # its messages are raised as errors too
-    return found
+    return module
 
 
 def where(spec: HostSpec) -> str:

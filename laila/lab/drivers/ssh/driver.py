@@ -198,10 +198,10 @@ class SshDriver(HostedDriver):
 
 def _leftovers(results: dict[SshHost, Any], key: str) -> list[str]:
     """List what each host's result has under `key`, or the error of a host that could not be reached."""
-    found = []
+    descriptions = []
     for host, result in results.items():
         if isinstance(result, LabError):
-            found.append(f"leftovers on {host.where}: {result}")
+            descriptions.append(f"leftovers on {host.where}: {result}")
         else:
-            found += [f"{item} on {host.where}" for item in result[key]]
-    return found
+            descriptions += [f"{item} on {host.where}" for item in result[key]]
+    return descriptions

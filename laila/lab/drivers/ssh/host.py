@@ -126,11 +126,11 @@ class SshHost:
 
     def hello(self) -> dict[str, Any]:
         """Return the supervisor's description of this host. Raises LabError if its Python is too old."""
-        found = self.supervisor.hello()
-        if tuple(found["version"]) < OLDEST_PYTHON:
-            has, needed = (".".join(map(str, one)) for one in (found["version"], OLDEST_PYTHON))
+        facts = self.supervisor.hello()
+        if tuple(facts["version"]) < OLDEST_PYTHON:
+            has, needed = (".".join(map(str, version)) for version in (facts["version"], OLDEST_PYTHON))
             raise LabError(f"{self.spec.python} on {self.where} is Python {has}; the lab needs {needed}")
-        return found
+        return facts
 
     @property
     def root(self) -> str:
@@ -214,7 +214,7 @@ class SshHost:
 
     def _transport(self, *, fresh: bool) -> Any:
         with self._connect_lock:
-            for transport in [one for one in self._transports if not one.is_active()]:
+            for transport in [earlier for earlier in self._transports if not earlier.is_active()]:
                 self._transports.remove(transport)
                 transport.close()
             if fresh or not self._transports:
@@ -319,10 +319,10 @@ class SshHosts:
 
     def on_all(self, request: Callable[[SshHost], T]) -> dict[SshHost, T]:
         """Call `request` for all hosts in parallel. Raises LabError with the errors of all hosts that failed."""
-        found = self.try_each(request)
-        if failed := [str(answer) for answer in found.values() if isinstance(answer, LabError)]:
+        answers = self.try_each(request)
+        if failed := [str(answer) for answer in answers.values() if isinstance(answer, LabError)]:
             raise LabError("; ".join(failed))
-        return {host: answer for host, answer in found.items() if not isinstance(answer, LabError)}
+        return {host: answer for host, answer in answers.items() if not isinstance(answer, LabError)}
 
     def _key(self, name: str) -> HostSpec:
         """The description of a node's host; it is equal for two nodes on one host."""
@@ -351,7 +351,9 @@ class SshVolumes:
         """Describe the volumes that the supervisor of a host must create."""
         originals_first = sorted(self.topology.volumes, key=lambda volume: bool(volume.read_only_of))
         return [
-            self._describe(one, host.root) for one in originals_first if host in self._hosts_mounting(one)
+            self._describe(volume, host.root)
+            for volume in originals_first
+            if host in self._hosts_mounting(volume)
         ]
 
     def external_paths(self, host: SshHost) -> list[str]:

@@ -75,7 +75,7 @@ def _private(path: Path) -> Any | None:
         return None
     except (ValueError, UnsupportedAlgorithm) as error:
         raise LabError(f"{path} is not a private key that the lab can read: {error}") from error
-    key_class = next((one for kind, one in _CLASSES.items() if isinstance(loaded, kind)), None)
+    key_class = next((candidate for kind, candidate in _CLASSES.items() if isinstance(loaded, kind)), None)
     if key_class is None:
         raise LabError(f"{path} is not an RSA, ECDSA or Ed25519 key")
     # paramiko does not read PKCS#8, so every key reaches it in OpenSSH's own format.

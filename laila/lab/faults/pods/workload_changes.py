@@ -31,8 +31,8 @@ def _wait_for_workload(
     """Wait until `obstacle` returns nothing. The timeout starts over when other pods are ready, or fewer are left."""
 
     def progress() -> object:
-        found = pods.pods_of(workload)
-        return len(found), {pod.uid for pod in found if pod.ready}
+        current = pods.pods_of(workload)
+        return len(current), {pod.uid for pod in current if pod.ready}
 
     wait_for_cluster(lambda: obstacle(pods.status(workload)), timeout, progress)
 

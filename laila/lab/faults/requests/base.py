@@ -160,7 +160,9 @@ class RequestFault(Fault):
         status = self._wait_for_hits()
         if self.count:
             longest = (self._action().seconds or LONGEST_WAIT) + self.context.proof_timeout
-            status = wait_until(self._poll, longest, interval=POLL_INTERVAL, done=lambda one: not one.busy)
+            status = wait_until(
+                self._poll, longest, interval=POLL_INTERVAL, done=lambda polled: not polled.busy
+            )
         if status.total == 1 and self.count <= 1:
             return f"it hit {status.evidence}"
         return f"it hit {status.total} requests, first {status.evidence}"
@@ -168,7 +170,9 @@ class RequestFault(Fault):
     def _wait_for_hits(self) -> RuleStatus:
         """Wait for `count` hits, and accept fewer after the timeout. Raises FaultHadNoEffect if there is none."""
         timeout, wanted = self.spec.timing.timeout or HIT_TIMEOUT, self.count or 1
-        status = wait_until(self._poll, timeout, interval=POLL_INTERVAL, done=lambda one: one.total >= wanted)
+        status = wait_until(
+            self._poll, timeout, interval=POLL_INTERVAL, done=lambda polled: polled.total >= wanted
+        )
         if not status.total:
             raise FaultHadNoEffect(f"{self.spec}: {MISSED} within {timeout:g} s: {self._why_missed(status)}")
         return status

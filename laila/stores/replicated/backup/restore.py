@@ -100,9 +100,9 @@ class _Restore:
 
     def compare_entries(self, pool: Pool) -> None:
         for batch in self._entry_batches() if pool.count() else ():
-            for (key, record), found in zip(batch, pool._get_many([key for key, _ in batch]), strict=True):
-                if found is not None:
-                    self._entries[key] = same(found, record)
+            for (key, record), stored in zip(batch, pool._get_many([key for key, _ in batch]), strict=True):
+                if stored is not None:
+                    self._entries[key] = same(stored, record)
 
     def compare_artifacts(self, client: Client) -> None:
         digests = self._backup.artifact_digests
