@@ -12,6 +12,8 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 KERNELS = {"stable": (), "newest": ("--newest",)}
+IN_TURN = {kernel: pytest.mark.group(f"guest {kernel}") for kernel in KERNELS}
+"""Each guest takes a whole processor. With seven at once, their clients missed every deadline."""
 pytestmark = [pytest.mark.real, pytest.mark.linux, pytest.mark.long]
 
 
@@ -56,6 +58,7 @@ def pytest_in_guest(
     )
 
 
+@IN_TURN["stable"]
 @pytest.mark.disk
 def test_a_late_rename_on_nfs_is_refused(tmp_path: Path) -> None:
     output = in_guest(tmp_path, "nfs", KERNELS["stable"], "-m", "tests.guest.late_rename")
@@ -64,7 +67,7 @@ def test_a_late_rename_on_nfs_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.disk
-@pytest.mark.parametrize("kernel", KERNELS)
+@pytest.mark.parametrize("kernel", [pytest.param(kernel, marks=IN_TURN[kernel]) for kernel in KERNELS])
 @pytest.mark.parametrize("volume", ["nfs", "nfs3", "smb", "ganesha"])
 class TestEveryServer:
     def test_the_lab_passes(self, tmp_path: Path, volume: str, kernel: str) -> None:
@@ -77,6 +80,7 @@ class TestEveryServer:
         pytest_in_guest(tmp_path, volume, KERNELS[kernel], "on_file_servers.py", "-k", f"[{volume}]")
 
 
+@IN_TURN["newest"]
 @pytest.mark.thorough
 @pytest.mark.disk
 def test_node_faults_and_the_unit_under_systemd(tmp_path: Path) -> None:
