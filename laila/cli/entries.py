@@ -24,7 +24,7 @@ from laila.common.display import formatting
 from laila.common.ids import nickname_id
 from laila.common.keyring import command_keyring
 from laila.entries import constant
-from laila.errors import BadConfig
+from laila.errors import BadConfig, Unreachable
 from laila.pools import EntryKey
 
 MAX_ARRAY = 10_000
@@ -130,9 +130,12 @@ def _peer(arguments: argparse.Namespace) -> Iterator[Any]:
     secret = command_keyring(arguments.secret_file)
     policy = command_policy(arguments)
     try:
-        peer_id = policy.communication.add_tcpip_peer(
-            address.host, address.port, secret, timeout=arguments.timeout
-        )
+        try:
+            peer_id = policy.communication.add_tcpip_peer(
+                address.host, address.port, secret, timeout=arguments.timeout
+            )
+        except Unreachable as error:
+            raise Unreachable(f"{error.message}; is the node running, and is --node correct?") from error
         peer = policy.peers[peer_id]
         yield peer.at(arguments.at) if arguments.at else peer
     finally:
@@ -239,6 +242,9 @@ def ls(arguments: argparse.Namespace) -> None:
     elif keys:
         rows = [[formatting.plain(cell or "-") for cell in key._facts().values()] for key in keys]
         print(formatting.table([label.upper() for label in keys[0]._facts()], rows))
+    else:
+        pool = f"the pool {arguments.pool}" if arguments.pool else "the default pool; --pool names another"
+        print(f"no entries{f' begin with {prefix!r}' if prefix else ''} in {pool}", file=sys.stderr)
 
 
 def _details(key: EntryKey) -> dict[str, Any]:

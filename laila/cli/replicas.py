@@ -25,7 +25,7 @@ from laila.cli.replica_table import (
 from laila.common.display.formatting import plain
 from laila.common.keyring import command_keyring
 from laila.common.secret import is_known
-from laila.errors import BadConfig, ConditionFailed, Corrupt, MembershipBusy, NotFound
+from laila.errors import BadConfig, ConditionFailed, Corrupt, MembershipBusy, NotFound, UnknownService
 from laila.node.settings import size
 from laila.replication.addresses import SCHEME, address_of, is_node, split_node
 from laila.replication.admin import Admin
@@ -91,7 +91,10 @@ def _action(
 )
 def status(arguments: argparse.Namespace) -> int:
     with _open_store(arguments, quorum=False) as store:
-        store_status = Admin(store.client).status(*filter(None, [arguments.timeout]))
+        try:
+            store_status = Admin(store.client).status(*filter(None, [arguments.timeout]))
+        except UnknownService as error:
+            raise BadConfig(f"the store's name in the address is wrong: {error}") from error
     print_result(arguments, store_status, status_lines)
     return 2 if not store_status["quorum"] else 0 if store_status["ok"] else 1
 

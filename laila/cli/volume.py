@@ -100,6 +100,7 @@ def _progress(line: str) -> None:
 
 @command(
     "Show the mount that contains PATH, and the verdict of its last check if that is still valid.\n"
+    "Without one, the verdict is what the type of the file system implies.\n"
     "Exit codes: 0 SAFE, 1 UNSAFE, 2 UNKNOWN or an error.",
     "examples:\n  laila volume show /mnt/shared\n  laila volume show /mnt/shared --json",
     _PATH,

@@ -22,6 +22,7 @@ from laila.common.secret import (
     CREDENTIAL_PREFIXES,
     SECRETS_DIR,
     check_secret,
+    is_known,
     read_secrets,
     read_text,
 )
@@ -202,6 +203,10 @@ def command_keyring(flag: str | None, also_accept: str | None = None) -> Keyring
     `--also-accept`, or else LAILA_ALSO_ACCEPT.
     """
     named = flag or os.environ.get("LAILA_SECRET_FILE")
+    if not is_known(flag):
+        raise BadConfig(
+            "no secret_file is set; name the nodes' secret with --secret-file or LAILA_SECRET_FILE"
+        )
     others = _paths(also_accept) if also_accept else _also_accept_files()
     try:
         return ReloadingKeyring([Path(named or CONTAINER_SECRET), *others])

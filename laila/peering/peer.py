@@ -416,7 +416,8 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
         except KeyError:
             known = ", ".join(f"{peer.name or '?'} ({peer.global_id})" for peer in self.values()) or "none"
             raise UnknownPeer(
-                f"no peer has the id {key!r}; peers: {known}. laila.add_peer(address, secret) connects to one"
+                f"no peer has the id {key!r}; peers: {known}. Connect to it with laila.add_peer, or with a "
+                "node's --peers"
             ) from None
 
     def __iter__(self) -> Iterator[str]:

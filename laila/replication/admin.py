@@ -8,7 +8,16 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from laila.common.concurrency import in_parallel
-from laila.errors import BadConfig, LailaError, MembershipBusy, MixedReplicas, NotFound, NotLeader, QuorumLost
+from laila.errors import (
+    BadConfig,
+    LailaError,
+    MembershipBusy,
+    MixedReplicas,
+    NotFound,
+    NotLeader,
+    QuorumLost,
+    UnknownService,
+)
 from laila.replication import timeouts
 from laila.replication.addresses import Location, address_of, addresses_of, is_loopback, is_node, is_usable
 from laila.replication.client import Batch, Client
@@ -64,8 +73,11 @@ class Admin:
 
         Raises:
             NotFound: All replicas answer, and none has a store.
+            UnknownService: All nodes answer, and none has a replica of this name.
         """
         statuses = self._survey(timeout)
+        if statuses and all(isinstance(status, UnknownService) for status in statuses.values()):
+            raise next(iter(statuses.values()))
         latest = self._latest(statuses)
         if latest is None and all(isinstance(status, dict) for status in statuses.values()):
             raise NotFound(f"there is no store on {', '.join(statuses)}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -65,6 +66,13 @@ class Shell:
 @pytest.fixture(scope="module")
 def shell(node: Running) -> Shell:
     return Shell(node)
+
+
+def test_an_empty_listing_names_its_pool(shell: Shell) -> None:
+    assert (
+        shell.fails(0, "ls", "absent/")
+        == "no entries begin with 'absent/' in the default pool; --pool names another"
+    )
 
 
 def test_value_goes_there_and_back(shell: Shell) -> None:
@@ -161,7 +169,7 @@ def test_missing_things_are_exit_code_1(shell: Shell) -> None:
     assert shell.fails(1, "ls", "--pool", "nope").startswith("no pool is called 'nope'")
     assert "'n9'" in shell.fails(1, "ls", "--at", "n9")
     nobody = f"127.0.0.1:{free_port()}"
-    assert f"{nobody} cannot be reached" in shell.fails(1, "ls", "--node", nobody)
+    assert re.search(f"{nobody} cannot be reached.*is --node correct", shell.fails(1, "ls", "--node", nobody))
     assert "does not resolve" in shell.fails(1, "ls", "--node", "no-such-host.invalid:7400")
     assert shell.fails(1, "status", "--status", nobody).startswith("no node answers on status port")
 

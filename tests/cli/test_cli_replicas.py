@@ -188,6 +188,7 @@ def test_replicas_on_nodes(tmp_path: Path) -> None:
         cluster.await_ok(store.admin)
         assert "1 of 1 names agree" in run("verify", "plan")
         assert cluster.urls[0] not in run("members", "remove", cluster.urls[0])
+        assert run("status", "--replica", f"{cluster.urls[1]}-misspelled", code=2) == "", "that is no outage"
         done = laila("replicas", "status", env=env)
         assert (done.returncode, b"secret_file" in done.stderr) == (2, True)
 

@@ -14,6 +14,7 @@ import signal
 import subprocess
 import sys
 import tomllib
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -77,6 +78,11 @@ def test_every_block_is_accounted_for() -> None:
 )
 def test_a_block_that_no_test_checks_is_found(text: str) -> None:
     assert len(unaccounted(pages.parse("page.md", text))) == 1
+
+
+def test_no_page_has_a_block_twice() -> None:
+    counts = Counter((block.page, block.text) for block in BLOCKS)
+    assert [repeated for repeated, count in counts.items() if count > 1] == []
 
 
 def test_every_fixture_belongs_to_a_block() -> None:

@@ -8,7 +8,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 
 from laila.common.concurrency import in_parallel, wait_until
 from laila.common.system.volume_verdict import BAD, SAFE, UNKNOWN
@@ -137,6 +137,7 @@ class _Load:
         self.stopped = threading.Event()
         self.writers = [(client, form) for client in session.clients for form in FORMS]
         self.outcomes: dict[tuple[str, str], dict[str, Outcome]] = {writer: {} for writer in self.writers}
+        self.workers: list[Future[None]] = []
 
     def work(self, writer: tuple[str, str]) -> None:
         client, form = writer
@@ -155,6 +156,9 @@ class _Load:
         wanted = {writer: self.acknowledged(writer) + _PROGRESS for writer in self.writers}
 
         def behind() -> list[str]:
+            for worker in self.workers:
+                if worker.done():
+                    worker.result()  # a program that does not start is the lab's error, not the volume's
             return [
                 f"{client} on the {form}: {next(reversed(self.outcomes[client, form].values()), 'no answer')}"
                 for (client, form), count in wanted.items()
@@ -172,13 +176,13 @@ def faults_lose_nothing(session: FileServerSession) -> str:
     """Kill holders, cut one off for longer than its lease, and restart the server, while all clients write."""
     load = _Load(session)
     with ThreadPoolExecutor(len(load.writers)) as pool:
-        workers = [pool.submit(load.work, writer) for writer in load.writers]
+        load.workers = [pool.submit(load.work, writer) for writer in load.writers]
         try:
             _inject_faults(session, load)
         finally:
             load.stopped.set()
             session.context.each(lambda client: session.op(client, "resume"), session.clients)
-    for worker in workers:
+    for worker in load.workers:
         worker.result()
     findings, total = [], 0
     for form, reader in itertools.product(FORMS, session.clients):

@@ -146,7 +146,7 @@ def test_a_trust_set_of_ones_own_stays_what_it_is(tmp_path: Path) -> None:
     ("arguments", "named", "sentence"),
     [
         (["/nowhere"], True, "/nowhere is not a directory"),
-        (["."], False, "secret_file (default): /run/secrets/laila_secret cannot be read"),
+        (["."], False, "with --secret-file or LAILA_SECRET_FILE"),
         ([".", "--also-accept", "/no/old"], True, "/no/old cannot be read"),
     ],
 )
