@@ -117,9 +117,8 @@ class TestNetworkFaultsOfContainers(FaultConformance):
             with pytest.raises(LabError, match="set LAILA_BASE_IMAGE"):
                 other.require(Agents).open("node1")
         monkeypatch.setenv(MODE_VARIABLE, "nowhere")
-        with persistent_labs.attached(run_registry.load(driver.run.run_id)) as other:
-            with pytest.raises(BadConfig, match="must be auto, host or side, not 'nowhere'"):
-                unsupported_reason(other, Packets)
+        with pytest.raises(BadConfig, match="must be auto, host or side, not 'nowhere'"):
+            persistent_labs.attached(run_registry.load(driver.run.run_id))
 
 
 @pytest.mark.thorough

@@ -51,7 +51,7 @@ def said(result: dict[str, Any], key: str) -> str:
     )
 
 
-@pytest.mark.long
+@pytest.mark.alone
 @pytest.mark.usefixtures("paced")
 @pytest.mark.usefixtures("volumes_image")
 @pytest.mark.thorough

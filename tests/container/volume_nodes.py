@@ -1,19 +1,15 @@
-"""Nodes on a shared volume, and links to their hands: what tests of volumes in containers stand on."""
+"""Nodes in containers on a shared volume, and links to their agents."""
 
 from __future__ import annotations
 
-import json
 import os
-import queue
-import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from laila.common.line_channel import Output
+from laila.common.line_channel import JsonLineClient, Output
 from laila.common.system.volume_verdict import VolumeVerdict
-from laila.errors import DeadlineExceeded, PeerLost
 from laila.lab import drivers, run_registry
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.process_id import ProcessId
@@ -35,40 +31,16 @@ class DriverNode(NodeLink):
     def __init__(self, driver: Driver, name: str) -> None:
         self.name = name
         self.path = driver.files.volume_path(name, VOLUME)
-        self._number = 0
-        self._channel = driver.open(name, PROBE)
-        self._answers: queue.Queue[bytes | None] = queue.Queue()
-        self._reader = threading.Thread(target=self._read, name=f"answers of {name}", daemon=True)
-        self._reader.start()
+        self._client = JsonLineClient(driver.open(name, PROBE), name)
 
     def ask(self, step: dict[str, Any], timeout: float) -> dict[str, Any]:
-        self._number += 1
-        self._channel.send(json.dumps({"id": self._number, "step": step}).encode())
-        deadline = time.monotonic() + timeout
-        while True:
-            try:
-                line = self._answers.get(timeout=max(0.0, deadline - time.monotonic()))
-            except queue.Empty:
-                raise DeadlineExceeded(f"{self.name} did not answer {step} within {timeout:g} s") from None
-            if line is None:
-                self._answers.put(None)
-                raise PeerLost(f"the agent beside {self.name} is gone: {self._channel.stderr()}")
-            answer = json.loads(line)
-            if answer["id"] != self._number:
-                continue  # the late answer to a step that was given up
-            if answer["ok"]:
-                return dict(answer["answer"])
-            message = answer["error"]
-            raise step_error(message["kind"], message["message"], message.get("reason", ""))
+        answer = self._client.exchange({"step": step}, timeout)
+        if error := answer.get("error"):
+            raise step_error(error["code"], error["message"], error.get("reason", ""))
+        return dict(answer["result"])
 
     def close(self) -> None:
-        self._channel.close()
-        self._reader.join(60)
-
-    def _read(self) -> None:
-        for line in self._channel.lines():
-            self._answers.put(line)
-        self._answers.put(None)
+        self._client.close()
 
 
 class Cluster:

@@ -136,7 +136,7 @@ def test_the_tests_of_the_workflow_for_macos_pass(mac: Mac) -> None:
 
 
 @pytest.mark.container
-@pytest.mark.long
+@pytest.mark.alone
 @pytest.mark.thorough
 def test_the_lab_checks_containers_and_names_the_faults_that_it_cannot_make(desktop: Mac) -> None:
     found = {(one["about"], one["what"]): one for one in desktop.lab("doctor")["findings"]}
