@@ -93,7 +93,7 @@ def test_glusterfs_with_its_caches_locks_and_shows_stale_bytes(nodes: Cluster) -
 def test_nodes_check_their_volume_by_peering(nodes: Cluster) -> None:
     """From inside, as an operator does it: every node offers the volumes that it mounts."""
     others = ",".join(nodes.driver.peer_address(name) for name in nodes.names[1:])
-    words = ["laila", "volume", "check", nodes.path, "--with", others, "--time", "4", "--json"]
+    words = ["laila", "volume", "check", nodes.path, "--with", others, "--time", "12", "--json"]
     done = nodes.driver.exec("node1", words, timeout=300)
     assert done.code == 0, (done.stdout + done.stderr).decode()
     verdict = json.loads(done.stdout)

@@ -67,8 +67,10 @@ class Load:
 
     def work(self, workers: Sequence[tuple[str, Sequence[str]]]) -> AbstractContextManager[None]:
         """Work for the duration of the block, with one thread for each client and the nodes that it works on."""
+        # An entry that an earlier step wrote too would pass for a write that has run, or that has survived.
+        series = self.session.rng.getrandbits(32)
         tasks = {
-            f"load {client} {number}": partial(self._work, number, client, owners)
+            f"load {client} {number}": partial(self._work, f"{series:x}-{client}-{number}", client, owners)
             for number, (client, owners) in enumerate(workers)
         }
         return in_threads(tasks, self._stop)
@@ -87,13 +89,13 @@ class Load:
         time.sleep(self.session.thresholds.load_duration)
         wait_until(enough, self.session.thresholds.heal_within, interval=0.05)
 
-    def _work(self, number: int, client: str, owners: Sequence[str]) -> None:
+    def _work(self, name: str, client: str, owners: Sequence[str]) -> None:
         """Alternate between writing a new entry and reading one that was acknowledged earlier."""
-        rng = random.Random(f"{client} {number}")  # noqa: S311  repeatable on purpose
+        rng = random.Random(name)  # noqa: S311  repeatable on purpose
         own_writes: list[Op] = []
         while not self._stop.wait(self.pause):
             value = {"kind": "small", "seed": rng.randrange(1 << 48)}
-            entry = {"nickname": f"load-{client}-{number}-{value['seed']}", "value": value}
+            entry = {"nickname": f"load-{name}-{value['seed']}", "value": value}
             written = self._do(client, rng.choice(owners), "memorize", entries=[entry])
             if written.ok:
                 own_writes.append(written)

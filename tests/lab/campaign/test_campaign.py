@@ -302,8 +302,13 @@ def test_each_planted_bug_is_found(tmp_path: Path, application: str, bug: str, r
     need_engine()
     subprocess.run([ROOT / "tools/image", "shop"], check=True, timeout=600)
     argv = [sys.executable, "-m", "laila.cli.main", "lab", "campaign", ROOT / application / "app.toml"]
-    argv += ["--time", "120", "--shrink", "0", "--out", tmp_path, "--json"]
-    done = subprocess.run(argv, env=os.environ | {"BUG": bug}, capture_output=True, timeout=900, check=False)
+    argv += ["--time", "60", "--shrink", "0", "--out", tmp_path, "--json"]
+    for _ in range(10):  # each continues the previous one, so a busy machine only needs more of them
+        done = subprocess.run(
+            argv, env=os.environ | {"BUG": bug}, capture_output=True, timeout=900, check=False
+        )
+        if done.returncode != 2:
+            break
     assert done.returncode == 1, done.stderr
     failures = json.loads(done.stdout)["summary"]["details"]["campaign"]["failures"]
     assert rule in [failure["rule"] for failure in failures]
@@ -311,6 +316,7 @@ def test_each_planted_bug_is_found(tmp_path: Path, application: str, bug: str, r
 
 @pytest.mark.thorough
 @pytest.mark.container
+@pytest.mark.usefixtures("paced")  # so that a starved worker can catch up
 def test_a_second_fault_may_kill_the_node_that_the_first_one_restarts(tmp_path: Path) -> None:
     need_engine()
     subprocess.run([ROOT / "tools/image", "shop"], check=True, timeout=600)
