@@ -201,7 +201,14 @@ def test_the_page_runs_from_top_to_bottom(page: str, tmp_path: Path) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.container
-@pytest.mark.parametrize("block", marked("thorough"), ids=str)
+@pytest.mark.parametrize(
+    "block",  # beside other tests, one operation on GlusterFS took over 90 s
+    [
+        pytest.param(block, marks=[pytest.mark.alone] * ("glusterfs" in block.text))
+        for block in marked("thorough")
+    ],
+    ids=str,
+)
 def test_an_expensive_block_runs(block: Block, tmp_path: Path) -> None:
     need_engine()
     run([block], tmp_path, 1800, PYTHON_IMAGE="laila-base:3.13")

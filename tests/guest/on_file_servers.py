@@ -391,6 +391,17 @@ def test_a_replica_belongs_to_one_machine(
     assert second(add_to_replica, place, "three") == ["one", "two", "three"]
 
 
+def test_a_replica_finds_the_log_that_it_has_just_written(
+    machines: Machines, clients: tuple[Client, Client], place: Path
+) -> None:
+    """A new segment may not change the time of its directory, whose cached listing then lacks it."""
+    for number in range(0 if machines.kind == "smb" else 15):  # on NFS-Ganesha, every third one lost its log
+        clients[0](os.makedirs, replica := place / str(number))
+        clients[0](add_to_replica, replica, "one")
+        assert clients[0](add_to_replica, replica, "two") == ["one", "two"]
+        assert clients[0](list_current, replica / ".laila/quarantine") == []
+
+
 # -- nodes
 
 

@@ -84,4 +84,4 @@ class TestEveryServer:
 @pytest.mark.thorough
 @pytest.mark.disk
 def test_node_faults_and_the_unit_under_systemd(tmp_path: Path) -> None:
-    pytest_in_guest(tmp_path, "systemd", ("--newest", "--systemd"), "under_systemd.py", "-p", "laila")
+    pytest_in_guest(tmp_path, "systemd", ("--newest", "--systemd"), "under_systemd.py")

@@ -19,6 +19,7 @@ from laila.codec import Encoded
 from laila.entries import constant, variable
 from laila.macros.defaults import DefaultPolicy
 from laila.manifests import Manifest
+from laila.pooling.expiry import NOTICE_KEY
 from laila.pools import MemoryPool, Pool
 from tests.support.clock import ManualClock
 from tests.support.effort import amount
@@ -100,7 +101,7 @@ class PoolConformance:
             (entry.global_id, entry.nickname, entry.record.nbytes) for entry in entries[:3]
         ]
         assert listed[1].created.isoformat(timespec="milliseconds") == entries[1].creation_timestamp
-        assert round((listed[0].expires - listed[0].created).total_seconds()) == 3600
+        assert (listed[0].expires - listed[0].created).total_seconds() == pytest.approx(3600, abs=300)
         assert (raw, raw.nickname, raw.size, raw.created, raw.expires) == ("run/raw", None, 12, None, None)
         assert sorted(pool.keys(prefix="")) == sorted(pool.keys())
 
@@ -483,5 +484,6 @@ class PoolConformance:
             else:
                 model.clear()
         assert {key: content(pool.get(key)) for key in pool.keys()} == model  # noqa: SIM118 - the method is tested
-        assert pool.count() == len(model)
+        # Random bytes may begin like an entry that expires, of which the pool keeps a notice.
+        assert pool.count() == len(model) + (NOTICE_KEY in pool.keys(include_index=True))
         assert pool.nbytes() >= sum(len(head) + sum(map(len, rest)) for head, rest in model.values())

@@ -7,8 +7,9 @@ Asking the server about the directory makes NFS forget its names, unless the cli
 overlooks a change that it learns of together with a delegation, and keeps the old names indefinitely
 (findings/nfs-directory-delegation-hides-changes.sh). Listings are still right, and so is the lookup before a link.
 
-NFSv3 notices a change only by its timestamp, and servers before Linux 6.13 give all changes in one tick of their clock
-the same. So there a name is looked up again too, and cached listings and contents are dropped.
+NFSv3 notices a change only by its timestamp, and so does NFSv4 with NFS-Ganesha. Servers before Linux 6.13 give all
+changes in one tick of their clock the same one, and a client then overlooks even its own. A client cannot tell such
+servers from others, so on any NFS a name is looked up again, and cached listings and contents are dropped.
 """
 
 from __future__ import annotations
@@ -17,8 +18,6 @@ import contextlib
 import errno
 import functools
 import os
-import re
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -30,7 +29,6 @@ T = TypeVar("T")
 
 NFS, SMB = frozenset({"nfs", "nfs4"}), frozenset({"cifs", "smb3"})
 """The types of these file systems."""
-_NFS3 = "nfs"
 MISSING = (errno.ENOENT, errno.ESTALE)
 """The errors for a file that is gone. NFS reports ESTALE if another machine removed it after it was looked up."""
 RETRY_DELAYS = (0.0, 0.0, 0.0, 0.005, 0.01, 0.02, 0.04, 0.08, 0.1, 0.1)
@@ -38,8 +36,6 @@ RETRY_DELAYS = (0.0, 0.0, 0.0, 0.005, 0.01, 0.02, 0.04, 0.08, 0.1, 0.1)
 OLD_FILE_TIMEOUT = 10.0
 """Seconds to wait until no process on an SMB client has a replaced file open."""
 _OLD_FILE_PAUSE = 0.05
-_DELEGATIONS_SETTING = Path("/sys/module/nfsv4/parameters/directory_delegations")
-_FIRST_LINUX_WITH_DELEGATIONS = (6, 19)
 _REPAIR_ATTEMPTS = 10
 _AT_FDCWD, _AT_STATX_FORCE_SYNC, _STATX_BASIC_STATS, _STATX_SIZE = -100, 0x2000, 0x7FF, 256
 
@@ -58,9 +54,9 @@ def revalidate(path: str | os.PathLike[str], fstype: str | None = None) -> None:
     if not refresh_directory(parent) and parent != path:
         revalidate(parent, fstype)
         refresh_directory(parent)
-    if fstype not in NFS:
-        _look_up_again(path)
-    refresh_name(path, fstype)
+    _look_up_again(path)
+    if fstype not in SMB:
+        _find_if_listed(path)
 
 
 def refresh_directory(path: str | os.PathLike[str]) -> bool:
@@ -68,17 +64,13 @@ def refresh_directory(path: str | os.PathLike[str]) -> bool:
     return _statx()(os.fsencode(path)) not in MISSING
 
 
-def refresh_name(path: str | os.PathLike[str], fstype: str | None) -> None:
-    """Do the rest of `revalidate` for a file on NFS whose directory has been refreshed. Never raises."""
-    if fstype != _NFS3 and not (fstype in ("nfs4", None) and _has_directory_delegations()):
-        return
-    _look_up_again(path)
+def _find_if_listed(path: str) -> None:
+    """Make NFS find a file that it remembers as missing, although the server lists it. Never raises."""
     for _ in range(_REPAIR_ATTEMPTS):
         with contextlib.suppress(OSError):
             if os.path.lexists(path):
                 return
-            if fstype == _NFS3:
-                _drop_pages(Path(path).parent)
+            _drop_pages(Path(path).parent)
             # In a small directory the listing itself corrects the name.
             if listed_inode(path) is None or os.path.lexists(path):
                 return
@@ -124,16 +116,6 @@ def _forget_missing(path: str | os.PathLike[str]) -> None:
         os.close(os.open(path, os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, 0))
 
 
-def _has_directory_delegations() -> bool:
-    try:
-        return _DELEGATIONS_SETTING.read_bytes().startswith(b"Y")
-    except OSError:
-        if _DELEGATIONS_SETTING.parents[2].exists():
-            return False
-    release = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
-    return sys.platform == "linux" and release >= _FIRST_LINUX_WITH_DELEGATIONS  # a sandbox hides /sys
-
-
 @functools.cache
 def _statx() -> Callable[[bytes], int]:
     """Return a function that calls statx(2) with AT_STATX_FORCE_SYNC, and returns the error number or 0."""
@@ -171,7 +153,7 @@ def read_current(
 
     def attempt() -> T:
         revalidate(path, fstype)
-        if fstype == _NFS3:
+        if fstype in NFS:
             _drop_pages(path)
         return read()
 

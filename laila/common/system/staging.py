@@ -331,6 +331,9 @@ class Staging:
 
     def _revoke_others(self, parent: int) -> None:
         names = os.listdir(parent)  # it is a descriptor
+        if self._name not in names:  # NFS may have kept its listing despite this machine's own change
+            refresh_listing(self._parent)
+            names = os.listdir(parent)
         if self._name not in names:
             raise self._lost()
         for missing in {_REVOKED, _SPARE}.difference(names):
