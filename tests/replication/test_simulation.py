@@ -10,7 +10,7 @@ import pytest
 
 from tests.replication.invariants import Violation
 from tests.replication.simulator import simulate
-from tests.support.effort import amount
+from tests.support.effort import THOROUGH, amount
 
 pytestmark = pytest.mark.linux
 
@@ -19,7 +19,9 @@ SECONDS = amount(1.5, 6.0) if "LAILA_TEST_SEEDS" not in os.environ else 6.0
 PARTS = amount(1, 4)
 
 
-@pytest.mark.parametrize("part", range(PARTS))
+@pytest.mark.parametrize(
+    "part", [pytest.param(part, marks=[pytest.mark.long] * THOROUGH) for part in range(PARTS)]
+)
 def test_the_store_stays_safe_and_recovers(part: int, tmp_path: Path) -> None:
     totals = Counter[str]()
     for seed in range(part, SEEDS, PARTS):

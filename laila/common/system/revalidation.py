@@ -70,7 +70,7 @@ def _find_if_listed(path: str) -> None:
         with contextlib.suppress(OSError):
             if os.path.lexists(path):
                 return
-            _drop_pages(Path(path).parent)
+            drop_pages(Path(path).parent)
             # In a small directory the listing itself corrects the name.
             if listed_inode(path) is None or os.path.lexists(path):
                 return
@@ -81,10 +81,10 @@ def refresh_listing(directory: str | os.PathLike[str]) -> None:
     """Make the next listing show what other machines have just changed, even if that is the directory itself."""
     if not refresh_directory(directory):
         revalidate(directory)
-    _drop_pages(directory)
+    drop_pages(directory)
 
 
-def _drop_pages(path: str | os.PathLike[str]) -> None:
+def drop_pages(path: str | os.PathLike[str]) -> None:
     """Drop the cached contents of a file or directory, if it exists. macOS has no call for that."""
     if not hasattr(os, "posix_fadvise"):
         return
@@ -154,7 +154,7 @@ def read_current(
     def attempt() -> T:
         revalidate(path, fstype)
         if fstype in NFS:
-            _drop_pages(path)
+            drop_pages(path)
         return read()
 
     for delay in RETRY_DELAYS:

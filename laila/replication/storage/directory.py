@@ -41,7 +41,7 @@ from laila.common.system.durable_files import (
     try_flock,
 )
 from laila.common.system.format_file import REPLICA, SHARED, FormatFile, unknown_format
-from laila.common.system.revalidation import SMB, refresh_listing
+from laila.common.system.revalidation import SMB
 from laila.errors import StorageError, UnsafeVolume
 from laila.replication.raft.core import HardState
 from laila.replication.raft.log import RaftLog
@@ -161,13 +161,9 @@ class Directory:
     def open(self, place: str) -> Storage:
         """Open the log and the table. Damaged parts are set aside, and the member then gets a new id."""
         self._format.write()
-        is_remote = mounts.mount_of(self.root).fstype in mounts.NETWORK
-        if is_remote:
-            self._require_own_host()
+        self._require_own_host()
         for part in ("log", "values", "incoming", "quarantine"):
             make_directory(self._metadata / part, below=self.root)
-            if is_remote:  # a cached listing may lack even a segment that this machine has created
-                refresh_listing(self._metadata / part)
         refuse_links(self._metadata, *(self._metadata / part for part in ("log", "values", "incoming")))
         for leftover in self._incoming.iterdir():
             leftover.unlink()
@@ -242,6 +238,8 @@ class Directory:
 
     def _require_own_host(self) -> None:
         """A host that has lost its lock on a network volume could still write to the log. So only one ever has it."""
+        if mounts.mount_of(self.root).fstype not in mounts.NETWORK:
+            return
         path, host = self._metadata / "host", socket.gethostname()
         with contextlib.suppress(FileExistsError):
             path.symlink_to(host)

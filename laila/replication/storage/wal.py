@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from laila.common.system.durable_files import fdatasync, open_shared, sync_directory
+from laila.common.system.revalidation import drop_pages
 from laila.replication.commands import pack, unpack
 from laila.replication.raft.core import HardState
 from laila.replication.raft.messages import LogEntry, entry_from_wire
@@ -72,6 +73,9 @@ class WriteAheadLog:
 
     def read(self) -> StoredLog:
         """Read the log up to its end or its first damage. This changes nothing."""
+        drop_pages(
+            self._directory
+        )  # on NFS, a cached listing may lack a segment that this machine has created
         names = filter(None, map(_SEGMENT.fullmatch, sorted(path.name for path in self._directory.iterdir())))
         self._segments = [_Segment(int(name[1]), bytes.fromhex(name[2])) for name in names]
         log = StoredLog()

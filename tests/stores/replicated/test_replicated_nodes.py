@@ -8,6 +8,7 @@ import os
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -105,14 +106,14 @@ def test_a_lost_majority_stops_the_store_until_it_is_recovered(cluster: Cluster)
 
 @pytest.mark.linux
 def test_full_disks_refuse_writes_and_forgetting_makes_room(cluster: Cluster) -> None:
-    def fill(size: int) -> list[str]:
-        stored = []
+    def fill(size: int, stored: list[str]) -> bool:
+        """Write until a refusal. Return whether a MiB fitted: the members take a moment to free deleted entries."""
         with pytest.raises(StorageError, match="forget entries") as refusal:
             for _ in range(1000):
                 pool[key := f"k{next(numbers)}"] = os.urandom(size)
                 stored.append(key)
         assert (refusal.value.reason, key in pool) == ("ENOSPC", False)
-        return stored
+        return len(stored) * size > 1 << 20
 
     def has_room() -> bool:
         with contextlib.suppress(StorageError):
@@ -125,8 +126,7 @@ def test_full_disks_refuse_writes_and_forgetting_makes_room(cluster: Cluster) ->
         node.program = sys.executable, "-c", mounted(node.state, "size=6m") + laila_with({})[2]
     pool = cluster.start(nodes).pool()
     for size in (20_000, 200_000):  # in the table, and in files
-        stored = fill(size)
-        assert len(stored) * size > 1 << 20
+        wait_until(partial(fill, size, stored := []), "room for a MiB")
         assert all(len(pool[key]) == size for key in stored)
         assert all(pool.delete(key) for key in stored)
         wait_until(has_room, "room")

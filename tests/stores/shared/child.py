@@ -11,6 +11,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from tests.support.effort import amount
 from tests.support.forked import Forked
 
 ROOT = Path(__file__).parents[3]
@@ -45,7 +46,7 @@ class Child:
 
     def end(self) -> str:
         """Let it come to its end; what it still prints. Raises AssertionError when it fails or does not end."""
-        out, err = self.process.communicate(timeout=2 * WAIT_TIMEOUT)
+        out, err = self.process.communicate(timeout=amount(2, 20) * WAIT_TIMEOUT)
         assert self.process.returncode == 0, f"{self.process.returncode}: {err[-3000:]}"
         return out
 
