@@ -15,7 +15,7 @@ jobs:
   thorough:
     name: ${{ matrix.name }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 100
+    timeout-minutes: 180  # on two cores the suite takes about two hours
     permissions:
       contents: read
     strategy:

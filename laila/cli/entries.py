@@ -187,8 +187,9 @@ def memorize(arguments: argparse.Namespace) -> None:
 )
 def remember(arguments: argparse.Namespace) -> None:
     with _peer(arguments) as peer:
-        entry = peer.remember(**_selection(arguments)).wait(arguments.timeout)
-    value = (entry if arguments.nickname else entry[0]).data
+        answer = peer.remember(**_selection(arguments)).wait(arguments.timeout)
+    entry = answer if arguments.nickname else answer[0]  # a list of ids is answered with a list
+    value = entry.data
     if arguments.bytes:
         _write_raw(value)
     else:

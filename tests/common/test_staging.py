@@ -94,6 +94,20 @@ def test_a_holder_that_knows_it_is_late_leaves_its_successor_alone(tmp_path: Pat
         successor.replace(new_file(tmp_path, "kept"), tmp_path / "doc")
 
 
+def test_a_cached_listing_that_lacks_the_new_holder_is_read_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """NFS can keep a listing despite this machine's own change. It would not show whom to revoke either."""
+    with hold(tmp_path) as earlier, pytest.MonkeyPatch.context() as cache:
+        cache.setattr(os, "listdir", lambda directory: ["revoked", "spare"])
+        monkeypatch.setattr(staging_module, "refresh_listing", lambda directory: cache.undo())
+        with hold(tmp_path) as successor:
+            successor.replace(new_file(tmp_path, "kept"), tmp_path / "doc")
+        with pytest.raises(LockLost):
+            earlier.replace(new_file(tmp_path, "late"), tmp_path / "doc")
+    assert (tmp_path / "doc").read_text() == "kept"
+
+
 def send_twice(monkeypatch: pytest.MonkeyPatch, name: str, between: Callable[[], None]) -> None:
     """Execute the next call that changes `doc`, lose its reply, and send it again later."""
     real = getattr(os, name)

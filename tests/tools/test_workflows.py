@@ -88,7 +88,8 @@ def test_a_workflow_has_no_rights_and_runs_once_for_each_change(workflow: str) -
 def test_a_job_has_the_least_rights_and_an_end(workflow: str, job: str) -> None:
     content = WORKFLOWS[workflow]["jobs"][job]
     assert content["permissions"] == {"contents": "read"} | GRANTED.get((workflow, job), {})
-    assert "uses" in content or content["timeout-minutes"] <= 100  # a called workflow has its own timeouts
+    limit = 180 if job == "thorough" else 100
+    assert "uses" in content or content["timeout-minutes"] <= limit  # a called workflow has its own timeouts
 
 
 @pytest.mark.parametrize("workflow", WORKFLOWS)

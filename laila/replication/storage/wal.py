@@ -73,9 +73,8 @@ class WriteAheadLog:
 
     def read(self) -> StoredLog:
         """Read the log up to its end or its first damage. This changes nothing."""
-        drop_pages(
-            self._directory
-        )  # on NFS, a cached listing may lack a segment that this machine has created
+        # On NFS, a cached listing may lack a segment that this machine has created.
+        drop_pages(self._directory)
         names = filter(None, map(_SEGMENT.fullmatch, sorted(path.name for path in self._directory.iterdir())))
         self._segments = [_Segment(int(name[1]), bytes.fromhex(name[2])) for name in names]
         log = StoredLog()
@@ -207,11 +206,11 @@ def _replay(log: StoredLog, segment: _Segment, data: bytes, *, continues: bool) 
 def _payload_at(data: bytes, offset: int, salt: bytes) -> memoryview | None:
     if offset + _HEADER.size > len(data):
         return None
-    stored_magic, size, checksum = _HEADER.unpack_from(data, offset)
+    stored_salt, size, checksum = _HEADER.unpack_from(data, offset)
     payload = memoryview(data)[offset + _HEADER.size : offset + _HEADER.size + size]
     return (
         payload
-        if stored_magic == salt and 0 < size == len(payload) and zlib.crc32(payload) == checksum
+        if stored_salt == salt and 0 < size == len(payload) and zlib.crc32(payload) == checksum
         else None
     )
 
