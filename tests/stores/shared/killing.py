@@ -15,9 +15,10 @@ import random
 import signal
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any
 
 from laila.maif import load_maif
@@ -27,6 +28,9 @@ from tests.stores.shared.seed import naive_store
 ROOT = str(Path(__file__).parents[3])
 OUR_CODE = (f"{ROOT}/laila/",)
 NAIVE_CODE = (f"{ROOT}/tests/seeds/shared_store.py", f"{ROOT}/tests/stores/shared/seed.py")
+REPEATS = 20
+"""How often one line is counted. A writer loops over what the killed ones left, so each kill makes the next write
+longer: without a limit, a sweep in small steps would never reach its end."""
 
 
 def kill_me_at(line: int, code: tuple[str, ...], renamed: bool = False) -> list[int]:
@@ -35,6 +39,7 @@ def kill_me_at(line: int, code: tuple[str, ...], renamed: bool = False) -> list[
     With `renamed`, the count begins when the artifact's file is renamed into place.
     """
     count, counting = [0], not renamed
+    visits = Counter[tuple[CodeType, int]]()
 
     def audit(event: str, arguments: tuple[Any, ...]) -> None:
         nonlocal counting
@@ -42,7 +47,10 @@ def kill_me_at(line: int, code: tuple[str, ...], renamed: bool = False) -> list[
 
     def local(frame: FrameType, event: str, argument: Any) -> Any:
         if event == "line" and counting:
-            count[0] += 1
+            place = frame.f_code, frame.f_lineno
+            visits[place] += 1
+            if visits[place] <= REPEATS:
+                count[0] += 1
             if count[0] == line:
                 os.kill(os.getpid(), signal.SIGKILL)
         return local
