@@ -15,7 +15,7 @@ jobs:
   thorough:
     name: ${{ matrix.name }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 180  # on two cores the suite takes about two hours
+    timeout-minutes: 180  # on two cores the suite takes about 90 minutes
     permissions:
       contents: read
     strategy:
