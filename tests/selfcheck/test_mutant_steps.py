@@ -38,7 +38,7 @@ TOGETHER = (
     "no_read_barrier+no_sessions+same_id+never_sent",
     "cached_names+wall_clock",
 )
-"""The usual suite starts nodes twice, for mutants that do not hide each other."""
+"""The usual suite starts nodes once for each of these groups of mutants, which do not hide each other."""
 
 
 def run_steps(topology: Topology, keys: set[str], out: Path, **changes: float) -> RunResult:
@@ -53,7 +53,7 @@ def run_steps(topology: Topology, keys: set[str], out: Path, **changes: float) -
 
 
 @pytest.mark.long
-@pytest.mark.thorough(but=["+"])
+@pytest.mark.thorough(but=["+", "lone_commit"])
 @pytest.mark.parametrize("names", [*TOGETHER, *FINDINGS])
 def test_a_step_finds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, names: str) -> None:
     mutants = names.split("+")

@@ -20,7 +20,7 @@ from laila.common.keyring import Role
 from laila.errors import AccessDenied, BadValue, ConditionFailed, HistoryCompacted, LailaError, Unreachable
 from laila.peering.memory_api import MemoryApi
 from laila.peering.transport.authorities import credential
-from laila.pools import ReplicatedPool
+from laila.pools import ReplicatedPool, replicated
 from laila.replication import remote
 from laila.replication.commands import Operation, pack
 from laila.replication.links import Links
@@ -106,6 +106,23 @@ def test_racing_writers_neither_break_a_manifest_nor_leak(cluster: Cluster, pool
     assert pool.count() == rows
     laila.forget(stored, pool=pool).wait()
     assert pool.keys(include_index=True) == []
+
+
+def test_a_transaction_does_not_commit_after_what_it_read_has_changed(
+    cluster: Cluster, pool: ReplicatedPool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another program writes between the reads and the commit, which racing writers do only by luck."""
+
+    def overtaken(transaction: replicated._Transaction, *, writes: bool) -> Any:
+        monkeypatch.undo()
+        other.memorize(constant("theirs", nickname="b")).wait()
+        return transaction.batch(writes=writes)
+
+    program, other = through(cluster, "direct"), through(cluster, "node")
+    monkeypatch.setattr(replicated._Transaction, "batch", overtaken)
+    with pytest.raises(ConditionFailed):
+        program.memorize([constant("ours", nickname=name) for name in "ab"], if_absent=True).wait()
+    assert laila.remember("b", pool=pool).data == "theirs"
 
 
 def test_a_list_with_conditions_is_one_transaction(api: MemoryApi) -> None:
