@@ -12,7 +12,7 @@ import pytest
 
 import laila
 from laila.common.json_lines import LineServer
-from laila.errors import BadConfig, BadValue, DeadlineExceeded
+from laila.errors import BadConfig, BadValue, DeadlineExceeded, QuorumLost
 from laila.lab.history.record import History
 from laila.lab.run.client_programs import Programs
 from laila.lab.run.system import open_context
@@ -21,6 +21,8 @@ from laila.lab.workloads.base import ClientId
 from laila.selfcheck import clients
 from laila.selfcheck.clients.base import decode_name, describe, encode_name, run
 from laila.selfcheck.topologies import shared_volume
+from laila.stores.replicated.store import ReplicatedStore
+from tests.stores.replicated.support import Cluster
 
 TEXTS = ("element-node1/set/0#1.7", "under_score", "ünïcode ☃", "x", "", "UPPER lower")
 
@@ -121,6 +123,38 @@ def test_a_node_that_is_not_there_is_named(monkeypatch: pytest.MonkeyPatch) -> N
     options = {"nodes": "node9=127.0.0.1:1", "directory": "."}
     with pytest.raises(DeadlineExceeded, match="no link to node9"):
         made("replicas", options)
+
+
+@pytest.mark.real
+@pytest.mark.usefixtures("_of_a_node")
+def test_a_new_store_waits_for_the_last_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On Kubernetes, the name of a pod may not resolve for a while although the pod is ready."""
+
+    def open_store(*arguments: Any, **options: Any) -> ReplicatedStore:
+        if refusals:
+            return ReplicatedStore(*arguments, **options)
+        with pytest.raises(QuorumLost, match="all replicas of a new store must answer") as refusal:
+            ReplicatedStore(*arguments, **{**options, "timeout": 0.2})
+        refusals.append(refusal.value)
+        options["policy"].add_peer(addresses["c"], cluster.secret)
+        raise refusal.value
+
+    refusals: list[QuorumLost] = []
+    monkeypatch.setattr("laila.selfcheck.clients.replicas.ReplicatedStore", open_store)
+    (tmp_path / "nodes").mkdir()
+    with Cluster(tmp_path / "nodes") as cluster:
+        (tmp_path / "secret").write_text(cluster.secret)
+        nodes = list(map(cluster.node, "abc"))
+        addresses = {node.name: node.address for node in nodes}
+        for node in nodes:
+            node.flags += "--peers", ",".join(addresses.values())
+            node.start()
+        for node in nodes:
+            node.ready()
+        listed = f"a={addresses['a']},b={addresses['b']},c=127.0.0.1:1"
+        with made("replicas", {"nodes": listed, "directory": ".", "timeout": "30"}) as client:
+            assert ask(client, "write", key="entry:k", value=1)["ok"]
+    assert refusals
 
 
 def test_a_field_of_the_wrong_type_is_named(tmp_path: Path) -> None:

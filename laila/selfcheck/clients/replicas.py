@@ -21,7 +21,7 @@ from laila.common.host_port import split_address
 from laila.common.keyring import cluster_keyring
 from laila.common.system.durable_files import sync_directory
 from laila.entries import constant, payload
-from laila.errors import ArtifactNotFound, BadValue, DeadlineExceeded, QuorumLost
+from laila.errors import ArtifactNotFound, BadValue, DeadlineExceeded, MixedReplicas, QuorumLost
 from laila.peering.policy import Policy
 from laila.pools.replicated import ReplicatedPool
 from laila.selfcheck.clients.base import (
@@ -38,7 +38,7 @@ from laila.selfcheck.nodes import ENTRY, STORE, replica_at
 from laila.stores.replicated.store import ReplicatedStore
 
 JOIN_TIMEOUT = 40.0
-"""Seconds to wait for the links to come up."""
+"""Seconds to wait for the links to come up. The DNS of a cluster may remember for 30 s that a pod had no name."""
 
 
 class ReplicasClient(ClientBase):
@@ -60,10 +60,11 @@ class ReplicasClient(ClientBase):
         nodes = {name: address or own_address() for name, address in pairs}
         self._directory = Path(option(options, "directory"))
         policy = self.resources.enter_context(Policy(name=CLIENT_NAME))
-        _connect(policy, nodes)
+        deadline = time.monotonic() + JOIN_TIMEOUT
+        _connect(policy, nodes, deadline)
         # By name, because with the process driver each node reaches the others at addresses of its own.
         replicas, timeout = list(map(replica_at, nodes)), float(options.get("timeout", "5"))
-        self._store = self.resources.enter_context(ReplicatedStore(replicas, timeout=timeout, policy=policy))
+        self._store = self.resources.enter_context(_open_store(replicas, timeout, policy, deadline))
         self._pool = self.resources.enter_context(ReplicatedPool(replicas, timeout=timeout, policy=policy))
 
     def write(self, request: Request, timeout: float) -> dict[str, Any]:
@@ -182,20 +183,30 @@ class EntriesClient(ReplicasClient):
         return super().execute(request)
 
 
-def _connect(policy: Policy, nodes: Mapping[str, str]) -> None:
+def _connect(policy: Policy, nodes: Mapping[str, str], deadline: float) -> None:
     """Keep a link to each node, and wait until a majority of the links is up."""
     secret, communication = cluster_keyring(), policy.communication
     if secret is None:
         raise BadValue("LAILA_SECRET_FILE names no secret, so every node refuses this program")
     for address in nodes.values():
         communication.maintain(*split_address(address), secret)
-    until = time.monotonic() + JOIN_TIMEOUT
     while 2 * len(up := {link.peer_name for link in communication.links() if link.state == "up"}) <= len(
         nodes
     ):
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             raise DeadlineExceeded(f"no link to {', '.join(sorted(nodes.keys() - up))}")
         time.sleep(0.005)
+
+
+def _open_store(replicas: list[str], timeout: float, policy: Policy, deadline: float) -> ReplicatedStore:
+    """Open the store. A majority is not enough for a new one, so try again while the other links come up."""
+    while True:
+        try:
+            return ReplicatedStore(replicas, timeout=timeout, policy=policy)
+        except (QuorumLost, MixedReplicas):  # the second from a node that lacks a link itself
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(0.1)
 
 
 def _own_member(timeout: float) -> dict[str, Any]:
