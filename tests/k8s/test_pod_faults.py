@@ -132,7 +132,7 @@ def test_the_lab_chooses_none_by_itself(attached: LabController) -> None:
     selection = fault_selection.select(attached.driver, Plan(faults="all"), ("register",))
     assert all("name it" in selection.inapplicable[kind] for kind in KINDS)
     candidates = Candidates(attached.driver, (), attached.manual.context.rng)
-    assert not {one.spec.kind for one in candidates.systematic} & set(KINDS)
+    assert not {spec.kind for candidate in candidates.systematic for spec in candidate.turn} & set(KINDS)
     with pytest.raises(BadConfig, match="destroys data"):
         candidates.require_allowed(schedule("lose-volume@db-0"))
 
