@@ -65,6 +65,13 @@ def test_a_late_rename_on_nfs_is_refused(tmp_path: Path) -> None:
     assert "4 late writes changed nothing (4 LockLost)" in output
 
 
+@IN_TURN["stable"]
+@pytest.mark.disk
+def test_names_on_nfs_are_current(tmp_path: Path) -> None:
+    selection = "names_are_current_after_revalidation and [nfs]"
+    pytest_in_guest(tmp_path, "nfs", KERNELS["stable"], "on_file_servers.py", "-k", selection)
+
+
 @pytest.mark.thorough
 @pytest.mark.disk
 @pytest.mark.parametrize("kernel", [pytest.param(kernel, marks=IN_TURN[kernel]) for kernel in KERNELS])
