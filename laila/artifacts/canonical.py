@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import json
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -40,7 +41,15 @@ def json_bytes(what: str, value: Any, **options: Any) -> bytes:
 
 @functools.cache
 def _encoder(**options: Any) -> json.JSONEncoder:
-    return json.JSONEncoder(allow_nan=False, **options)
+    return json.JSONEncoder(allow_nan=False, default=_from_numpy, **options)
+
+
+def _from_numpy(value: Any) -> Any:
+    """Convert numpy's numbers, booleans and arrays of them, as a count or a mean usually is. Raises TypeError."""
+    numpy = sys.modules.get("numpy")
+    if numpy and isinstance(value, numpy.generic | numpy.ndarray) and value.dtype.kind in "biuf":
+        return (value.astype(float) if value.dtype.kind == "f" else value).tolist()
+    raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
 
 
 def canonical(value: Any) -> bytes:

@@ -152,7 +152,7 @@ class PostgresService(LockService):
         raise failure
 
     def unavailable(self, failed: Failed) -> LockUnavailable:
-        return self.server.cannot_lock(failed.error, str(failed))
+        return self.server.cannot_lock(failed.error, str(failed), failed.advice)
 
     def _disconnect(self) -> None:
         self._active.drain(self.settings.timeout + SLICE)  # waiters notice the close within SLICE seconds

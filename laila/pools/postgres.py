@@ -32,7 +32,6 @@ from laila.common.servers.postgres_session import (
     PostgresSessions,
 )
 from laila.common.servers.server_address import (
-    LOGIN_ADVICE,
     UnsuitableServerError,
     client_library,
 )
@@ -381,10 +380,9 @@ class PostgresPool(StoredPool):
         except UnsuitableServerError as error:
             failure = self._namespace.error(doing, error, error.reason, error.advice)
         except Failed as failed:
-            reason = _reason(failed)
-            refused = failed.sqlstate and not failed.lost and reason != "EACCES"
-            advice = "see its log" if refused else LOGIN_ADVICE
-            failure = self._namespace.error(doing, failed.error, reason, advice, unknown=failed.unknown)
+            failure = self._namespace.error(
+                doing, failed.error, _reason(failed), failed.advice, unknown=failed.unknown
+            )
         raise failure
 
     def _close(self) -> None:

@@ -153,7 +153,7 @@ class TestPostgresLock(ServedLock):
         with closing(psycopg.connect(own.url, autocommit=True)) as raw:
             raw.execute(f"CREATE USER weak PASSWORD '{PASSWORD}'")
         with connect(own.url.replace("laila:", "weak:")) as weak, connect(own.url) as service:
-            with pytest.raises(LockUnavailable, match="permission denied"):
+            with pytest.raises(LockUnavailable, match=r"permission denied.*grant this user CREATE"):
                 weak.lock("a").acquire(0)
             service.lock("a").acquire(SOON).release()
 

@@ -163,6 +163,20 @@ def test_a_user_without_rights_is_eacces(server: PostgresServer, raw: psycopg.Co
             assert caught.value.reason == "EACCES", caught.value
 
 
+def test_a_user_who_may_not_create_the_tables_is_told(
+    server: PostgresServer, raw: psycopg.Connection
+) -> None:
+    raw.execute(f"CREATE ROLE weak LOGIN PASSWORD '{PASSWORD}'")
+    raw.execute(
+        "CREATE SCHEMA locked; GRANT USAGE ON SCHEMA locked TO weak; ALTER ROLE weak SET search_path = locked"
+    )
+    with (
+        PostgresPool(server.at(pool="rights").replace("//laila:", "//weak:")) as pool,
+        pytest.raises(errors.StorageError, match="grant this user CREATE"),
+    ):
+        pool.put("k", record())
+
+
 def test_a_connection_that_was_ended_in_the_middle_is_made_up_for(
     server: PostgresServer, raw: psycopg.Connection
 ) -> None:

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from laila.common.green_threads import require_poll
-from laila.common.servers.server_address import ServerAddress, UnsuitableServerError
+from laila.common.servers.server_address import LOGIN_ADVICE, ServerAddress, UnsuitableServerError
 from laila.common.system import forks
 from laila.errors import BadConfig
 
@@ -36,6 +36,7 @@ SLICE = 0.25
 MAX_TRIES = 5
 """Maximum number of restarts of a transaction."""
 EXAMPLE = "postgresql://user:password@host:5432/database"
+_INSUFFICIENT_PRIVILEGE, _INVALID_AUTHORIZATION = "42501", "28"
 _RETRY_SQLSTATES = ("40001", "40P01")
 """The server ended a transaction because of another one."""
 SYNCHRONOUS_COMMIT = (
@@ -67,6 +68,17 @@ class Failed(Exception):
         if self.sqlstate:
             return self.sqlstate[:3] == "57P" or self.sqlstate[:2] == "08"
         return not isinstance(self.error, TimeoutError)
+
+    @property
+    def advice(self) -> str:
+        """What the user can do about it."""
+        if self.sqlstate == _INSUFFICIENT_PRIVILEGE:
+            return (
+                "grant this user CREATE on the schema, so that it can create laila's tables, or SELECT, INSERT, UPDATE "
+                "and DELETE on those that exist"
+            )
+        refused = self.sqlstate and not self.lost and not self.sqlstate.startswith(_INVALID_AUTHORIZATION)
+        return "see its log" if refused else LOGIN_ADVICE
 
 
 class QueryResult(NamedTuple):

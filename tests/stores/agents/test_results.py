@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import numpy
 import pytest
 
 from laila.artifacts import TrustSet, create_maif, load_maif
@@ -122,9 +123,18 @@ for task in range(10):
     assert sorted(won) == [(task, content(reader, f"task-{task}")["by"]) for task in range(10)]
 
 
+def test_the_numbers_of_numpy_become_those_of_json(make: Make) -> None:
+    numbers = numpy.array([1, 2, 3])
+    result = {"sum": numbers.sum(), "mean": numpy.float32(0.5), "any": numbers.any(), "all": numbers}
+    make("writer").publish_result("task", result)
+    assert content(make("reader"), "task") == {"sum": 6, "mean": 0.5, "any": True, "all": [1, 2, 3]}
+
+
 @pytest.mark.parametrize(
     ("result", "error"),
     [
+        ({"a": numpy.datetime64(0, "ns")}, UnsupportedType),
+        ({"a": numpy.float32("nan")}, BadValue),
         ([1], UnsupportedType),
         ({"a": object()}, UnsupportedType),
         ({"a": b"bytes"}, UnsupportedType),
