@@ -52,9 +52,10 @@ def test_each_fault_works_or_says_what_is_missing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("driver", ["docker", "compose"])
-def test_our_nodes_link(tmp_path: Path, driver: str) -> None:
+def test_our_nodes_link_and_may_write_to_their_volume(tmp_path: Path, driver: str) -> None:
     with Lab.start("shared-volume", driver=driver, nodes=2, out=tmp_path) as lab:
         assert b"node2" in lab.nodes["node1"].exec("laila", "peers").stdout
+        assert lab.nodes["node1"].exec("touch", "/mnt/shared/file").code == 0
 
 
 def test_a_disk_gets_full(tmp_path: Path) -> None:

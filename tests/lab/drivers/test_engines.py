@@ -195,6 +195,7 @@ ROOTLESS_DOCKER = {"SecurityOptions": ["name=rootless"]}
         ("podman5", {"Rootless": True}, "", ""),
         ("podman4", {}, "podman 4.3.1 cannot change limits", ""),
         ("podman5", {"Rootless": True, "CgroupVersion": "1"}, "a rootless engine", "a rootless engine"),
+        ("podman5", {"Rootless": True, "CgroupDriver": "cgroupfs"}, "a rootless engine", "a rootless engine"),
         ("docker", {**ROOTLESS_DOCKER, "CgroupVersion": "1"}, "a rootless engine", "a rootless engine"),
     ],
 )

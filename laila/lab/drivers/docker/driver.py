@@ -194,22 +194,23 @@ class DockerDriver(Driver):
         elif spec in self.topology.disk_volumes and not disks.no_disks_reason(self.run, self.topology):
             create(suffix, self._engine.disk_options(spec.disk))
         elif not spec.networked:  # it must belong to the node's user, who is not root
-            self._fill(create(suffix), tar_of(".", b"", 0o755, self.topology.user))
+            # Engines ignore the owner of `.` in an archive, and podman 6 then leaves the volume to root.
+            self._fill(create(suffix), tar_of("fill", None, 0o755, self.topology.user), at="/mnt")
         else:
             for name in self.topology.names:
                 if spec.mounted_by(name):
                     create(f"storage-{name}")
             self._fill(create("volume-key"), tar_of(containers.KEY, containers.new_key(), 0o400, 0))
 
-    def _fill(self, volume: str, archive: bytes) -> None:
-        """Unpack an archive into a volume, through a container that is never started."""
+    def _fill(self, volume: str, archive: bytes, at: str = "/mnt/fill") -> None:
+        """Unpack an archive while a volume is at /mnt/fill, through a container that is never started."""
         engine, action = self._engine, f"fill volume {volume}"
         helper = engine.request(action, lambda: engine.client.containers.create(
             self.topology.image, labels=engine.labels(), volumes={volume: {"bind": "/mnt/fill", "mode": "rw"}},
             network_mode="none",
         ))  # fmt: skip
         try:
-            engine.request(action, lambda: helper.put_archive("/mnt/fill", archive))
+            engine.request(action, lambda: helper.put_archive(at, archive))
         finally:
             helper.remove(force=True)
 

@@ -117,6 +117,11 @@ def no_cgroups_reason(client: Any) -> str:
         return (
             "a rootless engine can neither pause nor limit containers with cgroup v1; use cgroup v2 or root"
         )
+    if _rootless(info) and info.get("CgroupDriver") in ("cgroupfs", "none") and not info.get("MemoryLimit"):
+        return (
+            "a rootless engine can neither pause nor limit containers without a control group of its own; start it in "
+            "a session of systemd, or as root"
+        )
     return ""
 
 
@@ -201,14 +206,14 @@ def labels_of(kind: str, resource: Any) -> dict[str, str]:
     return dict(resource.labels if kind == "container" else resource.attrs["Labels"])
 
 
-def tar_of(name: str, data: bytes, mode: int, uid: int) -> bytes:
-    """Return an archive with one file that belongs to `uid`, or with the directory itself if `name` is `.`."""
+def tar_of(name: str, data: bytes | None, mode: int, uid: int) -> bytes:
+    """Return an archive with one file that belongs to `uid`, or with one directory if `data` is None."""
     info = tarfile.TarInfo(name)
     info.uid = info.gid = uid
     info.mode = mode
-    if name == ".":
+    if data is None:
         info.type = tarfile.DIRTYPE
-    return archive(info, data)
+    return archive(info, data or b"")
 
 
 def archive(info: tarfile.TarInfo, data: bytes) -> bytes:

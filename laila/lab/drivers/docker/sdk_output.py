@@ -19,7 +19,7 @@ from typing import Any
 from laila.errors import LabError
 from laila.lab.drivers.capabilities import MAX_SDK_OUTPUT, SDK_VARIABLE, SdkOutput
 from laila.lab.drivers.docker import containers
-from laila.lab.drivers.docker.engine import archive
+from laila.lab.drivers.docker.engine import tar_of
 from laila.lab.drivers.docker.run_engine import SDK_DIR, RunEngine
 
 _VOLUME = "assertions"
@@ -68,9 +68,7 @@ class SdkVolume(SdkOutput):
             network_mode="none",
             healthcheck={"test": ["NONE"]},
         )
-        entry = tarfile.TarInfo(_OUTPUT)
-        entry.type, entry.mode = tarfile.DIRTYPE, 0o777
-        reader.put_archive(SDK_DIR, archive(entry, b""))
+        reader.put_archive(SDK_DIR, tar_of(_OUTPUT, None, 0o777, 0))
         self._read_files = partial(_download, reader, f"{SDK_DIR}/{_OUTPUT}")
 
     def read(self) -> Mapping[str, bytes | LabError]:
