@@ -21,6 +21,9 @@ services:
     extends: {file: replicated.yaml, service: node3}
     volumes: ["shared:/mnt/shared"]
     environment: *environment
+  app: # a pattern for your own services; `docker compose run app ARGUMENTS` runs `laila ARGUMENTS` in it
+    extends: {file: replicated.yaml, service: app}
+    volumes: ["shared:/mnt/shared"]
 
 networks:
   peers:
@@ -35,3 +38,8 @@ volumes:
 secrets:
   laila_secret:
     file: ${LAILA_SECRET_FILE:-./secret.txt}
+  # `laila secret rotate --compose` finds these two by their names.
+  laila_write_credential:
+    file: ./write-credential.txt
+  laila_read_credential:
+    file: ./read-credential.txt

@@ -72,11 +72,10 @@ class LailaContainer(DockerContainer):
         """Start the container, and wait until the node is ready.
 
         Raises:
-            LabError: The default image cannot be built, or the node exited, as it does with an invalid setting.
+            LabError: An image cannot be built or pulled, or the node exited, as it does with an invalid setting.
             TimeoutError: The node was not ready within testcontainers' startup timeout.
         """
-        if self.image == NODE.name:
-            _ensure_node_image()
+        _ensure_images(self.image)
         super().start()
         return self
 
@@ -188,12 +187,30 @@ class LailaCluster:
         self.stop()
 
 
-def _ensure_node_image() -> None:
+def _ensure_images(image: str) -> None:
+    """Build or pull what a node's container needs. testcontainers would raise a bare error 500. Raises LabError."""
     endpoint = EngineEndpoint.current()
     if host := testcontainers_config.tc_properties_get_tc_host():  # it overrides docker's own settings
         endpoint = replace(endpoint, host=host, context="")
     with closing(engine.connect(endpoint=endpoint)) as client:
-        ImageBuilder(client).ensure(NODE)
+        if not testcontainers_config.ryuk_disabled:
+            advice = (
+                "set TESTCONTAINERS_RYUK_DISABLED=true, or RYUK_CONTAINER_IMAGE to a copy that can be pulled"
+            )
+            _pull(client, testcontainers_config.ryuk_image, advice)
+        if image == NODE.name:
+            ImageBuilder(client).ensure(NODE)
+        else:
+            _pull(client, image, "load it with `docker load`, or leave out `image` to have one built")
+
+
+def _pull(client: Any, image: str, advice: str) -> None:
+    try:
+        if engine.find_image(client, image) is None:
+            client.images.pull(image)
+    except OSError as error:  # the SDK's errors are OSErrors
+        cause = getattr(error, "explanation", None) or error
+        raise LabError(f"the image {image} cannot be pulled ({cause}); {advice}") from error
 
 
 class _NoWait(WaitStrategy):

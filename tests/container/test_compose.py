@@ -149,7 +149,7 @@ def test_stateless_nodes_get_their_server_from_a_secret(
         assert service["environment"]["LAILA_RESTORE_INTO"] == place
 
 
-@pytest.mark.parametrize("name", ["replicated", "stateless"])
+@pytest.mark.parametrize("name", ["replicated", "shared-volume", "stateless"])
 def test_an_application_gets_only_a_credential(name: str, secret: Path) -> None:
     config = json.loads(Project(name, secret).run("--profile", "app", "config", "--format", "json").stdout)
     assert [one["source"] for one in config["services"]["app"]["secrets"]] == ["laila_write_credential"]

@@ -9,6 +9,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from testcontainers.core.config import testcontainers_config
 
 import laila
 from laila.common.secret import new_secret
@@ -124,3 +125,13 @@ def test_invalid_arguments() -> None:
         LailaCluster(0)
     with pytest.raises(WeakSecret):
         LailaContainer(secret="short")  # noqa: S106  weak on purpose
+
+
+def test_an_image_that_cannot_be_pulled_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    missing = f"127.0.0.1:{free_port()}/missing:1"
+    with pytest.raises(LabError, match="docker load"):
+        LailaContainer(missing).start()
+    monkeypatch.setattr(testcontainers_config, "ryuk_disabled", False)
+    monkeypatch.setattr(testcontainers_config, "ryuk_image", missing)
+    with pytest.raises(LabError, match="TESTCONTAINERS_RYUK_DISABLED=true"):
+        LailaContainer(IMAGE).start()

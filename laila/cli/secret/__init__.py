@@ -200,6 +200,8 @@ def _rotation_lines(result: dict[str, Any]) -> Iterator[str]:
     if result["credentials"]:
         yield f"the new credentials are in {', '.join(result['credentials'])}"
     yield f"the old secret, under which earlier backups are signed, was written to {result['old_secret_file']}"
+    yield "to restore such a backup, pass --trust and its signer; this command, on this machine, confirms the signer:"
+    yield f"  laila replicas restore BACKUP --verify-only --also-accept {result['old_secret_file']}"
 
 
 @command(

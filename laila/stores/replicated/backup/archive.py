@@ -223,9 +223,9 @@ class VerifiedBackup:
         if trust.trusts(key, certificate or None) is None:
             signer = key.hex()
             raise UntrustedSigner(
-                f"{self._location} was not signed under the current secret. Pass the secret that the cluster had at "
-                "the time with --also-accept FILE. Or, if `laila replicas backup` printed this signer, or nobody else "
-                f"could write to the backup, pass --trust {signer}",
+                f"{self._location} was not signed under the current secret. Pass --trust {signer}, if `laila replicas "
+                "backup` printed this signer. Otherwise confirm it first, on the machine that has the old secret, with "
+                "`laila replicas restore BACKUP --verify-only --also-accept OLD_SECRET_FILE`",
                 path=self._location,
                 signer=signer,
             )
