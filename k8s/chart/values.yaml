@@ -5,7 +5,7 @@
 topology: replicated
 
 # The number of nodes. Three tolerate one failure, five tolerate two, and nine are the most. Members join and
-# leave by themselves, and each change must keep a majority of the old members.
+# leave by themselves.
 replicaCount: 3
 
 image:

@@ -165,7 +165,7 @@ def restore(arguments: argparse.Namespace) -> int:
     arguments.into = arguments.into or ("" if arguments.replica else os.environ.get(INTO_ENV, ""))
     if not (arguments.verify_only or arguments.into):
         _locations(arguments)  # report a mistake before the whole backup is read
-    return backups.restore(arguments, partial(_open_store, arguments, create=True))
+    return backups.restore(arguments, partial(_open_store, arguments, restoring=True))
 
 
 @_action(
@@ -286,21 +286,21 @@ def _change(args: list[str]) -> Callable[[Admin], Membership]:
 
 @contextlib.contextmanager
 def _open_store(
-    arguments: argparse.Namespace, *, quorum: bool = True, create: bool = False
+    arguments: argparse.Namespace, *, quorum: bool = True, restoring: bool = False
 ) -> Iterator[backups.OpenedStore]:
-    """Open the store for the block, and wait for its `quorum`. Only with `create` do blank replicas get a store."""
+    """Open the store for the block, and wait for its `quorum`. Only when `restoring` do blank replicas get a store."""
     locations, named = _locations(arguments), arguments.secret_file
     secret = command_keyring(named) if any(map(is_node, locations)) or is_known(named) else None
     trust = (trust_set(arguments, secret) if arguments.trust else None) or TrustSet.default(secret=secret)
-    if create:  # this process signs what it overwrites
+    if restoring:  # this process signs what it overwrites
         trust = TrustSet.default(secret=secret).with_keys(*arguments.trust)
     with command_policy(arguments) as policy:
         client = open_client(
-            locations, secret=secret, policy=policy, timeout=arguments.timeout, create=create
+            locations, secret=secret, policy=policy, timeout=arguments.timeout, create=restoring
         )
         with contextlib.closing(client.transport):
             if quorum:
-                await_store(client, create=create)
+                await_store(client, create=restoring, restoring=restoring)
             yield backups.OpenedStore(client, trust, secret)
 
 

@@ -41,6 +41,16 @@ def counted(before: Callable[[int], None], after: Callable[[mmap.mmap], None]) -
         _counts.reset(token)
 
 
+@contextlib.contextmanager
+def uncounted() -> Iterator[None]:
+    """Suspend `counted` for work that this thread does for others, such as receiving from a link."""
+    token = _counts.set(None)
+    try:
+        yield
+    finally:
+        _counts.reset(token)
+
+
 def counting() -> bool:
     """Whether this thread is in a block of `counted`."""
     return _counts.get() is not None

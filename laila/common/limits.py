@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
+import resource
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 
@@ -12,6 +14,7 @@ from laila.errors import BadConfig
 KIB = 1024
 MIB = 1024 * KIB
 GIB = 1024 * MIB
+_RESERVED_FILES = 512
 
 
 @functools.cache
@@ -32,6 +35,24 @@ def memory() -> int:
             if place == root:
                 break
     return min(limits)
+
+
+def raise_file_limit(wanted: int = 1 << 20) -> None:
+    """Raise the soft limit of open files to `wanted`, or as far as the hard limit allows."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+    if soft != resource.RLIM_INFINITY and soft < limit:
+        with contextlib.suppress(OSError, ValueError):  # macOS or a sandbox may refuse it
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+
+
+def leaves_room_for_files(descriptor: int) -> bool:
+    """Whether a new link may keep this descriptor. The highest ones stay free, so that the node can still write.
+
+    The system gives out the lowest free descriptor, so all below this one are in use.
+    """
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return soft == resource.RLIM_INFINITY or descriptor < soft - min(soft // 4, _RESERVED_FILES)
 
 
 def _lines(path: str | Path) -> list[str]:
@@ -69,7 +90,7 @@ class Limits:
         max_batch: The maximum number of entries in one call.
         max_unauthenticated: The maximum number of connections that have not proved the secret yet. Beyond that, an old
             one is closed to make room for a new one.
-        max_links: The maximum number of links.
+        max_links: The maximum number of links. Near the process's limit of open files, fewer are accepted.
         outbox: Bytes of small frames that may queue for a peer that does not read, before its link is closed.
         spin: Seconds for which a waiting thread polls before it blocks, as long as polling pays off. 0 disables it.
         workers: The number of worker threads for pools that block on a disk or a network.

@@ -21,6 +21,7 @@ from secrets import token_hex
 from typing import Any
 
 from laila.common import startup
+from laila.common.limits import raise_file_limit
 from laila.common.secret import exposure
 from laila.errors import LailaError, Unreachable
 from laila.node import logs
@@ -164,7 +165,7 @@ class Daemon:
             with _attribute_errors(self.config, "replicas", f"replica {replica.name!r} cannot be opened"):
                 served = ServedReplica(replica, policy, self._secrets.keyring, self.state.advertise)
             undo.callback(served.service.close)
-            served.service.reports["intent"] = self._stop_guard.report
+            served.service.report_intent = self._stop_guard.report
             yield served
 
     def _serve_replicated_pools(self, policy: Policy) -> Iterator[tuple[str, ServedReplica]]:
@@ -235,6 +236,7 @@ def run(config: NodeConfig, stop: threading.Event) -> None:
 
     Raises BadConfig if the node cannot run, and StorageError if a replica's last checkpoint fails.
     """
+    raise_file_limit()  # containers and services often begin with 1,024, far below max_links
     secrets = NodeSecrets(config)
     logs.configure(config.log_level, config.log_format, config.name, secrets.seen)
     for warning in _warnings(config):

@@ -1,6 +1,6 @@
 """The replicas that a node serves: their configuration, their state, and what the node does for them.
 
-A node is ready only while its members are voters that know a leader, because an orchestrator stops the next node as
+A node is ready only while its members are voters that have caught up, because an orchestrator stops the next node as
 soon as this one is ready. A blank replica cannot tell a new cluster from a lost disk, so the node asks its peers.
 """
 
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -21,7 +22,7 @@ from laila.node.pools import PoolConfig
 from laila.node.settings import ListenAddress, checked_name, distinct, kind_of, named, path
 from laila.replication import timeouts
 from laila.replication.addresses import node_address
-from laila.replication.states import BEHIND, BLANK, MAX_LAG, OK, REBUILDING, UNREACHABLE
+from laila.replication.states import BEHIND, BLANK, OK, REBUILDING, UNREACHABLE
 
 if TYPE_CHECKING:
     from laila.node.discovery import Discovery
@@ -106,21 +107,23 @@ class ServedReplica:
         self.client = Client(self._transport, policy.limits.request_timeout / 6)
         self.admin = Admin(self.client)
         self.initial_members: Callable[[], Sequence[ListenAddress]] | None = None
-        self._blank_reason = ""
+        self._blank_reason = self.service.creation_refusal
+        self._listening_since = math.inf
         self._stopped = threading.Event()
 
     def maintain(self, discovery: Discovery) -> None:
         """Begin to look for the store while the replica is blank, and to scrub it. Call `end` before links close."""
-        # Not left to the thread, so that a node without peers is ready as soon as it logs that.
-        self._blank_reason = self.service.creation_refusal = self._survey(discovery)
+        self._listening_since = time.monotonic()
         threading.Thread(
             target=self._run, args=(discovery,), name=f"laila-replica-{self.name}", daemon=True
         ).start()
 
     def status(self) -> dict[str, Any]:
         """Return the member's status. Raises a LailaError if its directory is unusable or does not respond."""
+        from laila.replication.protocol import ANY, GetStatus
+
         try:
-            status: dict[str, Any] = self.service.submit(("status", "")).wait(timeouts.ANSWER / 2)
+            status: dict[str, Any] = self.service.submit(GetStatus(ANY)).wait(timeouts.ANSWER / 2)
         except TimeoutError as error:
             raise LailaError(f"{self.path} does not respond; check its disk") from error
         return status
@@ -132,7 +135,11 @@ class ServedReplica:
         except LailaError as error:
             return f"replica {self.name}: {error}"
         if status["state"] == BLANK:
-            reason = self._blank_reason or ("its store is being created" if self.initial_members else "")
+            reason = (
+                status["refusal"]
+                or self._blank_reason
+                or ("its store is being created" if self.initial_members else "")
+            )
             return f"replica {self.name} is blank, and {reason}" if reason else None
         if newer := self._transport.newer_store():  # with a quorum each, both would serve one address
             return (
@@ -152,7 +159,7 @@ class ServedReplica:
 
     def view(self) -> dict[str, Any]:
         """Return what `/status.json` shows of this replica. None means unknown."""
-        fields = ("term", "revision", "rows", "bytes", "room", "lag", "repairs", "quarantined")
+        fields = ("term", "revision", "rows", "bytes", "room", "lag", "repairs", "missing", "quarantined")
         view: dict[str, Any] = {
             "store": self.name,
             "where": str(self.path),
@@ -181,8 +188,10 @@ class ServedReplica:
 
     def hand_over(self) -> None:
         """If this member leads, let another one take over, so that writes do not wait for an election."""
+        from laila.replication.protocol import ANY, HandOver
+
         with contextlib.suppress(LailaError):
-            self.service.submit(("hand_over", "")).wait(timeouts.ANSWER)
+            self.service.submit(HandOver(ANY)).wait(timeouts.ANSWER)
 
     def end(self) -> None:
         self._stopped.set()
@@ -193,7 +202,7 @@ class ServedReplica:
         while not self._stopped.wait(timeouts.ANSWER if self.client.transport.store else timeouts.TICK * 2):
             try:
                 if self.client.transport.store and self.status()["last_index"]:
-                    self.service.creation_refusal = ""
+                    self.service.creation_refusal, self.service.known_members = "", ()
                     self._scrub_if_due()
                 else:
                     self._look_for_store(discovery)
@@ -205,20 +214,28 @@ class ServedReplica:
                 reported = str(error)
 
     def _look_for_store(self, discovery: Discovery) -> None:
-        self._blank_reason = self.service.creation_refusal = self._survey(discovery)
+        self.service.creation_refusal = self._survey(discovery)
+        status = self.status()
+        self._blank_reason = status["refusal"] or self.admin.former_store(status["former_members"])
         if self._blank_reason or self.initial_members is None:
             return
         try:
-            addresses = [node_address(str(member), self.name) for member in self.initial_members()]
+            addresses = self._initial_addresses()
             if self.admin.create(addresses):
                 log.info("created a store", extra={"replica": self.name, "members": addresses})
         except LailaError as error:
             self._blank_reason = f"its store cannot be created yet: {error}"
             self._stopped.wait(timeouts.RETRY)
 
+    def _initial_addresses(self) -> list[str]:
+        """Raises a LailaError."""
+        members = self.initial_members() if self.initial_members else ()
+        return [node_address(str(member), self.name) for member in members]
+
     def _survey(self, discovery: Discovery) -> str:
         """Return why this replica cannot be taken for part of a new cluster, or ""."""
         from laila.replication.links import answer_of, submit
+        from laila.replication.protocol import ANY, View
 
         unanswered = discovery.unresolved_reasons()
         for dialer in discovery.dialers():
@@ -227,8 +244,9 @@ class ServedReplica:
                 if peer is None or not peer.connected:
                     unanswered.append(f"{dialer.address} does not answer")
                     continue
-                (answer := submit(peer, self.name, ("view", "", None))).finish(timeouts.ANSWER)
-                if answer_of(answer)["members"]:
+                (answer := submit(peer, self.name, View(ANY))).finish(timeouts.ANSWER)
+                if members := answer_of(answer)["members"]:
+                    self.service.known_members = [address for _, address, _ in members]
                     return (
                         f"{dialer.address} has the store: a member is rebuilt while a majority works, a new node needs "
                         "`laila replicas members add` (a pod joins by itself), and a lost majority `laila replicas "
@@ -238,6 +256,11 @@ class ServedReplica:
                 continue
             except LailaError as error:
                 unanswered.append(str(error))
+        with contextlib.suppress(LailaError):  # a Pending pod is no peer yet, and may have the store
+            self.service.known_members = self._initial_addresses() or self.service.known_members
+        is_early = time.monotonic() < self._listening_since + timeouts.LAG
+        if is_early and not unanswered and not discovery.dialers():
+            return "it has no peers to ask, and waits a moment for a store that it may have been a member of"
         return f"a peer may have the store: {'; '.join(unanswered)}" if unanswered else ""
 
     def _scrub_if_due(self) -> None:
@@ -258,7 +281,7 @@ def _member_view(status: dict[str, Any], id: str, address: str, voter: bool) -> 
     """Describe a member as this node sees it. Only the leader knows how far the others are behind."""
     follower = status["followers"].get(id, {})
     lag, error = follower.get("lag"), follower.get("problem") or status["cannot_reach"].get(address)
-    state = UNREACHABLE if error else REBUILDING if not voter else BEHIND if (lag or 0) > MAX_LAG else OK
+    state = UNREACHABLE if error else REBUILDING if not voter else BEHIND if follower.get("behind") else OK
     if id == status["id"]:
         state, lag, error = status["state"], status["lag"], status["reason"]
     flags = {"here": id == status["id"], "leader": id == status["leader"], "voter": voter}

@@ -20,9 +20,9 @@ from pathlib import Path
 from laila.errors import BadConfig, LailaError, Unreachable
 from laila.node.replicas import ServedReplica
 from laila.node.settings import ListenAddress
+from laila.peering.transport.tcp import UNRESOLVED
 from laila.replication.addresses import node_address
-from laila.replication.member.leadership import MAX_MEMBERS
-from laila.replication.raft.messages import Membership, membership_from_wire
+from laila.replication.raft.messages import MAX_MEMBERS, Membership, membership_from_wire
 
 log = logging.getLogger("laila.node.scaling")
 
@@ -125,6 +125,20 @@ class Scaler:
     def initial_members(self) -> list[ListenAddress]:
         """Return the pods on which a new store is created; empty while the scale is unknown."""
         return self._pods.first(self._count)
+
+    def unplaced(self) -> list[str]:
+        """Describe the other pods whose names do not resolve. A node may be waiting for them."""
+        served, others = self._replicas[0], self._pods.first(self._count)
+        del others[self._pods.ordinal : self._pods.ordinal + 1]
+        pods = [
+            address.host.partition(".")[0]
+            for address in others
+            if UNRESOLVED in served.service.problem(node_address(str(address), served.name))
+        ]
+        return [
+            f"pod {pod} has no address, as while it is Pending; see `kubectl describe pod {pod}`"
+            for pod in pods
+        ]
 
     def leaving(self, served: ServedReplica, members: Membership) -> frozenset[str]:
         """Return the ids of the members beyond the scale."""

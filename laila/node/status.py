@@ -164,7 +164,9 @@ class NodeStatus:
         local = {name: pool for name, pool in pools.items() if name not in self.replicated_pools}
         reasons = sorted(silent) or [*pool_problems(local), *disk_problems(self.directories)]
         if of_replicas := list(filter(None, (served.not_ready_reason() for served in self.replicas))):
-            reasons += of_replicas + ([self.scaler.problem] if self.scaler and self.scaler.problem else [])
+            reasons += of_replicas
+            if self.scaler is not None:
+                reasons += filter(None, [*self.scaler.unplaced(), self.scaler.problem])
         if self.discovery is not None:
             reasons += self.discovery.authentication_errors()
             reasons += self.discovery.unresolved_reasons() if self.await_names else []
@@ -235,12 +237,13 @@ _REPLICA = {
     "bytes": ("bytes", "Bytes of their values."),
     "room_bytes": ("room", "Bytes that the local replica can still store."),
     "lag": ("lag", "Committed log entries that the local replica lacks."),
+    "missing": ("missing", "Large values of which the local replica has no intact copy."),
     "quarantined": ("quarantined", "Files and directories in the local quarantine."),
     "quorum": ("quorum", "1 if the local member knows a leader, otherwise 0."),
     "leader": ("leader", "1 if the local member is the leader, otherwise 0."),
     "term": ("term", "Raft term; increases with each election."),
     "revision": ("revision", "Revision of the local table; increases with each log entry."),
-    "repairs_total": ("repairs", "Damaged values that were replaced with another member's copy."),
+    "repairs_total": ("repairs", "Damaged values and tables that were replaced with intact copies."),
 }
 
 

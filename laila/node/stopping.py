@@ -103,10 +103,12 @@ def _is_quorum(ids: Collection[str], voters: Collection[str]) -> bool:
 
 
 def _ask(served: ServedReplica, id: str, address: str) -> MemberReport:
+    from laila.replication.protocol import ANY, GetStatus, Intent  # few nodes need these
+
     ask = served.client.transport.to_member
     try:
-        status: dict[str, Any] = ask(address, ("status", served.client.transport.store), SURVEY_TIMEOUT)
-        report = ask(address, ("intent", "", list(served.service.clients)), SURVEY_TIMEOUT)
+        status: dict[str, Any] = ask(address, GetStatus(served.client.transport.store), SURVEY_TIMEOUT)
+        report = ask(address, Intent(ANY, tuple(served.service.clients)), SURVEY_TIMEOUT)
     except LailaError as error:
         return MemberReport(absent=str(error))
     if status["id"] != id or status["state"] not in (OK, BEHIND, NO_QUORUM):
@@ -196,7 +198,10 @@ class StopGuard:
         reports = in_parallel(lambda id: _ask(served, id, others[id]), others)
         scaler = self._node.scaler
         leaving = frozenset() if scaler is None else scaler.leaving(served, members)
-        return judge(members, status["id"], reports, leaving)
+        verdict = judge(members, status["id"], reports, leaving)
+        if scaler is None or verdict.allowed:
+            return verdict
+        return replace(verdict, reason="; ".join([verdict.reason, *scaler.unplaced()]))
 
 
 def _response(verdict: StopVerdict) -> Response:

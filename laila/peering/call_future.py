@@ -92,7 +92,7 @@ class CallFuture(Future):
 
     _unlisted = (
         "abandon answered answered_in_batch entries failed ids keep named op persist plural progressed progressed_at "
-        "long_poll read stored"
+        "long_poll read service stored"
     )
     __slots__ = (
         "_progressed_at",
@@ -105,10 +105,13 @@ class CallFuture(Future):
         "op",
         "persist",
         "plural",
+        "service",
     )
 
     long_poll: bool
     """Set on a call that only waits for a write. A link that is closing or full does not wait for its answer."""
+    service: str
+    """Set on a call of a service: its name."""
     _retained: list[Encoded | bytes]
     """After `data` has handed out the answer's memory: each small record, and the head of each large one."""
 

@@ -21,7 +21,7 @@ from laila.common.buffers import ReceiveBudget, private
 from laila.common.display.prompt import Completable
 from laila.common.host_port import format_address, split_address
 from laila.common.keyring import Secret, keyring_of
-from laila.common.limits import Limits
+from laila.common.limits import Limits, leaves_room_for_files
 from laila.common.mutex import new_mutex
 from laila.common.stats import Stats
 from laila.errors import (
@@ -47,13 +47,15 @@ from laila.peering.request_handler import AnswerBudget, RequestHandler
 from laila.peering.services import AccessRules, Services
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.link import Link
-from laila.peering.transport.multiplexer import LinkState, Multiplexer, finish_calls
+from laila.peering.transport.multiplexer import Budgets, LinkState, Multiplexer, finish_calls
 from laila.peering.transport.reactor import Reactor
 from laila.peering.transport.tcp import ContextCache, Listener, ServerSocket, check_address
 from laila.peering.wire.messages import Hello
 from laila.pooling.pool_registry import PoolRegistry
 from laila.version import VERSION
 
+_NO_FILES = "this process is near its limit of open files; raise its hard limit (ulimit -Hn, LimitNOFILE)"
+_INTERNAL_BUDGET = 32 << 20
 _DRAIN_TIMEOUT = 5.0
 """Seconds without progress after which an exiting process stops waiting for the answers to its calls."""
 _LINGER_TIMEOUT = 2.0
@@ -140,7 +142,7 @@ class Communication(Completable):
             self.links,
             self._admits,
         )
-        self._budget = ReceiveBudget(limits.body_budget)
+        self._budgets = Budgets(ReceiveBudget(limits.body_budget), ReceiveBudget(_INTERNAL_BUDGET))
         self._reactor: Reactor | None = None
         self.resolver = ThreadPoolExecutor(4, f"laila-dns-{name}")  # it starts threads at the first use
         self._reactor_lock = new_mutex()
@@ -264,13 +266,17 @@ class Communication(Completable):
             timeout: The maximum time to wait, in seconds. The default is `Limits.connect_timeout` plus 2 seconds.
         """
         first = Future(f"peering with {host}:{port}")
-        dialer = self.maintain(host, port, secret, also_accept=also_accept, first=first)
+        timeout = self.limits.connect_timeout + 2 if timeout is None else timeout
+        until = time.monotonic() + timeout
+        dialer = self.maintain(host, port, secret, also_accept=also_accept, first=first, until=until)
         try:
-            first.finish(timeout if timeout is not None else self.limits.connect_timeout + 2)
+            first.finish(timeout)
         except DeadlineExceeded:
             # The handshake may end at this moment. The I/O thread decides, so that no peer stays after an error.
             self._run(lambda: None if first.done else self.forget_dialer(dialer))
             if not dialer.peer_id:
+                if dialer.last_error is not None:
+                    raise dialer.last_error from None
                 raise
         except BaseException:
             self.forget_dialer(dialer)
@@ -286,10 +292,12 @@ class Communication(Completable):
         *,
         also_accept: Sequence[str] = (),
         first: Future | None = None,
+        until: float = 0.0,
     ) -> Dialer:
         """Keep a link to `host:port`: dial in the background until the node answers, and again after every loss.
 
         If `first` is given, it receives the peer's id, or the error of the first attempt, after which dialing stops.
+        A handshake that a busy node drops is tried again until the monotonic time `until`.
         """
         check_address(host, port)
         keyring = keyring_of(secret, also_accept)
@@ -298,7 +306,7 @@ class Communication(Completable):
             dialer.context for dialer in self.dialers if dialer.context.keyring.interchangeable(keyring)
         )
         context = next(shared, None) or ContextCache(self.identity, keyring, server=False)
-        dialer = Dialer(self, host, port, context, first=first)
+        dialer = Dialer(self, host, port, context, first=first, until=until)
         self._dialers.append(dialer)
         return dialer
 
@@ -459,7 +467,7 @@ class Communication(Completable):
             server=self._server,
             reactor=reactor,
             limits=self.limits,
-            budget=self._budget,
+            budgets=self._budgets,
         )
         link.credentials.secrets = held
         self._links[link] = source
@@ -591,8 +599,12 @@ class Communication(Completable):
         if len(self._links) >= self.limits.max_links:
             self.stats.refused["max_links"] += 1
             sock.close()
-            return
-        self.add_link(sock, address, listener.context, listener)
+        elif not leaves_room_for_files(sock.fileno()):
+            self.stats.refused["open_files"] += 1
+            self.events.emit("refused", address=address, reason="open_files", error=_NO_FILES)
+            sock.close()
+        else:
+            self.add_link(sock, address, listener.context, listener)
 
     def _hello(self) -> Hello:
         listen = next((protocol.advertise for protocol in self._listeners), "")

@@ -23,13 +23,13 @@ from laila.peering.transport.tcp import ContextCache, is_literal, resolve, start
 
 _STABLE_AFTER = 5.0
 """Seconds after which a link counts as stable; when it is lost, the pauses start again from the shortest."""
-_HANDSHAKE_RETRIES = 5
-"""Number of retries of a first connection that the other side drops in the handshake, as a busy node may."""
+_MAX_DOUBLINGS = 4
+"""Of the pause after a first handshake that the other side has dropped, as a busy node may."""
 _MIN_REDIAL_INTERVAL = 0.1
 """Minimum seconds between a failed attempt and one that a caller asks for."""
 _SELF_BACKOFF_FACTOR = 6
 """The longest pause for an address that leads to this node, as a multiple of `reconnect_max`."""
-_DROPPED = {"closed", "broken"}
+_DROPPED = {"closed", "broken", "silent"}
 """Reasons for losing a link that do not indicate a mistake on this node."""
 
 
@@ -69,6 +69,7 @@ class Dialer:
         context: ContextCache,
         *,
         first: Future | None,
+        until: float = 0.0,
     ) -> None:
         self.host, self.port = host, port
         self.address = format_address(host, port)
@@ -83,7 +84,7 @@ class Dialer:
         self.link: Link | None = None
         self._communication = communication
         self.context = context
-        self._first = first
+        self._first, self._until = first, until
         self._drops = 0
         self._addresses: list[tuple[socket.AddressFamily, tuple[object, ...]]] = []
         self._backoff = communication.limits.reconnect_min
@@ -204,10 +205,13 @@ class Dialer:
         if not established and isinstance(error, Unreachable) and self._addresses:
             self._next_address(error)
             return
-        if dropped and self._first is not None and self._drops < _HANDSHAKE_RETRIES:
+        if dropped and self._first is not None:
             self._drops += 1
-            self._attempt_later(random.uniform(0.05, 0.1) * 2**self._drops)  # noqa: S311  jitter, not a secret
-            return
+            pause = random.uniform(0.05, 0.1) * 2 ** min(self._drops, _MAX_DOUBLINGS)  # noqa: S311  jitter
+            if time.monotonic() + pause < self._until:
+                self.last_error = error
+                self._attempt_later(pause)
+                return
         if established and self._has_other_link():
             self.state = DialerState.UP
             return

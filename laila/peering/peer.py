@@ -229,6 +229,7 @@ class RemoteMemory(MemoryApi):
         raises the errors of `ask`.
         """
         future = CallFuture(Opcode.INVOKE, (), True)
+        future.service = service
         self._call(future, service, question, buffers)
         return future
 

@@ -41,6 +41,8 @@ def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any
             )
         if None in remembered:
             keys = pool.index.find(arguments, [record is not None for record in remembered])
+            if pool._is_log:  # all are read in one state
+                remembered = [None] * len(keys)
             others = [key for key, record in zip(keys, remembered, strict=True) if key and record is None]
             records = dict(zip(others, pool.get_many(others), strict=True))
             remembered = [

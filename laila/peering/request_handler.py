@@ -115,6 +115,9 @@ class RequestHandler:
         else:
             self._serve(link, request.request_id, call, request.buffers)
 
+    def is_inline(self, service: str | None) -> bool:
+        return service in self.services.inline
+
     def answer_inline(self, link: Multiplexer, op: Opcode, name: str | None, items: list[Any]) -> list[Any]:
         """Answer the items of a batch from a non-blocking pool, as long as they succeed and the answers are small.
 
@@ -181,6 +184,8 @@ class RequestHandler:
             elif op is INVOKE:
                 work = self._invocation(_caller(link, route), name, arguments, buffers)
                 if name in self.services.inline:
+                    if link.role is not Role.NODE and link.session.waiting:
+                        self._require_reading(link)
                     self._run(link, request_id, op, work, started, Exception)
                     return
                 work = _while_awaited(link, request_id, work)
@@ -214,6 +219,13 @@ class RequestHandler:
             return
         link.reply(request_id, envelope, out)
         self.stats.served(_NAMES[op], time.perf_counter() - started, None)
+
+    def _require_reading(self, link: Multiplexer) -> None:
+        """Raise Busy if a client leaves large answers in this node's memory, where no budget counts them."""
+        with link.lock:
+            unsent = link.session.unsent
+        if unsent > self.limits.outbox:
+            raise Busy(f"{unsent:,} bytes of answers are waiting for this link; read those first")
 
     def _serve_versioned(
         self, link: Multiplexer, request_id: int, call: Call, buffers: Sequence[Buffer]

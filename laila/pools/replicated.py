@@ -43,6 +43,7 @@ from laila.replication.admin import Admin
 from laila.replication.client import Batch, Client, Value
 from laila.replication.commands import ABSENT, PRESENT, Row
 from laila.replication.opening import Connection
+from laila.replication.protocol import ANY, GetStatus
 
 if TYPE_CHECKING:
     from laila.peering.policy import Policy
@@ -67,19 +68,17 @@ def _value_of(record: Encoded, expiry: Expiry) -> Value:
     return Value(list(record_format.pack(b"", expiry.dated(record))))
 
 
-def _time_left(record: Encoded, expiry: Expiry) -> float | None:
-    if (deadline := deadline_of(record)) is None:
-        return None
-    return retention_of(record).ttl if deadline == MAX_TIME else deadline - expiry.now()
+def _lifetime(record: Encoded) -> tuple[float | None, float | None]:
+    """Return a record's time to live if that has not begun, and otherwise its deadline."""
+    deadline = deadline_of(record)
+    return (retention_of(record).ttl, None) if deadline == MAX_TIME else (None, deadline)
 
 
-def _put(
-    batch: Batch, key: bytes, record: Encoded, value: Value, expiry: Expiry, *, replace: bool = True
-) -> None:
+def _put(batch: Batch, key: bytes, record: Encoded, value: Value, *, replace: bool = True) -> None:
     text = key.decode()
     name, selector = split_reference(text)
     header, nickname = header_of(record)
-    ttl, label, keeper = _time_left(record, expiry), None, None
+    (ttl, expires), label, keeper = _lifetime(record), None, None
     if not selector:
         label = _NAME + listed_name(text, nickname).encode(errors="replace")
     elif selector.startswith(EVOLUTION):
@@ -89,18 +88,40 @@ def _put(
     elif selector.startswith(f"{MEMBERS}="):
         label = _LISTS
     if selector == INDEX:  # it lasts as long as any of its versions, which may be written after it
-        ttl, keeper = timeouts.HISTORY, _VERSIONS + name.encode()
+        ttl, expires, keeper = timeouts.HISTORY, None, _VERSIONS + name.encode()
     elif selector.startswith(COPY):
-        ttl = None
-    elif ttl is not None and (pin := pin_key(text)):
+        ttl = expires = None
+    elif (ttl, expires) != (None, None) and (pin := pin_key(text)):
         keeper = _PIN + pin.encode()
     summary = record.nbytes.to_bytes(8) + header
-    batch.put(ENTRY + key, value, label=label, summary=summary, ttl=ttl, keeper=keeper, replace=replace)
+    batch.put(
+        ENTRY + key,
+        value,
+        label=label,
+        summary=summary,
+        ttl=ttl,
+        keeper=keeper,
+        replace=replace,
+        expires=expires,
+    )
 
 
 def _peek(row: Row | None) -> Peek | None:
     summary = b"" if row is None else row.summary or b""
     return None if row is None else (summary[8:], int.from_bytes(summary[:8]))
+
+
+def _key_of(row: Row) -> bytes:
+    return row.key[1:]
+
+
+def _summary_of(row: Row) -> tuple[str, EntrySummary]:
+    head, size = _peek(row) or (b"", 0)
+    try:
+        summary = summary_of(head, size)._replace(expires=row.expires)
+    except Corrupt:  # it is a value, but not an entry's record
+        summary = EntrySummary(size=size)
+    return _key_of(row).decode(), summary
 
 
 def _revision(version: str | None) -> int | None:
@@ -212,7 +233,7 @@ class ReplicatedPool(StoredPool):
         if revision is None:
             return None
         batch.require(ENTRY + encoded, revision)
-        _put(batch, encoded, record, _value_of(record, self._expiry), self._expiry)
+        _put(batch, encoded, record, _value_of(record, self._expiry))
         result = self._client.commit(batch)
         return None if result is None else str(result.revision)
 
@@ -315,7 +336,7 @@ class ReplicatedPool(StoredPool):
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
         writes = Batch()
         for key, record in batch.items():
-            _put(writes, key, record, _value_of(record, self._expiry), self._expiry, replace=replace)
+            _put(writes, key, record, _value_of(record, self._expiry), replace=replace)
         self._client.commit(writes)
 
     def _remove(self, keys: list[bytes]) -> int:
@@ -329,18 +350,10 @@ class ReplicatedPool(StoredPool):
     # -- all keys --
 
     def _all_keys(self) -> Iterator[str]:
-        return self._decoded(row.key[1:] for row in self._client.scan(ENTRY))
+        return self._decoded(self._client.scan(ENTRY, _key_of))
 
     def _matching(self, prefix: str) -> list[tuple[str, EntrySummary]]:
-        rows = []
-        for row in self._client.labelled(_NAME + prefix.encode(errors="replace")):
-            head, size = _peek(row) or (b"", 0)
-            try:
-                summary = summary_of(head, size)._replace(expires=row.expires)
-            except Corrupt:  # it is a value, but not an entry's record
-                summary = EntrySummary(size=size)
-            rows.append((row.key[1:].decode(), summary))
-        return rows
+        return self._client.labelled(_NAME + prefix.encode(errors="replace"), _summary_of)
 
     def count(self) -> int:
         return self._client.totals(ENTRY)[0]
@@ -349,12 +362,12 @@ class ReplicatedPool(StoredPool):
         return self._client.totals(ENTRY)[1]
 
     def empty(self) -> None:
-        keys = [row.key[1:] for row in self._client.scan(ENTRY)]
+        keys = self._client.scan(ENTRY, _key_of)
         for start in range(0, len(keys), _EMPTY_BATCH):
             self._remove(keys[start : start + _EMPTY_BATCH])
 
     def _server_time(self) -> float:
-        return float(self._client.request("status")["time"])
+        return float(self._client.request(GetStatus(ANY))["time"])
 
     def _close(self) -> None:
         """`close` has done it."""
@@ -393,7 +406,7 @@ class _Transaction(StoredPool):
                 continue
             if id(record) not in self._values:
                 self._values[id(record)] = record, _value_of(record, self._expiry)
-            _put(batch, key, record, self._values[id(record)][1], self._expiry)
+            _put(batch, key, record, self._values[id(record)][1])
         return batch
 
     def revisions(self, keys: list[str]) -> list[int]:
@@ -468,7 +481,7 @@ class _Transaction(StoredPool):
         if self._lists_read_at is None:
             self._lists_read_at = self._client.seen
         self.requests += 1
-        keys = {row.key[1:] for row in self._client.labelled(_LISTS)} | self.writes.keys()
+        keys = set(self._client.labelled(_LISTS, _key_of)) | self.writes.keys()
         return self._decoded(key for key in keys if self.writes.get(key, key) is not None)
 
     def count(self) -> int:

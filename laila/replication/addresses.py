@@ -59,6 +59,12 @@ def addresses_of(locations: Sequence[Location]) -> list[str]:
     return addresses
 
 
+def check_member_address(address: str, *, node: bool) -> None:
+    """Raise BadConfig unless a membership of nodes, or else one of directories, may have this address."""
+    if is_node(address) != node or address_of(address) != address:
+        raise BadConfig(f"{address!r:.200} is not the address of a {'node' if node else 'directory'}")
+
+
 def is_node(address: str) -> bool:
     return address.startswith(SCHEME)
 

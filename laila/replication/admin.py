@@ -10,6 +10,7 @@ from typing import Any
 from laila.common.concurrency import in_parallel
 from laila.errors import (
     BadConfig,
+    Corrupt,
     LailaError,
     MembershipBusy,
     MixedReplicas,
@@ -18,17 +19,18 @@ from laila.errors import (
     QuorumLost,
     UnknownService,
 )
-from laila.replication import timeouts
+from laila.replication import protocol, timeouts
 from laila.replication.addresses import Location, address_of, addresses_of, is_loopback, is_node, is_usable
 from laila.replication.client import Batch, Client
 from laila.replication.commands import Row
-from laila.replication.member.leadership import MAX_MEMBERS
 from laila.replication.member.requests import store_id
-from laila.replication.raft.messages import MemberInfo, Membership, membership_from_wire
-from laila.replication.states import BEHIND, BLANK, FOREIGN, MAX_LAG, OK, REBUILDING, UNREACHABLE
+from laila.replication.protocol import ANY, GetStatus, Request
+from laila.replication.raft.messages import MAX_MEMBERS, MemberInfo, Membership, membership_from_wire
+from laila.replication.states import BEHIND, BLANK, FOREIGN, OK, REBUILDING, UNREACHABLE
 
 Progress = Callable[[str], object]
 _LOST = "it has lost its data; a leader rebuilds it, or else `laila replicas recover` does"
+_STOPPED = "it stopped while it was read, as it does to replace a damaged table; see its log, and try again"
 Statuses = dict[str, Any]
 """By address, the status of a member, or the error in its place."""
 
@@ -69,7 +71,7 @@ class Admin:
 
         Returns:
             A JSON-serializable dictionary. `quorum` says whether there is a leader, and `ok` whether all members are
-            up to date and reach each other. `replicas` has a row for each member.
+            up to date, have all values, and reach each other. `replicas` has a row for each member.
 
         Raises:
             NotFound: All replicas answer, and none has a store.
@@ -92,7 +94,9 @@ class Admin:
             for member in known["members"]
         ]
         quorum = _has_quorum(statuses)
-        ok = quorum and all(row["state"] == OK and not row["cannot_reach"] for row in rows)
+        ok = quorum and all(
+            row["state"] == OK and not row["error"] and not row["cannot_reach"] for row in rows
+        )
         return {
             "store": known["store"],
             "revision": known["revision"],
@@ -121,7 +125,7 @@ class Admin:
         if len(addresses) > MAX_MEMBERS:
             raise BadConfig(f"a store has at most {MAX_MEMBERS} members")
         self._transport.prepare(addresses)
-        statuses = self._ask_all(addresses, ("status", ""), timeouts.ANSWER)
+        statuses = self._ask_all(addresses, GetStatus(ANY), timeouts.ANSWER)
         self._introduce(statuses)
         wanted = self._wanted(statuses, self.members())
         best: tuple[int, ...] = ()
@@ -132,7 +136,7 @@ class Admin:
             if set(current) == {MemberInfo(*pair) for pair in wanted.items()}:
                 return current
             learners = self._ask_all(
-                [member.address for member in current if not member.voter], ("status", ""), timeouts.ANSWER
+                [member.address for member in current if not member.voter], GetStatus(ANY), timeouts.ANSWER
             )
             if (reached := (leader["membership_index"], *_catch_up(learners))) > best:
                 best, deadline = reached, time.monotonic() + self._client.timeout
@@ -149,7 +153,7 @@ class Admin:
                 )
             if change := _next_change(current, wanted):
                 with contextlib.suppress(MembershipBusy):
-                    self._client.request("reconfigure", leader["membership_index"], change[1])
+                    self._client.request(protocol.Reconfigure(ANY, leader["membership_index"], change[1]))
                     report(change[0])
                     continue
             time.sleep(timeouts.TICK / 2)
@@ -175,14 +179,18 @@ class Admin:
         return self.set_members(others, progress=progress)
 
     def compare(self) -> dict[str, Any]:
-        """Compare the hashes of all members' tables at one revision. No value is read. Raises QuorumLost.
+        """Have each member verify its table, and compare their hashes at one revision. Raises QuorumLost.
+
+        Large values are not read; `scrub` does that.
 
         Returns:
             `revision`; `replicas`, which has a `hash` or an `error` for each address; and `ok` if all hashes are equal.
         """
+        problems = self._for_each([member.address for member in self.members()], self._verify_table)
         result = self._client.commit(Batch(), frees_space=True)
         assert result is not None
-        hashes = self._ask_members("hash", result.revision)
+        hashes = self._ask_members(protocol.GetHash(self._transport.store, result.revision))
+        hashes |= {address: problem for address, problem in problems.items() if problem}
         replicas = {
             address: {"hash": f"{digest % (1 << 64):016x}", "error": ""}
             if isinstance(digest, int)
@@ -200,9 +208,11 @@ class Admin:
             self._client.get([key], values=False)
         except QuorumLost:
             members = [row["address"] for row in self.status()["replicas"]]
-            answers = self._ask_all(members, ("check", self._transport.store, key, 0), self._client.timeout)
+            answers = self._ask_all(
+                members, protocol.Check(self._transport.store, key, 0), self._client.timeout
+            )
         else:
-            answers = self._ask_members("check", key, self._client.seen)
+            answers = self._ask_members(protocol.Check(self._transport.store, key, self._client.seen))
         return {
             address: answer
             if isinstance(answer, LailaError)
@@ -258,7 +268,7 @@ class Admin:
             time.sleep(timeouts.TICK)
             statuses = self._survey(timeouts.ANSWER)
         if _has_quorum(statuses):
-            self._client.request("skip_to", revision_floor())
+            self._client.request(protocol.SkipTo(ANY, revision_floor()))
             return {"survivor": None, "revision": None, "rebuilt": []}
         answered = {
             status["id"]: (address, status)
@@ -266,17 +276,6 @@ class Admin:
             if isinstance(status, dict)
         }
         holders = [pair for pair in answered.values() if pair[1]["last_index"]]
-        if not holders:
-            raise NotFound("no replica that answers has any data; restore a backup into a new store")
-        address, best = max(
-            holders, key=lambda pair: (pair[1]["epoch"], pair[1]["last_term"], pair[1]["last_index"])
-        )
-        if foreign := [
-            member_address
-            for member_address, status in answered.values()
-            if status["store"] not in ("", best["store"])
-        ]:
-            raise MixedReplicas(f"{foreign[0]} belongs to another store; give it an empty directory first")
         silent = {
             member_address: str(error)
             for member_address, error in statuses.items()
@@ -288,6 +287,20 @@ class Admin:
                 "their disks or empty ones, or else name each with --lost",
                 reasons=silent,
             )
+        if not holders:
+            doubts = "".join(
+                f"; {where}: {one['refusal']}" for where, one in answered.values() if one["refusal"]
+            )
+            raise NotFound(f"no replica that answers has any data{doubts}. If no other has, restore a backup")
+        address, best = max(
+            holders, key=lambda pair: (pair[1]["epoch"], pair[1]["last_term"], pair[1]["last_index"])
+        )
+        if foreign := [
+            member_address
+            for member_address, status in answered.values()
+            if status["store"] not in ("", best["store"])
+        ]:
+            raise MixedReplicas(f"{foreign[0]} belongs to another store; give it an empty directory first")
         others = [
             member_address
             for member_address, status in answered.values()
@@ -297,18 +310,23 @@ class Admin:
             max(revision_floor(), best["revision"], *(status["epoch"] for _, status in answered.values())) + 1
         )
         report(f"continuing from {address}")
-        self._ask_all(others, ("reset", "", epoch), timeouts.ANSWER)
+        self._ask_all(others, protocol.Reset(ANY, epoch), timeouts.ANSWER)
         fresh = self._all_answers([address, *others])
         if any(status["last_index"] for member_address, status in fresh.items() if member_address != address):
             raise QuorumLost("a member has kept its old data; run the command again")
         members = _recorded(fresh, {id: where for id, where, _ in best["members"]})
-        request = "found", best["store"], best["store"], epoch, members, epoch + best["last_index"]
+        request = protocol.Found(
+            best["store"], best["store"], epoch, members, epoch + best["last_index"], time.time()
+        )
         self._transport.to_member(address, request, timeouts.ANSWER)
-        self._client.request("totals", allowance=best["bytes"] / 1e6)
+        self._client.request(protocol.Totals(ANY), allowance=best["bytes"] / 1e6)
         return {"survivor": address, "revision": best["revision"], "rebuilt": others}
 
-    def create(self, addresses: Sequence[str]) -> bool:
-        """Create a store on these replicas if all of them are blank, and return whether this call did."""
+    def create(self, addresses: Sequence[str], *, restoring: bool = False) -> bool:
+        """Create a store on these replicas if all of them are blank, and return whether this call did.
+
+        Whoever is `restoring` a backup has given up the former store, so its silent members are no obstacle then.
+        """
         statuses = self._all_answers(addresses)
         store = store_id(status["id"] for status in statuses.values())
         if any(status["last_index"] or status["store"] not in ("", store) for status in statuses.values()):
@@ -319,42 +337,66 @@ class Admin:
             )
         if len(addresses) > MAX_MEMBERS:
             raise BadConfig(f"a store has at most {MAX_MEMBERS} members")
+        for address, status in statuses.items():
+            former = [one for one in status["former_members"] if one not in statuses]
+            if refusal := status["refusal"] or self.former_store(former, given_up=restoring):
+                raise MixedReplicas(f"no new store is created on {address}, because {refusal}")
         first = min(statuses, key=lambda address: statuses[address]["id"])
         try:
-            request = "found", "", store, 0, _recorded(statuses, {}), revision_floor()
+            request = protocol.Found(ANY, store, 0, _recorded(statuses, {}), revision_floor())
             self._transport.to_member(first, request, timeouts.ANSWER)
         except MixedReplicas:
-            if not self._transport.to_member(first, ("status", ""), timeouts.ANSWER)["store"]:
+            if not self._transport.to_member(first, GetStatus(ANY), timeouts.ANSWER)["store"]:
                 raise
             return False
         return True
 
+    def former_store(self, former_members: Iterable[str], *, given_up: bool = False) -> str:
+        """Return why a blank node may still belong to a store with these members, or "" if none of them has one."""
+        statuses = self._ask_all(filter(is_node, former_members), GetStatus(ANY), timeouts.ANSWER)
+        for address, status in statuses.items():
+            if not given_up and not isinstance(status, dict | UnknownService):
+                return (
+                    f"{address} may have its store, and does not answer; start it. If it is gone for good, restore a "
+                    "backup, or use another directory"
+                )
+            if isinstance(status, dict) and status["last_index"]:
+                return f"{address} has its store, and rebuilds it while a majority works"
+        return ""
+
     def _leader_status(self) -> dict[str, Any]:
         while True:
-            self._client.request("totals")  # it is answered only by a leader that still has a quorum
-            status: dict[str, Any] = self._client.request("status")
+            self._client.request(
+                protocol.Totals(ANY)
+            )  # it is answered only by a leader that still has a quorum
+            status: dict[str, Any] = self._client.request(GetStatus(ANY))
             if _leads(status):
                 return status
 
-    def _ask_all(self, addresses: Iterable[str], request: tuple[Any, ...], timeout: float) -> Statuses:
-        def ask(address: str) -> Any:
+    def _ask_all(self, addresses: Iterable[str], request: Request, timeout: float) -> Statuses:
+        return self._for_each(addresses, lambda address: self._transport.to_member(address, request, timeout))
+
+    def _for_each(self, addresses: Iterable[str], call: Callable[[str], Any]) -> Statuses:
+        """Return, by address, the result of a call or its error."""
+
+        def outcome(address: str) -> Any:
             try:
-                return self._transport.to_member(address, request, timeout)
+                return call(address)
             except LailaError as error:
                 return error
 
         listed = list(addresses)
         if all(map(is_node, listed)):
-            answers = in_parallel(ask, listed)
+            answers = in_parallel(outcome, listed)
             return {address: answers[address] for address in listed}
-        return {address: ask(address) for address in listed}
+        return {address: outcome(address) for address in listed}
 
-    def _ask_members(self, name: str, *arguments: Any) -> Statuses:
+    def _ask_members(self, request: Request) -> Statuses:
         addresses = [member.address for member in self.members()]
-        return self._ask_all(addresses, (name, self._transport.store, *arguments), self._client.timeout)
+        return self._ask_all(addresses, request, self._client.timeout)
 
     def _all_answers(self, addresses: Sequence[str]) -> Statuses:
-        statuses = self._ask_all(addresses, ("status", ""), timeouts.ANSWER)
+        statuses = self._ask_all(addresses, GetStatus(ANY), timeouts.ANSWER)
         if errors := {
             address: str(answer) for address, answer in statuses.items() if isinstance(answer, LailaError)
         }:
@@ -363,16 +405,17 @@ class Admin:
         return statuses
 
     def _survey(self, timeout: float) -> Statuses:
-        """Ask the listed replicas, and the members that they name."""
-        statuses = self._ask_all(self._transport.listed, ("status", ""), timeout)
-        while latest := self._latest(statuses):
-            ids = {status["id"] for status in statuses.values() if isinstance(status, dict)}
-            unknown = [
-                address for id, address, _ in latest["members"] if id not in ids and address not in statuses
-            ]
-            if not unknown:
-                break
-            statuses |= self._ask_all(unknown, ("status", ""), timeout)
+        """Ask the listed replicas, and the members that they name. If all have lost their data, ask the former ones."""
+        statuses, unknown = dict[str, Any](), self._transport.listed
+        while unknown:
+            statuses |= self._ask_all(unknown, GetStatus(ANY), timeout)
+            answered = [status for status in statuses.values() if isinstance(status, dict)]
+            ids, latest = {status["id"] for status in answered}, self._latest(statuses)
+            if latest is not None and latest["members"]:
+                named = [address for id, address, _ in latest["members"] if id not in ids]
+            else:
+                named = [address for status in answered for address in status["former_members"]]
+            unknown = [address for address in dict.fromkeys(named) if address not in statuses]
         return statuses
 
     def _latest(self, statuses: Statuses) -> dict[str, Any] | None:
@@ -401,7 +444,7 @@ class Admin:
                 if recorded.get(member.id) != member.address
             }
             if moved:
-                self._ask_all(known, ("introduce", "", moved), timeouts.ANSWER)
+                self._ask_all(known, protocol.Introduce(ANY, moved), timeouts.ANSWER)
 
     def _wanted(self, statuses: Statuses, members: Membership) -> dict[str, str]:
         """Return the address of each wanted member, by id."""
@@ -425,33 +468,51 @@ class Admin:
             raise BadConfig("two of the listed addresses lead to the same replica; list each one once")
         return wanted
 
+    def _verify_table(self, address: str) -> str:
+        """Have a member read its whole table. Return what was wrong, or ""."""
+
+        def ask(request: Request) -> Any:
+            return self._transport.to_member(address, request, self._client.timeout)
+
+        store = self._transport.store
+        with self._transport.exclusive():
+            snapshot, *_ = ask(protocol.OpenSnapshot(store, 0))
+            try:
+                while not ask(protocol.Verify(store, snapshot)):
+                    pass
+            except NotLeader:
+                return _STOPPED
+            finally:
+                with contextlib.suppress(LailaError):
+                    ask(protocol.CloseSnapshot(store, snapshot))
+        return ""
+
     def _scrub(self, address: str, rate: float | None, report: Progress) -> dict[str, Any]:
         totals: dict[str, Any] = {"rows": 0, "bytes": 0, "repaired": [], "lost": [], "error": ""}
 
-        def ask(name: str, *arguments: Any) -> Any:
-            return self._transport.to_member(
-                address, (name, self._transport.store, *arguments), timeouts.SCRUB
-            )
+        def ask(request: Request) -> Any:
+            return self._transport.to_member(address, request, timeouts.SCRUB)
 
-        began, after = time.monotonic(), b""
+        store, began, after = self._transport.store, time.monotonic(), b""
         try:
-            with self._transport.exclusive():
-                id, *_ = ask("open_snapshot", 0)
-                while after is not None:
-                    after, rows, size, suspect = ask("scrub", id, after)
-                    totals["rows"], totals["bytes"] = totals["rows"] + rows, totals["bytes"] + size
-                    for key in suspect:
-                        try:
-                            totals["repaired"] += [key[1:].decode()] * bool(ask("repair", key))
-                        except NotFound:
-                            totals["lost"].append(key[1:].decode())
-                    report(f"{address}: {totals['rows']:,} rows")
-                    while rate and (pause := began + totals["bytes"] / rate - time.monotonic()) > 0:
-                        time.sleep(min(pause, timeouts.ANSWER))
-                        ask("snapshot_page", id, b"\xff")  # keeps the snapshot
-                ask("close_snapshot", id)
-        except NotLeader as error:
-            totals["error"] = f"it stopped during the scrub, as it does if its table is damaged ({error})"
+            if self._verify_table(address):  # the member replaces its table at once, if its rows are intact
+                if self._verify_table(address) or not ask(GetStatus(store))["last_index"]:
+                    return totals | {"error": "its table is damaged, so it is being rebuilt"}
+                totals["repaired"].append("(the table)")
+            while after is not None:
+                after, rows, size, suspect = ask(protocol.Scrub(store, after))
+                totals["rows"], totals["bytes"] = totals["rows"] + rows, totals["bytes"] + size
+                for key in suspect:
+                    try:
+                        if ask(protocol.Repair(store, key)):
+                            totals["repaired"].append(key[1:].decode())
+                    except (NotFound, Corrupt):
+                        totals["lost"].append(key[1:].decode())
+                report(f"{address}: {totals['rows']:,} rows")
+                if rate:
+                    time.sleep(max(0.0, began + totals["bytes"] / rate - time.monotonic()))
+        except NotLeader:
+            totals["error"] = _STOPPED
         except LailaError as error:
             totals["error"] = str(error)
         return totals
@@ -480,7 +541,7 @@ def _may_elect(statuses: Statuses) -> bool:
     return not _has_quorum(statuses) and any(2 * len(group & ids) > len(group) for group in voters)
 
 
-def _recorded(statuses: Statuses, known: dict[str, str]) -> list[MemberInfo]:
+def _recorded(statuses: Statuses, known: dict[str, str]) -> Membership:
     """Return the members that answered, with the addresses to record: those that they advertise, if usable."""
 
     def choose(address: str, status: dict[str, Any]) -> str:
@@ -491,10 +552,10 @@ def _recorded(statuses: Statuses, known: dict[str, str]) -> list[MemberInfo]:
 
     chosen = [choose(address, status) for address, status in statuses.items()]
     addresses = chosen if len(set(chosen)) == len(chosen) else list(statuses)
-    return [
+    return tuple(
         MemberInfo(status["id"], address)
         for status, address in zip(statuses.values(), addresses, strict=True)
-    ]
+    )
 
 
 def _with_current_ids(wanted: dict[str, str], current: Membership) -> dict[str, str]:
@@ -547,6 +608,8 @@ def _row(member: MemberInfo, status: Any, latest: dict[str, Any]) -> dict[str, A
         state, error = BLANK if state == BLANK else REBUILDING, _LOST
     elif not member.voter:
         state, error = REBUILDING, error or "it is catching up"
-    elif state == OK and (seen_by_leader.get("problem") or lag > MAX_LAG):
-        state, error = BEHIND, f"the leader reports: {seen_by_leader['problem'] or 'it lags'}"
+    elif state == OK and seen_by_leader.get("problem"):
+        state, error = BEHIND, f"the leader reports: {seen_by_leader['problem']}"
+    elif state == OK and status["missing"]:
+        error = f"it lacks {status['missing']:,} large values that no other member offers; see `laila replicas scrub`"
     return row | {"state": state, "error": error, "lag": lag, "leader": status is latest and _leads(status)}

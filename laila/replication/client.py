@@ -7,14 +7,15 @@ import hashlib
 import os
 import time
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 from laila.codec import Buffer
 from laila.common import buffers
 from laila.common.activity import checkpoint
 from laila.common.mutex import new_mutex
 from laila.errors import (
-    BadValue,
+    Busy,
     Corrupt,
     HistoryCompacted,
     NotFound,
@@ -23,25 +24,34 @@ from laila.errors import (
     QuorumLost,
     RolledBack,
 )
-from laila.replication import timeouts
+from laila.replication import protocol, timeouts
 from laila.replication.commands import (
     MAX_INLINE_OPERATIONS,
     MAX_INLINE_VALUE,
+    Delete,
+    IfNotWritten,
+    IfRevision,
     Operation,
+    Put,
     Result,
     Row,
     Status,
+    Transaction,
     pack,
 )
 from laila.replication.member.transfers import MIN_PIECE, next_piece_size
+from laila.replication.protocol import ANY, Request
 from laila.replication.storage.history import Change
 from laila.replication.storage.table import Header
 from laila.replication.transport import Transport
 
+T = TypeVar("T")
 Allocate = Callable[[int], memoryview]
 """Returns writable memory for a large value of this size."""
-_KEYS_PER_REQUEST = 2000
 _ATTEMPTS = 20
+_SLOW_RATE = 6e6
+_KEY_BYTES = 1 << 20
+"""The most bytes of keys in one request."""
 _END = b"\xff"
 """Follows every key and label that has a given prefix, since UTF-8 has no such byte."""
 
@@ -49,7 +59,7 @@ _END = b"\xff"
 class Value:
     """The bytes of a value, in pieces that must not change. A large one is sent only once, however often it is put."""
 
-    __slots__ = ("data", "digest", "pieces", "sent", "size")
+    __slots__ = ("data", "digest", "lease", "pieces", "size")
 
     def __init__(self, pieces: Sequence[Buffer]) -> None:
         self.pieces = [memoryview(piece).cast("B") for piece in pieces]
@@ -58,7 +68,9 @@ class Value:
         hash = hashlib.sha256()
         for piece in self.pieces if self.data is None else [self.data]:
             hash.update(piece)
-        self.digest, self.sent = hash.digest(), False
+        self.digest = hash.digest()
+        self.lease = b""
+        """The lease under which it was uploaded, if it was."""
 
     def read(self, offset: int, size: int) -> Buffer:
         parts = []
@@ -76,17 +88,17 @@ class Batch:
     __slots__ = ("comparisons", "large", "writes")
 
     def __init__(self) -> None:
-        self.comparisons: list[tuple[Any, ...]] = []
-        self.writes: dict[bytes, tuple[Any, ...]] = {}
+        self.comparisons: list[IfRevision | IfNotWritten] = []
+        self.writes: dict[bytes, Put | Delete] = {}
         self.large: dict[bytes, Value] = {}
 
     def require(self, key: bytes, revision: int) -> None:
         """Commit only if the key's row has this revision, which may be `ABSENT` or `PRESENT`."""
-        self.comparisons.append((Operation.IF_REVISION, key, revision))
+        self.comparisons.append(IfRevision(key, revision))
 
     def require_not_written(self, label: bytes, revision: int) -> None:
         """Commit only if no row with this label has been written after this revision."""
-        self.comparisons.append((Operation.IF_NOT_WRITTEN, label, revision))
+        self.comparisons.append(IfNotWritten(label, revision))
 
     def put(
         self,
@@ -98,15 +110,17 @@ class Batch:
         ttl: float | None = None,
         keeper: bytes | None = None,
         replace: bool = True,
+        expires: float | None = None,
     ) -> None:
-        """Write a row; see `Row`. `ttl` is in seconds. Without `replace`, an existing row stays as it is."""
+        """Write a row; see `Put`."""
         if value.data is None:
             self.large[value.digest] = value
-        fields = value.data, value.size, value.digest, label, summary, ttl, keeper, replace
-        self.writes[key] = (Operation.PUT, key, *fields)
+        self.writes[key] = Put(
+            key, value.data, value.size, value.digest, label, summary, ttl, keeper, replace, expires
+        )
 
     def delete(self, key: bytes) -> None:
-        self.writes[key] = Operation.DELETE, key
+        self.writes[key] = Delete(key)
 
 
 class Client:
@@ -129,39 +143,46 @@ class Client:
     def get(
         self, keys: Sequence[bytes], *, values: bool = True, allocate: Allocate = buffers.allocate
     ) -> list[Row | None]:
-        """Return the row of each key, or None. Values are verified, and repaired if necessary. Raises Corrupt."""
-        rows: list[Row | None] = []
+        """Return the row of each key at one revision, or None. Values are verified and repaired. Raises Corrupt."""
+        loader = _Loader(self, allocate)
         with self.transport.exclusive():
-            while len(rows) < len(keys):
-                page, _ = self._read("get", keys[len(rows) : len(rows) + _KEYS_PER_REQUEST], values)
-                for fields in page:
-                    row = None if fields is None else Row._make(fields)
-                    rows.append(self._with_value(row, allocate) if values and row else row)
-        return rows
+            for _ in range(_ATTEMPTS):
+                rows = self._get_at_once(keys, values)
+                if rows is None:
+                    rows = self._in_snapshot(partial(self._get_pages, keys, loader if values else None))
+                elif values:
+                    rows = loader.load_all(rows)
+                if rows is not None:
+                    return rows
+        raise _damaged(loader.failed)
 
-    def scan(self, prefix: bytes) -> Iterator[Row]:
-        """Yield the rows whose keys have this prefix, in order and without values. Each page is one read."""
-        start, more = prefix, True
-        while more:
-            page, more = self._read("scan", start, prefix + _END)
-            yield from map(Row._make, page)
-            start = page[-1][0] + b"\0" if page else start
+    def scan(self, prefix: bytes, convert: Callable[[Row], T]) -> list[T]:
+        """Return what `convert` makes of the rows whose keys have this prefix, in order, at one revision.
 
-    def labelled(self, prefix: bytes) -> Iterator[Row]:
+        The rows have no values. They are converted page by page, because a million take much memory.
+        """
+
+        def request(last: Row | None, snapshot: bytes) -> Request:
+            return protocol.Scan(ANY, prefix if last is None else last.key + b"\0", prefix + _END, snapshot)
+
+        return self._list(request, convert)
+
+    def labelled(self, prefix: bytes, convert: Callable[[Row], T]) -> list[T]:
         """Like `scan`, for labels."""
-        start, after, more = prefix, b"", True
-        while more:
-            page, more = self._read("labelled", start, prefix + _END, after)
-            yield from map(Row._make, page)
-            start, after = (page[-1][4], page[-1][0]) if page else (start, after)
+
+        def request(last: Row | None, snapshot: bytes) -> Request:
+            start, after = (prefix, b"") if last is None else (last.label or b"", last.key)
+            return protocol.Labelled(ANY, start, prefix + _END, after, snapshot)
+
+        return self._list(request, convert)
 
     def totals(self, prefix: bytes) -> tuple[int, int]:
         """Return the number and the total size of the rows whose keys begin with this byte."""
-        count, size = self._read("totals").get(prefix, (0, 0))
+        count, size = self._read(protocol.Totals(ANY)).get(prefix, (0, 0))
         return count, size
 
     def revision(self) -> int:
-        return self._read_at("totals")[0]
+        return self._read_at(protocol.Totals(ANY))[0]
 
     def next_change(
         self, keys: Sequence[bytes], after: int | None, allocate: Allocate = buffers.allocate
@@ -170,14 +191,15 @@ class Client:
 
         Raises HistoryCompacted.
         """
+        loader = _Loader(self, allocate)
         with self.transport.exclusive():
             for _ in range(_ATTEMPTS):
-                revision, change = self._read_at("next_change", keys, after)
+                revision, change = self._read_at(protocol.NextChange(ANY, tuple(keys), after))
                 if isinstance(change, str):
                     raise HistoryCompacted(change)
                 if change is None or change[2] is None:
                     return revision, change and Change(*change)
-                if row := self._loaded(Row._make(change[2]), allocate):
+                if row := loader.load(Row._make(change[2])):
                     return revision, Change(row.key, row.revision, row)
         raise _damaged(keys[0])
 
@@ -190,7 +212,7 @@ class Client:
             yield changed
             if idle:  # the writes of other keys are fetched in batches
                 time.sleep(timeouts.TICK / 10)
-            revision, keys = self.request("changes", revision, True, allowance=timeouts.LONG_POLL)
+            revision, keys = self.request(protocol.Changes(ANY, revision, True), allowance=timeouts.LONG_POLL)
 
     def commit(self, batch: Batch, *, frees_space: bool = False) -> Result | None:
         """Run a transaction. Return None if a comparison failed.
@@ -204,19 +226,10 @@ class Client:
             QuorumLost: Its `executed` says whether the transaction may still take effect.
             OutcomeUnknown: The transaction was repeated after so many other clients that its result is gone.
         """
-        operations, parts = _packed([*batch.comparisons, *batch.writes.values()])
+        operations, parts = _split((*batch.comparisons, *batch.writes.values()))
         large = [*batch.large.values(), *parts]
-        with self._lock:
-            sequence = self._sequence = self._sequence + 1
-            self._unfinished[sequence] = None
-        try:
-            with self.transport.exclusive():
-                result = self._commit(sequence, operations, parts, large, frees_space)
-        finally:
-            with self._lock:
-                del self._unfinished[sequence]
-        if result.status == Status.INVALID:
-            raise BadValue("the store refused the transaction as invalid; nothing was written")
+        with self.transport.exclusive():
+            result = self._commit(operations, parts, large, frees_space)
         if result.status == Status.ROLLED_BACK:
             raise self._rolled_back(result.revision)
         self.seen = max(self.seen, result.revision)
@@ -228,31 +241,29 @@ class Client:
 
         def rows() -> Iterator[Row]:
             after = b""
-            while page := self.request("snapshot_page", id, after):
+            while page := self.request(protocol.SnapshotPage(ANY, snapshot, after)):
                 for fields in page:
-                    row = Row._make(fields[:9])
-                    loaded = self._loaded(row, allocate) or self._with_value(row, allocate)
-                    if loaded is None or loaded.digest != row.digest:
-                        raise _damaged(row.key)
-                    yield row._replace(value=loaded.value)
+                    yield loaded(Row._make(fields[:9]))
                 after = page[-1][0]
 
-        with self.transport.exclusive():
-            id, header, _ = self.request("open_snapshot", self.revision())
-            try:
-                yield Header.unpack(header), rows()
-            finally:
-                with contextlib.suppress(NotLeader, QuorumLost):
-                    self.transport.to_leader("close_snapshot", (id,), time.monotonic() + timeouts.ANSWER)
+        def loaded(row: Row) -> Row:
+            if complete := _Loader(self, allocate).load(row, snapshot):
+                return complete
+            self.request(protocol.Get(ANY, (), False, snapshot))  # raises NotFound if the snapshot has ended
+            (current,) = self.get([row.key], allocate=allocate)  # a repair does not change the snapshot
+            if current is None or current.digest != row.digest:
+                raise _damaged(row.key)
+            return row._replace(value=current.value)
 
-    def request(
-        self, name: str, *arguments: Any, allowance: float = 0.0, doubts: list[str] | None = None
-    ) -> Any:
+        with self.transport.exclusive(), self._snapshot() as (snapshot, header):
+            yield header, rows()
+
+    def request(self, request: Request, *, allowance: float = 0.0, doubts: list[str] | None = None) -> Any:
         """Return the leader's answer. `allowance` extends the timeout. `doubts` gets each attempt that may have run."""
         deadline = time.monotonic() + self.timeout + allowance
         while True:
             try:
-                return self.transport.to_leader(name, arguments, deadline)
+                return self.transport.to_leader(request, deadline)
             except NotLeader as error:
                 if doubts is not None and error.executed != "no":
                     doubts.append(error.message)
@@ -265,12 +276,12 @@ class Client:
 
     # -- reading --
 
-    def _read(self, name: str, *arguments: Any) -> Any:
-        return self._read_at(name, *arguments)[1]
+    def _read(self, request: Request) -> Any:
+        return self._read_at(request)[1]
 
-    def _read_at(self, name: str, *arguments: Any) -> tuple[int, Any]:
+    def _read_at(self, request: Request) -> tuple[int, Any]:
         seen = self._seen()
-        revision, answer = self.request(name, *arguments)
+        revision, answer = self.request(request)
         if revision < seen:
             raise self._rolled_back(revision)
         self.seen = max(self.seen, revision)
@@ -281,107 +292,155 @@ class Client:
             self._store, self.seen = self.transport.store, 0
         return self.seen
 
-    def _with_value(self, row: Row, allocate: Allocate) -> Row | None:
-        """Return this version of a row with its value, or a later one if it has been replaced meanwhile."""
-        for _ in range(_ATTEMPTS):
-            if loaded := self._loaded(row, allocate):
-                return loaded
-            (fields,), _ = self._read("get", [row.key], True)
-            if fields is None:
-                return None
-            row = Row._make(fields)
-        raise _damaged(row.key)
+    def _get_at_once(self, keys: Sequence[bytes], values: bool) -> list[Row | None] | None:
+        """Return the rows, or None if that takes several requests, between which they could change."""
+        if len(keys) > 2 and len(_next_keys(keys, 0)) < len(keys):
+            return None
+        page, _ = self._read(protocol.Get(ANY, tuple(keys), values))
+        rows = [fields and Row._make(fields) for fields in page]
+        if len(rows) < len(keys):
+            return None
+        if values and len(rows) > 1 and sum([row.value is None for row in rows if row]) > 1:
+            return None
+        return rows
 
-    def _loaded(self, row: Row, allocate: Allocate) -> Row | None:
-        """Return a row with its verified value. If that is gone or damaged, have it repaired, and return None."""
-        if row.value is not None:
-            if type(row.value) is bytes and hashlib.sha256(row.value).digest() == row.digest:
-                return row
-        elif (value := self._download(row, allocate)) is not None:
-            return row._replace(value=value)  # type: ignore[arg-type]  # large values are not copied into bytes
-        try:
-            self.request("repair", row.key, allowance=row.size / MIN_PIECE / 100)
-        except NotFound:
-            raise _damaged(row.key) from None
-        return None
-
-    def _download(self, row: Row, allocate: Allocate) -> memoryview | None:
-        value, hash, offset, size = allocate(row.size), hashlib.sha256(), 0, 4 * MIN_PIECE
-        while offset < row.size:
-            began = time.monotonic()
-            try:
-                piece = self.request("download", row.digest, offset, min(size, row.size - offset))
-            except NotFound:
-                return None
-            if not piece:
-                return None
-            value[offset : offset + len(piece)] = piece
-            hash.update(piece)
-            offset, size = offset + len(piece), next_piece_size(size, time.monotonic() - began)
+    def _get_pages(
+        self, keys: Sequence[bytes], loader: _Loader | None, snapshot: bytes
+    ) -> list[Row | None] | None:
+        rows: list[Row | None] = []
+        while len(rows) < len(keys):
+            request = protocol.Get(ANY, _next_keys(keys, len(rows)), loader is not None, snapshot)
+            rows += [fields and Row._make(fields) for fields in self.request(request)[1][0]]
             checkpoint()
-        return value if hash.digest() == row.digest else None
+        return rows if loader is None else loader.load_all(rows, snapshot)
+
+    def _list(self, request: Callable[[Row | None, bytes], Request], convert: Callable[[Row], T]) -> list[T]:
+        def read_pages(snapshot: bytes) -> list[T]:
+            items, last, more = list[T](), None, True
+            while more:
+                page, more = self.request(request(last, snapshot))[1]
+                items += map(convert, map(Row._make, page))
+                last = Row._make(page[-1]) if page else last
+                checkpoint()
+            return items
+
+        with self.transport.exclusive():
+            page, more = self._read(request(None, b""))
+            return self._in_snapshot(read_pages) if more else [convert(Row._make(fields)) for fields in page]
+
+    def _in_snapshot(self, read: Callable[[bytes], T]) -> T:
+        """Call a function with the id of a snapshot, and again with a new one if that ends too early."""
+        for _ in range(_ATTEMPTS):
+            with contextlib.suppress(NotFound), self._snapshot() as (snapshot, _):
+                return read(snapshot)
+        raise Busy(
+            "a long read was begun many times, because the leader changed or the store was written too fast"
+        )
+
+    @contextlib.contextmanager
+    def _snapshot(self) -> Iterator[tuple[bytes, Header]]:
+        snapshot, packed, _ = self.request(protocol.OpenSnapshot(ANY, self.revision()))
+        header = Header.unpack(packed)
+        self.seen = max(self.seen, header.revision)
+        try:
+            yield snapshot, header
+        finally:
+            with contextlib.suppress(NotLeader, QuorumLost):
+                self.transport.to_leader(
+                    protocol.CloseSnapshot(ANY, snapshot), time.monotonic() + timeouts.ANSWER
+                )
 
     # -- writing --
 
     def _commit(
-        self, sequence: int, operations: bytes, parts: list[Value], large: list[Value], frees: bool
+        self, operations: tuple[Operation, ...], parts: list[Value], large: list[Value], frees: bool
     ) -> Result:
-        doubts: list[str] = []
-        seen = self._seen()
-        for _ in range(_ATTEMPTS):
+        lease, listed, digests = b"", tuple[tuple[bytes, int], ...](), tuple[bytes, ...]()
+        if large:
+            lease = next((value.lease for value in large if value.lease), b"") or os.urandom(16)
+            listed = tuple({value.digest: value.size for value in large}.items())
+            digests = tuple(part.digest for part in parts)
+            if unsent := [value for value in large if value.lease != lease]:
+                self._send(lease, unsent, large, frees)
+        with self._lock:  # only now, since the members keep all later results until this one has finished
+            sequence = self._sequence = self._sequence + 1
+            self._unfinished[sequence] = None
+        doubts, seen, resend = list[str](), self._seen(), False
+        try:
+            for _ in range(_ATTEMPTS):
+                with self._lock:
+                    finished = next(iter(self._unfinished))
+                transaction = Transaction(self._session, sequence, finished, seen, operations, digests, lease)
+                try:
+                    if resend:
+                        self._send(lease, [], large, frees)
+                    write = protocol.Write(ANY, transaction, listed, frees)
+                    result = Result(*self.request(write, allowance=len(parts), doubts=doubts))
+                except NotFound:  # another member leads now, or the lease has ended
+                    resend = True
+                    continue
+                except (OSError, QuorumLost) as error:
+                    if doubts and getattr(error, "executed", "no") == "no":
+                        raise self._quorum_lost(error, maybe=True) from error
+                    raise
+                if result.status != Status.SESSION_EXPIRED:
+                    return result
+                if doubts:
+                    raise OutcomeUnknown(
+                        "the write may or may not have taken effect; read before you repeat it"
+                    )
+                seen = result.revision
+            raise self._quorum_lost(NotLeader("the leader keeps changing"), maybe=bool(doubts))
+        finally:
             with self._lock:
-                finished = next(iter(self._unfinished))
-            transaction = (
-                self._session,
-                sequence,
-                finished,
-                seen,
-                operations,
-                tuple(part.digest for part in parts),
-            )
-            values = tuple((value.digest, value.size) for value in large)
-            try:
-                for value in large:
-                    self._send(value, frees)
-                answer = self.request(
-                    "write", transaction, values, frees, allowance=len(parts), doubts=doubts
-                )
-            except NotFound:  # another member leads now
-                for value in large:
-                    value.sent = False
-                continue
-            except (OSError, QuorumLost) as error:
-                if doubts and getattr(error, "executed", "no") == "no":
-                    raise self._quorum_lost(error, maybe=True) from error
-                raise
-            result = Result(*answer)
-            if result.status != Status.SESSION_EXPIRED:
-                return result
-            if doubts:
-                raise OutcomeUnknown("the write may or may not have taken effect; read before you repeat it")
-            seen = result.revision
-        raise self._quorum_lost(NotLeader("the leader keeps changing"), maybe=bool(doubts))
+                del self._unfinished[sequence]
 
-    def _send(self, value: Value, frees_space: bool) -> None:
-        """Get a large value to the leader, and from there to a quorum."""
-        if value.sent:
-            return
-        id, offset, size = os.urandom(16), 0, 4 * MIN_PIECE
+    def _send(self, lease: bytes, unsent: list[Value], values: list[Value], frees_space: bool) -> None:
+        """Get large values to the leader, and from there to a quorum. Progress with any of them keeps them all."""
+        by_digest = {value.digest: value for value in values}
+        spread = protocol.Spread(
+            ANY, lease, tuple((digest, value.size) for digest, value in by_digest.items())
+        )
+        for _ in range(_ATTEMPTS):
+            size = 4 * MIN_PIECE
+            for value in unsent:
+                with contextlib.suppress(NotFound):  # the leader has changed, and will say what it lacks
+                    size = self._upload(lease, value, size, frees_space)
+            if not (lacking := self._spread(spread)):
+                for value in values:
+                    value.lease = lease
+                return
+            unsent = [by_digest[digest] for digest in lacking]
+        raise self._quorum_lost(NotLeader("the leader keeps changing"), maybe=False)
+
+    def _upload(self, lease: bytes, value: Value, size: int, frees_space: bool) -> int:
+        """Send a value, beginning with a piece of this size. Return the size for the next piece."""
+        offset = 0
         while offset < value.size:
-            began, piece = time.monotonic(), value.read(offset, size)
-            self.request("upload", id, value.digest, value.size, offset, piece, frees_space)
+            began, piece = time.monotonic(), bytes(value.read(offset, size))
+            if self.request(
+                protocol.Upload(ANY, lease, value.digest, value.size, offset, piece, frees_space)
+            ):
+                offset = value.size
             offset, size = offset + len(piece), next_piece_size(size, time.monotonic() - began)
             checkpoint()
-        best, deadline = -1, 0.0
-        while (progress := self.request("spread", value.digest, value.size)) is not True:
-            if progress > best:
-                best, deadline = progress, time.monotonic() + self.timeout
+        return size
+
+    def _spread(self, request: protocol.Spread) -> Sequence[bytes]:
+        """Wait until a quorum has the values. Return the digests that the leader lacks instead, if there are any."""
+        allowance, known, deadline = _reading_time(sum(size for _, size in request.values)), set[int](), 0.0
+        while (answer := self.request(request, allowance=allowance)) is not True:
+            if isinstance(answer, tuple):
+                return answer
+            if answer not in known:  # the answers of different members do not grow together
+                known.add(answer)
+                deadline = time.monotonic() + self.timeout
             elif time.monotonic() > deadline:
                 raise self._quorum_lost(NotLeader("the other members do not take the value"), maybe=False)
             else:
                 time.sleep(timeouts.TICK)
             checkpoint()
-        value.sent = True
+        return ()
 
     # -- errors --
 
@@ -403,21 +462,99 @@ class Client:
         )
 
 
+class _Loader:
+    """Gives the rows of one read their verified values. Over all of its attempts, each large one is allocated once.
+
+    Attributes:
+        failed: The key of the last row whose value was gone or damaged.
+    """
+
+    __slots__ = ("_allocate", "_buffers", "_client", "_loaded", "failed")
+
+    def __init__(self, client: Client, allocate: Allocate) -> None:
+        self._client, self._allocate, self.failed = client, allocate, b""
+        self._buffers: dict[int, memoryview] = {}
+        self._loaded: dict[int, bytes] = {}
+        """The digest of what is in the buffer for each position of the read."""
+
+    def load_all(self, rows: list[Row | None], snapshot: bytes = b"") -> list[Row | None] | None:
+        """Return the rows with their values, or None if they must be read again."""
+        self.failed = b""
+        loaded = [row and self.load(row, snapshot, position) for position, row in enumerate(rows)]
+        return None if self.failed else loaded
+
+    def load(self, row: Row, snapshot: bytes = b"", position: int = 0) -> Row | None:
+        """Return a row with its value. If that is gone or damaged, have it repaired, and return None."""
+        if row.value is not None:
+            if hashlib.sha256(row.value).digest() == row.digest:
+                return row
+        elif self._loaded.get(position) == row.digest or self._download(row, snapshot, position):
+            return row._replace(value=self._buffers[position])  # type: ignore[arg-type]  # it is not copied
+        self.failed = row.key
+        try:
+            self._client.request(protocol.Repair(ANY, row.key), allowance=_reading_time(row.size))
+        except NotFound:
+            raise _damaged(row.key) from None
+        except Corrupt as error:
+            raise Corrupt(f"{_name(row.key)!r} is damaged, and {error}") from None
+        return None
+
+    def _download(self, row: Row, snapshot: bytes, position: int) -> bool:
+        hash, offset, size = hashlib.sha256(), 0, 4 * MIN_PIECE
+        self._loaded.pop(position, None)
+        while offset < row.size:
+            began, wanted = time.monotonic(), min(size, row.size - offset)
+            request = protocol.Download(ANY, row.digest, offset, wanted, snapshot)
+            try:
+                piece = self._client.request(request)
+            except NotFound:
+                return False
+            if len(self._buffers.get(position, b"")) != row.size:
+                self._buffers[position] = self._allocate(row.size)
+            self._buffers[position][offset : offset + len(piece)] = piece
+            hash.update(piece)
+            offset, size = offset + len(piece), next_piece_size(size, time.monotonic() - began)
+            checkpoint()
+        self._loaded[position] = hash.digest()
+        return self._loaded[position] == row.digest
+
+
+def _reading_time(size: int) -> float:
+    """Return the seconds in which even a slow member verifies or fetches this many bytes."""
+    return size / _SLOW_RATE
+
+
+def _next_keys(keys: Sequence[bytes], start: int) -> tuple[bytes, ...]:
+    """Return the keys from `start` on that fit into one request."""
+    chunk = keys[start : start + protocol.MAX_KEYS]
+    while len(chunk) > 1 and sum(map(len, chunk)) > _KEY_BYTES:
+        chunk = chunk[: len(chunk) // 2]
+    return tuple(chunk)
+
+
+def _name(key: bytes) -> str:
+    return key[1:].decode(errors="replace")
+
+
 def _damaged(key: bytes) -> Corrupt:
-    name = key[1:].decode(errors="replace")
-    return Corrupt(f"{name!r} is damaged on every replica; write it again, forget it, or restore a backup")
+    return Corrupt(
+        f"{_name(key)!r} is damaged on every replica; write it again, forget it, or restore a backup"
+    )
 
 
-def _packed(operations: Iterable[tuple[Any, ...]]) -> tuple[bytes, list[Value]]:
-    """Return the packed operations if they are small, or else their parts."""
-    groups: list[list[tuple[Any, ...]]] = [[]]
+def _split(operations: tuple[Operation, ...]) -> tuple[tuple[Operation, ...], list[Value]]:
+    """Return the operations if they fit into one entry of the log, or else their parts."""
+    if len(operations) <= 2:
+        return operations, []
+    groups: list[list[Operation]] = [[]]
     size = 0
     for operation in operations:
-        if size > MAX_INLINE_OPERATIONS:
+        packed = len(pack(operation))
+        if size and size + packed > MAX_INLINE_OPERATIONS:
             groups.append([])
             size = 0
         groups[-1].append(operation)
-        size += 100 + sum([len(field) for field in operation if type(field) is bytes])
+        size += packed
     if len(groups) == 1:
-        return pack(groups[0]), []
-    return b"", [Value([pack(group)]) for group in groups]
+        return operations, []
+    return (), [Value([pack(group)]) for group in groups]

@@ -21,8 +21,9 @@ from laila.peering.peer import Peer, RemoteMemory
 from laila.peering.policy import Policy
 from laila.replication import timeouts
 from laila.replication.addresses import split_node
-from laila.replication.commands import pack, unpack
-from laila.replication.member.host import Reply, Request
+from laila.replication.commands import unpack
+from laila.replication.member.host import Reply
+from laila.replication.protocol import Request, encoded
 
 SERVICE = "replica/"
 """With the replica's name, the name of its service."""
@@ -40,12 +41,14 @@ class StillConnecting(Unreachable):
 
 def to_wire(value: Any) -> tuple[dict[str, Any], Sequence[Buffer]]:
     """Return the fields and buffers for a request or an answer. A small one is cheaper as a field."""
-    data = pack(value)
+    data = encoded(value)
     return ({"data": data}, ()) if len(data) <= _SMALL else ({}, [data])
 
 
-def from_wire(fields: Mapping[str, Any], buffers: Sequence[Buffer]) -> Any:
-    return unpack(buffers[0] if buffers else fields["data"])
+def from_wire(fields: Mapping[str, Any], buffers: Sequence[Buffer]) -> Buffer:
+    """Return the packed request or answer, which is empty if there is none."""
+    data = buffers[0] if buffers else fields.get("data")
+    return data if isinstance(data, bytes | memoryview) else b""
 
 
 def submit(node: RemoteMemory, store: str, request: Request) -> CallFuture:
@@ -53,13 +56,12 @@ def submit(node: RemoteMemory, store: str, request: Request) -> CallFuture:
     return node.invoke(SERVICE + store, *to_wire(request))
 
 
-def answer_of(future: Future) -> Any:
+def answer_of(future: Future, decode: Callable[[Buffer], Any] = unpack) -> Any:
     """Return the answer to a request that has ended, or raise its error."""
+    data = from_wire(*future.data)
     try:
-        return from_wire(*future.data)
-    except (LookupError, ValueError, TypeError) as error:
-        if isinstance(error, LailaError):
-            raise
+        return decode(data)
+    except (ValueError, TypeError) as error:
         raise ProtocolError("the answer of the other side's replica cannot be read") from error
 
 

@@ -21,6 +21,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from laila.common.system import mounts
 from laila.common.system.durable_files import reported
 from laila.errors import (
@@ -35,11 +37,13 @@ from laila.errors import (
 )
 from laila.replication import timeouts
 from laila.replication.addresses import is_node
-from laila.replication.member.host import Reply, Request, outcome_of
+from laila.replication.member.host import Reply, outcome_of
 from laila.replication.member.member import Member
 from laila.replication.member.replica import Replica
 from laila.replication.member.requests import store_id
+from laila.replication.protocol import Changes, Deliver, Request, validated
 from laila.replication.raft.leader import ELECTION_TICKS
+from laila.replication.storage import former_members
 from laila.replication.storage.directory import Directory
 
 _TOKEN = 8
@@ -66,9 +70,6 @@ class _Host:
             )
         )
 
-    def call(self, address: str, request: Request) -> Any:
-        return self._transport.to_member(address, request, timeouts.NO_PROGRESS)
-
     def spawn(self, job: Callable[[], Any], done: Reply) -> None:
         self._transport.queue.append(lambda: done(outcome_of(job)))
 
@@ -77,6 +78,9 @@ class _Host:
 
     def redial(self, address: str) -> None:
         """A path needs no resolving."""
+
+    def survey(self) -> tuple[str, Sequence[str]]:
+        return "", ()
 
 
 class LocalTransport:
@@ -98,13 +102,14 @@ class LocalTransport:
             self._add(address)
         _transports.add(self)
 
-    def to_leader(self, name: str, arguments: tuple[Any, ...], deadline: float) -> Any:
-        if name == "changes":
-            arguments = self._await_change(*arguments)
+    def to_leader(self, request: Request, deadline: float) -> Any:
+        if isinstance(request, Changes) and request.wait:
+            self._await_change(request.revision)
+            request = replace(request, wait=False)
         with self.exclusive():
             address = self._leader() or self._elect()
             self.store = self._replicas[address].directory.identity.store
-            return self.to_member(address, (name, self.store, *arguments), self._timeout)
+            return self.to_member(address, replace(request, store=self.store), self._timeout)
 
     def to_member(self, address: str, request: Request, timeout: float) -> Any:
         answers: list[Any] = []
@@ -112,7 +117,7 @@ class LocalTransport:
             if address not in self._replicas and self._depth == 1:
                 self._add(address)
                 self._begin_turn()
-            self.deliver(address, request, answers.append)
+            self.deliver(address, validated(request), answers.append)
             for _ in range(2 * ELECTION_TICKS):
                 self._pump()
                 if answers:
@@ -186,11 +191,11 @@ class LocalTransport:
     def deliver(self, address: str, request: Request, reply: Reply) -> None:
         """Pass a request to a member. A directory that has moved gets the messages for its id."""
         replica = self._replicas.get(address)
-        if request[0] == "messages":
+        if isinstance(request, Deliver):
             moved = (
                 candidate
                 for candidate in self._replicas.values()
-                if candidate.member and candidate.member.raft.id == request[3]
+                if candidate.member and candidate.member.raft.id == request.to
             )
             replica = next(moved, replica)
         if replica is None:
@@ -220,6 +225,7 @@ class LocalTransport:
                 if id not in ids and address not in self._replicas:
                     self._add(address)
                     self._begin_turn()
+            self._ticked_at = -math.inf  # the followers learn what is committed
         if time.monotonic() - self._ticked_at >= timeouts.TICK:
             self._tick()
             self._pump()
@@ -392,10 +398,10 @@ class LocalTransport:
             if member.id in open_members
         )
 
-    def _await_change(self, revision: int, wait: bool) -> tuple[int, bool]:
+    def _await_change(self, revision: int) -> None:
         """Wait a little for a change without taking a turn, which would make other processes open everything again."""
         known, deadline = self._changes, time.monotonic() + timeouts.LONG_POLL
-        while wait and self._last_change <= revision and not self._closed and time.monotonic() < deadline:
+        while self._last_change <= revision and not self._closed and time.monotonic() < deadline:
             time.sleep(timeouts.TICK / 2)
             if any(member.machine.next_due <= time.time() for _, member in self._members()):
                 break
@@ -403,7 +409,6 @@ class LocalTransport:
                 paths = (Path(address, ".laila", "lock") for address in list(self._open))
                 if any(path.read_bytes()[_TOKEN:] not in (known, b"") for path in paths):
                     break
-        return revision, False
 
     # -- which directories --
 
@@ -414,19 +419,23 @@ class LocalTransport:
 
     def _find_store(self, create: bool) -> None:
         """Check the listed directories before any of them is changed."""
-        stores = {}
+        stores, unknown_format = {}, None
         for address in self.listed:
             directory = Directory(Path(address))
             try:
                 directory.require_format()
                 identity = directory.stored_identity()
-                if identity is not None and identity.store:
+                if identity is not None and (identity.store or identity.orphaned):
                     self._require_own(directory)
                     stores[identity.store] = address
             except OSError as error:
                 if getattr(error, "reason", "") == "EPROTO":
-                    raise
+                    unknown_format = error
                 stores[""] = address  # it may have a store
+        if unknown_format is not None and not any(
+            stores
+        ):  # beside intact ones, it is one member that is down
+            raise unknown_format
         if len(stores.keys() - {""}) > 1:
             raise MixedReplicas(
                 f"{' and '.join(stores.values())} belong to different stores; correct the list"
@@ -436,6 +445,8 @@ class LocalTransport:
             raise BadConfig("two of the listed replicas are the same directory; each needs its own")
         if not stores and not create:
             raise NotFound(f"there is no store in {', '.join(self.listed)}")
+        for address in () if stores else self.listed:
+            _require_no_former_store(address)
         for address in () if stores else self.listed:
             with reported(f"use {address} as a replica"):
                 Directory(Path(address)).create()
@@ -450,7 +461,7 @@ class LocalTransport:
             raise BadConfig(
                 f"{directory.root} is the replica of a node; list the nodes, as laila://HOST:PORT/STORE"
             )
-        if directory.is_copy(identity) and identity.place != os.path.realpath(directory.root):
+        if identity.was_copied_to(directory.root) and identity.place != os.path.realpath(directory.root):
             try:
                 original = Directory(Path(identity.place)).stored_identity()
                 if original is None:
@@ -480,6 +491,18 @@ class LocalTransport:
                 "members add`, or remove it from the list",
                 stacklevel=4,
             )
+
+
+def _require_no_former_store(address: str) -> None:
+    """Raise MixedReplicas if a blank directory has lost the data of a store that others still have."""
+    for other in former_members.read(Path(address), ""):
+        with contextlib.suppress(OSError):
+            identity = Directory(Path(other)).stored_identity()
+            if identity and identity.store and address in former_members.read(Path(other), ""):
+                raise MixedReplicas(
+                    f"{address} is empty, but is a member of the store in {other}; list that directory too, and this "
+                    "one is rebuilt"
+                )
 
 
 def _before_fork() -> None:

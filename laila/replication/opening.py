@@ -18,6 +18,7 @@ from laila.replication.addresses import Location, addresses_of, is_node
 from laila.replication.admin import Admin
 from laila.replication.client import Client
 from laila.replication.local import LocalTransport
+from laila.replication.protocol import ANY, View
 from laila.replication.remote import RemoteTransport
 
 
@@ -39,17 +40,17 @@ def open_client(
     return Client(LocalTransport(addresses, timeout, create=create), timeout)
 
 
-def await_store(client: Client, *, create: bool) -> None:
-    """Wait until the store has a leader. With `create`, blank replicas become a new store. Raises QuorumLost."""
+def await_store(client: Client, *, create: bool, restoring: bool = False) -> None:
+    """Wait until the store has a leader. With `create`, `Admin.create` gets blank replicas. Raises QuorumLost."""
     transport, deadline = client.transport, time.monotonic() + client.timeout
     with transport.exclusive():
         pass  # this opens directories, and finds out whether the creation of their store was interrupted
     while not transport.store:
         with contextlib.suppress(NotLeader, QuorumLost):  # it returns early if all replicas are blank
-            transport.to_leader("view", (None,), min(deadline, time.monotonic() + timeouts.RETRY))
+            transport.to_leader(View(ANY), min(deadline, time.monotonic() + timeouts.RETRY))
         try:
             if not transport.store and create:
-                Admin(client).create(transport.listed)
+                Admin(client).create(transport.listed, restoring=restoring)
             elif not transport.store:
                 Admin(client).status()
             if transport.store or time.monotonic() > deadline:

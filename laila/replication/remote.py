@@ -14,6 +14,8 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from laila.common.keyring import Secret
 from laila.common.timers import call_later
 from laila.errors import (
@@ -38,7 +40,7 @@ from laila.peering.policy import Policy
 from laila.replication import timeouts
 from laila.replication.addresses import split_node
 from laila.replication.links import Links, answer_of, on_outcome, submit
-from laila.replication.member.host import Request
+from laila.replication.protocol import ANY, Changes, Request, View
 from laila.replication.service import ReplicaService
 
 OWN = "laila://self/"
@@ -46,7 +48,7 @@ OWN = "laila://self/"
 _PERMANENT = (AuthenticationFailed, AccessDenied, BadConfig, UnknownService, VersionMismatch)
 _ELSEWHERE = (LinkError, Closed, Busy, DeadlineExceeded, MixedReplicas, UnknownPeer, UnknownService)
 """The errors after which a request may succeed at another member, or later."""
-_LONG_POLLS = ("view", "changes")
+_LONG_POLLS = (View, Changes)
 _own_answer = attrgetter("data")
 
 
@@ -59,6 +61,14 @@ class _Route(NamedTuple):
     key: tuple[Any, ...]
     submit: Callable[[Request], Future]
     read: Callable[[Future], Any]
+
+
+def _is_moving(future: Future) -> bool:
+    """Whether a large request or its answer is still making progress."""
+    return (
+        future.progress is not None
+        and time.monotonic() - getattr(future, "progressed_at", 0.0) < timeouts.ANSWER
+    )
 
 
 class RemoteTransport:
@@ -78,15 +88,15 @@ class RemoteTransport:
         self._retry_due = self._closed = False
         self._poll_all()
 
-    def to_leader(self, name: str, arguments: tuple[Any, ...], deadline: float) -> Any:
+    def to_leader(self, request: Request, deadline: float) -> Any:
         route = self._route or self._await_route(deadline)
         future = None
         try:
-            future = route.submit((name, self.store, *arguments))
-            if name in _LONG_POLLS:
+            future = route.submit(replace(request, store=self.store))
+            if type(request) in _LONG_POLLS:
                 future.long_poll = True  # type: ignore[attr-defined]
             while not future.done:
-                if self._route is not route or time.monotonic() > deadline:
+                if self._route is not route or (time.monotonic() > deadline and not _is_moving(future)):
                     raise NotLeader("the leader has not answered", executed="maybe")
                 future._wait_until(time.monotonic() + timeouts.TICK / 2)
             return route.read(future)
@@ -190,7 +200,7 @@ class RemoteTransport:
             self._poll(address, None)
 
     def _poll(self, address: str, known: Any) -> None:
-        request, peer = ("view", "", known), None
+        request, peer = View(ANY, known), None
         try:
             if address == OWN and self._own is not None:
                 future = self._own.submit(request)

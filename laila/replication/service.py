@@ -15,7 +15,7 @@ from typing import Any
 from laila.codec import Buffer
 from laila.common.keyring import Role, Secret
 from laila.common.system.durable_files import reported
-from laila.errors import BadConfig, BadValue, Busy, LailaError, MixedReplicas, NotLeader, StorageError
+from laila.errors import BadConfig, Busy, LailaError, MixedReplicas, NotLeader, StorageError
 from laila.futures import Future
 from laila.peering.long_poll import MAX_HOLD, LongPoll
 from laila.peering.policy import Policy
@@ -23,10 +23,10 @@ from laila.peering.services import Caller
 from laila.peering.wire.messages import ServiceAnswer
 from laila.replication import timeouts
 from laila.replication.addresses import is_node, split_node
-from laila.replication.links import Links, from_wire, on_outcome, submit, to_wire
-from laila.replication.member.host import Reply, Request, outcome_of
+from laila.replication.links import Links, answer_of, from_wire, on_outcome, submit, to_wire
+from laila.replication.member.host import Reply, outcome_of
 from laila.replication.member.replica import Replica
-from laila.replication.member.requests import ROLES
+from laila.replication.protocol import Intent, Request, View, answer_decoder, parse, validated
 
 _BATCH = 256
 """The most events that are handled before the member writes and answers."""
@@ -37,16 +37,18 @@ class ReplicaService:
 
     Attributes:
         creation_refusal: Why no new store may be created here, or "".
+        known_members: While the replica is blank, the members of a store that a peer has, or else those of a new one.
         clients: The ids of the nodes and programs that follow this member's view.
-        reports: Further operations that only nodes may call, by name. Each returns its answer at once.
+        report_intent: Answers `Intent` at once, given the clients of the node that asks.
     """
 
     def __init__(self, root: Path, policy: Policy, secret: Secret, advertised: str) -> None:
         self.node, self.advertised = policy.global_id, advertised
         self.place = f"{advertised} {self.node}"
         self.creation_refusal = ""
+        self.known_members: Sequence[str] = ()
         self.clients: set[str] = set()
-        self.reports: dict[str, Callable[..., Any]] = {}
+        self.report_intent: Callable[[Sequence[str]], object] | None = None
         self.links = Links(policy, secret)
         self.now, self.wall, self.randint = time.monotonic, time.time, random.SystemRandom().randint
         self._replica = Replica(root, self)
@@ -79,36 +81,22 @@ class ReplicaService:
 
     def __call__(self, caller: Caller, fields: dict[str, Any], buffers: Sequence[Buffer]) -> LongPoll:
         """Pass a peer's request to the member. This runs in the I/O thread."""
-        try:
-            request = from_wire(fields, buffers)
-            name = request[0]
-            if caller.role is not Role.NODE:
-                caller.require(ROLES.get(name, Role.NODE), f"use the operation {name!r} of a replica")
-        except (LookupError, TypeError, ValueError) as error:
-            raise BadValue(
-                "this is not a request to a replica; see docs/reference/replica-service.md"
-            ) from error
-        if name == "view":
+        request = parse(from_wire(fields, buffers))
+        if caller.role < request.role:
+            caller.require(request.role, f"use the operation {request.__struct_config__.tag!r} of a replica")
+        if type(request) is View:
             self.clients.add(caller.node_id)
-        elif name == "found" and not request[1] and self.creation_refusal:
-            raise MixedReplicas(f"no new store is created here, because {self.creation_refusal}")
         poll = LongPoll(MAX_HOLD)
-        if name in self.reports:
-            _end(poll, self.reports[name](*request[2:]))
+        if type(request) is Intent and self.report_intent is not None:
+            _end(poll, self.report_intent(request.clients))
         else:
-            self.handle(request, partial(_end, poll))
+            self._handle(request, partial(_end, poll), caller.role)
         return poll
 
-    def handle(self, request: Request, reply: Reply) -> None:
-        """Pass a request of this process to the member."""
-        if self._stopping:
-            reply(NotLeader("this node is stopping"))
-        else:
-            self._events.put(partial(self._replica.handle, request, reply))
-
     def submit(self, request: Request) -> Future:
+        """Pass a request of this process to the member. Raises BadValue."""
         future = LongPoll(MAX_HOLD)
-        self.handle(request, future.end)
+        self._handle(validated(request), future.end, Role.NODE)
         return future
 
     def close(self) -> None:
@@ -129,10 +117,7 @@ class ReplicaService:
         except LailaError as error:
             self._post(done, error)
         else:
-            on_outcome(future, partial(self._post, done))
-
-    def call(self, address: str, request: Request) -> Any:
-        return self.links.call(address, request, timeouts.NO_PROGRESS)
+            on_outcome(future, partial(self._post, done), partial(answer_of, decode=answer_decoder(request)))
 
     def spawn(self, job: Callable[[], Any], done: Reply) -> None:
         def run() -> None:
@@ -153,7 +138,16 @@ class ReplicaService:
     def redial(self, address: str) -> None:
         self.links.redial(address)
 
+    def survey(self) -> tuple[str, Sequence[str]]:
+        return self.creation_refusal, self.known_members
+
     # -- the thread --
+
+    def _handle(self, request: Request, reply: Reply, role: Role) -> None:
+        if self._stopping:
+            reply(NotLeader("this node is stopping"))
+        else:
+            self._events.put(partial(self._replica.handle, request, reply, role))
 
     def _post(self, done: Reply, outcome: Any) -> None:
         self._events.put(partial(done, outcome))
@@ -175,7 +169,8 @@ class ReplicaService:
             if not directory.lock():
                 raise StorageError(f"another process is using the replica {directory.root}", reason="EBUSY")
             identity = directory.stored_identity()
-            if identity and identity.store and identity.place != self.place and directory.is_copy(identity):
+            moved = identity and identity.store and identity.place != self.place
+            if identity and moved and identity.was_copied_to(directory.root):
                 advertised, _, node = identity.place.partition(" ")
                 if advertised != self.advertised or not advertised:
                     raise MixedReplicas(

@@ -2,7 +2,7 @@
 
 OK = "ok"
 BEHIND = "behind"
-"""It is a voter, but lacks more than `MAX_LAG` entries, or the leader does not reach it."""
+"""It is a voter, but lacks what the leader had `timeouts.LAG` seconds ago, or the leader does not reach it."""
 REBUILDING = "rebuilding"
 """It is a learner, or waits to become one."""
 BLANK = "blank"
@@ -12,5 +12,3 @@ UNREACHABLE = "unreachable"
 FOREIGN = "foreign"
 """It belongs to another store."""
 STATES = (OK, BEHIND, REBUILDING, BLANK, NO_QUORUM, REMOVED, UNREACHABLE, FOREIGN)
-
-MAX_LAG = 1000

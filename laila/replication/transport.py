@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
-from laila.replication.member.host import Request
+from laila.replication.protocol import Request
 
 
 class Transport(Protocol):
@@ -20,7 +20,7 @@ class Transport(Protocol):
     listed: list[str]
     store: str
 
-    def to_leader(self, name: str, arguments: tuple[Any, ...], deadline: float) -> Any:
+    def to_leader(self, request: Request, deadline: float) -> Any:
         """Make one attempt at a request. Raises NotLeader if another is worthwhile, before the monotonic deadline."""
 
     def to_member(self, address: str, request: Request, timeout: float) -> Any:

@@ -277,7 +277,9 @@ class ProbeRunner:
             pass_fds=(directory,),
         )
         assert process.stdout is not None
-        if not select.select([process.stdout], [], [], HOLDER_START_TIMEOUT)[0]:
+        poller = select.poll()  # `select` refuses the descriptors of a node with many links
+        poller.register(process.stdout, select.POLLIN)
+        if not poller.poll(1000 * HOLDER_START_TIMEOUT):
             _kill(process)  # a busy machine shows nothing about the volume
             raise TimeoutError(
                 errno.ETIMEDOUT, f"the process did not start within {HOLDER_START_TIMEOUT:g} s"

@@ -254,7 +254,7 @@ def test_every_help_has_examples(command: str) -> None:
     assert f"  laila {command}" in examples
 
 
-NEVER = "asyncio numpy http docker rich prometheus_client sqlite3 laila.node.daemon laila.lab.run.plan"
+NEVER = "asyncio numpy http docker rich prometheus_client sqlite3 apsw laila.node.daemon laila.lab.run.plan"
 LIGHT = "ssl _ssl cryptography logging email concurrent msgpack laila.peering laila.lab"
 UNNEEDED = {
     "health": LIGHT,
@@ -283,7 +283,7 @@ def test_short_commands_import_nothing_heavy(command: str, tmp_path: Path) -> No
     )
     loaded = done.stderr.decode().splitlines()[-1].split()
     assert "argparse" in loaded
-    needed = ["sqlite3"] if command == "replicas status" else []  # it runs the members of directories itself
+    needed = ["apsw"] if command == "replicas status" else []  # it runs the members of directories itself
     assert [name for name in f"{NEVER} {UNNEEDED[command]}".split() if name in loaded] == needed
 
 

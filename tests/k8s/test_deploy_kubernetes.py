@@ -29,12 +29,8 @@ class TestOneRelease:
         assert "laila://laila-4." in shell.follow("Scale")
         assert shell.run(MEMBERS).count("laila://") == 3
 
-    def test_dangerous_upgrades_are_refused(self, shell: UserShell) -> None:
-        for value, message in {
-            "replicaCount=1": "does not keep a majority of the 3 current members",
-            "topology=shared-volume": "topology cannot change",
-        }.items():
-            assert message in shell.run(f"{UPGRADE} --set {value}", fails=True)
+    def test_another_topology_is_refused(self, shell: UserShell) -> None:
+        assert "topology cannot change" in shell.run(f"{UPGRADE} --set topology=shared-volume", fails=True)
 
     def test_a_rotated_secret_survives_upgrade_rollback_and_reinstall(self, shell: UserShell) -> None:
         first = shell.run(SECRET)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 import re
 import subprocess
 import sys
@@ -18,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from laila import ReplicatedStore
+from laila import Policy, ReplicatedStore, constant
 from laila.maif import create_maif
 from laila.selfcheck.chart import image_values
 from tests.k8s.drills.release import (
@@ -118,6 +119,19 @@ def test_scaling_with_the_helm_value(release: Release) -> None:
     assert containers(release) == before
 
 
+def test_scaling_down_to_one_node_and_back(release: Release) -> None:
+    def scale() -> None:
+        for count in (2, 3, 1, 3):
+            release.upgrade(replicaCount=count)
+            release.wait_for_pods(FIVE[:count])
+            assert release.members() == FIVE[:count]
+            release.wait_for_writes(10)
+
+    first = container_status(release.pods()["laila-0"])["containerID"]
+    release.drill("3 → 2 → 3 → 1 → 3 with the Helm value", scale)
+    assert first in containers(release)
+
+
 def test_kubectl_scale_with_an_eviction(release: Release) -> None:
     """If the two removed pods were still members, the eviction would leave two of five."""
 
@@ -132,6 +146,25 @@ def test_kubectl_scale_with_an_eviction(release: Release) -> None:
         assert release.members() == THREE
 
     release.drill("3 → 5 → 3 with kubectl scale, and an eviction", scale)
+
+
+# -- large values
+
+
+def test_100_mib_through_every_pod(release: Release) -> None:
+    value, before = os.urandom(100 << 20), containers(release)
+
+    def transfer() -> None:
+        with Policy() as app:
+            addresses = [release.lab.nodes[pod].address(7400) for pod in THREE]
+            peers = [app.peers[app.add_peer(address, secret_of(release))] for address in addresses]
+            peers[0].memorize(constant(value, nickname="model"), pool="cluster").wait(TIMEOUT)
+            for peer in peers:
+                assert peer.remember("model", pool="cluster").wait(TIMEOUT).data == value
+            peers[0].forget("model", pool="cluster").wait(TIMEOUT)
+
+    release.drill("100 MiB through every pod", transfer)
+    assert containers(release) == before
 
 
 # -- stopping pods
@@ -287,6 +320,20 @@ def test_a_lost_majority_waits_for_the_command(new_release: Release) -> None:
     release.laila("replicas", "recover")
     release.wait_for_pods(THREE)
     assert release.lost() == []
+
+
+@pytest.mark.thorough
+def test_a_recovery_finds_the_pods_beyond_the_first_three(drill_table: list[Row]) -> None:
+    with Release.installed(drill_table, replicaCount=5) as release:
+        release.lab.run(release.writers, clients=2, during=lambda: release.wait_for_writes(20)).check()
+        release.laila("replicas", "verify")
+        release.kubectl("delete", "pvc", *(f"state-{pod}" for pod in THREE), "--wait=false")
+        release.kubectl("delete", "pod", *THREE, "--now")
+        first = release.lab.nodes["laila-0"]
+        release.until(lambda: "laila replicas recover" in first.logs(), "the advice")
+        release.until(lambda: first.exec("laila", "replicas", "recover").code == 0, "all pods to answer")
+        release.wait_for_pods(FIVE)
+        assert release.lost() == []
 
 
 @pytest.mark.thorough

@@ -174,8 +174,7 @@ def every_node_is_told_who_it_is(m: Manifests) -> None:
         config = config_of(m, pod)
         assert config.name == pod
         assert str(config.advertise) == f"{pod}.{service}.{NAMESPACE}.svc:{PEERS}"
-        members = [f"laila-{number}.{service}:{PEERS}" for number in range(3)] if config.replicas else []
-        assert [str(peer) for peer in config.peers] == [f"dns:{service}:{PEERS}", *members]
+        assert [str(peer) for peer in config.peers] == [f"dns:{service}:{PEERS}"]
         assert (str(config.listen), str(config.status)) == (f"0.0.0.0:{PEERS}", f"0.0.0.0:{STATUS}")
     known = set(m.settings)
     for one in m.env:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 import tomllib
 from pathlib import Path
@@ -17,7 +16,7 @@ from policies import HERE, PEERS, config_of
 from policy_network import admits
 from rendering import CHART, NAMESPACE, ROOT, Manifests, Thing, helm, matches, render, template
 
-from laila.replication.member.leadership import MAX_MEMBERS
+from laila.replication.raft.messages import MAX_MEMBERS
 from tests.support.pages import blocks
 
 pytestmark = pytest.mark.real
@@ -154,18 +153,6 @@ def test_openshift_may_choose_the_ids(major: int) -> None:
     assert not ids.keys() & template({"podSecurityContext": ids}, major=major).pod["securityContext"]
 
 
-def test_scaling_restarts_no_pod() -> None:
-    assert template({"replicaCount": MAX_MEMBERS}).nodes["template"] == template({}).nodes["template"]
-
-
-@pytest.mark.parametrize("count", [1, 2])
-def test_a_small_cluster_names_only_its_own_pods(count: int) -> None:
-    m = template({"replicaCount": count})
-    (pool,) = (pool for pool in config_of(m).pools if pool.replica)
-    assert len(pool.initial_members) == (count if count > 1 else 0)
-    assert f"laila-{count}." not in json.dumps(m.things)
-
-
 def test_two_releases_stay_apart(api_server: ApiServer) -> None:
     shop, other = (template(MONITORING, name, kubeconfig=api_server.kubeconfig) for name in ("shop", "laila"))
     assert all(thing["metadata"]["name"].startswith("shop-laila") for thing in shop.things)
@@ -217,26 +204,9 @@ def test_bad_values_are_refused(values: Thing, message: str) -> None:
         template(values)
 
 
-@pytest.mark.parametrize(
-    ("old", "new", "advice"),
-    [
-        *((old, new, "") for old, new in [(0, 1), (1, 1), (1, 3), (3, 9), (3, 2), (5, 3)]),
-        (4, 2, "steps: replicaCount=3, then replicaCount=2."),
-        (9, 2, "steps: replicaCount=5, then replicaCount=3, then replicaCount=2."),
-        (9, 4, "steps: replicaCount=5, then replicaCount=4."),
-        (2, 1, "restore it into a new release"),
-    ],
-)
-def test_scaling_must_keep_a_majority(tmp_path: Path, old: int, new: int, advice: str) -> None:
-    """Calls the check directly; tests/k8s shows that it gets the cluster's numbers."""
-    chart = shutil.copytree(CHART, tmp_path / "chart")
-    call = f'include "laila.checkScale" (dict "old" {old} "new" {new})'
-    (chart / "templates/call.yaml").write_text("{{ " + call + " }}")
-    if advice:
-        with pytest.raises(ValueError, match=re.escape(advice)):
-            template({}, chart=chart)
-    else:
-        template({}, chart=chart)
+@pytest.mark.parametrize("count", [1, 2, MAX_MEMBERS])
+def test_scaling_restarts_no_pod(count: int) -> None:
+    assert template({"replicaCount": count}).nodes["template"] == template({}).nodes["template"]
 
 
 def test_the_published_chart_names_the_published_image(tmp_path: Path) -> None:

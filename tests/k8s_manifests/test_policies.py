@@ -20,12 +20,11 @@ def test_every_cluster_has_it(clusters: dict[str, Manifests], cluster: str, poli
 
 @pytest.mark.parametrize("cluster", ["replicated", "kind", "production", "external-secrets"])
 def test_every_node_serves_a_replica_of_one_store(clusters: dict[str, Manifests], cluster: str) -> None:
-    """And commands in the pod know all of them, under the addresses that the nodes give for themselves."""
+    """And commands in the pod use that one, under the address that the node gives for itself."""
     m = clusters[cluster]
     (replica,) = config_of(m).replicas
     environment = m.environment("laila-1", {})
-    members = environment["LAILA_REPLICATED"].split(",")
-    assert members == [f"laila://{config_of(m, pod).advertise}/{replica.name}" for pod in m.pods]
+    assert environment["LAILA_REPLICATED"] == f"laila://{config_of(m, 'laila-1').advertise}/{replica.name}"
     (pool,) = (pool for pool in config_of(m).pools if pool.replica == replica.name)
     assert list(map(str, pool.initial_members)) == [f"{pod}.laila-peers:7400" for pod in m.pods]
     service = m.named("Service", "laila")["spec"]

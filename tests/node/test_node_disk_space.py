@@ -54,6 +54,7 @@ def test_room_and_no_room(small: Path, tmp_path: Path) -> None:
 
 def test_a_node_without_room_is_not_ready_and_says_so_once(nodes: Nodes, small: Path) -> None:
     node = nodes.node("n1", "--replicas", f"store={small}/replica").start().ready()
+    earlier = sum(event["event"] in ("not ready", "ready again") for event in node.events())
     file = fill(small)
     answer = wait_until(lambda: not node.is_ready() and node.get("/readyz"), "n1 not to be ready")
     (reason,) = answer.json()["reasons"]
@@ -64,7 +65,7 @@ def test_a_node_without_room_is_not_ready_and_says_so_once(nodes: Nodes, small: 
     assert node.get("/healthz").status == 200
     file.unlink()
     node.ready()
-    events = [event for event in node.events() if event["event"] in ("not ready", "ready again")]
+    events = [event for event in node.events() if event["event"] in ("not ready", "ready again")][earlier:]
     assert [event["event"] for event in events] == ["not ready", "ready again"]
     assert events[0]["reasons"] == [reason]
 

@@ -148,7 +148,7 @@ def test_the_majority_of_an_earlier_store_is_not_ready_beside_a_new_one(cluster:
     for node in cluster:
         node.kill()
     lose_disk(first)
-    first.flags = ("--replicas", f"store={first.state}/replica")
+    first.flags = ("--replicas", f"store={first.state}/new")  # like a pod, it remembers nothing
     open_store(start([first])).close()
     for node in [node.start() for node in others]:
         wait_for_reason(node, f"belongs to an earlier store than {places(cluster)[0]}", never_ready=False)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import socket
 from collections.abc import Iterator
 from functools import partial
@@ -31,6 +32,8 @@ class Pods:
     def __init__(self, nodes: Nodes) -> None:
         self._nodes, self._port = nodes, free_port()
         self.scale: int | None = 3
+        self.pending: set[int] = set()
+        """The pods without a DNS record."""
         self.running: dict[int, daemon.Daemon] = {}
 
     def read_scale(self) -> int:
@@ -99,6 +102,8 @@ def pods(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pods]:
 
     def resolve_pod(host: Any, *more: Any, **options: Any) -> Any:
         found = re.fullmatch(r"pod-(\d)\.test", os.fsdecode(host or ""))
+        if found and int(found[1]) in pods.pending:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return resolve(f"127.0.1.{int(found[1]) + 1}" if found else host, *more, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve_pod)
@@ -156,6 +161,20 @@ def test_a_pod_stays_until_the_remaining_members_have_a_quorum(pods: Pods) -> No
     pods.start(1)
     pods.wait_for_members(2)
     assert pods.verdict(2) == "ok"
+
+
+@pytest.mark.real
+def test_a_pod_says_that_it_waits_for_a_pending_one(pods: Pods, nodes: Nodes) -> None:
+    advice = "pod pod-2 has no address, as while it is Pending"
+    pods.pending = {2}
+    pods.stop(2)
+    wait_until(lambda: advice in pods.running[0]._stop_guard.check().reason, "the reason for not stopping")
+    pods.stop(0, 1)
+    for ordinal in (0, 1):
+        shutil.rmtree(nodes.folder / f"state-{ordinal}")
+    pods.start(0, 1)
+    wait_until(lambda: advice in pods.reasons(0), "the reason for not being ready")
+    assert not pods.replica(0).status()["store"]
 
 
 @pytest.mark.real

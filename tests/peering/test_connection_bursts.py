@@ -23,7 +23,6 @@ def test_all_who_know_the_secret_get_in_at_once(monkeypatch: pytest.MonkeyPatch)
     """More of them than may be half-way in: the others wait at the port."""
     # On a busy machine, a dialer may get no processor for so long that the hub takes it for an idle stranger.
     monkeypatch.setattr("laila.peering.communication._HANDSHAKE_GRACE", 600.0)
-    monkeypatch.setattr("laila.peering.dialer._HANDSHAKE_RETRIES", 10)
     limits = replace(FAST, max_unauthenticated=4, connect_timeout=600.0)
     with node("hub", limits=limits) as (hub, port), ExitStack() as stack:
         clients = [stack.enter_context(DefaultPolicy(name=f"n{n}", limits=limits)) for n in range(CLIENTS)]
@@ -34,6 +33,19 @@ def test_all_who_know_the_secret_get_in_at_once(monkeypatch: pytest.MonkeyPatch)
         with ThreadPoolExecutor(CLIENTS) as pool:
             assert set(pool.map(dial, clients)) == {hub.global_id}
         assert len(hub.communication.peers) == CLIENTS
+
+
+def test_a_dropped_handshake_is_repeated_until_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A very busy node drops some, because it takes them for idle strangers."""
+    drops = iter(range(12))
+    monkeypatch.setattr("laila.peering.dialer._MAX_DOUBLINGS", 0)
+    monkeypatch.setattr(
+        "laila.peering.communication.leaves_room_for_files", lambda _: next(drops, None) is None
+    )
+    with node("hub") as (hub, port), DefaultPolicy(limits=FAST) as guest:
+        assert (
+            guest.communication.add_tcpip_peer("127.0.0.1", port.port, SECRET, timeout=600) == hub.global_id
+        )
 
 
 class Pipe:

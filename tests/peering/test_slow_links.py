@@ -11,14 +11,16 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 import laila
 from laila.codec import Encoded
 from laila.common.limits import MIB, Limits
-from laila.errors import DeadlineExceeded, EntryNotFound
+from laila.errors import DeadlineExceeded, EntryNotFound, LailaError, LimitExceeded
 from laila.macros.defaults import DefaultPolicy
+from laila.peering.call_future import CallFuture
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.link import Link
 from laila.peering.transport.tls import make_context
@@ -160,7 +162,7 @@ def test_a_write_whose_time_is_up_is_never_done_and_its_memory_is_free() -> None
     """It waited for memory at the peer. A newer write on the same entry stays."""
     limits = replace(QUIET, body_budget=4 * MIB, max_body=4 * MIB)
     with node("hub", limits=limits) as (hub, port):
-        budget = hub.communication._budget
+        budget = hub.communication._budgets.calls
         budget.ask(budget.size, lambda: True)  # nothing is left for anybody
         with node("guest", limits=QUIET) as (guest, _):
             peer = guest.peers[guest.communication.add_tcpip_peer("127.0.0.1", port.port, SECRET)]
@@ -173,6 +175,27 @@ def test_a_write_whose_time_is_up_is_never_done_and_its_memory_is_free() -> None
             assert hub.remember(nickname="x", pool_nickname="store").data == "new"
         wait_until(lambda: not hub.communication._links)
         assert budget.used == 0
+
+
+def test_a_large_request_that_cannot_be_read_keeps_no_memory() -> None:
+    with node("hub", limits=QUIET) as (hub, port), node("guest", limits=QUIET) as (guest, _):
+        peer = guest.peers[guest.communication.add_tcpip_peer("127.0.0.1", port.port, SECRET)]
+        call = CallFuture(Opcode.KEYS, (), True)
+        peer.link.submit(pack("not a call"), [bytes(MIB)], call, 60.0)
+        assert isinstance(call.exception, LailaError)
+        wait_until(lambda: hub.communication._budgets.calls.used == 0, "the memory to be free")
+
+
+@pytest.mark.parametrize("error", [MemoryError(), LimitExceeded("too large", limit="max_body")])
+def test_a_body_that_cannot_be_allocated_keeps_no_memory(
+    monkeypatch: pytest.MonkeyPatch, error: Exception
+) -> None:
+    monkeypatch.setattr(wire, "allocate", mock.Mock(side_effect=error))
+    with node("hub", limits=QUIET) as (hub, port), node("guest", limits=QUIET) as (guest, _):
+        peer = guest.peers[guest.communication.add_tcpip_peer("127.0.0.1", port.port, SECRET)]
+        with pytest.raises(LailaError):
+            peer.memorize(laila.constant(bytes(MIB)), pool_nickname="store").wait(60)
+        wait_until(lambda: hub.communication._budgets.calls.used == 0, "the memory to be free")
 
 
 def test_calls_keep_their_order_when_another_link_takes_over() -> None:

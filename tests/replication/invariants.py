@@ -1,10 +1,22 @@
-"""Raft's safety properties (figure 3.2 of the dissertation), checked after every step of every member."""
+"""What must hold after every step of every member.
+
+That is Raft's safety properties (figure 3.2 of the dissertation), and laila's own: a value that a member counts has its
+digest, and a member is ready only if it is a voter that has caught up, so that another one may stop.
+"""
 
 from __future__ import annotations
 
+import hashlib
+import os
+from bisect import bisect
+from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NamedTuple
 
+from laila.replication.member.host import Host
 from laila.replication.member.member import Member
+from laila.replication.member.status import state_of
+from laila.replication.protocol import Deliver, OpenSnapshot, Request
 from laila.replication.raft.core import Raft
 from laila.replication.raft.messages import (
     AppendRequest,
@@ -13,8 +25,13 @@ from laila.replication.raft.messages import (
     Message,
     VoteRequest,
     VoteResponse,
-    from_wire,
 )
+from laila.replication.states import OK
+
+STALE = 12.0
+"""The age in seconds of a committed entry that no ready member may lack. It may not have heard of newer ones."""
+STALE_AT_START = 3.0
+"""The same, before the member's start. Its first news may have been on the way for long."""
 
 
 class Violation(BaseException):
@@ -34,7 +51,23 @@ class _Log(NamedTuple):
 
 
 class Invariants:
-    def __init__(self) -> None:
+    """The checks of one epoch. `paused` ones check nothing.
+
+    Attributes:
+        damaged_values: The digests of the values in which a fault has flipped a bit.
+        addresses: Those of all voters so far.
+    """
+
+    def __init__(self, now: Callable[[], float], *, paused: bool = False) -> None:
+        self._now, self.paused = now, paused
+        self.damaged_values: set[bytes] = set()
+        self.addresses: set[str] = set()
+        self.snapshots = 0
+        self._stores: set[str] = set()
+        self._commit_times: list[float] = []
+        """When each index was first known to be committed."""
+        self._opened_at: dict[Member, float] = {}
+        self._verified: set[tuple[str, int]] = set()
         self.leaders: dict[int, str] = {}
         self.committed: dict[int, tuple[LogEntry, int]] = {}
         """Each entry, and the term in which it was first known to be committed."""
@@ -48,12 +81,15 @@ class Invariants:
         self._checked: dict[Member, int] = {}
         self._logs: dict[str, _Log] = {}
 
-    def answered(self, member: Member, request: Any, answer: Any) -> None:
+    def answered(self, member: Member, request: Request, answer: Any) -> None:
         """Note what a member has promised in its answer to another one's messages."""
+        self.snapshots += type(request) is OpenSnapshot
+        if self.paused or not isinstance(request, Deliver):
+            return
         self._note_log(member)  # it may lose power before its next check
-        asker, (sender, messages, _) = request[2][2], answer
-        for message in (from_wire(*fields) for fields in messages):
-            promise = sender[2], message.term
+        asker = request.sender.id
+        for message in answer.messages:
+            promise = answer.sender.id, message.term
             if isinstance(message, VoteResponse) and message.granted and not message.pre_vote:
                 require(self._votes.setdefault(promise, asker) == asker, f"two votes in term {message.term}")
             elif isinstance(message, AppendResponse) and message.accepted:
@@ -70,7 +106,11 @@ class Invariants:
             require(is_current, "a vote went to a candidate with an older log")
 
     def check(self, member: Member) -> None:
+        if self.paused:
+            return
         raft, log = member.raft, member.raft.log
+        self._opened_at.setdefault(member, self._now())
+        self._commit_times += [self._now()] * (log.commit - len(self._commit_times))
         self._note_log(member)
         require(self.acknowledged.get((raft.id, raft.term), 0) <= log.last, "acknowledged entries are gone")
         require(self._votes.get((raft.id, raft.term), raft._vote) == raft._vote, "a vote is forgotten")
@@ -80,8 +120,10 @@ class Invariants:
             require(
                 self.committed.setdefault(index, (entry, raft.term))[0] == entry, f"two entries at {index}"
             )
+            self.addresses.update(one.address for one in entry.membership or () if one.voter)
             for digest, _ in entry.values:
-                require(member.directory.values.has(digest), f"the entry {index} is stored without its value")
+                stored = digest in self.damaged_values or member.directory.values.path(digest).exists()
+                require(stored, "an entry is stored without its value")
         if raft.leader is not None and log.commit > self._checked.get(member, 0):
             self._require_irrevocable(log.commit, log.term(log.commit))
         self._checked[member] = log.commit
@@ -93,8 +135,25 @@ class Invariants:
                 "two tables at one index differ",
             )
 
+    def check_slowly(self, member: Member, host: Host, flipped: set[int]) -> None:
+        """Check what is too expensive for every step. `flipped` has the inodes that a fault has damaged."""
+        for file in os.scandir(member.directory.values.directory):
+            if (file.path, file.inode()) not in self._verified and file.inode() not in flipped:
+                digest = hashlib.sha256(Path(file.path).read_bytes()).digest()
+                require(digest.hex() == file.name, "a member counts a value that does not have its digest")
+                self._verified.add((file.path, file.inode()))
+        if not self.paused and state_of(member, host)[0] == OK:
+            since = max(self._now() - STALE, self._opened_at.get(member, self._now()) - STALE_AT_START)
+            applied = member.machine.table.header.applied.position
+            require(applied >= bisect(self._commit_times, since), "a member is ready before it has caught up")
+
     def check_leader(self, member: Member) -> None:
+        if self.paused:
+            return
         raft, log = member.raft, member.raft.log
+        if raft.leader is not None:
+            self._stores.add(member.directory.identity.store)
+            require(len(self._stores) == 1, "a second store was created")
         if raft.leader is not None and raft.term not in self.leaders:
             self.leaders[raft.term], self._inherited[raft.term] = raft.id, log.commit
             voters = [one.id for one in log.membership if one.voter]

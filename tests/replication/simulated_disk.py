@@ -1,4 +1,4 @@
-"""Real files that lose what was not synced: the disks of the simulator."""
+"""Real files that lose what was not synced, fill up, and rot: the disks of the simulator."""
 
 from __future__ import annotations
 
@@ -7,6 +7,9 @@ import os
 import random
 import stat
 from pathlib import Path
+from types import SimpleNamespace
+
+_BLOCK, _BLOCKS = 4096, 1 << 22
 
 
 class PowerLoss(BaseException):
@@ -14,51 +17,83 @@ class PowerLoss(BaseException):
 
 
 class SimulatedDisk:
-    """Records what each fsync below `root` has made durable. `failure` is raised by the `countdown`-th next one."""
+    """Records what each fsync below `root` has made durable.
+
+    Attributes:
+        failure: What the `countdown`-th next fsync raises.
+        full: "new files" if there is no room for those, "all" if there is none for the log either, or "".
+        flipped: The inodes of the files in which a bit was flipped.
+    """
 
     def __init__(self, root: Path, chance: random.Random) -> None:
         self.root, self._chance = root, chance
-        self._metadata = root / ".laila"
+        self.metadata = root / ".laila"
         self._contents: dict[int, bytes] = {}
         self._names: dict[str, set[str]] = {}
-        self._table: tuple[int, bytes, bytes] | None = None
+        self._tables: dict[int, tuple[bytes, bytes]] = {}
+        self._named_table = 0
         self.failure: BaseException | None = None
         self.countdown = 0
+        self.full = ""
+        self.flipped: set[int] = set()
 
     def fail_soon(self, *, power: bool) -> None:
         self.failure = PowerLoss() if power else OSError(errno.EIO, "simulated")
         self.countdown = self._chance.randint(1, 4)
+
+    def usage(self) -> SimpleNamespace:
+        """Return what `os.fstatvfs` would."""
+        return SimpleNamespace(f_frsize=_BLOCK, f_blocks=_BLOCKS, f_bavail=0 if self.full else _BLOCKS)
 
     def sync(self, descriptor: int, path: str) -> None:
         self.countdown -= 1
         if self.failure is not None and self.countdown <= 0:
             failure, self.failure = self.failure, None
             raise failure
-        status = os.fstat(descriptor)
+        status, table = os.fstat(descriptor), self.metadata / "table"
         if stat.S_ISDIR(status.st_mode):
             self._names[path] = {entry.name for entry in os.scandir(path)}
+            if path == str(self.metadata) and table.exists():
+                self._named_table = table.stat().st_ino
+        elif self.full == "all" or (self.full and "/incoming/" in path):
+            raise OSError(errno.ENOSPC, "simulated")
         elif path.endswith("table-wal"):  # SQLite's own fsyncs are invisible, so its two files count as one
-            table = self._metadata / "table"
-            self._table = table.stat().st_ino, table.read_bytes(), Path(path).read_bytes()
+            if table.exists():
+                self._tables[table.stat().st_ino] = table.read_bytes(), Path(path).read_bytes()
         else:
-            self._contents[status.st_ino] = Path(path).read_bytes()
+            self._contents[status.st_ino] = Path(f"/proc/self/fd/{descriptor}").read_bytes()
+            self._tables.pop(status.st_ino, None)
 
     def lose_power(self) -> None:
         """Keep or undo, by chance, each change since its last fsync. No file may be open."""
-        for directory in (self._metadata / "log", self._metadata / "values"):
+        for directory in (self.metadata / "log", self.metadata / "values"):
             for path in sorted(directory.glob("*")):
                 self._lose_part_of(path, named=path.name in self._names.get(str(directory), ()))
         for path in sorted(self.root.glob("*.maif")):
             self._lose_part_of(path, named=True)
-        table = self._metadata / "table"
-        if table.exists() and self._chance.random() < 0.7:
-            inode = table.stat().st_ino
-            _, content, log = (
-                self._table if self._table and self._table[0] == inode else (0, self._contents[inode], b"")
-            )
-            table.write_bytes(content)
-            (self._metadata / "table-wal").write_bytes(log)
-            (self._metadata / "table-shm").unlink(missing_ok=True)
+        table = self.metadata / "table"
+        if table.exists() and self._named_table and self._chance.random() < 0.7:
+            durable = self._tables.get(self._named_table) or (self._contents[self._named_table], b"")
+            table.write_bytes(durable[0])
+            (self.metadata / "table-wal").write_bytes(durable[1])
+            (self.metadata / "table-shm").unlink(missing_ok=True)
+            self._named_table = table.stat().st_ino
+            self._tables[self._named_table] = durable
+
+    def flip(self, path: Path) -> None:
+        """Flip one bit in place. Most of a small table is zeros, where that would harm nothing."""
+        data = path.read_bytes()
+        if not data:
+            return
+        positions = (self._chance.randrange(len(data)) for _ in range(200))
+        at = next((position for position in positions if data[position]), 0)
+        if path.name == "table" and self._chance.random() < 0.5:  # in a key, of which an index has a copy
+            found = data.find(b"eplain", self._chance.randrange(len(data)) // 4)
+            at = found + 3 if found >= 0 else at
+        with path.open("r+b") as file:
+            file.seek(at)
+            file.write(bytes([data[at] ^ 1 << self._chance.randrange(8)]))
+        self.flipped.add(path.stat().st_ino)
 
     def _lose_part_of(self, path: Path, *, named: bool) -> None:
         current, synced = path.read_bytes(), self._contents.get(path.stat().st_ino, b"")

@@ -16,8 +16,8 @@ from laila.replication.raft.messages import AppendRequest, LogEntry, MemberInfo,
 class Group:
     """Raft cores whose messages are delivered at once, but only among the members that a step names."""
 
-    def __init__(self, terms: dict[str, list[int]], commit: int = 0) -> None:
-        membership = tuple(MemberInfo(id, id) for id in terms)
+    def __init__(self, terms: dict[str, list[int]], commit: int = 0, learners: str = "") -> None:
+        membership = tuple(MemberInfo(id, id, voter=id not in learners) for id in terms)
         self.raft = {}
         for id, log_terms in terms.items():
             log = RaftLog(Applied(membership=membership), 0, [LogEntry(term) for term in log_terms])
@@ -89,6 +89,30 @@ def test_a_read_waits_for_a_round_that_begins_after_it() -> None:
     group.elect("bc")
     assert deposed is not None
     assert deposed.read_barrier()[0] > deposed.confirmed
+
+
+def test_a_learner_confirms_no_read() -> None:
+    group = Group({id: [] for id in "abcd"}, learners="d")
+    deposed = group.elect("abcd").leader
+    assert deposed is not None
+    group.raft["c"].leader_lost()
+    group.elect("bc")
+    round, _ = deposed.read_barrier()
+    group.tick("ad", 1)
+    assert deposed.followers["d"].round >= round > deposed.confirmed
+
+
+def test_a_leader_counts_its_own_entry_only_after_its_fsync() -> None:
+    """It sends an entry while it writes it."""
+    group = Group({id: [] for id in "abc"})
+    first, follower = group.elect("abc"), group.raft["b"]
+    assert first.leader is not None
+    index, writing = first.leader.append(b"entry"), first.ready()
+    follower.step("a", dict(writing.early)["b"])
+    first.step("b", dict(follower.ready().messages)["a"])
+    assert first.leader.followers["b"].match == index > first.log.commit
+    first.persisted(writing)
+    assert first.log.commit == index
 
 
 def test_a_new_leader_changes_no_members_before_its_first_entry_is_committed() -> None:

@@ -26,7 +26,7 @@ def test_the_store_stays_safe_and_recovers(part: int, tmp_path: Path) -> None:
     totals = Counter[str]()
     for seed in range(part, SEEDS, PARTS):
         try:
-            totals += simulate(seed, tmp_path, SECONDS).counts
+            totals += simulate(seed, tmp_path, SECONDS).cluster.counts
         except Violation as violation:
             raise AssertionError(f"seed {seed}: {violation}") from violation
     if SEEDS >= 50 * PARTS:
@@ -36,5 +36,5 @@ def test_the_store_stays_safe_and_recovers(part: int, tmp_path: Path) -> None:
 
 def test_a_seed_repeats_its_run(tmp_path: Path) -> None:
     first, second = (simulate(7, tmp_path) for _ in range(2))
-    assert first.history == second.history
-    assert first.invariants.committed == second.invariants.committed
+    assert first.programs.history == second.programs.history
+    assert first.cluster.invariants.committed == second.cluster.invariants.committed

@@ -143,6 +143,13 @@ spec:
           annotations:
             summary: "a replica of {{ $labels.store }} does not keep up with the leader"
             action: "run laila replicas status, and check that node's disk and network"
+        - alert: LailaValuesMissing
+          expr: laila_replica_missing{job="laila"} > 0
+          for: 15m
+          labels: {severity: warning}
+          annotations:
+            summary: "{{ $labels.pod }} lacks large values of {{ $labels.store }} that no other node offers"
+            action: "start all nodes; laila replicas scrub then names the entries to write again or restore"
         - alert: LailaReplicaDamaged
           expr: laila_replica_quarantined{job="laila"} > 0
           for: 5m

@@ -26,32 +26,5 @@
       (printf "topology cannot change from %s to %s: the data would not move." $topology $.Values.topology)
       (printf "Set topology=%s, or install another release." $topology)) -}}
   {{- end -}}
-  {{- if eq $topology "replicated" -}}
-    {{- /* status.replicas includes the pods of an earlier step that have not left yet. */ -}}
-    {{- $old := max .spec.replicas (dig "status" "replicas" 0 .) -}}
-    {{- include "laila.checkScale" (dict "old" (int $old) "new" (int $.Values.replicaCount)) -}}
-  {{- end -}}
-{{- end -}}
-{{- end }}
-
-{{/* Refuses to go from .old to .new members unless a majority of the old ones remains. */}}
-{{- define "laila.checkScale" -}}
-{{- if le (mul .new 2) .old -}}
-  {{- $problem := printf "replicaCount=%d does not keep a majority of the %d current members." .new .old -}}
-  {{- if eq .new 1 -}}
-    {{- include "laila.refuse" (list $problem
-      "A cluster can shrink to two members. For one, back up the store and restore it into a new release.") -}}
-  {{- end -}}
-  {{- $steps := list -}}
-  {{- $count := .old -}}
-  {{- range until .old -}}
-    {{- if gt $count $.new -}}
-      {{- $count = div $count 2 | add1 | max $.new -}}
-      {{- $steps = printf "replicaCount=%d" $count | append $steps -}}
-    {{- end -}}
-  {{- end -}}
-  {{- include "laila.refuse" (list $problem
-    (printf "Scale down in steps: %s." (join ", then " $steps))
-    "After each step, wait until the removed pods are gone.") -}}
 {{- end -}}
 {{- end }}

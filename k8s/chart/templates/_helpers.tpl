@@ -79,22 +79,15 @@ labels:
 {{ include "laila.fullname" . }}.peer: allowed
 {{- end }}
 
-{{/* The first three nodes, separated by commas. Naming more would restart every pod when the cluster is scaled. */}}
-{{- define "laila.seeds" -}}
+{{/* LAILA_REPLICATED for other pods than the nodes: up to three replicas, which know the other members. */}}
+{{- define "laila.replicated" -}}
 {{- $name := include "laila.fullname" . -}}
 {{- range $n := until (min .Values.replicaCount 3 | int) -}}
-{{ if $n }},{{ end }}{{ $name }}-{{ $n }}.{{ $name }}-peers:7400
+{{ if $n }},{{ end }}laila://{{ $name }}-{{ $n }}.{{ $name }}-peers.{{ $.Release.Namespace }}.svc:7400/store
 {{- end -}}
 {{- end }}
 
-{{/* The value of LAILA_REPLICATED: the replicas of the seeds, which know the other members. */}}
-{{- define "laila.replicated" -}}
-{{- range $n, $seed := include "laila.seeds" . | splitList "," -}}
-{{ if $n }},{{ end }}laila://{{ trimSuffix ":7400" $seed }}.{{ $.Release.Namespace }}.svc:7400/store
-{{- end -}}
-{{- end }}
-
-{{/* The nodes' settings, before those of .Values.env. */}}
+{{/* The nodes' settings, before those of .Values.env. None depends on replicaCount, so scaling restarts no pod. */}}
 {{- define "laila.settings" -}}
 {{- $name := include "laila.fullname" . -}}
 {{- $pools := "scratch=memory,durable=sqlite:/var/lib/laila/durable.sqlite,files=filesystem:/var/lib/laila/files" -}}
@@ -105,21 +98,18 @@ LAILA_AWAIT_NAMES: "yes"
 LAILA_STATE_DIR: /var/lib/laila
 LAILA_SECRET_FILE: /run/secrets/laila/secret
 LAILA_ALSO_ACCEPT: /run/secrets/laila/also-accept
+LAILA_PEERS: dns:{{ $name }}-peers:7400
 {{- if eq .Values.topology "replicated" }}
-# A Pending pod has no DNS record. A node with an empty volume must know that the pod exists, and wait for it.
-LAILA_PEERS: dns:{{ $name }}-peers:7400,{{ include "laila.seeds" . }}
-# A node rejects a list of one initial member. A single node learns from the StatefulSet that it is alone.
-LAILA_POOLS: {{ $pools }},cluster=replicated:store
-{{- if gt (int .Values.replicaCount) 1 }}@{{ include "laila.seeds" . | replace "," "+" }}{{ end }}
+# A store is created on as many pods as the StatefulSet has, and on these three only if that number cannot be read.
+LAILA_POOLS: {{ $pools }},cluster=replicated:store@
+{{- range $n := until 3 }}{{ if $n }}+{{ end }}{{ $name }}-{{ $n }}.{{ $name }}-peers:7400{{ end }}
 LAILA_REPLICAS: store=/var/lib/laila/replica
-LAILA_REPLICATED: {{ include "laila.replicated" . }}
+LAILA_REPLICATED: laila://$(LAILA_NAME).{{ $name }}-peers.$(POD_NAMESPACE).svc:7400/store
 LAILA_STATEFULSET: {{ $name }}
 {{- else if include "laila.serverPort" . }}
-LAILA_PEERS: dns:{{ $name }}-peers:7400
 LAILA_POOLS: scratch=memory,cluster={{ .Values.topology }}:/run/secrets/server/url
 LAILA_RESTORE_INTO: {{ .Values.topology }}:/run/secrets/server/url
 {{- else }}
-LAILA_PEERS: dns:{{ $name }}-peers:7400
 LAILA_POOLS: {{ $pools }}
 LAILA_VOLUMES: /mnt/shared
 {{- end }}

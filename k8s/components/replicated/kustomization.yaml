@@ -10,15 +10,13 @@ configMapGenerator:
     literals:
       - LAILA_REPLICAS=store=/var/lib/laila/replica
       - LAILA_STATEFULSET=laila
-      # The pools of the base, and `cluster`. Its list of nodes is used only to create the store.
+      # The pools of the base, and `cluster`. Its list creates the store if the number of pods cannot be read.
       - "LAILA_POOLS=scratch=memory,durable=sqlite:/var/lib/laila/durable.sqlite,files=filesystem:/var/lib/laila/files,\
         cluster=replicated:store@laila-0.laila-peers:7400+laila-1.laila-peers:7400+laila-2.laila-peers:7400"
-      # A Pending pod has no DNS record. A node with an empty volume must know that the pod exists, and wait for it.
-      - "LAILA_PEERS=dns:laila-peers:7400,laila-0.laila-peers:7400,laila-1.laila-peers:7400,laila-2.laila-peers:7400"
     options:
       immutable: true
 
-# For `kubectl exec laila-0 -- laila replicas …`. A subset of the members is enough, so adding nodes needs no change.
+# For `kubectl exec laila-0 -- laila replicas …`. The pod's own replica knows the other members.
 patches:
   - target: {kind: StatefulSet, name: laila}
     patch: |
@@ -26,10 +24,7 @@ patches:
         path: /spec/template/spec/containers/0/env/-
         value:
           name: LAILA_REPLICATED
-          value: "\
-            laila://laila-0.laila-peers.$(POD_NAMESPACE).svc:7400/store,\
-            laila://laila-1.laila-peers.$(POD_NAMESPACE).svc:7400/store,\
-            laila://laila-2.laila-peers.$(POD_NAMESPACE).svc:7400/store"
+          value: laila://$(LAILA_NAME).laila-peers.$(POD_NAMESPACE).svc:7400/store
   # The token is for rbac.yaml. A terminating pod keeps serving while the majority needs it, for up to a day.
   - target: {kind: StatefulSet, name: laila}
     patch: |

@@ -5,7 +5,6 @@ The layouts and names are those of `sys/mount.h`, fcntl(2) and sysctl(3) of macO
 
 from __future__ import annotations
 
-import contextlib
 import fcntl
 import functools
 import os
@@ -50,15 +49,14 @@ def path_of(descriptor: int) -> str:
 def raise_file_limit() -> None:
     """Raise the default limit of macOS, 256 open files, to 10,240 (OPEN_MAX). A non-default limit is left alone.
 
-    Three directory replicas keep up to 384 lock files open, and a node takes 4,096 links.
+    A node takes 4,096 links.
     """
     import resource
 
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == _DEFAULT_FILES:
-        limit = _MAX_FILES if hard == resource.RLIM_INFINITY else min(hard, _MAX_FILES)
-        with contextlib.suppress(OSError, ValueError):  # a sandbox may refuse it
-            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+    from laila.common import limits
+
+    if resource.getrlimit(resource.RLIMIT_NOFILE)[0] == _DEFAULT_FILES:
+        limits.raise_file_limit(_MAX_FILES)
 
 
 @functools.cache

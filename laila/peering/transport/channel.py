@@ -29,6 +29,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
 
+from laila.common.buffers import counting, uncounted
 from laila.common.mutex import new_mutex
 from laila.errors import LailaError, Unreachable
 from laila.futures import Future
@@ -181,6 +182,9 @@ class Channel(ABC):
 
     def drive(self, future: Future, deadline: float | None) -> None:
         """Read and write until `future` is done or the monotonic deadline has passed."""
+        if counting():  # the reading thread handles the events of all calls, in both directions
+            with uncounted():
+                return self.drive(future, deadline)
         session = self.session
         if session.out_bytes or session.sending:
             self.flush()

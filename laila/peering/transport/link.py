@@ -14,7 +14,6 @@ from collections.abc import Callable
 from typing import Protocol
 
 from laila import errors
-from laila.common.buffers import ReceiveBudget
 from laila.common.keyring import Role
 from laila.common.limits import Limits
 from laila.errors import (
@@ -26,7 +25,7 @@ from laila.errors import (
     Unreachable,
 )
 from laila.peering.transport.credentials import LinkCredentials
-from laila.peering.transport.multiplexer import LinkState, Multiplexer, RequestServer
+from laila.peering.transport.multiplexer import Budgets, LinkState, Multiplexer, RequestServer
 from laila.peering.transport.reactor import Reactor
 from laila.peering.transport.tls import explain, peer_identity
 from laila.peering.wire import frames as wire
@@ -83,7 +82,7 @@ class Link(Multiplexer):
         server: RequestServer,
         reactor: Reactor,
         limits: Limits,
-        budget: ReceiveBudget,
+        budgets: Budgets,
     ) -> None:
         self.error: LailaError | None = None
         self.reason = ""
@@ -99,7 +98,7 @@ class Link(Multiplexer):
         self._ticks = 0
         self._counted = 0, 0, 0
         """At the last tick: the bytes that were received, those of bodies among them, and the bytes that were sent."""
-        super().__init__(sock, address, context, dialed, hello, server, reactor, limits, budget)
+        super().__init__(sock, address, context, dialed, hello, server, reactor, limits, budgets)
 
     def __repr__(self) -> str:
         direction = "to" if self.dialed else "from"
@@ -322,13 +321,11 @@ class Link(Multiplexer):
             self.error, self.reason = error, reason
             sent_up_to = self.session.sent_up_to
             pending, self.pending = self.pending, {}
-            accepted, self._accepted = self._accepted, 0
             self.close_locked()
             self.session.drop_bodies()
         for activity in reversed(list(self.activities.values())):  # a worker that stops takes the next one
             activity.abandon()
-        if accepted:
-            self._budget.give(accepted)
+        self.release_bodies()
         try:
             self._owner.lost(self, error)
         finally:
@@ -343,7 +340,8 @@ class Link(Multiplexer):
         if self.state is LinkState.HELLO:  # a refusal would have come as a TLS alert or a goodbye
             return Unreachable(f"{self.address} ended the link before its hello: {text}; try again")
         return Unreachable(
-            f"{self.address} ended the connection during the handshake: {text}; is it a laila node?"
+            f"{self.address} ended the connection during the handshake: {text}; is it a laila node? One that has "
+            "reached max_links or its limit of open files does that too"
         )
 
     def abandon(self) -> None:

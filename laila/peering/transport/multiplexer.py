@@ -15,7 +15,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from laila.codec import Buffer
 from laila.common.activity import Activity
@@ -39,7 +39,17 @@ from laila.peering.transport.reactor import Reactor
 from laila.peering.transport.round_trips import RoundTrips
 from laila.peering.wire import frames as wire
 from laila.peering.wire.frames import MAX_INLINE, FrameKind, needs_credit
-from laila.peering.wire.messages import MEMORIZE, REMEMBER, Hello, Opcode, pack_error, pack_item, unpack_error
+from laila.peering.wire.messages import (
+    INVOKE,
+    MEMORIZE,
+    REMEMBER,
+    Hello,
+    Opcode,
+    pack_error,
+    pack_item,
+    unpack_call,
+    unpack_error,
+)
 
 _COALESCE = 700
 """While answers are pending, small requests are collected up to this many bytes (about twelve requests) before they are
@@ -49,6 +59,8 @@ _COALESCE_BATCH = 4096
 """The same for requests in a batch, about ninety gets. The other side needs little time for each."""
 _ITEM_ID, _ITEM_HEAD = 256, 8192
 """The longest id and the longest head of a request that joins a batch."""
+MAX_INTERNAL_BODY = 9 << 20
+"""The largest body of an inline service that counts as traffic between nodes."""
 _ROOM_INTERVAL = 0.05
 """Seconds between two checks for room. A call that fails over leaves its link without completing its future."""
 
@@ -64,10 +76,24 @@ class LinkState(Enum):
 _OPEN = LinkState.OPEN  # needed for every message, and looking up members of an enum is slow
 
 
+class Budgets(NamedTuple):
+    """The memory for the bodies that a node receives.
+
+    A call keeps its body until it is answered, which may take messages between the nodes, as for a replicated pool. So
+    those have a budget of their own, and `max_body` does not apply to them.
+    """
+
+    calls: ReceiveBudget
+    internal: ReceiveBudget
+
+
 class RequestServer(Protocol):
     """Answers the requests of the other side. Its methods are called in the reading thread and must not block."""
 
     def requested(self, link: Multiplexer, request: wire.Request) -> None: ...
+    def is_inline(self, service: str | None) -> bool:
+        """Whether this node offers a service of this name that is answered without a worker."""
+
     def answer_inline(self, link: Multiplexer, op: Opcode, name: str | None, items: list[Any]) -> list[Any]:
         """Return the values for the first items of a batch. The rest are passed to `requested` one by one."""
 
@@ -76,9 +102,9 @@ class Multiplexer(Channel):
     """The layer of a link that matches answers to calls, and passes requests to a server."""
 
     __slots__ = (
-        "_accepted", "_answering", "_batch_limit", "_budget", "_burst", "_checked_at", "_limits", "_order",
-        "_progressed_at", "_receipts", "_receiving_since", "_renewed", "_served", "_server", "activities", "address",
-        "errors", "peer", "peer_id", "pending", "requests_out", "role", "round_trips", "serving", "state",
+        "_answering", "_batch_limit", "_budgets", "_burst", "_checked_at", "_limits", "_order",
+        "_progressed_at", "_receipts", "_receiving_since", "_renewed", "_reserved", "_served", "_server", "activities",
+        "address", "errors", "peer", "peer_id", "pending", "requests_out", "role", "round_trips", "serving", "state",
     )  # fmt: skip
 
     def __init__(
@@ -91,7 +117,7 @@ class Multiplexer(Channel):
         server: RequestServer,
         reactor: Reactor,
         limits: Limits,
-        budget: ReceiveBudget,
+        budgets: Budgets,
     ) -> None:
         self.address = address
         self.state = LinkState.HANDSHAKE
@@ -123,10 +149,11 @@ class Multiplexer(Channel):
         self._receipts = 0
         """How many times the other side has reported that it receives this side's bytes."""
         self._limits = limits
-        self._budget = budget
-        self._accepted = 0
-        self._served: dict[int, int] = {}
-        """The bytes of large requests that are being served: a pool may still have to write them."""
+        self._budgets = budgets
+        self._reserved: dict[tuple[int, int], tuple[ReceiveBudget, int]] = {}
+        """The memory of the bodies that are being received. Whoever removes an item gives it back."""
+        self._served: dict[int, tuple[ReceiveBudget, int]] = {}
+        """The same for large requests that are being served: a pool may still have to write them."""
         super().__init__(sock, context, dialed=dialed, hello=hello, reactor=reactor, spin=limits.spin)
 
     @abstractmethod
@@ -309,8 +336,8 @@ class Multiplexer(Channel):
         """Answer a request with an envelope and its buffers, or with an error. `flush` is needed when the caller is not
         handling events of this link.
         """
-        if self._served and (size := self._served.pop(request_id, 0)):
-            self._budget.give(size)
+        if self._served:
+            _give_back(self._served.pop(request_id, None))
         if self.activities:
             self.activities.pop(request_id, None)
         with self.lock:
@@ -360,16 +387,21 @@ class Multiplexer(Channel):
                     f"more than max_requests={self._limits.max_requests} requests of yours are being served"
                 )
                 self.reply(event.request_id, busy)
-            else:
+                return
+            try:
                 self._server.requested(self, event)
+            except BaseException:  # there will be no reply
+                _give_back(self._served.pop(event.request_id, None))
+                raise
         elif kind is wire.BodyOffered:
             self._on_offered(event)
         elif kind is wire.BodyReceived:
-            self._accepted -= event.size
-            if event.request_id:
-                self._served[event.request_id] = event.size
+            memory = self._reserved.pop((event.kind, event.request_id), None)
+            if memory is not None and event.is_request:
+                _give_back(self._served.pop(event.request_id, None))  # the other side may use an id twice
+                self._served[event.request_id] = memory
             else:
-                self._budget.give(event.size)
+                _give_back(memory)
         elif kind is wire.ProgressReport:
             self._receipts += not event.request_id
             self._renew(event.request_id, time.monotonic())
@@ -404,7 +436,8 @@ class Multiplexer(Channel):
             self.fail(PeerLost(f"{self.where()} does not read the answers to its requests"), "not-reading")
 
     def _on_offered(self, event: wire.BodyOffered) -> None:
-        if event.size > self._limits.max_body:
+        internal = self._is_internal(event)
+        if event.size > self._limits.max_body and not internal:
             error = LimitExceeded(
                 f"a body of {event.size} bytes is larger than max_body={self._limits.max_body} allows: "
                 "split the value into several entries, or give the receiver a larger Limits(max_body=…)",
@@ -418,31 +451,64 @@ class Multiplexer(Channel):
         else:
             if event.kind is FrameKind.REPLY_BODY and (entry := self.pending.get(event.request_id)):
                 _track_progress(entry[0], self.session.receiving.get((event.kind, event.request_id)))
-            self._budget.ask(event.size, lambda: self._accept(event))
+            budget = self._budgets.internal if internal else self._budgets.calls
+            budget.ask(event.size, partial(self._accept, event, budget))
 
-    def _accept(self, event: wire.BodyOffered) -> bool:
-        """Grant credit for a body, and return whether its memory is now in use."""
+    def _is_internal(self, event: wire.BodyOffered) -> bool:
+        if self.role is not Role.NODE or event.size > MAX_INTERNAL_BODY:
+            return False
+        if event.kind is FrameKind.REPLY_BODY:
+            call = self.pending.get(event.request_id, (None,))[0]
+            return self._server.is_inline(getattr(getattr(call, "answer", call), "service", None))
+        body = self.session.receiving.get((event.kind, event.request_id))
+        if body is None or body.tabled:
+            return False
+        try:
+            op, name, route, _ = unpack_call(body.envelope)
+        except ProtocolError:  # that is raised again when the request is handled
+            return False
+        return op is INVOKE and route is None and self._server.is_inline(name)
+
+    def _accept(self, event: wire.BodyOffered, budget: ReceiveBudget) -> bool:
+        """Grant credit for a body, and return whether the link has taken its memory."""
+        key = event.kind, event.request_id
+        with self.lock:
+            body = self.session.receiving.get(key)
+            if (
+                self.state is LinkState.CLOSED
+                or body is None
+                or body.size != event.size
+                or key in self._reserved
+            ):
+                return False
+            self._reserved[key] = budget, event.size
         try:
             with self.lock:
-                if self.state is LinkState.CLOSED:
-                    return False
-                events = self.session.accept_body(event.kind, event.request_id)
-                if events is None:
-                    return False
-                self._accepted += event.size
+                events = self.session.accept_body(*key)
                 self.flush_locked()
-        except ProtocolError as error:
-            self.refuse(error)
-            return False
-        except (MemoryError, OSError) as error:
-            self._decline(event, Busy(f"this node has no memory for {event.size} bytes now ({error})"))
-            return False
+        except BaseException as error:
+            memory = self._reserved.pop(key, None)
+            if isinstance(error, MemoryError | OSError):
+                self._decline(event, Busy(f"this node has no memory for {event.size} bytes now ({error})"))
+            elif isinstance(error, LailaError):
+                self.refuse(error)
+            else:
+                _give_back(memory)
+                raise
+            return memory is None
+        if events is None:  # it was cancelled just now
+            return self._reserved.pop(key, None) is None
         try:
             for received in events:
                 self.handle(received)
         except LailaError as error:  # an error of this link; the calling thread may be reading another one
             self.refuse(error)
         return True
+
+    def release_bodies(self) -> None:
+        """Give back the memory of the bodies that will not arrive, because the link is closed."""
+        for key in list(self._reserved):
+            _give_back(self._reserved.pop(key, None))
 
     def _decline(self, event: wire.BodyOffered, error: LailaError) -> None:
         with self.lock:
@@ -503,6 +569,11 @@ class Multiplexer(Channel):
         if entry := self.pending.get(request_id):
             self._renewed[request_id] = self._progressed_at = now
             entry[0].progressed(now)
+
+
+def _give_back(memory: tuple[ReceiveBudget, int] | None) -> None:
+    if memory is not None:
+        memory[0].give(memory[1])
 
 
 def _is_long_poll(call: PendingCall) -> bool:

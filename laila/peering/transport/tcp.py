@@ -21,6 +21,7 @@ from laila.peering.transport.pollers import READ
 from laila.peering.transport.reactor import Patrol, Reactor
 from laila.peering.transport.tls import make_context
 
+UNRESOLVED = "the name does not resolve"
 _ACCEPTS_PER_EVENT = 8
 _RENEW_AFTER = 24 * 3600.0
 _NO_DESCRIPTORS_PAUSE = 0.1
@@ -254,9 +255,7 @@ def resolve(
     try:
         infos = socket.getaddrinfo(_encoded(host), port, type=socket.SOCK_STREAM, flags=flags)
     except (socket.gaierror, UnicodeError) as error:
-        raise Unreachable(
-            f"{doing}{format_address(host, port)}: the name does not resolve ({error})"
-        ) from error
+        raise Unreachable(f"{doing}{format_address(host, port)}: {UNRESOLVED} ({error})") from error
     return list(dict.fromkeys((info[0], info[4]) for info in infos))
 
 

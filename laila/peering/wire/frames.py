@@ -20,7 +20,7 @@ from enum import IntEnum, IntFlag
 from typing import Any, NamedTuple
 
 from laila.codec import Buffer
-from laila.common.buffers import allocate
+from laila.common.buffers import allocate, uncounted
 from laila.errors import ProtocolError
 from laila.peering.wire.messages import Hello, Opcode
 
@@ -153,7 +153,8 @@ class IncomingBody:
 
     def accept(self) -> None:
         self.accepted = True
-        self.buffers = tuple(map(allocate, self.sizes))
+        with uncounted():  # the receive budget counts it, whichever thread gets here
+            self.buffers = tuple(map(allocate, self.sizes))
         self._unfilled = deque(view for view in self.buffers if view.nbytes)
 
     def view(self, limit: int) -> memoryview:
@@ -228,11 +229,12 @@ class BodyOffered(NamedTuple):
 
 
 class BodyReceived(NamedTuple):
-    """An accepted body of `size` bytes is complete, or was cancelled. The Request or Reply follows as its own event."""
+    """An accepted body is complete, or was cancelled. The Request or Reply follows as its own event."""
 
-    size: int
-    request_id: int = 0
-    """Of the request that follows; 0 when none follows."""
+    kind: FrameKind
+    request_id: int
+    is_request: bool = False
+    """Whether a Request follows."""
 
 
 class Pong(NamedTuple):

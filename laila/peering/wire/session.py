@@ -255,8 +255,8 @@ class Session(Outbox):
 
     def _finish(self, kind: FrameKind, body: IncomingBody, events: list[Event]) -> None:
         del self.receiving[(kind, body.request_id)]
-        make, follows = (Request, body.request_id) if kind is FrameKind.REQUEST_BODY else (Reply, 0)
-        events.append(BodyReceived(body.size, follows))
+        make = Request if kind is FrameKind.REQUEST_BODY else Reply
+        events.append(BodyReceived(kind, body.request_id, make is Request))
         if not body.discard:
             events.append(make(body.request_id, body.envelope, body.buffers))
 
@@ -333,7 +333,7 @@ class Session(Outbox):
         self._drop_outgoing(FrameKind.REQUEST_BODY, request_id)
         body = self.receiving.pop((FrameKind.REPLY_BODY, request_id), None)
         if body is not None and body.accepted:
-            events.append(BodyReceived(body.size))
+            events.append(BodyReceived(FrameKind.REPLY_BODY, request_id))
         events.append(Failure(request_id, payload))
 
     def _on_cancel(self, request_id: int, events: list[Event]) -> None:
@@ -344,7 +344,7 @@ class Session(Outbox):
         if body is None:
             events.append(Cancelled(request_id))
         elif body.accepted:
-            events.append(BodyReceived(body.size))
+            events.append(BodyReceived(FrameKind.REQUEST_BODY, request_id))
 
     def _check_ours(self, request_id: int) -> None:
         if not 0 < request_id <= self.newest:

@@ -4,113 +4,85 @@ from __future__ import annotations
 
 import hashlib
 import logging
-import sqlite3
 from functools import partial
-from typing import Any
+from itertools import islice
 
 from laila.replication.commands import FILE, Row
-from laila.replication.member.host import Host, Reply
 from laila.replication.member.member import Member
-from laila.replication.storage.directory import Directory, is_damage
-from laila.replication.storage.snapshots import Snapshot
+from laila.replication.member.retention import OWN
+from laila.replication.storage.directory import Directory
 from laila.replication.storage.values import digest_of
 
 log = logging.getLogger("laila.replication")
 
 _SCRUB_BYTES = 64 << 20
 """The bytes of values after which one request of a scrub ends."""
+_SCRUB_ROWS = 250
+_BAD_VALUE = "its value is damaged"
 
 
-def or_fail(reply: Reply) -> Reply:
-    """Pass on the outcome of a job that read the table, and stop the member if that found the table damaged."""
+async def check(member: Member, key: bytes) -> tuple[Row | None, str]:
+    """Return a key's row, or None, and what is wrong with its value or its published file."""
+    await member.tasks.between_transactions()
+    while (row := member.machine.table.get(key)) is not None:
+        if not (damage := await member.tasks.run(partial(_damage_of, member.directory, row))):
+            return row, ""
+        await member.tasks.between_transactions()
+        if member.machine.table.get(key) == row:  # otherwise it was replaced meanwhile
+            return row, damage
+    return None, ""
 
-    def done(outcome: Any) -> None:
-        if isinstance(outcome, Exception) and is_damage(outcome):
-            raise outcome
-        reply(OSError(str(outcome)) if isinstance(outcome, sqlite3.Error) else outcome)
 
-    return done
+async def repair(member: Member, key: bytes) -> str:
+    """Repair a key if it is damaged here, and return what was wrong, or "". Raises like `transfers.no_copy`."""
+    row, damage = await check(member, key)
+    if row is None or not damage:
+        return ""
+    table, value = member.machine.table, row.value
+    if value is None:
+        lease = member.retention.lease(OWN, object())
+        try:
+            shortfall = await member.transfers.fetch(lease, {row.digest: row.size}, member.sources())
+        finally:
+            member.retention.end(*lease.key)
+        if shortfall.values:
+            member.retention.lose(row.digest, row.size, 0)
+            raise shortfall.error()
+    elif not _has_value(member.directory, row):
+        value = await member.transfers.fetch_inline(row, member.sources())
+    await member.tasks.between_transactions()
+    if table.get(key) != row:  # a later write has replaced both the value and the file
+        return ""
+    log.warning("repaired %r in %s: %s", key[1:].decode(errors="replace"), member.directory.root, damage)
+    if value is not None or damage != _BAD_VALUE:  # a large value is counted when its file is back
+        member.directory.repairs += 1
+    table.database.execute("UPDATE rows SET value = ? WHERE key = ?", (value, key))
+    member.housekeeping.republish([key])
+    return damage
 
 
-def damage_of(directory: Directory, row: Row) -> str:
+async def scrub(member: Member, after: bytes) -> tuple[bytes | None, int, int, list[bytes]]:
+    """Verify the rows after a key. Return the last key or None, the rows, their bytes, and the suspect keys."""
+    await member.tasks.between_transactions()
+    table, rows, size = member.machine.table, list[Row](), 0
+    for listed in islice(table.scan(after + b"\0", b"\xff"), _SCRUB_ROWS):
+        rows.append(table.get(listed.key) or listed)
+        if (size := size + listed.size) >= _SCRUB_BYTES:
+            break
+    suspect = await member.tasks.run(lambda: [row.key for row in rows if _damage_of(member.directory, row)])
+    return rows[-1].key if rows else None, len(rows), size, suspect
+
+
+def _damage_of(directory: Directory, row: Row) -> str:
     """In a job: read a row's value and its published file, and return what is wrong with them, or ""."""
     if not _has_value(directory, row):
-        return "its value is damaged"
+        return _BAD_VALUE
     if row.key.startswith(FILE) and (digest := digest_of(directory.files.path(row.key))) != row.digest:
         return "its file is missing" if digest is None else "its file is damaged, or was replaced"
     return ""
 
 
-def check(member: Member, host: Host, reply: Reply, key: bytes) -> None:
-    """Answer with a key's row without its value, or None, and what is wrong with it."""
-
-    def checked(damage: Any) -> None:
-        assert row is not None
-        if damage and member.machine.table.get(key) != row and member.between_transactions:
-            check(member, host, reply, key)  # it was replaced meanwhile
-        else:
-            reply(damage if isinstance(damage, Exception) else (row._replace(value=None), damage))
-
-    row = member.machine.table.get(key)
-    if row is None:
-        reply((None, ""))
-    else:
-        host.spawn(partial(damage_of, member.directory, row), checked)
-
-
-def repair(member: Member, host: Host, reply: Reply, key: bytes) -> None:
-    """Repair a key if it is damaged here. The answer is what was wrong, or ""; NotFound if no copy is intact."""
-    directory, table, sources = member.directory, member.machine.table, member.sources()
-    table.database.execute("PRAGMA shrink_memory")  # a cached page would hide the damage on the disk
-    row = table.get(key)
-    if row is None:
-        reply("")
-        return
-
-    def fetch() -> tuple[str, bytes | None]:
-        damage = damage_of(directory, row)
-        if not damage or _has_value(directory, row):
-            return damage, row.value
-        if row.value is not None:
-            return damage, member.transfers.pull_inline(sources, row)
-        member.transfers.pull(sources, row.digest, row.size)
-        return damage, None
-
-    def fetched(outcome: Any) -> None:
-        if isinstance(outcome, Exception):
-            reply(outcome)
-            return
-        damage, value = outcome
-        if not damage or table.get(key) != row:  # a later write has replaced both the value and the file
-            reply("")
-            return
-        log.warning("repaired %r in %s: %s", key[1:].decode(errors="replace"), directory.root, damage)
-        member.repairs += 1
-        table.database.execute("UPDATE rows SET value = ? WHERE key = ?", (value, key))
-        if key.startswith(FILE):
-            member.machine.changed_files[key] = True
-            table.database.execute("INSERT OR REPLACE INTO unsynced_files VALUES (?, ?)", (key, row.revision))
-            if member.between_transactions:
-                member.housekeeping.publish()
-        member.housekeeping.request_checkpoint()
-        reply(damage)
-
-    member.transfers.keep(row.digest)
-    host.spawn(fetch, fetched)
-
-
-def scrub_page(
-    snapshot: Snapshot, directory: Directory, after: bytes
-) -> tuple[bytes | None, int, int, list[bytes]]:
-    """In a job: verify the rows after a key. Return the last key or None, the rows, their bytes, and suspect keys."""
-    if not after:
-        snapshot.check_structure()
-    rows = [Row._make(fields[:9]) for fields in snapshot.page(after, _SCRUB_BYTES)]
-    suspect = [row.key for row in rows if damage_of(directory, row)]
-    return rows[-1].key if rows else None, len(rows), sum(row.size for row in rows), suspect
-
-
 def _has_value(directory: Directory, row: Row) -> bool:
     if row.value is None:
         return digest_of(directory.values.path(row.digest)) == row.digest
-    return type(row.value) is bytes and hashlib.sha256(row.value).digest() == row.digest
+    return hashlib.sha256(row.value).digest() == row.digest

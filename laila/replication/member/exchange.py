@@ -1,19 +1,25 @@
 """Carries Raft's messages between members, and learns who answers at each address.
 
 Requests of Raft travel in a request of the host, and their responses in its answer. Both begin with a `Sender`.
-Messages count only if they are meant for this member's id, in its store and its epoch.
+Messages count only if they are meant for this member's id, in its store and its epoch, and the tables of both agree.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from operator import attrgetter
+from typing import NamedTuple
 
+from laila.replication import timeouts
 from laila.replication.addresses import is_usable
+from laila.replication.member.agreement import Agreement
 from laila.replication.member.host import Host, Reply
+from laila.replication.protocol import ANY, Deliver, Delivered, Sender
 from laila.replication.raft.core import Raft
 from laila.replication.raft.messages import (
+    MAX_MEMBERS,
     AppendRequest,
     AppendResponse,
     Heartbeat,
@@ -21,32 +27,20 @@ from laila.replication.raft.messages import (
     MemberInfo,
     Message,
     VoteResponse,
-    from_wire,
-    to_wire,
 )
 from laila.replication.storage.directory import Directory
 
 _RESPONSES = (AppendResponse, HeartbeatResponse, VoteResponse)
+_FROM_LEADER = (Heartbeat, AppendRequest)
+_ASKED_AT = attrgetter("asked_at")
 
 
-class Sender(NamedTuple):
-    """What a member tells the others about itself.
+class Answer(NamedTuple):
+    """What a member has said between two monotonic times of this one."""
 
-    Attributes:
-        address: Its address in its membership.
-        room: The bytes that it can still store.
-        time: Its Unix time.
-    """
-
-    store: str
-    epoch: int
-    id: str
-    address: str
-    advertised: str
-    node: str
-    room: int
-    commit: int
-    time: float
+    asked_at: float
+    answered_at: float
+    sender: Sender
 
 
 class Superseded(Exception):
@@ -61,118 +55,148 @@ class Exchange:
 
     Attributes:
         contacts: What each member said last.
+        from_leader: The monotonic time of the last message of a leader, its term, and the end of its log then.
         problems: Why a member did not answer the last request, by id.
         strangers: The directory that answered in place of a member, by that member's id, if it could join the store.
+        claimants: While this member is blank: when each address last took it for a member of its store.
         routes: Addresses to use instead of those in the membership, by id.
         excluded: Why this member is no longer part of the store, if another one has said so.
         superseded: Whether a later epoch exists. The members of this one then form no quorum any more.
-        room: The bytes that this member can still store.
+        room: The bytes that this member can still store. That, `behind` and `stuck` are for its `Sender`.
     """
 
     def __init__(
-        self, raft: Raft, directory: Directory, host: Host, admit: Callable[[AppendRequest], AppendRequest]
+        self,
+        raft: Raft,
+        directory: Directory,
+        host: Host,
+        agreement: Agreement,
+        admit: Callable[[AppendRequest], AppendRequest],
     ) -> None:
-        self._raft, self._directory, self._host, self._admit = raft, directory, host, admit
+        self._raft, self._directory, self._host = raft, directory, host
+        self._agreement, self._admit = agreement, admit
         self.contacts: dict[str, Sender] = {}
+        self.from_leader = -math.inf, 0, 0
         self.problems: dict[str, str] = {}
         self.strangers: dict[str, Sender] = {}
+        self.claimants: dict[str, float] = {}
         self.routes: dict[str, str] = {}
         self.excluded, self.superseded = "", False
-        self.room = 0
-        self._clock_offsets: dict[str, float] = {}
+        self.room, self.behind, self.stuck = 0, True, False
+        self._answers: dict[str, Answer] = {}
         self._unanswered: list[tuple[str, Reply]] = []
-        self._responses: dict[str, list[Any]] = {}
+        self._responses: dict[str, list[Message]] = {}
         self._appending: set[str] = set()
 
     def address_of(self, id: str) -> str:
         known = [member.address for member in self._raft.log.membership if member.id == id]
         return self.routes.get(id) or (known[0] if known else self.contacts[id].address)
 
-    def receive(self, reply: Reply, fields: Sequence[Any], to: str, packed: Sequence[Any]) -> None:
+    def receive(self, reply: Reply, request: Deliver) -> None:
         """Handle a request with messages. `answer` replies, once their effects are durable. Raises Superseded."""
-        sender, identity = Sender(*fields), self._directory.identity
-        messages = [from_wire(*message) for message in packed]
-        if to == identity.member and not identity.store:
+        sender, to, identity = request.sender, request.to, self._directory.identity
+        if not identity.store and to == identity.member:
             self._directory.join(sender.store, sender.epoch)
+        elif not identity.store:
+            self.claimants = dict([*self.claimants.items()][-MAX_MEMBERS:]) | {
+                sender.address: self._host.now()
+            }
         elif sender.store == identity.store and sender.epoch > identity.epoch:
             raise Superseded(sender.epoch)
         self._unanswered.append((sender.id, reply))
         identity = self._directory.identity
         if (to, sender.store, sender.epoch) == (identity.member, identity.store, identity.epoch):
-            self._deliver(sender, messages)
+            self._deliver(sender, request.messages)
 
     def send(self, messages: list[tuple[str, Message]]) -> None:
         requests: dict[str, list[Message]] = {}
         for to, message in messages:
             if isinstance(message, _RESPONSES):
-                self._responses.setdefault(to, []).append(to_wire(message))
+                self._responses.setdefault(to, []).append(message)
             elif not (type(message) is AppendRequest and to in self._appending):  # it is slow, not lost
                 requests.setdefault(to, []).append(message)
-        for member in self._raft.log.membership if requests else ():
+        if not requests:
+            return
+        sender, now = self._sender(), self._host.now()
+        for member in self._raft.log.membership:
             if batch := requests.get(member.id):
-                appends = any(type(message) is AppendRequest for message in batch)
+                appends = AppendRequest in map(type, batch)
                 if appends:
                     self._appending.add(member.id)
-                request = "messages", "", self._sender(), member.id, [to_wire(message) for message in batch]
-                address = self.routes.get(member.id, member.address)
-                self._host.send(address, request, partial(self._answered, member, appends))
+                address, request = (
+                    self.routes.get(member.id, member.address),
+                    Deliver(ANY, sender, member.id, batch),
+                )
+                self._host.send(address, request, partial(self._answered, member, appends, now))
 
     def answer(self) -> None:
         """Reply to the requests that have been received."""
         unanswered, self._unanswered, log = self._unanswered, [], self._raft.log
         for id, reply in unanswered:
             outside = log.membership_index <= log.commit and all(member.id != id for member in log.membership)
-            reply((self._sender(), self._responses.pop(id, ()), log.membership_index if outside else 0))
+            reply(
+                Delivered(self._sender(), self._responses.pop(id, []), log.membership_index if outside else 0)
+            )
         self._responses.clear()
 
-    def quorum_time(self) -> float:
-        """Return the latest Unix time that the clocks of a quorum have reached, so that one fast clock has no say."""
-        now, own = self._host.now(), self._host.wall()
-        return float(self._of_quorum(own, lambda id: now + self._clock_offsets[id]))
+    def answers(self) -> tuple[list[Answer], int]:
+        """Return the recent answers of the other voters, the latest first, and how many of them a quorum needs.
 
-    def quorum_room(self) -> int:
-        """Return the bytes that a quorum can still store."""
-        return int(self._of_quorum(self.room, lambda id: self.contacts[id].room))
-
-    def _of_quorum(self, own: float, value_of: Callable[[str], float]) -> float:
-        voters = [member.id for member in self._raft.log.membership if member.voter]
-        known = sorted([own, *(value_of(id) for id in voters if id in self.contacts)], reverse=True)
-        return known[min(len(voters) // 2, len(known) - 1)]
+        Older ones are included as far as the quorum needs them.
+        """
+        others = [
+            member.id for member in self._raft.log.membership if member.voter and member.id != self._raft.id
+        ]
+        answers = sorted(
+            [self._answers[id] for id in others if id in self._answers], key=_ASKED_AT, reverse=True
+        )
+        needed, oldest = (len(others) + 1) // 2, self._host.now() - timeouts.LAG
+        while len(answers) > needed and answers[-1].asked_at < oldest:
+            answers.pop()
+        return answers, needed
 
     def _sender(self) -> Sender:
         identity, host, log = self._directory.identity, self._host, self._raft.log
         address = next((member.address for member in log.membership if member.id == identity.member), "")
         return Sender(
             identity.store, identity.epoch, identity.member, address, host.advertised, host.node, self.room,
-            log.commit, host.wall(),
+            host.wall(), log.commit, log.last, self._agreement.applied, self._agreement.hash, self.behind, self.stuck,
         )  # fmt: skip
 
-    def _deliver(self, sender: Sender, messages: Sequence[Message]) -> None:
+    def _deliver(self, sender: Sender, messages: Sequence[Message]) -> bool:
+        """Return whether the messages count."""
         if self.superseded:
-            return
+            return False
         self.contacts[sender.id] = sender
-        self._clock_offsets[sender.id] = sender.time - self._host.now()
+        if not self._agreement.compare(sender.id, sender.applied, sender.hash):
+            self.problems[sender.id] = "its table differs from this member's"
+            return False
         for message in messages:
-            if isinstance(message, Heartbeat | AppendRequest):
-                self.excluded = ""
+            if isinstance(message, _FROM_LEADER) and message.term >= self._raft.term:
+                self.excluded, self.from_leader = "", (self._host.now(), message.term, sender.last)
             self._raft.step(sender.id, self._admit(message) if type(message) is AppendRequest else message)
+        return True
 
-    def _answered(self, member: MemberInfo, appended: bool, answer: Any) -> None:
+    def _answered(
+        self, member: MemberInfo, appended: bool, asked_at: float, answer: Delivered | Exception
+    ) -> None:
         if appended:
             self._appending.discard(member.id)
         self.strangers.pop(member.id, None)
         if isinstance(answer, Exception):
             self.problems[member.id] = str(answer)
             return
-        fields, messages, excluded_at = answer
-        sender, identity = Sender(*fields), self._directory.identity
+        sender, messages, excluded_at = answer
+        identity = self._directory.identity
         if (sender.id, sender.store, sender.epoch) != (member.id, identity.store, identity.epoch):
             self.problems[member.id] = self._classify(member, sender)
             return
         self.problems.pop(member.id, None)
         if excluded_at > self._raft.log.membership_index:
             self.excluded = "it was removed from its store"
-        self._deliver(sender, [from_wire(*message) for message in messages])
+        earlier = self._answers.get(member.id)
+        if self._deliver(sender, messages) and (earlier is None or earlier.asked_at <= asked_at):
+            self._answers[member.id] = Answer(asked_at, self._host.now(), sender)
 
     def _classify(self, member: MemberInfo, sender: Sender) -> str:
         identity = self._directory.identity

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-Request = tuple[Any, ...]
-"""The name of an operation, the id of the store or "" for any, and the operation's arguments."""
+from laila.replication.protocol import Request
+
 Reply = Callable[[Any], object]
 """Takes an answer, or an exception. It may be called in any thread."""
 
@@ -35,9 +35,6 @@ class Host(Protocol):
     def send(self, address: str, request: Request, done: Reply) -> None:
         """Send a request to another member. `done` gets its answer or a LailaError, exactly once."""
 
-    def call(self, address: str, request: Request) -> Any:
-        """Wait for another member's answer. Only for jobs. Raises a LailaError."""
-
     def spawn(self, job: Callable[[], Any], done: Reply) -> None:
         """Run a job in the background. `done` gets its result or its exception."""
 
@@ -46,6 +43,9 @@ class Host(Protocol):
 
     def redial(self, address: str) -> None:
         """Resolve an address again, because another node than expected has answered there."""
+
+    def survey(self) -> tuple[str, Sequence[str]]:
+        """For a blank member: return why no store may be created here or "", and the members of one that exists."""
 
     def now(self) -> float:
         """Return a monotonic time in seconds."""

@@ -5,25 +5,28 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
 from laila.errors import BadValue, MembershipBusy, NotFound, NotLeader, QuorumLost, StorageError
-from laila.replication.commands import MAX_INLINE_OPERATIONS, Result, pack
+from laila.replication.commands import MAX_PART, Adjust, Commit, Delete, Expire, Put, Result, pack
+from laila.replication.member.agreement import Agreement
+from laila.replication.member.clock import bounded, time_bounds
 from laila.replication.member.exchange import Exchange
 from laila.replication.member.host import Host, Reply
 from laila.replication.member.housekeeping import footprint
+from laila.replication.member.retention import WRITE, Retention
 from laila.replication.member.state_machine import StateMachine
+from laila.replication.protocol import Fetch, Rebuild, Spread, Write
 from laila.replication.raft.core import Raft
 from laila.replication.raft.leader import ELECTION_TICKS, Leader
-from laila.replication.raft.messages import MemberInfo, Membership, membership_from_wire
-from laila.replication.storage.values import Values
+from laila.replication.raft.messages import MemberInfo, Membership
+from laila.replication.storage.directory import Directory
+from laila.replication.storage.table import TableDamaged
 
 log = logging.getLogger("laila.replication")
 
-MAX_MEMBERS = 9
-MAX_REVISION = 1 << 62
 _MAX_UNAPPLIED = 10_000
 
 
@@ -42,52 +45,52 @@ class Leadership:
         self,
         raft: Raft,
         leader: Leader,
-        machine: StateMachine,
-        exchange: Exchange,
-        values: Values,
+        directory: Directory,
+        parts: tuple[StateMachine, Exchange, Retention, Agreement],
         host: Host,
     ) -> None:
-        self._raft, self.leader, self._machine = raft, leader, machine
-        self._exchange, self._values, self._host = exchange, values, host
-        self._header = machine.table.header
+        self._raft, self.leader, self._directory, self._host = raft, leader, directory, host
+        self._machine, self._exchange, self._retention, self._agreement = parts
+        self._header = self._machine.table.header
         self._proposals: dict[int, Reply] = {}
         self._reads: deque[_Read] = deque()
         self._expiry_index = self._commit_at_last_tick = 0
 
-    def write(self, reply: Reply, transaction: Any, values: Sequence[Any], frees_space: bool) -> None:
-        match transaction:
-            case (bytes(session), int(), int(), int(), bytes(operations), tuple(parts)) if (
-                len(session) <= 16
-                and len(operations) <= 2 * MAX_INLINE_OPERATIONS
-                and all(
-                    type(digest) is bytes and type(size) is int and 0 < size < MAX_REVISION
-                    for digest, size in values
-                )
-                and dict(values).keys() >= set(parts)
-            ):
-                size = len(operations) + sum(dict(values)[part] for part in parts)
-            case _:
-                raise BadValue("this is not a valid transaction; see docs/reference/replica-service.md")
-        if not frees_space:
+    def write(self, reply: Reply, request: Write) -> None:
+        """Append a transaction whose parts, if it has any, have been checked."""
+        transaction, (earliest, latest) = request.transaction, self._time()
+        data = pack(Commit(latest, transaction))
+        size = len(data)
+        if size > MAX_PART + 40 * len(transaction.parts):
+            raise BadValue(f"a transaction of more than {MAX_PART:,} bytes must be split into parts")
+        if request.values:
+            self.require_values(request)
+            sizes = dict(request.values)
+            size += sum(sizes[part] for part in transaction.parts)
+        if not request.frees_space:
             self.require_room(size + footprint(size))
-        if not all(self._values.has(digest) for digest, _ in values):
-            raise NotFound("a large value of the transaction is no longer here; send it again")
+        elif Put in (kinds := set(map(type, transaction.operations))) and Delete not in kinds:
+            self.require_room(size, frees_space=True)
         self._require_open()
-        now = self._exchange.quorum_time()
-        self._propose_expiry(now)
-        self._proposals[self.leader.append(pack((now, 0, transaction)), tuple(values))] = reply
+        self._propose_expiry(earliest)
+        self._proposals[self.leader.append(data, request.values)] = reply
+
+    def require_values(self, request: Write) -> None:
+        """Raise NotFound unless a quorum has verified the large values of a transaction, with these sizes."""
+        lease = self._retention.renew(WRITE, request.transaction.lease)
+        if lease is None or any(lease.spread.get(digest) != size for digest, size in request.values):
+            raise NotFound("a large value of the transaction is not on a majority; send it again")
 
     def read(self, reply: Reply, read: Callable[[], Any]) -> None:
         """Answer with the revision and the result of `read`, once the table has all writes that are complete now."""
         expires = self._machine.next_due < math.inf or self._header.applied.position < self._raft.log.last
         self._reads.append(
-            _Read(*self.leader.read_barrier(), self._exchange.quorum_time() if expires else 0.0, read, reply)
+            _Read(*self.leader.read_barrier(), self._time()[0] if expires else -math.inf, read, reply)
         )
 
-    def spread(self, reply: Reply, store: str, digest: bytes, size: int) -> None:
-        """Have the others fetch a value. The answer is True when a quorum has it, or else a measure of progress."""
-        if not self._values.has(digest):
-            raise NotFound("the value is no longer here; send it again")
+    def spread(self, reply: Reply, request: Spread) -> None:
+        """Have the others fetch values. The answer is True when a quorum has them, or else a measure of progress."""
+        fetch = Fetch(self._directory.identity.store, request.lease, request.values)
         members = [member for member in self._raft.log.membership if member.id != self._raft.id]
         voters = {member.id for member in members if member.voter}
         needed, outcomes = (len(voters) + 1) // 2, dict[str, Any]()
@@ -109,36 +112,23 @@ class Leadership:
             reply(True)
         for member in members:
             address = self._exchange.address_of(member.id)
-            self._host.send(address, ("fetch", store, digest, size), partial(answered, member.id))
+            self._host.send(address, fetch, partial(answered, member.id))
 
     def skip_to(self, reply: Reply, revision: int) -> None:
-        if type(revision) is not int or not 0 <= revision <= MAX_REVISION:
-            raise BadValue(f"{revision!r} is not a valid revision")
         self._require_open()
-        self._proposals[self.leader.append(pack((self._exchange.quorum_time(), revision, None)))] = reply
+        self._proposals[self.leader.append(pack(Adjust(revision)))] = reply
 
-    def reconfigure(self, reply: Reply, index: int, members: Sequence[Any]) -> None:
+    def reconfigure(self, reply: Reply, index: int, membership: Membership) -> None:
         """Replace the membership that was set at `index` with one that has at most one voter less."""
-        current, membership = self._raft.log.membership, membership_from_wire(members)
+        current = self._raft.log.membership
         self._require_open()
         if index != self._raft.log.membership_index or not self.leader.may_reconfigure:
             raise MembershipBusy("another change of the members is in progress; try again")
         before, after = (
             {member.id for member in members if member.voter} for members in (current, membership)
         )
-        distinct = all(
-            len(set(column)) == len(membership) for column in list(zip(*membership, strict=True))[:2]
-        )
-        if (
-            not after
-            or after - before
-            or len(before - after) > 1
-            or not distinct
-            or len(membership) > MAX_MEMBERS
-        ):
-            raise BadValue(
-                f"a store needs 1 to {MAX_MEMBERS} members, each with its own directory and address"
-            )
+        if after - before or len(before - after) > 1:
+            raise BadValue("a change of the members adds only learners, and removes at most one voter")
         if not self._has_quorum(after):
             if any(
                 not progress.heard and progress.silent < ELECTION_TICKS
@@ -149,7 +139,7 @@ class Leadership:
         if self._raft.id not in after:
             self.hand_over(after)
             raise NotLeader("this member hands over before it is removed")
-        self._proposals[self.leader.reconfigure(membership)] = reply
+        self._proposals[self._change_members(membership)] = reply
 
     def hand_over(self, candidates: set[str]) -> bool:
         """Begin to transfer leadership to the best of these members. Return False if none of them can take it."""
@@ -163,11 +153,16 @@ class Leadership:
             self.leader.transfer(max(able)[2])
         return bool(able)
 
-    def require_room(self, size: int) -> None:
-        if size <= min(self._exchange.room, self._exchange.quorum_room()):
+    def require_room(self, size: int, *, frees_space: bool = False) -> None:
+        """What `frees_space` may use half of the reserve. A client's word must not be enough to fill the disks."""
+        wanted = size - self._directory.reserve // 2 if frees_space else size
+        answers, needed = self._exchange.answers()
+        rooms = sorted([self._exchange.room, *[answer.sender.room for answer in answers]], reverse=True)
+        of_quorum = rooms[min(needed, len(answers))]
+        if wanted <= min(self._exchange.room, of_quorum):
             return
-        roomy = {id for id, contact in self._exchange.contacts.items() if contact.room > 2 * size}
-        if size <= self._exchange.quorum_room() and self.hand_over(roomy):
+        roomy = {answer.sender.id for answer in answers if answer.sender.room > 2 * size}
+        if wanted <= of_quorum and self.hand_over(roomy):
             raise NotLeader("this member's disk is full, so it hands over")
         raise StorageError(
             f"nothing was stored: the disks of a majority of the replicas have no room for {size:,} more bytes; "
@@ -177,7 +172,12 @@ class Leadership:
 
     def applied(self, index: int, result: Result | None) -> None:
         if reply := self._proposals.pop(index, None):
-            reply(result)
+            missing = self._retention.missing
+            if missing and any(digest in missing for digest, _ in self._raft.log.entry(index).values):
+                # The client still has the value. It sends it again, and then gets the result.
+                reply(NotLeader("a large value of the transaction was damaged here", executed="maybe"))
+            else:
+                reply(result)
 
     def serve_reads(self) -> None:
         """Answer the reads that may proceed. The table must not be in the middle of a transaction."""
@@ -186,19 +186,17 @@ class Leadership:
             if self._machine.next_due <= reads[0].time:  # expiry is a write, and precedes the read
                 self._propose_expiry(reads[0].time)
                 return
-            waiting = reads[0]
-            try:
-                answer = self._header.revision, waiting.read()
-            except (TypeError, ValueError, LookupError, OverflowError) as error:
-                answer = BadValue(f"this is not a valid read: {error}")  # type: ignore[assignment]
+            answer = self._header.revision, reads[0].read()
             reads.popleft().reply(answer)
 
     def tick(self) -> None:
         if self._machine.next_due < math.inf:
-            self._propose_expiry(self._exchange.quorum_time())
+            self._propose_expiry(self._time()[0])
+        if self._agreement.differing:
+            self._settle_differences()
         if self.leader.may_reconfigure and (membership := self._repaired_membership()):
             log.info("changing the members", extra={"members": [list(member) for member in membership]})
-            self.leader.reconfigure(membership)
+            self._change_members(membership)
         self._commit_at_last_tick = self._raft.log.commit
 
     def end(self) -> None:
@@ -210,7 +208,43 @@ class Leadership:
         self._proposals.clear()
         self._reads.clear()
 
+    def _time(self) -> tuple[float, float]:
+        earliest, latest = time_bounds(self._exchange, self._host, self._header)
+        return bounded(earliest if self._knows_its_clock else -math.inf), bounded(latest)
+
+    @property
+    def _knows_its_clock(self) -> bool:
+        """False for a moment when this member has become the only voter, until it has applied that entry."""
+        log = self._raft.log
+        return (
+            log.membership_index <= self._header.applied.position
+            or sum(one.voter for one in log.membership) > 1
+        )
+
+    def _change_members(self, membership: Membership) -> int:
+        data = b""
+        if (
+            sum(member.voter for member in membership)
+            == 1
+            < sum(one.voter for one in self._raft.log.membership)
+        ):
+            own, bounds = self._host.wall(), time_bounds(self._exchange, self._host, self._header)
+            errors = [own - bound for bound in bounds if bound > -math.inf]
+            data = pack(Adjust(clock_error=bounded(max(errors, key=abs))))
+        return self.leader.reconfigure(membership, data)
+
+    def _settle_differences(self) -> None:
+        """Have the members rebuilt whose tables differ from that of a majority. Raises TableDamaged for this one."""
+        voters = [member.id for member in self._raft.log.membership if member.voter]
+        if self._agreement.is_outvoted(voters):
+            raise TableDamaged("it differs from that of a majority")
+        for id in self.leader.followers.keys() & self._agreement.outvoted(self._raft.id, voters):
+            request = Rebuild(self._directory.identity.store, id)
+            self._host.send(self._exchange.address_of(id), request, lambda _: None)
+
     def _require_open(self) -> None:
+        if not self._knows_its_clock:
+            raise NotLeader("the members are changing")
         if self.leader.successor is not None:
             raise NotLeader("this member is handing over")
         if self._raft.log.last - self._header.applied.position > _MAX_UNAPPLIED:
@@ -219,7 +253,7 @@ class Leadership:
     def _propose_expiry(self, now: float) -> None:
         idle = self._expiry_index <= self._header.applied.position
         if self._machine.next_due <= now and idle and self.leader.successor is None:
-            self._expiry_index = self.leader.append(pack((now, 0, None)))
+            self._expiry_index = self.leader.append(pack(Expire(now)))
 
     def _has_quorum(self, voters: set[str]) -> bool:
         active = {id for id, progress in self.leader.followers.items() if progress.active}

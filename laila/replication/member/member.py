@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import logging
 import math
-from typing import Any
 
-from laila.errors import LailaError, NotLeader
+from laila.errors import NotLeader
 from laila.replication import timeouts
 from laila.replication.commands import FILE, Result
+from laila.replication.member.agreement import Agreement
+from laila.replication.member.catch_up import CatchUp
 from laila.replication.member.exchange import Exchange
 from laila.replication.member.host import Host
 from laila.replication.member.housekeeping import Housekeeping
+from laila.replication.member.lag import Lag
 from laila.replication.member.leadership import Leadership
+from laila.replication.member.retention import Retention
 from laila.replication.member.state_machine import StateMachine, Steps
-from laila.replication.member.transfers import Snapshots, Transfers
+from laila.replication.member.tasks import Tasks
+from laila.replication.member.transfers import Transfers
 from laila.replication.raft.core import Raft
-from laila.replication.raft.leader import ELECTION_TICKS
-from laila.replication.raft.messages import AppendRequest
+from laila.replication.storage import former_members
 from laila.replication.storage.directory import Directory, Storage
 from laila.replication.storage.snapshots import SnapshotWriter
 
@@ -38,26 +41,28 @@ class Member:
 
     Attributes:
         leadership: Its work as the leader, while it leads.
-        led_at: The monotonic time at which it last knew a leader.
-        failure: Why the last transfer of a snapshot failed, if it did.
-        repairs: The number of damaged values that it has replaced.
     """
 
     def __init__(self, directory: Directory, storage: Storage, host: Host) -> None:
         self.directory, self._host, self._wal, self._state = directory, host, storage.wal, storage.state
+        table, self.tasks, self.lag = storage.table, Tasks(host), Lag()
         self.raft = Raft(directory.identity.member, storage.state, storage.log, host.randint)
-        self.machine = StateMachine(storage.table, directory.values)
-        self.exchange = Exchange(self.raft, directory, host, self._admit)
-        self.transfers = Transfers(directory, host, self.sources)
-        self.snapshots = Snapshots(directory, host, self.transfers)
-        self.housekeeping = Housekeeping(
-            directory, storage.wal, self.raft, self.machine, host, (self.transfers, self.snapshots)
+        self.retention = Retention(directory.values, table, storage.log, host)
+        self.machine = StateMachine(table, directory.values, self.retention, host.wall)
+        self.agreement = Agreement(table.header.applied.position, table.header.hash)
+        self.transfers = Transfers(
+            directory, self.retention, self.tasks, host, lambda: self.housekeeping.spare
+        )
+        parts = self.retention, self.transfers, self.tasks, host
+        self.catch_up = CatchUp(self.raft, directory, table, parts, self.sources, self._install)
+        self.exchange = Exchange(self.raft, directory, host, self.agreement, self.catch_up.admit)
+        self.housekeeping: Housekeeping = Housekeeping(
+            directory, storage.wal, self.raft, self.machine, self.retention, self.exchange, host
         )
         self.exchange.room = self.housekeeping.room
         self.leadership: Leadership | None = None
-        self.led_at, self.failure, self.repairs = -math.inf, "", 0
         self._applying: Steps[Result | None] | None = None
-        self._ticks, self._ticked, self._snapshot_at = 0, False, -math.inf
+        self._ticked, self._recorded_membership = False, 0
         if [member.id for member in storage.log.membership if member.voter] == [self.raft.id]:
             self.raft.campaign()
 
@@ -78,14 +83,23 @@ class Member:
         ids = dict.fromkeys([self.raft.leader_id, *(member.id for member in self.raft.log.membership)])
         return [self.exchange.address_of(id) for id in ids if id not in ("", self.raft.id)]
 
+    def is_behind(self) -> bool:
+        """Whether it has not applied what the leader had a moment ago. For a leader, that is what it has proposed."""
+        news = self.exchange.from_leader
+        if self.raft.leader is not None:
+            answers, needed = self.exchange.answers()
+            asked = [self._host.now(), *(answer.asked_at for answer in answers), *[-math.inf] * needed]
+            news = asked[needed], self.raft.term, self.raft.log.last
+        self.lag.observe(news, self.agreement.applied)
+        return self.lag.seconds > timeouts.LAG
+
     def tick(self) -> None:
-        self._ticks += 1
         self._ticked = True
         if self.raft.leader is not None or not self.exchange.excluded:
             self.raft.tick()
         self._follow_role()
-        self.transfers.tick(report=not self._ticks % ELECTION_TICKS)
-        self.snapshots.expire(self._host.now())
+        self.catch_up.tick()
+        self.exchange.behind, self.exchange.stuck = self.is_behind(), self.catch_up.stuck
         if self.leadership is not None:
             self.leadership.tick()
 
@@ -100,10 +114,11 @@ class Member:
         if self._applying is None:
             self.housekeeping.maintain(self._state, tick=self._ticked)
             self._ticked = False
+            more = self.tasks.check_conditions() or more
         self.exchange.room = self.housekeeping.room
-        if self.raft.leader_id:
-            self.led_at = self._host.now()
-        self._request_snapshot()
+        self.catch_up.request_snapshot()
+        if self._recorded_membership != self.raft.log.membership_index:
+            self._record_membership()
         return more
 
     def checkpoint(self) -> None:
@@ -114,14 +129,18 @@ class Member:
     def close(self, *, clean: bool) -> None:
         """Close the files. A `clean` close leaves a table that has every applied entry."""
         try:
-            if self.leadership is not None:
-                self.leadership.end()
-            self.snapshots.expire(math.inf)
+            self._end_work()
             if clean:
                 self.checkpoint()
         finally:
             self._wal.close()
-            self.machine.table.close()
+            self.machine.table.close(merge=clean)
+
+    def _end_work(self) -> None:
+        if self.leadership is not None:
+            self.leadership.end()
+        self.tasks.close()
+        self.retention.expire(math.inf)
 
     def _follow_role(self) -> None:
         leader = self.raft.leader
@@ -130,9 +149,8 @@ class Member:
             self.leadership = None
         if leader is not None and self.leadership is None:
             log.info("elected", extra={"path": str(self.directory.root), "term": self.raft.term})
-            self.leadership = Leadership(
-                self.raft, leader, self.machine, self.exchange, self.directory.values, self._host
-            )
+            parts = self.machine, self.exchange, self.retention, self.agreement
+            self.leadership = Leadership(self.raft, leader, self.directory, parts, self._host)
 
     def _persist(self) -> None:
         ready = self.raft.ready()
@@ -141,6 +159,7 @@ class Member:
             self._wal.append(ready.state, self.raft.log.commit, ready.first, ready.entries)
             self._state = ready.state
             self.housekeeping.wrote(ready.entries)
+            self.catch_up.stored(ready.entries)
         self.raft.persisted(ready)
         self.exchange.send(ready.messages)
 
@@ -154,6 +173,7 @@ class Member:
                 next(self._applying)
             except StopIteration as end:
                 self._applying = None
+                self.agreement.record(index, header.hash)
                 if self.machine.changed_files:
                     self.housekeeping.publish()
                 if leadership is not None:
@@ -166,34 +186,15 @@ class Member:
             leadership.serve_reads()
         return header.applied.position < last or log.last > appended
 
-    def _admit(self, request: AppendRequest) -> AppendRequest:
-        """Cut off an append before the first entry whose values are not all here, and fetch those."""
-        if request.previous_index < self.raft.log.commit or request.term < self.raft.term:
-            return request
-        for offset, entry in enumerate(request.entries):
-            missing = [value for value in entry.values if not self.directory.values.has(value[0])]
-            if missing:
-                for value in missing[:8]:
-                    self.transfers.fetch(None, *value)
-                for digest, _ in entry.values:
-                    self.transfers.keep(digest)
-                return request._replace(entries=request.entries[:offset])
-        return request
+    def _record_membership(self) -> None:
+        self._recorded_membership = self.raft.log.membership_index
+        others = [member.address for member in self.raft.log.membership if member.id != self.raft.id]
+        former_members.write(self.directory.root, self._host.advertised, others)
 
-    def _request_snapshot(self) -> None:
-        wanted = self.raft.needs_snapshot and self.raft.leader_id and not self.snapshots.receiving
-        if wanted and self._host.now() >= self._snapshot_at:
-            self.snapshots.receiving, sources = True, self.sources()
-            self._host.spawn(lambda: self.snapshots.receive(sources), self._install)
-
-    def _install(self, snapshot: Any) -> None:
-        self.snapshots.receiving, self.raft.needs_snapshot = False, False
-        if not isinstance(snapshot, SnapshotWriter):
-            if not isinstance(snapshot, LailaError):
-                raise snapshot
-            self.failure, self._snapshot_at = str(snapshot), self._host.now() + timeouts.RETRY
-            return
+    def _install(self, snapshot: SnapshotWriter) -> None:
+        """Replace the table with a snapshot, unless the log has caught up meanwhile. Raises Reopen."""
         self._persist()
+        self.raft.needs_snapshot = False
         if self.raft.leader is not None or not self.raft.lacks(snapshot.header.applied):
             snapshot.discard()
             return
@@ -202,6 +203,7 @@ class Member:
         published = [row.key for row in self.machine.table.scan(FILE, FILE + b"\xff")]
         unsynced = [key for key, _ in self.housekeeping.unsynced_files()]
         snapshot.review_files([*published, *unsynced])
-        self.close(clean=False)
+        self._end_work()
+        self.machine.table.close(merge=True)
         self.directory.install(snapshot.path)
         raise Reopen

@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
-import errno
 import logging
 import math
-import sqlite3
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import apsw
+
+from laila.common.keyring import Role
 from laila.common.system.durable_files import storage_error
-from laila.errors import BadValue, LailaError, NotLeader, StorageError
+from laila.errors import LailaError, NotLeader, StorageError
 from laila.replication import timeouts
 from laila.replication.member.exchange import Superseded
-from laila.replication.member.host import Host, Reply, Request
+from laila.replication.member.host import Host, Reply
 from laila.replication.member.member import Member, Reopen
 from laila.replication.member.requests import Requests
+from laila.replication.protocol import Deliver, Request
 from laila.replication.raft.core import LogRolledBack
-from laila.replication.storage.directory import Directory, is_damage
+from laila.replication.storage.directory import Directory
+from laila.replication.storage.table import as_os_error, is_damage
 
 log = logging.getLogger("laila.replication")
+
+_ATTEMPTS = 3
+"""At opening again at once. A damaged table is replaced with a copy of its rows, and that with an empty one."""
 
 
 class _GuardedHost:
@@ -69,14 +75,14 @@ class Replica:
         if self.member is None:
             self._guard(self._open)
 
-    def handle(self, request: Request, reply: Reply) -> None:
-        """Answer a request, now or later, exactly once."""
+    def handle(self, request: Request, reply: Reply, role: Role = Role.NODE) -> None:
+        """Answer a request of a caller with this role, now or later, exactly once."""
         if self._requests is None:
             reply(NotLeader(str(self.error)))
             return
         token = object()
         self._unanswered[token] = reply
-        self._guard(partial(self._handle, self._requests, request, partial(self._answer, token)))
+        self._guard(partial(self._handle, self._requests, request, partial(self._answer, token), role))
 
     def tick(self) -> None:
         if self.member is not None:
@@ -103,7 +109,7 @@ class Replica:
             if member is not None and self._guarded is not None:
                 self._guarded.open = False
                 member.close(clean=clean)
-        except (OSError, sqlite3.Error) as error:
+        except Exception as error:  # whatever it is, the next `open` meets it again
             if clean:
                 raise self._translated(error) from error
         finally:
@@ -133,33 +139,30 @@ class Replica:
         self._requests.flush()
         return more
 
-    def _handle(self, requests: Requests, request: Request, reply: Reply) -> None:
+    def _handle(self, requests: Requests, request: Request, reply: Reply, role: Role) -> None:
         try:
-            requests.handle(request, reply)
+            requests.handle(request, reply, role)
         except LailaError as error:
-            if isinstance(error, StorageError) and request[0] == "messages":
+            if isinstance(error, StorageError) and type(request) is Deliver:
                 raise
             reply(error)
-        except (TypeError, ValueError, LookupError, AttributeError, OverflowError) as error:
-            reply(BadValue(f"this is not a valid request to a replica: {error}"))
 
     def _answer(self, token: object, answer: Any) -> None:
         if reply := self._unanswered.pop(token, None):
             reply(self._translated(answer) if isinstance(answer, Exception) else answer)
 
-    def _guard(self, work: Callable[[], Any]) -> Any:
+    def _guard(self, work: Callable[[], Any], attempts: int = _ATTEMPTS) -> Any:
         """Run work of the member. After an exception its memory may differ from its disk, so it is closed."""
         try:
             return work()
         except Exception as error:  # see the docstring
-            was_open = self.member is not None
             self.close(clean=False)
             try:
                 expected = self._prepare_reopening(error)
             except OSError as failure:
                 error, expected = failure, False
-            if expected and was_open:
-                self._guard(self._open)
+            if expected and attempts:
+                self._guard(self._open, attempts - 1)
             else:
                 self._fail(error)
         except BaseException:
@@ -176,7 +179,7 @@ class Replica:
                 "its store was recovered from another member", keep_data=False, epoch=error.epoch
             )
         elif is_damage(error):
-            self.directory.renew(f"its table is damaged: {error}", keep_data=False)
+            self.directory.note_damage(error)
         else:
             return isinstance(error, Reopen)
         return True
@@ -186,15 +189,10 @@ class Replica:
         if getattr(self.error, "reason", "") in ("ENOSPC", "EDQUOT"):
             self.directory.keep_reserve(False)
         if str(before) != str(self.error):
-            unexpected = not isinstance(error, LailaError | OSError | sqlite3.Error)
+            unexpected = not isinstance(error, LailaError | OSError | apsw.Error)
             log.warning("a replica is unusable: %s", self.error, exc_info=unexpected and error)
 
     def _translated(self, error: Exception) -> LailaError:
         if isinstance(error, LailaError):
             return error
-        if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL:
-            error = OSError(errno.ENOSPC, str(error))
-        cause = (
-            error if isinstance(error, OSError) else OSError(errno.EIO, f"{type(error).__name__}: {error}")
-        )
-        return storage_error(f"use the replica {self.directory.root}", cause)
+        return storage_error(f"use the replica {self.directory.root}", as_os_error(error))

@@ -1,76 +1,89 @@
-"""The requests that a member answers. docs/reference/replica-service.md has their arguments and answers."""
+"""Answers the requests of `replication.protocol`. docs/reference/replica-service.md describes the answers."""
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Sequence
+import os
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
+import msgspec
+
 from laila.common.keyring import Role
 from laila.errors import BadValue, Busy, HistoryCompacted, MixedReplicas, NotFound, NotLeader
-from laila.replication import timeouts
-from laila.replication.commands import Row, pack
+from laila.replication import protocol, timeouts
+from laila.replication.addresses import check_member_address
+from laila.replication.commands import MAX_PART, Adjust, Operation, Row, check_operations, decode_part, pack
 from laila.replication.member import checks
+from laila.replication.member.clock import bounded
 from laila.replication.member.exchange import Superseded
-from laila.replication.member.host import Host, Reply, Request
+from laila.replication.member.host import Host, Reply
 from laila.replication.member.member import Member
-from laila.replication.member.status import status_of, view_of
-from laila.replication.raft.messages import membership_from_wire
+from laila.replication.member.retention import SNAPSHOT, WRITE, Lease
+from laila.replication.member.status import creation_refusal, status_of, view_of
+from laila.replication.member.tasks import Task
 from laila.replication.storage.history import Change
-from laila.replication.storage.snapshots import Snapshot
-from laila.replication.storage.table import PAGE_BYTES, ROW_OVERHEAD
+from laila.replication.storage.snapshots import Snapshot, snapshot_ended
+from laila.replication.storage.table import PAGE_BYTES, ROW_OVERHEAD, Reader, TableDamaged, size_of
+from laila.replication.storage.values import Values
 
-_OPERATIONS = {
-    Role.READ: (
-        "view status get scan labelled totals next_change changes download check repair "
-        "open_snapshot snapshot_page close_snapshot"
-    ),
-    Role.WRITE: "write upload spread",
-    Role.NODE: "messages fetch value hash scrub skip_to hand_over reconfigure introduce found reset",
-}
-ROLES = {name: role for role, names in _OPERATIONS.items() for name in names.split()}
-"""The least role that may make each request."""
+# Each limit is for one role, so that readers can starve neither writers nor members.
+MAX_TASKS = 64
+"""The most requests that use the disk or other members at once."""
+MAX_POLLS = 10_000
+MAX_SNAPSHOTS = 32
+_PROGRESS = 10 * timeouts.TICK
+"""The seconds after which a request for long work is answered with its progress."""
+
+Rows = Callable[[Reader], Iterable[Row | None]]
 
 
 class Requests:
-    """Dispatches requests to one member, and holds those that wait for something."""
+    """Dispatches requests to one member. A handler answers through `reply`, or returns a task whose result does."""
 
     def __init__(self, member: Member, host: Host) -> None:
         self._member, self._host, self._raft = member, host, member.raft
         self._machine, self._table = member.machine, member.machine.table
-        self._held: list[tuple[Callable[[], bool], float, Callable[[], object]]] = []
-        """Conditions, their deadlines, and what to do when either is reached."""
+        self._tasks, self._retention, self._transfers = member.tasks, member.retention, member.transfers
+        self._handlers = {kind: getattr(self, f"_{kind.__struct_config__.tag}") for kind in protocol.REQUESTS}
+        self._role = Role.NODE
+        """That of the request whose handler is being called."""
+        self._running = Counter[tuple[Role, bool]]()
         self._views: list[tuple[Reply, float]] = []
         self._version = self._view_version()
 
-    def handle(self, request: Request, reply: Reply) -> None:
+    def handle(self, request: protocol.Request, reply: Reply, role: Role) -> None:
         """Answer a request now or later. Raises a LailaError to refuse it."""
-        name, store, *arguments = request
-        own = self._member.directory.identity.store
-        if name not in ROLES:
-            raise BadValue(f"a replica has no operation {name!r}")
-        if store and store != own:
+        own, self._role = self._member.directory.identity.store, role
+        if request.store and request.store != own:
             raise MixedReplicas(f"it belongs to another store ({own[:8]})" if own else "it is blank")
-        getattr(self, f"_{name}")(reply, *arguments)
+        task = self._handlers[type(request)](reply, request)
+        if task is not None:
+            self._start(task, reply, (role, type(request) is protocol.Changes))
 
     def flush(self) -> None:
-        """Answer the held requests whose time has come."""
-        now = self._host.now()
-        if self._held and self._member.between_transactions:
-            held, self._held = self._held, []
-            for condition, deadline, then in held:
-                if condition() or now >= deadline:
-                    then()
-                else:
-                    self._held.append((condition, deadline, then))
+        """Answer the requests for the view whose time has come."""
         version, before = self._view_version(), self._version
-        if self._views and (version != before or self._views[0][1] <= now):
-            view, views = view_of(self._member, self._host, version), self._views
+        if self._views and (version != before or self._views[0][1] <= self._host.now()):
+            now, view, views = self._host.now(), view_of(self._member, self._host, version), self._views
             self._views = [] if version != before else [poll for poll in views if poll[1] > now]
             for reply, _ in views[: len(views) - len(self._views)]:
                 reply(view)
         self._version = version
+
+    def _start(self, task: Task[Any], reply: Reply, kind: tuple[Role, bool]) -> None:
+        def ended(outcome: Any) -> None:
+            self._running[kind] -= 1
+            reply(outcome)
+
+        role, is_poll = kind
+        if self._running[kind] >= (MAX_POLLS if is_poll or role is Role.NODE else MAX_TASKS):
+            task.close()
+            raise Busy("this member is serving too many requests; try again in a moment")
+        self._running[kind] += 1
+        self._tasks.start(task, ended)
 
     def _view_version(self) -> tuple[Any, ...]:
         identity, raft = self._member.directory.identity, self._raft
@@ -83,141 +96,225 @@ class Requests:
             raft.log.membership_index,
         )
 
-    def _when(self, condition: Callable[[], bool], seconds: float, then: Callable[[], object]) -> None:
-        self._held.append((condition, self._host.now() + seconds, then))
-
-    def _at_revision(self, reply: Reply, revision: int, then: Callable[[], object]) -> None:
-        """Continue when this member's table has reached a revision."""
-
-        def reached() -> bool:
-            return self._table.header.revision >= int(revision)
-
-        reached()
-        self._when(
-            reached, timeouts.ANSWER / 2, lambda: then() if reached() else reply(NotLeader("it is behind"))
-        )
+    async def _reach(self, revision: int) -> None:
+        """Continue when this member's table has reached a revision. Raises NotLeader."""
+        if not await self._tasks.until(lambda: self._table.header.revision >= revision, timeouts.ANSWER / 2):
+            raise NotLeader("it is behind")
 
     # -- any member --
 
-    def _messages(self, reply: Reply, sender: Sequence[Any], to: str, messages: Sequence[Any]) -> None:
-        self._member.exchange.receive(reply, sender, to, messages)
+    def _messages(self, reply: Reply, request: protocol.Deliver) -> None:
+        self._member.exchange.receive(reply, request)
 
-    def _view(self, reply: Reply, known: Sequence[Any] | None) -> None:
+    def _view(self, reply: Reply, request: protocol.View) -> None:
         version = self._view_version()
-        if known == version == self._version:
-            self._views.append((reply, self._host.now() + timeouts.LONG_POLL))
-        else:
+        if request.known != version or version != self._version:
             reply(view_of(self._member, self._host, version))
+        elif len(self._views) >= MAX_POLLS:  # the oldest one only has to ask again
+            self._views.pop(0)[0](view_of(self._member, self._host, version))
+            self._view(reply, request)
+        else:
+            self._views.append((reply, self._host.now() + timeouts.LONG_POLL))
 
-    def _status(self, reply: Reply) -> None:
+    def _status(self, reply: Reply, request: protocol.GetStatus) -> None:
         reply(status_of(self._member, self._host))
 
-    def _download(self, reply: Reply, digest: bytes, offset: int, size: int) -> None:
-        self._member.snapshots.renew_all()
-        self._member.transfers.download(reply, digest, offset, size)
+    def _intent(self, reply: Reply, request: protocol.Intent) -> None:
+        raise BadValue("only a node has an intent")
 
-    def _fetch(self, reply: Reply, digest: bytes, size: int) -> None:
-        self._member.transfers.fetch(reply, digest, size)
+    def _download(self, reply: Reply, request: protocol.Download) -> Task[bytes]:
+        return self._transfers.download(request)
 
-    def _value(self, reply: Reply, key: bytes, digest: bytes) -> None:
+    def _pull(self, reply: Reply, request: protocol.Pull) -> Task[Any]:
+        return self._transfers.serve(request)
+
+    def _inspect(self, reply: Reply, request: protocol.Inspect) -> Task[bool]:
+        return self._transfers.inspect(request.digest, request.size)
+
+    async def _fetch(self, reply: Reply, request: protocol.Fetch) -> bool | int:
+        """Return True when this member has the values, or after a while a measure of its progress."""
+
+        async def fetch() -> bool:
+            shortfall = await self._transfers.fetch(lease, values, self._member.sources())
+            if shortfall.values:
+                raise shortfall.error()
+            return True
+
+        lease, values = self._retention.lease(WRITE, request.lease), dict(request.values)
+        await self._in_background(lease, fetch)
+        return values.keys() <= lease.verified.keys() or lease.progress
+
+    def _value(self, reply: Reply, request: protocol.GetValue) -> None:
+        key, digest = request.key, request.digest
         row = self._table.get(key)
         value = (
             row.value if row is not None and row.digest == digest else self._table.history.value(key, digest)
         )
         reply(NotFound("this member does not have the value") if value is None else value)
 
-    def _snapshot_page(self, reply: Reply, id: bytes, after: bytes) -> None:
-        self._host.spawn(partial(self._member.snapshots.get(id).page, bytes(after)), checks.or_fail(reply))
+    async def _hash(self, reply: Reply, request: protocol.GetHash) -> int | None:
+        await self._reach(request.revision)
+        return self._member.agreement.hash_at(request.revision - self._table.header.offset)
 
-    def _close_snapshot(self, reply: Reply, id: bytes) -> None:
-        self._member.snapshots.close(id)
+    async def _check(self, reply: Reply, request: protocol.Check) -> tuple[Row | None, str]:
+        await self._reach(request.revision)
+        row, damage = await checks.check(self._member, request.key)
+        return row and row._replace(value=None), damage
+
+    def _repair(self, reply: Reply, request: protocol.Repair) -> Task[str]:
+        return checks.repair(self._member, request.key)
+
+    def _scrub(self, reply: Reply, request: protocol.Scrub) -> Task[Any]:
+        return checks.scrub(self._member, request.after)
+
+    def _rebuild(self, reply: Reply, request: protocol.Rebuild) -> None:
         reply(None)
+        if request.member == self._raft.id and self._member.directory.identity.store:
+            raise TableDamaged("it differs from that of a majority")
 
-    def _hash(self, reply: Reply, revision: int) -> None:
-        self._at_revision(reply, revision, lambda: reply(self._machine.hashes.get(revision)))
+    async def _in_background(self, lease: Lease, work: Callable[[], Task[bool]]) -> bool:
+        """Begin work for a lease unless it is running, and wait a while. Return whether it has ended, or raise."""
+        if lease.outcome is None:
+            lease.outcome = False
+            self._tasks.start(work(), partial(setattr, lease, "outcome"))
+        await self._tasks.until(lambda: lease.outcome is not False, _PROGRESS)
+        outcome = lease.outcome
+        if outcome is not False:
+            lease.outcome = None
+        if isinstance(outcome, Exception):
+            raise outcome
+        return bool(outcome)
 
-    def _check(self, reply: Reply, key: bytes, revision: int) -> None:
-        self._at_revision(reply, revision, partial(checks.check, self._member, self._host, reply, bytes(key)))
+    # -- snapshots --
 
-    def _repair(self, reply: Reply, key: bytes) -> None:
-        self._at_revision(reply, 0, partial(checks.repair, self._member, self._host, reply, bytes(key)))
+    def _open_snapshot(self, reply: Reply, request: protocol.OpenSnapshot) -> Task[Any]:
+        return self._new_snapshot(request, self._role)
 
-    def _open_snapshot(self, reply: Reply, revision: int) -> None:
+    async def _new_snapshot(self, request: protocol.OpenSnapshot, role: Role) -> tuple[bytes, bytes, Any]:
         """This needs no quorum, because the member that asks may be needed for one."""
+        await self._reach(request.revision)
+        if sum(lease.owner == role for lease in self._retention.snapshots) >= MAX_SNAPSHOTS:
+            raise Busy(
+                f"{MAX_SNAPSHOTS} backups or long reads are using this member already; try again later"
+            )
+        self._member.housekeeping.commit()
+        lease = self._retention.lease(SNAPSHOT, id := os.urandom(16))
+        lease.snapshot, lease.owner = Snapshot(self._table.path), role
+        self._retention.snapshots.append(lease)
+        sessions = lease.snapshot.read(Reader.sessions) if request.with_sessions else ()
+        return id, lease.snapshot.header.pack(), sessions
 
-        def open_snapshot() -> None:
-            self._member.housekeeping.commit()
-            try:
-                reply(self._member.snapshots.add(Snapshot(self._table.path)))
-            except Busy as error:
-                reply(error)
+    def _snapshot(self, id: bytes) -> tuple[Lease, Snapshot]:
+        lease = self._retention.renew(SNAPSHOT, id)
+        if lease is None or lease.snapshot is None:
+            raise snapshot_ended()
+        return lease, lease.snapshot
 
-        self._at_revision(reply, revision, open_snapshot)
+    async def _snapshot_page(self, reply: Reply, request: protocol.SnapshotPage) -> Any:
+        return await self._tasks.run(partial(self._snapshot(request.snapshot)[1].page, request.after))
 
-    def _scrub(self, reply: Reply, id: bytes, after: bytes) -> None:
-        job = partial(checks.scrub_page, self._member.snapshots.get(id), self._member.directory, after)
-        self._host.spawn(job, checks.or_fail(reply))
+    async def _verify(self, reply: Reply, request: protocol.Verify) -> bool:
+        """Return whether the whole table has been verified. Damage closes the member."""
+
+        async def verify() -> bool:
+            await self._tasks.run(snapshot.verify)
+            return True
+
+        lease, snapshot = self._snapshot(request.snapshot)
+        return await self._in_background(lease, verify)
+
+    def _close_snapshot(self, reply: Reply, request: protocol.CloseSnapshot) -> None:
+        self._retention.end(SNAPSHOT, request.snapshot)
+        reply(None)
 
     # -- the leader --
 
-    def _write(self, reply: Reply, transaction: Any, values: Sequence[Any], frees_space: bool) -> None:
-        self._member.lead().write(reply, transaction, values, frees_space)
-
-    def _upload(
-        self, reply: Reply, id: bytes, digest: bytes, size: int, offset: int, piece: bytes, frees_space: bool
-    ) -> None:
+    def _write(self, reply: Reply, request: protocol.Write) -> Task[None] | None:
         leadership = self._member.lead()
-        if not frees_space:
-            leadership.require_room(size - offset)
-        self._member.transfers.upload(reply, id, digest, size, offset, piece)
+        if request.transaction.parts:
+            leadership.require_values(request)
+            return self._write_parts(request)
+        leadership.write(reply, request)
+        return None
 
-    def _spread(self, reply: Reply, digest: bytes, size: int) -> None:
-        self._member.transfers.keep(digest)
-        self._member.lead().spread(reply, self._member.directory.identity.store, digest, size)
+    async def _write_parts(self, request: protocol.Write) -> Any:
+        damaged = await self._tasks.run(partial(_check_parts, self._member.directory.values, request))
+        if damaged is not None:
+            await self._transfers.inspect(damaged, dict(request.values)[damaged])
+            raise NotFound("a part of the transaction is no longer here; send it again")
+        return await self._tasks.answer_of(lambda reply: self._member.lead().write(reply, request))
 
-    def _get(self, reply: Reply, keys: Sequence[bytes], values: bool) -> None:
-        rows = (self._table.get(key, value=values) for key in _all_bytes(*keys))  # evaluated later
-        self._member.lead().read(reply, lambda: _page(rows))
+    def _upload(self, reply: Reply, request: protocol.Upload) -> Task[bool]:
+        self._member.lead().require_room(request.size - request.offset, frees_space=request.frees_space)
+        return self._transfers.upload(request)
 
-    def _scan(self, reply: Reply, start: bytes, end: bytes) -> None:
-        _all_bytes(start, end)
-        self._member.lead().read(reply, lambda: _page(self._table.scan(start, end)))
+    async def _spread(self, reply: Reply, request: protocol.Spread) -> Any:
+        """Return the digests that the leader lacks, or else what `Leadership.spread` answers."""
+        self._member.lead()
+        lease, values = self._retention.lease(WRITE, request.lease), dict(request.values)
+        if lacking := await self._transfers.verify(lease, values):
+            if not lease.verified.keys().isdisjoint(lacking):
+                raise BadValue("a large value has another size than the one that was given")
+            return tuple(lacking)
+        outcome = await self._tasks.answer_of(lambda reply: self._member.lead().spread(reply, request))
+        if outcome is True:
+            lease.spread.update(item for item in values.items() if item[0] in lease.verified)
+        return outcome
 
-    def _labelled(self, reply: Reply, start: bytes, end: bytes, after_key: bytes) -> None:
-        _all_bytes(start, end, after_key)
-        self._member.lead().read(reply, lambda: _page(self._table.labelled(start, end, after_key)))
+    def _get(self, reply: Reply, request: protocol.Get) -> Task[Any] | None:
+        keys, values = request.keys, request.values
+        return self._read(
+            reply, request.snapshot, lambda table: (table.get(key, value=values) for key in keys)
+        )
 
-    def _totals(self, reply: Reply) -> None:
+    def _scan(self, reply: Reply, request: protocol.Scan) -> Task[Any] | None:
+        return self._read(reply, request.snapshot, lambda table: table.scan(request.start, request.end))
+
+    def _labelled(self, reply: Reply, request: protocol.Labelled) -> Task[Any] | None:
+        start, end, after = request.start, request.end, request.after_key
+        return self._read(reply, request.snapshot, lambda table: table.labelled(start, end, after))
+
+    def _read(self, reply: Reply, id: bytes, rows: Rows) -> Task[Any] | None:
+        """Answer with a page of the current table, or of a snapshot."""
+        if not id:
+            self._member.lead().read(reply, lambda: _page(rows(self._table)))
+            return None
+        _, snapshot = self._snapshot(id)
+        return self._tasks.run(
+            lambda: (snapshot.header.revision, snapshot.read(lambda table: _page(rows(table))))
+        )
+
+    def _totals(self, reply: Reply, request: protocol.Totals) -> None:
         self._member.lead().read(reply, lambda: dict(self._table.header.totals))
 
-    def _next_change(self, reply: Reply, keys: Sequence[bytes], after: int | None) -> None:
+    def _next_change(self, reply: Reply, request: protocol.NextChange) -> None:
         def read() -> Change | str | None:
-            rows = {key: self._table.get(key) for key in keys}
-            if after is None:
+            rows = {key: self._table.get(key) for key in request.keys}
+            if request.after is None:
                 return next((Change(key, row.revision, row) for key, row in rows.items() if row), None)
             try:
-                return self._table.history.next_change(rows, int(after))
+                return self._table.history.next_change(rows, request.after)
             except HistoryCompacted as error:
                 return error.message
 
-        _all_bytes(*keys)
         self._member.lead().read(reply, read)
 
-    def _changes(self, reply: Reply, revision: int, wait: bool) -> None:
-        leadership, machine, since = self._member.lead(), self._machine, int(revision)
-        self._when(
+    async def _changes(self, reply: Reply, request: protocol.Changes) -> tuple[int, list[bytes] | None]:
+        leadership, machine, since = self._member.lead(), self._machine, request.revision
+        await self._tasks.until(
             lambda: machine.last_change > since or self._member.leadership is not leadership,
-            timeouts.LONG_POLL if wait else 0.0,
-            lambda: reply((self._table.header.revision, machine.changed_since(since))),
+            timeouts.LONG_POLL if request.wait else 0.0,
         )
+        return self._table.header.revision, machine.changed_since(since)
 
-    def _skip_to(self, reply: Reply, revision: int) -> None:
-        self._member.lead().skip_to(reply, revision)
+    def _skip_to(self, reply: Reply, request: protocol.SkipTo) -> None:
+        self._member.lead().skip_to(reply, request.revision)
 
-    def _reconfigure(self, reply: Reply, index: int, members: Sequence[Any]) -> None:
-        self._member.lead().reconfigure(reply, index, members)
+    def _reconfigure(self, reply: Reply, request: protocol.Reconfigure) -> None:
+        self._check_addresses(member.address for member in request.members)
+        self._member.lead().reconfigure(reply, request.index, request.members)
 
-    def _hand_over(self, reply: Reply) -> None:
+    async def _hand_over(self, reply: Reply, request: protocol.HandOver) -> None:
         others = {member.id for member in self._raft.log.membership}
 
         def attempt() -> bool:
@@ -226,41 +323,46 @@ class Requests:
                 return bool(self._raft.leader_id)
             return not self._member.lead().hand_over(others)
 
-        if self._raft.leader is None or attempt():
-            reply(None)
-        else:
-            self._when(attempt, timeouts.ANSWER / 2, lambda: reply(None))
+        if self._raft.leader is not None and not attempt():
+            await self._tasks.until(attempt, timeouts.ANSWER / 2)
 
     # -- creating and recovering a store --
 
-    def _introduce(self, reply: Reply, addresses: dict[str, str]) -> None:
-        self._member.exchange.routes = dict(addresses)
+    def _introduce(self, reply: Reply, request: protocol.Introduce) -> None:
+        self._check_addresses(request.addresses.values())
+        self._member.exchange.routes = request.addresses
         reply(None)
 
-    def _found(self, reply: Reply, store: str, epoch: int, members: Sequence[Any], revision: int) -> None:
+    def _found(self, reply: Reply, request: protocol.Found) -> None:
         """Make this member's log the store's, with these members, which must all have empty logs."""
-        directory, membership = self._member.directory, membership_from_wire(members)
-        identity = directory.identity
+        directory, identity = self._member.directory, self._member.directory.identity
+        store, epoch, membership = request.founded, request.epoch, request.members
+        self._check_addresses(member.address for member in membership)
         creates = (
-            not self._raft.log.last
-            and not identity.epoch
-            and store == store_id(member.id for member in membership)
+            not self._raft.log.last and not identity.epoch and store == store_id(one.id for one in membership)
         )
-        recovers = store == identity.store and epoch > identity.epoch
+        recovers = store == identity.store != "" and epoch > identity.epoch
         if identity.store not in ("", store) or not (creates or recovers):
             raise MixedReplicas("it belongs to a store already")
         if all(member.id != identity.member for member in membership):
             raise MixedReplicas("its directory has been replaced meanwhile; try again")
+        if creates and (refusal := creation_refusal(self._member, self._host)[0]):
+            raise MixedReplicas(f"no new store is created here, because {refusal}")
         directory.join(store, epoch)
         self._member.exchange.excluded, self._member.exchange.superseded = "", False
-        self._raft.found(membership, pack((self._host.wall(), int(revision), None)))
+        error = 0.0 if request.time is None else self._host.wall() - request.time
+        self._raft.found(membership, pack(Adjust(request.revision, bounded(error))))
         reply(None)
 
-    def _reset(self, reply: Reply, epoch: int) -> None:
-        if not self._member.directory.identity.store or epoch <= self._member.directory.identity.epoch:
-            reply(None)
-            return
-        raise Superseded(epoch)
+    def _reset(self, reply: Reply, request: protocol.Reset) -> None:
+        identity = self._member.directory.identity
+        if identity.store and request.epoch > identity.epoch:
+            raise Superseded(request.epoch)
+        reply(None)
+
+    def _check_addresses(self, addresses: Iterable[str]) -> None:
+        for address in addresses:
+            check_member_address(address, node=bool(self._host.node))
 
 
 def store_id(member_ids: Iterable[str]) -> str:
@@ -268,10 +370,24 @@ def store_id(member_ids: Iterable[str]) -> str:
     return hashlib.sha256(" ".join(sorted(member_ids)).encode()).hexdigest()[:32]
 
 
-def _all_bytes(*values: bytes) -> tuple[bytes, ...]:
-    if not all(type(value) is bytes for value in values):
-        raise BadValue("keys and labels are bytes")
-    return values
+def _check_parts(values: Values, request: protocol.Write) -> bytes | None:
+    """In a job: check the operations in a transaction's parts. Return the digest of a damaged one. Raises BadValue."""
+    sizes, damaged = dict(request.values), list[bytes]()
+
+    def operations() -> Iterator[Operation]:
+        for digest in request.transaction.parts:
+            if sizes[digest] > MAX_PART:
+                raise BadValue(f"a part of a transaction has at most {MAX_PART:,} bytes")
+            if (data := values.read_part(digest)) is None:
+                damaged.append(digest)
+                return
+            try:
+                yield from decode_part(data)
+            except msgspec.DecodeError as error:
+                raise BadValue(f"this is not a valid part of a transaction: {error}") from None
+
+    check_operations(operations(), sizes)
+    return damaged[0] if damaged else None
 
 
 def _page(rows: Iterable[Row | None]) -> tuple[list[Row | None], bool]:
@@ -279,9 +395,7 @@ def _page(rows: Iterable[Row | None]) -> tuple[list[Row | None], bool]:
     page, size = [], 0
     for row in rows:
         page.append(row)
-        size += (
-            ROW_OVERHEAD if row is None else ROW_OVERHEAD + len(row.key) + len(row.value or row.label or b"")
-        )
+        size += ROW_OVERHEAD if row is None else size_of(row)
         if size >= PAGE_BYTES:
             return page, True
     return page, False

@@ -1,48 +1,50 @@
-"""Applies committed entries to the table. Every member gets the same result, so nothing here reads a clock.
+"""Applies committed entries to the table. Every member gets the same result, so no clock decides about a row.
 
-The data of an entry is the leader's time, a revision to skip to or 0, and a transaction or None. Rows expire only in an
-entry without a transaction. Applying is a generator that pauses often, so that a large transaction delays no heartbeat.
+Applying is a generator that pauses often, so that a large transaction delays no heartbeat.
 """
 
 from __future__ import annotations
 
-import hashlib
 import math
 from collections import OrderedDict, deque
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from laila.common.name_rules import is_name
 from laila.replication.commands import (
     ABSENT,
     FILE,
-    MAX_INLINE_VALUE,
     PRESENT,
+    Commit,
+    Expire,
+    IfNotWritten,
+    IfRevision,
     Operation,
+    Put,
     Result,
     Row,
     Status,
     Transaction,
+    decode_command,
+    decode_part,
     pack,
     unpack,
 )
+from laila.replication.member.retention import WRITE, Retention
 from laila.replication.raft.log import Applied
 from laila.replication.raft.messages import LogEntry
-from laila.replication.storage.directory import PUBLISHED
-from laila.replication.storage.table import Table, TableDamaged
+from laila.replication.storage.table import PAGE_BYTES, Table, TableDamaged, put_sessions
 from laila.replication.storage.values import Values
 
 T = TypeVar("T")
 Steps = Generator[None, None, T]
 
 MAX_SESSIONS = 4096
-MAX_KEY = 1 << 17
+MAX_RESULTS = 1 << 16
+"""In all sessions together."""
 _STEP = 500
 """The operations between two pauses."""
 _RECENT_CHANGES = 10_000
-_RECENT_HASHES = 16
-_SUFFIX = PUBLISHED.removeprefix("*").encode()
 
 
 @dataclass(slots=True)
@@ -60,10 +62,10 @@ class Sessions:
 
     def __init__(self, table: Table) -> None:
         self._table = table
-        stored = table.database.execute("SELECT id, state FROM sessions")
-        sessions = [(id, _Session(*unpack(state))) for id, state in stored]
+        sessions = [(id, _Session(*unpack(state))) for id, state in table.sessions()]
         self._sessions = OrderedDict(sorted(sessions, key=lambda pair: pair[1].used))
         self._changed: set[bytes] = set()
+        self._results = sum(len(session.results) for _, session in sessions)
 
     def earlier_result(self, transaction: Transaction, revision: int) -> Result | None:
         """Return the result if the transaction must not run now."""
@@ -82,41 +84,40 @@ class Sessions:
         results = session.results
         while results and (oldest := next(iter(results))) < session.finished:
             del results[oldest]
+            self._results -= 1
         results[transaction.sequence] = result
+        self._results += 1
         self._changed.add(id)
-        if len(self._sessions) > MAX_SESSIONS:
+        while len(self._sessions) > MAX_SESSIONS or self._results > MAX_RESULTS:
             id, expired = self._sessions.popitem(last=False)
+            self._results -= len(expired.results)
             header.session_floor = expired.used
             self._changed.add(id)
 
     def save(self) -> None:
-        execute = self._table.database.execute
+        database = self._table.database
         for id in self._changed:
             if session := self._sessions.get(id):
                 state = session.floor, session.used, session.finished, session.results
-                execute("INSERT OR REPLACE INTO sessions VALUES (?, ?)", (id, pack(state)))
+                put_sessions(database, [(id, pack(state))])
             else:
-                execute("DELETE FROM sessions WHERE id = ?", (id,))
+                database.execute("DELETE FROM sessions WHERE id = ?", (id,))
         self._changed.clear()
 
 
 class StateMachine:
-    """The replicated state of one member.
+    """The replicated state of one member. `wall` dates the versions in its history, which is not replicated.
 
     Attributes:
         next_due: The Unix time at which the next row expires.
         changed_files: The published keys that have changed, and whether each was absent before. The member clears it.
-        released: The digests of large values that may no longer be needed. The member clears it.
-        hashes: The table's hash at the last few transactions without operations, by revision.
         last_change: The revision of the last change of a row, as far as it is known.
     """
 
-    def __init__(self, table: Table, values: Values) -> None:
-        self.table, self._values = table, values
+    def __init__(self, table: Table, values: Values, retention: Retention, wall: Callable[[], float]) -> None:
+        self.table, self._values, self._retention, self._wall = table, values, retention, wall
         self.sessions = Sessions(table)
         self.changed_files: dict[bytes, bool] = {}
-        self.released: set[bytes] = set()
-        self.hashes: dict[int, int] = {}
         self.last_change = self._recent_floor = table.header.revision
         self._recent: deque[tuple[int, bytes]] = deque()
         self.next_due = math.inf
@@ -126,12 +127,17 @@ class StateMachine:
         """Apply the next entry. The table must be neither read nor committed until the generator has ended."""
         header, result = self.table.header, None
         if entry.data:
-            time, skip_to, transaction = unpack(entry.data)
-            header.offset = max(header.offset, skip_to - index)
-            if transaction is None:
-                yield from self._expire(header.offset + index, time)
+            command = decode_command(entry.data)
+            if isinstance(command, Commit):
+                result = yield from self._run(command.transaction, header.offset + index, command.time)
+                if entry.values and result.status == Status.COMMITTED:  # otherwise its client may try again
+                    self._retention.end(WRITE, command.transaction.lease)
+            elif isinstance(command, Expire):
+                yield from self._expire(header.offset + index, command.time)
             else:
-                result = yield from self._run(Transaction(*transaction), entry, header.offset + index, time)
+                header.offset = max(header.offset, command.revision - index)
+                if command.clock_error is not None:
+                    header.clock_error = command.clock_error
         if entry.membership is None:
             header.applied = Applied(index, entry.term, *header.applied[2:])
         else:
@@ -139,7 +145,7 @@ class StateMachine:
         return result
 
     def changed_since(self, revision: int) -> list[bytes] | None:
-        """Return the keys that have changed after a revision, or None if that is no longer known."""
+        """Return the keys that have changed after a revision, or None if they are unknown or too many."""
         if revision < self._recent_floor:
             return None
         keys = set()
@@ -147,89 +153,64 @@ class StateMachine:
             if changed <= revision:
                 break
             keys.add(key)
-        return list(keys)
+        return list(keys) if sum(map(len, keys)) < PAGE_BYTES else None
 
-    def _run(self, transaction: Transaction, entry: LogEntry, revision: int, time: float) -> Steps[Result]:
+    def _run(self, transaction: Transaction, revision: int, time: float) -> Steps[Result]:
         if earlier := self.sessions.earlier_result(transaction, revision):
             return earlier
         if transaction.seen >= revision:
-            status, deleted = Status.ROLLED_BACK, 0
-        elif transaction.parts:
-            status = yield from self._check(self._parts(transaction), dict(entry.values), revision)
-            deleted = 0 if status else (yield from self._write(self._parts(transaction), revision, time))
+            result = Result(Status.ROLLED_BACK, revision)
         else:
-            operations = _operations(transaction.operations)
-            status = yield from self._check(iter(operations), dict(entry.values), revision)
-            deleted = 0 if status else (yield from self._write(iter(operations), revision, time))
-        result = Result(status, revision, deleted)
+            operations = self._parts(transaction) if transaction.parts else transaction.operations
+            result = yield from self._execute(operations, revision, time)
         self.sessions.record(transaction, result)
         return result
 
-    def _parts(self, transaction: Transaction) -> Iterator[Any]:
+    def _parts(self, transaction: Transaction) -> Iterator[Operation]:
         for digest in transaction.parts:
-            try:
-                data = self._values.path(digest).read_bytes()
-            except FileNotFoundError:
-                data = b""
-            if hashlib.sha256(data).digest() != digest:
+            if (data := self._values.read_part(digest)) is None:
                 raise TableDamaged("a part of the next transaction is missing or damaged")
-            yield from _operations(data)
+            yield from decode_part(data)
 
-    def _check(self, operations: Iterator[Any], values: dict[bytes, int], revision: int) -> Steps[Status]:
-        """Evaluate the comparisons, and validate everything: an entry that raised an error would stop all members."""
-        written: set[bytes] = set()
-        count = 0
-        for count, operation in enumerate(operations, 1):
-            match operation:
-                case (Operation.IF_REVISION, bytes(key), int(expected)) if not written:
-                    row = self.table.get(key, value=False)
-                    if expected not in ((ABSENT,) if row is None else (row.revision, PRESENT)):
-                        return Status.FAILED
-                case (Operation.IF_NOT_WRITTEN, bytes(label), int(since)) if not written:
-                    if any(row.revision > since for row in self.table.labelled(label, label + b"\0")):
-                        return Status.FAILED
-                case (Operation.PUT, bytes(key), *fields) if key not in written and _is_put(
-                    key, fields, values
-                ):
-                    written.add(key)
-                case (Operation.DELETE, bytes(key)) if key not in written:
-                    written.add(key)
-                case _:
-                    return Status.INVALID
-            if not count % _STEP:
-                yield
-        if not count:
-            self.hashes = dict([*self.hashes.items(), (revision, self.table.header.hash)][-_RECENT_HASHES:])
-        return Status.COMMITTED
-
-    def _write(self, operations: Iterator[Any], revision: int, time: float) -> Steps[int]:
+    def _execute(self, operations: Iterable[Operation], revision: int, time: float) -> Steps[Result]:
+        """The comparisons come first, so nothing has been written when one of them fails."""
         deleted = 0
         for count, operation in enumerate(operations, 1):
-            if operation[0] == Operation.PUT:
+            if isinstance(operation, Put):
                 self._put(operation, revision, time)
-            elif operation[0] == Operation.DELETE and (row := self.table.get(operation[1])):
-                self._delete(row, revision, time)
+            elif isinstance(operation, IfRevision):
+                row = self.table.get(operation.key, value=False)
+                if operation.revision not in ((ABSENT,) if row is None else (row.revision, PRESENT)):
+                    return Result(Status.FAILED, revision)
+            elif isinstance(operation, IfNotWritten):
+                if self.table.last_write(operation.label) > operation.revision:
+                    return Result(Status.FAILED, revision)
+                yield  # any number of rows may have the label
+            elif row := self.table.get(operation.key):
+                self._delete(row, revision)
                 deleted += 1
             if not count % _STEP:
                 yield
-        return deleted
+        return Result(Status.COMMITTED, revision, deleted)
 
-    def _put(self, operation: Any, revision: int, time: float) -> None:
-        _, key, value, size, digest, label, summary, ttl, keeper, replace = operation
-        old = self.table.get(key)
-        if old is not None and not replace:
+    def _put(self, put: Put, revision: int, time: float) -> None:
+        old = self.table.get(put.key)
+        if old is not None and not put.replace:
             return
-        expires = None if ttl is None else time + ttl
-        self.table.put(Row(key, revision, size, digest, label, summary, expires, keeper, value), old)
-        self._note_change(key, old, revision, time, removed=False)
-        if old is not None and old.label != label:
+        expires = put.expires if put.ttl is None else time + put.ttl
+        row = Row(
+            put.key, revision, put.size, put.digest, put.label, put.summary, expires, put.keeper, put.value
+        )
+        self.table.put(row, old)
+        self._note_change(put.key, old, revision, removed=False)
+        if old is not None and old.label != put.label:
             self._release(old.label)
         if expires is not None:
             self.next_due = min(self.next_due, expires)
 
-    def _delete(self, row: Row, revision: int, time: float) -> None:
+    def _delete(self, row: Row, revision: int) -> None:
         self.table.delete(row)
-        self._note_change(row.key, row, revision, time, removed=True)
+        self._note_change(row.key, row, revision, removed=True)
         self._release(row.label)
 
     def _release(self, label: bytes | None) -> None:
@@ -239,11 +220,11 @@ class StateMachine:
     def _is_kept(self, keeper: bytes | None) -> bool:
         return keeper is not None and next(self.table.labelled(keeper, keeper + b"\0"), None) is not None
 
-    def _note_change(self, key: bytes, old: Row | None, revision: int, time: float, *, removed: bool) -> None:
+    def _note_change(self, key: bytes, old: Row | None, revision: int, *, removed: bool) -> None:
         if old is not None:
-            self.table.history.add(old, revision, time, removed=removed)
+            self.table.history.add(old, revision, self._wall(), removed=removed)
             if old.value is None:
-                self.released.add(old.digest)
+                self._retention.replace(old)
         if key.startswith(FILE):
             self.changed_files.setdefault(key, old is None)
             self.table.database.execute(
@@ -263,7 +244,7 @@ class StateMachine:
             if self._is_kept(row.keeper):
                 self.table.hold(row.key)
             else:
-                self._delete(row, revision, time)
+                self._delete(row, revision)
             if not (count := count + 1) % _STEP:
                 yield
         self._find_next_due()
@@ -271,39 +252,3 @@ class StateMachine:
     def _find_next_due(self) -> None:
         due = self.table.next_due()
         self.next_due = math.inf if due is None else due[0]
-
-
-def _operations(data: bytes) -> tuple[Any, ...]:
-    """Unpack operations. Anything else becomes one invalid operation."""
-    try:
-        operations = unpack(data)
-    except (ValueError, TypeError):
-        operations = None
-    return operations if type(operations) is tuple else (None,)
-
-
-def _is_put(key: bytes, fields: list[Any], values: dict[bytes, int]) -> bool:
-    match fields:
-        case [
-            None | bytes() as value,
-            int(size),
-            bytes(digest),
-            None | bytes(),
-            None | bytes(),
-            None | float() as ttl,
-            None | bytes(),
-            bool(),
-        ] if type(size) is int and 0 < len(key) <= MAX_KEY and (ttl is None or abs(ttl) < 1e12):
-            if key.startswith(FILE) and not _is_file_name(key.removeprefix(FILE)):
-                return False
-            if value is None:
-                return values.get(digest) == size
-            return len(value) == size <= MAX_INLINE_VALUE and hashlib.sha256(value).digest() == digest
-    return False
-
-
-def _is_file_name(name: bytes) -> bool:
-    try:
-        return name.endswith(_SUFFIX) and is_name(name.removesuffix(_SUFFIX).decode())
-    except UnicodeDecodeError:
-        return False

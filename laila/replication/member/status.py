@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from laila.replication import timeouts
+from laila.replication.member.clock import time_bounds
 from laila.replication.member.host import Host
 from laila.replication.member.member import Member
-from laila.replication.states import BEHIND, BLANK, MAX_LAG, NO_QUORUM, OK, REBUILDING, REMOVED
+from laila.replication.states import BEHIND, BLANK, NO_QUORUM, OK, REBUILDING, REMOVED
+from laila.replication.storage import former_members
 
 
 def view_of(member: Member, host: Host, version: tuple[Any, ...] = ()) -> dict[str, Any]:
@@ -31,57 +33,86 @@ def view_of(member: Member, host: Host, version: tuple[Any, ...] = ()) -> dict[s
 
 
 def status_of(member: Member, host: Host) -> dict[str, Any]:
-    raft, exchange, totals = member.raft, member.exchange, member.machine.table.header.totals
+    raft, exchange, header = member.raft, member.exchange, member.machine.table.header
     others = [other for other in raft.log.membership if other.id != raft.id]
     unreachable = {other.address: host.problem(exchange.address_of(other.id)) for other in others}
-    problems = {
-        other.address: exchange.problems.get(other.id) or unreachable[other.address] for other in others
-    }
+    state, reason = state_of(member, host)
+    if state == NO_QUORUM:
+        problems = (
+            (other.address, exchange.problems.get(other.id) or unreachable[other.address]) for other in others
+        )
+        reason += "".join(f"; {address}: {problem}" for address, problem in problems if problem)
     leader = exchange.contacts.get(raft.leader_id)
-    lag = 0 if leader is None else max(0, leader.commit - raft.log.last)
-    state, reason = _state(member, host, lag, {where: why for where, why in problems.items() if why})
     followers = {} if raft.leader is None else raft.leader.followers
+    refusal, former = ("", []) if raft.log.last else creation_refusal(member, host)
     return view_of(member, host) | {
         "state": state,
         "reason": reason,
-        "time": exchange.quorum_time(),
+        "time": time_bounds(exchange, host, header)[1],
         "last_index": raft.log.last,
         "received": member.transfers.received,
         "last_term": raft.log.last_term,
-        "lag": lag,
-        "rows": sum(count for count, _ in totals.values()),
-        "bytes": sum(size for _, size in totals.values()),
+        "lag": 0 if leader is None else max(0, leader.commit - raft.log.last),
+        "rows": sum(count for count, _ in header.totals.values()),
+        "bytes": header.size,
         "room": max(0, member.housekeeping.room),
-        "repairs": member.repairs,
+        "repairs": member.directory.repairs,
+        "missing": len(member.retention.missing),
         "quarantined": sum(1 for _ in member.directory.quarantine.iterdir()),
         "cannot_reach": {address: reason for address, reason in unreachable.items() if reason},
+        "refusal": refusal,
+        "former_members": former,
         "followers": {
             id: {
                 "lag": max(0, raft.log.commit - progress.match),
                 "problem": exchange.problems.get(id) or ("" if progress.active else "it does not answer"),
+                "behind": id in exchange.contacts and exchange.contacts[id].behind,
             }
             for id, progress in followers.items()
         },
     }
 
 
-def _state(member: Member, host: Host, lag: int, problems: dict[str, str]) -> tuple[str, str]:
-    raft = member.raft
+def state_of(member: Member, host: Host) -> tuple[str, str]:
+    """Return the member's state, and unless that is OK the reason. While it is OK, another member may stop."""
+    raft, problem = member.raft, member.catch_up.problem
     own = next((peer for peer in raft.log.membership if peer.id == raft.id), None)
-    led = bool(raft.leader_id) or host.now() - member.led_at < timeouts.ANSWER
+    behind = member.is_behind()
+    led = host.now() - member.lag.heard_at < timeouts.ANSWER
     if not member.directory.identity.store:
         return BLANK, "it belongs to no store"
     if member.exchange.excluded:
         return REMOVED, f"{member.exchange.excluded}; `laila replicas members add` adds it again"
     if own is None or not own.voter:
         if led:
-            return REBUILDING, "it is being rebuilt" + (f"; {member.failure}" if member.failure else "")
+            return REBUILDING, f"it is being rebuilt; {problem}" if problem else "it is being rebuilt"
         return (
             REBUILDING,
             "it waits for a leader to rebuild it; without a majority, run `laila replicas recover`",
         )
     if not led:
         voters = sum(peer.voter for peer in raft.log.membership)
-        details = "".join(f"; {address}: {problem}" for address, problem in problems.items())
-        return NO_QUORUM, f"it reaches no majority of the {voters} members of its store{details}"
-    return (BEHIND, f"it lacks {lag:,} entries of the log") if lag > MAX_LAG else (OK, "")
+        return NO_QUORUM, f"it reaches no majority of the {voters} members of its store"
+    if behind:
+        return (
+            BEHIND,
+            f"it cannot catch up: {problem}" if problem else "it has not applied the latest writes yet",
+        )
+    if lacking := len(member.retention.missing.keys() - member.catch_up.unobtainable):
+        return BEHIND, f"it is fetching {lacking:,} large values that it has lost"
+    return OK, ""
+
+
+def creation_refusal(member: Member, host: Host) -> tuple[str, list[str]]:
+    """Return why no store may be created on a member without a log, or "", and who may have its former store."""
+    directory, since = member.directory, host.now() - timeouts.NO_PROGRESS
+    claimants = [address for address, time in member.exchange.claimants.items() if address and time > since]
+    refusal, known = host.survey()
+    if claimants and not refusal:
+        refusal = f"{claimants[-1]} has its store, and rebuilds it while a majority works"
+    elif directory.identity.orphaned and not refusal:
+        refusal = (
+            f"its identity was destroyed, and its data is in {directory.quarantine}; use an empty directory"
+        )
+    remembered = former_members.read(directory.root, host.advertised)
+    return refusal, sorted({*claimants, *known, *remembered})

@@ -1,30 +1,37 @@
-"""Moves large values and snapshots. Their files are read and written by jobs, so the member's thread never waits.
+"""Moves large values: from a client to the leader, from there to the other members, and back to a client.
 
-A member pulls what it lacks, from any member that has it: a value that a client is about to write, one that an entry
-names, one that is damaged here, or a whole snapshot.
+A member pulls what it lacks from any member that has it: the values that a client is about to write, those that the log
+or a snapshot names, and those that are damaged here. Jobs read and write the files, so the member's thread never waits.
 """
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
-import os
-from collections.abc import Callable, Sequence
+import logging
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from laila.errors import Busy, Corrupt, LailaError, NotFound
-from laila.replication import timeouts
+from laila.common.system.durable_files import sync_directory
+from laila.errors import BadValue, Busy, Corrupt, LailaError, NotFound, StorageError
+from laila.replication import protocol, timeouts
 from laila.replication.commands import Row
-from laila.replication.member.host import Host, Reply
+from laila.replication.member.host import Host
+from laila.replication.member.retention import DOWNLOAD, SNAPSHOT, WRITE, Lease, Retention
+from laila.replication.member.tasks import Tasks
+from laila.replication.protocol import MAX_PIECE, MAX_PIECES
 from laila.replication.storage.directory import Directory
-from laila.replication.storage.snapshots import Snapshot, SnapshotWriter
-from laila.replication.storage.table import Header
-from laila.replication.storage.values import Upload, digest_of
+from laila.replication.storage.values import IncomingValue
 
-MIN_PIECE, MAX_PIECE = 64 << 10, 4 << 20
-_MAX_SNAPSHOTS = 16
+log = logging.getLogger("laila.replication")
+
+MIN_PIECE = 64 << 10
+LOST, NOT_HERE = False, None
+"""In place of a piece: the member needs that value too and has no intact copy; or it merely does not have it."""
+_VERIFY_BYTES = 64 << 20
+"""The bytes of values after which one job of verifying ends."""
 
 
 def next_piece_size(size: int, seconds: float) -> int:
@@ -33,213 +40,274 @@ def next_piece_size(size: int, seconds: float) -> int:
 
 
 @dataclass(slots=True)
-class _Fetch:
-    received: int = 0
-    waiting: list[Reply] = field(default_factory=list)
+class Shortfall:
+    """The values that could not be fetched.
+
+    Attributes:
+        values: The size of each, by digest.
+        lost: Those of them that the first source has lost.
+        failures: The error of each source that has not answered, and so may have some.
+    """
+
+    values: dict[bytes, int]
+    lost: set[bytes] = field(default_factory=set)
+    failures: dict[str, LailaError] = field(default_factory=dict)
+
+    def error(self) -> LailaError:
+        return no_copy(self.failures)
+
+
+def no_copy(failures: Mapping[str, LailaError]) -> LailaError:
+    if not failures:
+        return NotFound("no member has an intact copy of the value")
+    details = "; ".join(f"{address}: {error}" for address, error in failures.items())
+    return Corrupt(f"no member that answers has an intact copy of the value; start the others ({details})")
 
 
 class Transfers:
-    """The large values of one member while they move. `sources` returns the others' addresses, the leader's first.
+    """The large values of one member while they move. `spare` returns the bytes that its disk may still take.
 
     Attributes:
-        in_use: For values that no entry may name yet or any more: the monotonic time until which they are kept.
         received: The bytes that have arrived from other members since the last snapshot began.
     """
 
-    def __init__(self, directory: Directory, host: Host, sources: Callable[[], list[str]]) -> None:
-        self._directory, self._values, self._host, self._sources = directory, directory.values, host, sources
-        self.in_use: dict[bytes, float] = {}
+    def __init__(
+        self, directory: Directory, retention: Retention, tasks: Tasks, host: Host, spare: Callable[[], int]
+    ) -> None:
+        self._directory, self._values, self._retention = directory, directory.values, retention
+        self._tasks, self._host, self._spare = tasks, host, spare
         self.received = 0
-        self._uploads: dict[bytes, tuple[Upload, float]] = {}
-        self._fetches: dict[bytes, _Fetch] = {}
 
-    def upload(self, reply: Reply, id: bytes, digest: bytes, size: int, offset: int, piece: bytes) -> None:
-        """Take the next piece of a client's value. The answer is whether the value is complete."""
-        upload, _ = self._uploads.pop(id, None) or (Upload(self._values, digest, size), 0)
-        if offset != upload.received:
-            upload.discard()
+    # -- for clients --
+
+    async def upload(self, request: protocol.Upload) -> bool:
+        """Take the next piece of a client's value, and return whether the value is complete."""
+        lease, digest = self._retention.lease(WRITE, request.lease), request.digest
+        if lease.workers:  # as when the client has repeated a request
+            raise Busy("the previous piece is still being written")
+        incoming = lease.upload
+        if lease.verified.get(digest) == request.size:
+            return True
+        if not request.offset:
+            if incoming is not None:
+                incoming.discard()
+            incoming = lease.upload = IncomingValue(self._values.temporary(), digest, request.size)
+        elif incoming is None or (incoming.digest, incoming.size) != (digest, request.size):
             raise NotFound("the upload was interrupted; send the value again")
+        if request.offset + len(request.piece) <= incoming.received:
+            return False
+        with self._retention.working_for(lease, {}):
+            try:
+                if request.offset != incoming.received:
+                    raise NotFound("the upload was interrupted; send the value again")
+                if await self._write(lease, [(incoming, request.piece)]):
+                    raise BadValue(f"the bytes of the value {digest.hex()[:16]} do not match its digest")
+            except BaseException:
+                lease.upload = None
+                incoming.discard()
+                raise
+        if incoming.is_complete:
+            lease.upload = None
+        return incoming.is_complete
 
-        def written(complete: Any) -> None:
-            if complete is False:
-                self._uploads[id] = upload, self._deadline()
-            else:
-                upload.discard()
-                self.keep(digest)
-            reply(complete)
-
-        self.keep(digest)
-        self._host.spawn(partial(upload.write, piece), written)
-
-    def download(self, reply: Reply, digest: bytes, offset: int, size: int) -> None:
-        if not self._values.has(digest):
+    async def download(self, request: protocol.Download) -> bytes:
+        """Return a piece of a value, which is kept until its last piece has been read. Raises NotFound."""
+        digest = request.digest
+        self._retention.renew(SNAPSHOT, request.snapshot)
+        try:
+            size = self._values.path(digest).stat().st_size
+        except FileNotFoundError:
+            size = 0
+        piece = None
+        if request.offset < size:
+            with self._retention.working_for(self._retention.lease(DOWNLOAD, digest), {digest: size}):
+                piece = await self._tasks.run(
+                    partial(self._values.read, digest, request.offset, request.size)
+                )
+        if not piece or request.offset + len(piece) >= size:
+            self._retention.end(DOWNLOAD, digest)
+        if not piece:
             raise NotFound(f"this member does not have the value {digest.hex()[:16]}")
-        self.keep(digest)
-        self._host.spawn(partial(self._values.read, digest, offset, min(size, MAX_PIECE)), reply)
+        return piece
 
-    def fetch(self, reply: Reply | None, digest: bytes, size: int) -> None:
-        """Get a value from another member. The answer is True, or after a while the bytes so far."""
-        self.keep(digest)
-        if digest not in self._fetches:
-            if self._values.has(digest):
-                if reply is not None:
-                    reply(True)
-                return
-            self._fetches[digest] = _Fetch()
-            job = partial(self.pull, self._sources(), digest, size)
-            self._host.spawn(job, partial(self._fetched, digest))
-        if reply is not None:
-            self._fetches[digest].waiting.append(reply)
+    # -- for other members --
 
-    def pull(self, sources: Sequence[str], digest: bytes, size: int) -> bool:
-        """In a job: replace a value with an intact copy. Raises NotFound only if every source says it has none."""
-        return bool(self._from_any(sources, partial(self._pull_from, digest=digest, size=size)))
+    async def serve(self, request: protocol.Pull) -> list[bytes | bool | None]:
+        """Return the pieces, with `LOST` or `NOT_HERE` for those that cannot be read."""
 
-    def pull_inline(self, sources: Sequence[str], row: Row) -> bytes:
-        """Like `pull`, for a value in the table, which it returns."""
+        def read() -> list[bytes | None]:
+            return [self._values.read(digest, offset, size) for digest, _, offset, size in request.pieces]
 
-        def ask(source: str) -> bytes:
-            value: bytes = self._host.call(source, ("value", self._store, row.key, row.digest))
-            if hashlib.sha256(value).digest() != row.digest:
-                raise Corrupt("its copy is damaged")
-            return value
+        self._retention.renew(SNAPSHOT, request.snapshot)
+        answer: list[bytes | bool | None] = list(await self._tasks.run(read))
+        for position, (digest, size, _, _) in enumerate(request.pieces):
+            if not answer[position]:
+                answer[position] = LOST if await self.inspect(digest, size) else NOT_HERE
+        return answer
 
-        return bytes(self._from_any(sources, ask))
+    async def inspect(self, digest: bytes, size: int) -> bool:
+        """Verify the file of a value. Return whether this member needs the value, and has no intact copy."""
+        inode = self._values.inode(digest)
+        if inode and await self._tasks.run(partial(self._values.intact_size, digest)) is not None:
+            return False
+        return self._lose(digest, size, inode)
 
-    def keep(self, digest: bytes) -> None:
-        self.in_use[digest] = self._deadline()
+    # -- for this member --
 
-    def tick(self, report: bool) -> None:
-        """Discard abandoned uploads. With `report`, tell those who wait for a value how much of it has arrived."""
-        now = self._host.now()
-        for id in [id for id, (_, deadline) in self._uploads.items() if deadline < now]:
-            self._uploads.pop(id)[0].discard()
-        for digest, fetch in self._fetches.items() if report else ():
-            self.keep(digest)
-            waiting, fetch.waiting = fetch.waiting, []
-            for reply in waiting:
-                reply(fetch.received)
+    async def verify(self, lease: Lease, values: Mapping[bytes, int]) -> dict[bytes, int]:
+        """Have a lease verify the values that are here. Return the others."""
+        inodes = {digest: self._values.inode(digest) for digest in values if digest not in lease.verified}
+        present = deque(digest for digest, inode in inodes.items() if inode)
+
+        def sizes_of(digests: list[bytes]) -> list[int | None]:
+            sizes = [self._values.intact_size(digest) for digest in digests]
+            sync_directory(
+                self._values.directory
+            )  # a killed process may have left a name that is not durable
+            return sizes
+
+        with self._retention.working_for(lease, {digest: values[digest] for digest in present}):
+            while present:
+                batch, total = [], 0
+                while present and total < _VERIFY_BYTES:
+                    batch.append(present.popleft())
+                    total += values[batch[-1]]
+                for digest, size in zip(batch, await self._tasks.run(partial(sizes_of, batch)), strict=True):
+                    if size is None:
+                        self._lose(digest, values[digest], inodes[digest])
+                    elif self._values.inode(digest):
+                        lease.verified[digest] = size
+                        self._retention.found([digest])
+                self._progress(lease, total)
+        return {digest: size for digest, size in values.items() if lease.verified.get(digest) != size}
+
+    async def fetch(
+        self, lease: Lease, values: Mapping[bytes, int], sources: Sequence[str], snapshot: bytes = b""
+    ) -> Shortfall:
+        """Have a lease verify these values, and pull those that are not here. Raises StorageError and OSError.
+
+        `snapshot` is the one that the first source keeps open meanwhile.
+        """
+        with self._retention.working_for(lease, values):
+            shortfall = Shortfall(await self.verify(lease, values))
+            for source in sources:
+                lost = shortfall.lost if source == sources[0] else set()
+                try:
+                    await self._pull(lease, source, shortfall.values, lost, snapshot)
+                except _Unanswered as unanswered:
+                    shortfall.failures[source] = unanswered.error
+                shortfall.values = {
+                    digest: size for digest, size in shortfall.values.items() if digest not in lease.verified
+                }
+        shortfall.lost.intersection_update(shortfall.values)
+        return shortfall
+
+    async def fetch_inline(self, row: Row, sources: Sequence[str]) -> bytes:
+        """Return an intact copy of a value that is in the table. Raises like `no_copy`."""
+        failures = {}
+        for source in sources:
+            try:
+                value: bytes = await self._tasks.ask(
+                    source, protocol.GetValue(self._store, row.key, row.digest)
+                )
+            except NotFound:
+                continue
+            except LailaError as error:
+                failures[source] = error
+                continue
+            if hashlib.sha256(value).digest() == row.digest:
+                return value
+        raise no_copy(failures)
+
+    def require_room(self, size: int) -> None:
+        if size > self._spare():
+            raise StorageError(
+                f"the disk of {self._directory.root} has no room for {size:,} more bytes; enlarge it, or free some",
+                reason="ENOSPC",
+            )
 
     @property
     def _store(self) -> str:
         return self._directory.identity.store
 
-    def _deadline(self) -> float:
-        return self._host.now() + timeouts.NO_PROGRESS
-
-    def _fetched(self, digest: bytes, outcome: Any) -> None:
-        self.keep(digest)
-        for reply in self._fetches.pop(digest).waiting:
-            reply(outcome)
-
-    def _from_any(self, sources: Sequence[str], attempt: Callable[[str], Any]) -> Any:
-        failure: LailaError = NotFound("no member has an intact copy of the value")
-        for source in sources:
-            try:
-                return attempt(source)
-            except (NotFound, Corrupt):
-                continue
-            except LailaError as error:
-                failure = error
-        raise failure
-
-    def _pull_from(self, source: str, digest: bytes, size: int) -> bool:
-        upload, piece_size = Upload(self._values, digest, size), 4 * MIN_PIECE
+    async def _pull(
+        self, lease: Lease, source: str, values: Mapping[bytes, int], lost: set[bytes], snapshot: bytes
+    ) -> None:
+        """Pull what one source has, many small values at once. Add those that it has lost to `lost`."""
+        queue = deque(IncomingValue(self._values.temporary(), *value) for value in values.items())
+        batch, piece_size = list[tuple[IncomingValue, int]](), 4 * MIN_PIECE
         try:
-            while True:
+            while queue:
+                batch = _next_batch(queue, piece_size)
+                self.require_room(sum(incoming.size - incoming.received for incoming, _ in batch))
+                wanted = tuple((one.digest, one.size, one.received, size) for one, size in batch)
                 began = self._host.now()
-                piece = self._host.call(
-                    source, ("download", self._store, digest, upload.received, piece_size)
-                )
+                pieces = await self._ask(source, protocol.Pull(self._store, wanted, snapshot))
                 piece_size = next_piece_size(piece_size, self._host.now() - began)
-                if not piece:
-                    raise Corrupt("its copy is truncated")
-                self.received += len(piece)
-                if upload.write(piece):
-                    return True
-                if fetch := self._fetches.get(digest):
-                    fetch.received = upload.received
+                answered = [(incoming, piece) for (incoming, _), piece in zip(batch, pieces, strict=True)]
+                lost.update(incoming.digest for incoming, piece in answered if piece is LOST)
+                damaged = await self._write(lease, [pair for pair in answered if pair[1]])
+                for incoming, piece in answered:
+                    if piece and not incoming.is_complete:
+                        queue.appendleft(incoming)
+                    else:
+                        incoming.discard()
+                for incoming in damaged:
+                    if await self._ask(source, protocol.Inspect(self._store, incoming.digest, incoming.size)):
+                        lost.add(incoming.digest)
         finally:
-            upload.discard()
+            for incoming in [*(one for one, _ in batch), *(one for one in queue if one.received)]:
+                incoming.discard()
 
-
-class Snapshots:
-    """The snapshots that one member serves, and the one that it receives."""
-
-    def __init__(self, directory: Directory, host: Host, transfers: Transfers) -> None:
-        self._directory, self._host, self._transfers = directory, host, transfers
-        self._open: dict[bytes, tuple[Snapshot, float]] = {}
-        self.receiving = False
-
-    @property
-    def in_use(self) -> bool:
-        """Whether a snapshot may need values that the table no longer has."""
-        return self.receiving or bool(self._open)
-
-    def add(self, snapshot: Snapshot) -> tuple[bytes, bytes, Any]:
-        """Serve a snapshot. Return its id, its header and its sessions."""
-        if len(self._open) >= _MAX_SNAPSHOTS:
-            snapshot.close()
-            raise Busy(
-                f"{_MAX_SNAPSHOTS} backups or rebuilds are reading this member already; try again later"
-            )
-        id = os.urandom(16)
-        self._open[id] = snapshot, self._host.now() + timeouts.NO_PROGRESS
-        return id, snapshot.header.pack(), snapshot.sessions
-
-    def get(self, id: bytes) -> Snapshot:
-        if id not in self._open:
-            raise NotFound(
-                "the snapshot has ended, because its member was restarted or it was not read; try again"
-            )
-        self._open[id] = self._open[id][0], self._host.now() + timeouts.NO_PROGRESS
-        return self._open[id][0]
-
-    def close(self, id: bytes) -> None:
-        if id in self._open:
-            self._open.pop(id)[0].close()
-
-    def expire(self, now: float) -> None:
-        for id in [id for id, (_, deadline) in self._open.items() if deadline < now]:
-            self.close(id)
-
-    def renew_all(self) -> None:
-        """Keep the snapshots while a large value is being read, which may be one of theirs."""
-        for id in self._open:
-            self.get(id)
-
-    def receive(self, sources: Sequence[str]) -> SnapshotWriter:
-        """In a job: copy a snapshot of the first source, with its large values."""
-        store, call = self._directory.identity.store, partial(self._host.call, sources[0])
-        id, header, sessions = call(("open_snapshot", store, 0))
+    async def _ask(self, source: str, request: protocol.Request) -> Any:
         try:
-            writer = SnapshotWriter(self._directory.values.temporary(), Header.unpack(header), sessions)
-            try:
-                after, self._transfers.received = b"", 0
-                while page := call(("snapshot_page", store, id, after)):
-                    writer.add([self._completed(sources, fields) for fields in page])
-                    after = page[-1][0]
-                    self._transfers.received += sum(len(fields[0]) + len(fields[8] or b"") for fields in page)
-                writer.finish()
-            except BaseException:
-                writer.discard()
-                raise
-            return writer
-        finally:
-            with contextlib.suppress(LailaError):
-                call(("close_snapshot", store, id))
+            return await self._tasks.ask(source, request)
+        except LailaError as error:
+            raise _Unanswered(error) from None
 
-    def _completed(self, sources: Sequence[str], fields: Sequence[Any]) -> Sequence[Any]:
-        """Return a row of a page once its value is here and intact, unless it is damaged on all members."""
-        with contextlib.suppress(NotFound):
-            if fields[8] is None:
-                row = Row._make(fields[:9])
-                if digest_of(self._directory.values.path(row.digest)) != row.digest:
-                    self._transfers.pull(sources, row.digest, row.size)
-            elif hashlib.sha256(fields[8]).digest() != fields[3]:
-                return (
-                    *fields[:8],
-                    self._transfers.pull_inline(sources[1:], Row._make(fields[:9])),
-                    *fields[9:],
-                )
-        return fields
+    async def _write(self, lease: Lease, pieces: list[tuple[IncomingValue, bytes]]) -> list[IncomingValue]:
+        """Append pieces, and give the values that they complete to a lease. Return those that are damaged."""
+
+        def write() -> list[bool]:
+            for incoming, piece in pieces:
+                incoming.write(piece)
+            return [incoming.sync() for incoming, _ in pieces]  # the first fsync does most of the work of all
+
+        intact = await self._tasks.run(write) if pieces else []
+        self._progress(lease, sum(len(piece) for _, piece in pieces))
+        complete = [one for (one, _), good in zip(pieces, intact, strict=True) if good and one.is_complete]
+        for incoming in complete:
+            lease.values[incoming.digest] = incoming.size
+            self._retention.add(incoming)
+        if complete:
+            await self._tasks.run(partial(sync_directory, self._values.directory))
+            lease.verified.update(
+                (one.digest, one.size) for one in complete if self._values.inode(one.digest)
+            )
+        return [incoming for (incoming, _), good in zip(pieces, intact, strict=True) if not good]
+
+    def _progress(self, lease: Lease, size: int) -> None:
+        lease.progress += size
+        self.received += size
+
+    def _lose(self, digest: bytes, size: int, inode: int) -> bool:
+        if inode:
+            log.warning("the value %s in %s is damaged", digest.hex()[:16], self._directory.root)
+        return self._retention.lose(digest, size, inode)
+
+
+class _Unanswered(Exception):
+    """The error of another member, as opposed to one of this member's disk."""
+
+    def __init__(self, error: LailaError) -> None:
+        self.error = error
+
+
+def _next_batch(queue: deque[IncomingValue], room: int) -> list[tuple[IncomingValue, int]]:
+    """Take values from the queue, each with the size of its next piece. Only the last one may stay incomplete."""
+    batch = list[tuple[IncomingValue, int]]()
+    while queue and room > 0 and len(batch) < MAX_PIECES:
+        incoming = queue.popleft()
+        batch.append((incoming, max(1, min(room, incoming.size - incoming.received))))
+        room -= batch[-1][1]
+    return batch

@@ -72,13 +72,13 @@ class Leader:
         log = self._log
         return self.successor is None and log.commit >= max(log.membership_index, self.first_index)
 
-    def reconfigure(self, membership: Membership) -> int:
+    def reconfigure(self, membership: Membership, data: bytes = b"") -> int:
         """Append a membership that keeps this voter, and adds or removes at most one other. Return its index."""
         voters = {member.id for member in membership if member.voter}
         assert self.may_reconfigure
         assert self._id in voters
         assert len(voters ^ {self._id, *self._voters}) <= 1
-        self._log.append(self._log.last + 1, [LogEntry(self._term, b"", membership)])
+        self._log.append(self._log.last + 1, [LogEntry(self._term, data, membership)])
         self._adopt(membership)
         return self._log.last
 

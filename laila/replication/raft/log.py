@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from laila.replication.raft.messages import LogEntry, Membership
+from laila.replication.raft.messages import MAX_APPEND_ENTRIES, LogEntry, Membership
 
 
 class Applied(NamedTuple):
@@ -55,9 +55,9 @@ class RaftLog:
         start = first - self.base - 1
         if max_bytes is None:
             return self._entries[start:]
-        end = start
-        while end < len(self._entries) and max_bytes > 0:
-            max_bytes -= len(self._entries[end].data)
+        end, limit = start, min(len(self._entries), start + MAX_APPEND_ENTRIES)
+        while end < limit and max_bytes > 0:
+            max_bytes -= self._entries[end].size
             end += 1
         return self._entries[start:end]
 

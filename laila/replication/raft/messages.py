@@ -3,103 +3,103 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
+
+from msgspec import Meta
+
+from laila.replication.commands import Count, LargeValues, Record, Revision
+
+MAX_MEMBERS = 9
+MAX_APPEND_ENTRIES = 10_000
+
+Id = Annotated[str, Meta(max_length=64)]
+"""Of a member, a store or a node."""
+Address = Annotated[str, Meta(max_length=4096)]
+Term = Revision
 
 
 class MemberInfo(NamedTuple):
     """One member of a store. A member that is not a voter is a learner: it gets the log, and counts in no quorum."""
 
-    id: str
-    address: str
+    id: Id
+    address: Address
     voter: bool = True
 
 
-Membership = tuple[MemberInfo, ...]
+Membership = Annotated[tuple[MemberInfo, ...], Meta(max_length=MAX_MEMBERS)]
 
 
-class LogEntry(NamedTuple):
+class LogEntry(Record, frozen=True):
     """One entry of the log. Raft interprets only `term` and `membership`."""
 
-    term: int
+    term: Term
     data: bytes = b""
+    """A packed command, or nothing."""
     membership: Membership | None = None
-    values: tuple[tuple[bytes, int], ...] = ()
+    values: LargeValues = ()
     """The digest and size of each large value that a member must have before it stores this entry."""
 
+    @property
+    def size(self) -> int:
+        """About its packed size in bytes."""
+        return len(self.data) + 45 * len(self.values)
 
-class VoteRequest(NamedTuple):
-    term: int
+
+class VoteRequest(Record, frozen=True, tag=0):
+    term: Term
     """In a pre-vote, the term that the sender would begin."""
-    last_index: int
-    last_term: int
+    last_index: Count
+    last_term: Term
     pre_vote: bool
     transfer: bool
     """Whether the leader asked for this election."""
 
 
-class VoteResponse(NamedTuple):
-    term: int
+class VoteResponse(Record, frozen=True, tag=1):
+    term: Term
     granted: bool
     pre_vote: bool
 
 
-class AppendRequest(NamedTuple):
-    term: int
-    previous_index: int
-    previous_term: int
-    entries: Sequence[LogEntry]
-    commit: int
+class AppendRequest(Record, frozen=True, tag=2):
+    term: Term
+    previous_index: Count
+    previous_term: Term
+    entries: Annotated[list[LogEntry], Meta(max_length=MAX_APPEND_ENTRIES)]
+    commit: Count
     oldest: bool
     """Whether the leader has no earlier entries, so that a follower whose log does not match needs a snapshot."""
 
 
-class AppendResponse(NamedTuple):
-    term: int
+class AppendResponse(Record, frozen=True, tag=3):
+    term: Term
     accepted: bool
-    position: int
+    position: Count
     """The last index that matches the leader's log; after a refusal, the last one that may."""
 
 
-class Heartbeat(NamedTuple):
-    term: int
-    commit: int
+class Heartbeat(Record, frozen=True, tag=4):
+    term: Term
+    commit: Count
     """At most the index up to which the follower has acknowledged the log."""
-    round: int
-    replicated: int
+    round: Count
+    replicated: Count
     """The index up to which all members have the log."""
 
 
-class HeartbeatResponse(NamedTuple):
-    term: int
-    round: int
+class HeartbeatResponse(Record, frozen=True, tag=5):
+    term: Term
+    round: Count
 
 
-class TimeoutNow(NamedTuple):
-    term: int
+class TimeoutNow(Record, frozen=True, tag=6):
+    term: Term
 
 
 Message = (
     VoteRequest | VoteResponse | AppendRequest | AppendResponse | Heartbeat | HeartbeatResponse | TimeoutNow
 )
-_KINDS: tuple[type[Any], ...] = Message.__args__
-_CODES = {kind: code for code, kind in enumerate(_KINDS)}
 
 
 def membership_from_wire(members: Iterable[Sequence[Any]]) -> Membership:
     return tuple(MemberInfo(*member) for member in members)
-
-
-def entry_from_wire(fields: Sequence[Any]) -> LogEntry:
-    term, data, members, values = fields
-    return LogEntry(term, data, None if members is None else membership_from_wire(members), values)
-
-
-def to_wire(message: Message) -> tuple[int, Message]:
-    return _CODES[type(message)], message
-
-
-def from_wire(code: int, fields: Sequence[Any]) -> Message:
-    message: Message = _KINDS[code](*fields)
-    if type(message) is AppendRequest:
-        return message._replace(entries=[entry_from_wire(entry) for entry in message.entries])
-    return message

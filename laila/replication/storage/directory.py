@@ -2,7 +2,7 @@
 
     NAME.maif               the published values
     .laila/format           the format of the directory
-    .laila/member.json      the identity
+    .laila/member.json      the identity with a checksum, twice
     .laila/lock             held by the one process that uses the directory
     .laila/log/             the log
     .laila/table            the table; SQLite adds table-wal and table-shm
@@ -25,8 +25,8 @@ import os
 import secrets
 import shutil
 import socket
-import sqlite3
 import time
+import zlib
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
@@ -43,20 +43,19 @@ from laila.common.system.durable_files import (
 from laila.common.system.format_file import REPLICA, SHARED, FormatFile, unknown_format
 from laila.common.system.revalidation import SMB
 from laila.errors import StorageError, UnsafeVolume
+from laila.replication.commands import FILE_SUFFIX
 from laila.replication.raft.core import HardState
 from laila.replication.raft.log import RaftLog
-from laila.replication.storage import table
+from laila.replication.storage import pages, snapshots, table
 from laila.replication.storage.table import Header, Table, TableDamaged
 from laila.replication.storage.values import PublishedFiles, Values
 from laila.replication.storage.wal import StoredLog, WriteAheadLog
 
 log = logging.getLogger("laila.replication")
 
-PUBLISHED = "*.maif"
 _TABLE_FILES = ("table-wal", "table-shm", "table")
 _RESERVE_FILE = 512 << 10
 _MIN_RESERVE, _MAX_RESERVE = 2 << 20, 64 << 20
-_DAMAGE_CODES = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +68,7 @@ class Identity:
         inode: That of `.laila`, which a copy does not share.
         place: The directory's path, or its node's address and id.
         initialized: False until the log and the table are those of this id.
+        orphaned: Whether it is blank because its identity was destroyed. No new store is created on it then.
     """
 
     member: str
@@ -77,6 +77,11 @@ class Identity:
     inode: int = 0
     place: str = ""
     initialized: bool = False
+    orphaned: bool = False
+
+    def was_copied_to(self, root: Path) -> bool:
+        """Whether the directory in which this identity was found is not the one in which it was written."""
+        return self.inode != (root / ".laila").stat().st_ino
 
 
 @dataclass(slots=True)
@@ -89,23 +94,23 @@ class Storage:
     log: RaftLog
 
 
-def is_damage(error: BaseException) -> bool:
-    """Whether an error means that the table is damaged, rather than that its disk is unusable for now."""
-    code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-    return isinstance(error, TableDamaged) or code in _DAMAGE_CODES
-
-
 class Directory:
     """A member's directory. Methods that change its content need the lock. All raise OSError."""
 
     def __init__(self, root: Path) -> None:
         self.root, self._metadata = root, root / ".laila"
         self.quarantine, self._incoming = self._metadata / "quarantine", self._metadata / "incoming"
-        self.values = Values(self._metadata / "values", self._incoming)
+        self.values = Values(self._metadata / "values", self._incoming, self.quarantine)
         self.files = PublishedFiles(root, self.values, self.quarantine)
         self._format = FormatFile(root, self._metadata / "format", REPLICA, adopts=(SHARED,))
         self.identity = Identity("")
         self.lock_file = -1
+        self.reserve = _MIN_RESERVE
+        """The bytes of the disk that are kept free for removals."""
+        self.unreadable = ""
+        """If set, what is wrong with a page of the table. The next `open` then copies its rows to a new one."""
+        self.repairs = 0
+        """The number of damaged values and tables that were replaced."""
 
     def create(self) -> None:
         """Create the root if it is missing, unless that is because its disk is not mounted."""
@@ -142,24 +147,20 @@ class Directory:
             raise unknown_format(str(self.root), b"replica 1", REPLICA, "")
 
     def stored_identity(self) -> Identity | None:
-        path = self._metadata / "member.json"
         try:
-            return Identity(**json.loads(path.read_bytes()))
+            data = (self._metadata / "member.json").read_bytes()
         except (FileNotFoundError, NotADirectoryError):
             if not (self._metadata / "table").exists():
                 return None
-        except (ValueError, TypeError):
-            pass
-        raise StorageError(
-            f"{path} is missing or damaged; move {self._metadata} away, and the other members rebuild this one",
-            reason="EBADMSG",
-        )
-
-    def is_copy(self, identity: Identity) -> bool:
-        return identity.inode != self._metadata.stat().st_ino
+            data = b""
+        for copy in (data[: len(data) // 2], data[len(data) // 2 :]):
+            with contextlib.suppress(ValueError, TypeError, LookupError):
+                if _encoded(identity := Identity(**json.loads(copy)["identity"])) == copy:
+                    return identity
+        return Identity("", orphaned=True)
 
     def open(self, place: str) -> Storage:
-        """Open the log and the table. Damaged parts are set aside, and the member then gets a new id."""
+        """Open the log and the table. After an error for which `is_damage` holds, call `note_damage` and try again."""
         self._format.write()
         self._require_own_host()
         for part in ("log", "values", "incoming", "quarantine"):
@@ -167,23 +168,25 @@ class Directory:
         refuse_links(self._metadata, *(self._metadata / part for part in ("log", "values", "incoming")))
         for leftover in self._incoming.iterdir():
             leftover.unlink()
-        if any(self.values.directory.iterdir()):  # a killed process may have added one that is not durable
-            sync_directory(self.values.directory)
-        self.identity = self.stored_identity() or Identity(secrets.token_hex(8))
+        self.identity = self.stored_identity() or Identity("")
+        if self.identity.orphaned and not self.identity.member:
+            log.warning("the member in %s is rebuilt, because its identity is missing or damaged", self.root)
         if self.identity.store and self.identity.place != place:
             mounts.remember(self.root)
-        self._set_identity(inode=self._metadata.stat().st_ino, place=place)
-        try:
-            return self._load()
-        except (TableDamaged, sqlite3.Error) as error:
-            if not is_damage(error):
-                raise
-            self.renew(f"its table is damaged: {error}", keep_data=False)
-            return self._load()
+        member = self.identity.member or secrets.token_hex(8)
+        self._set_identity(member=member, inode=self._metadata.stat().st_ino, place=place)
+        return self._load()
 
     def join(self, store: str, epoch: int) -> None:
-        self._set_identity(store=store, epoch=epoch)
+        self._set_identity(store=store, epoch=epoch, orphaned=False)
         mounts.remember(self.root)
+
+    def note_damage(self, error: Exception) -> None:
+        """Have the next `open` replace the table: from its own rows if that may be possible, or else by a rebuild."""
+        if pages.is_unreadable(error) and not self.unreadable:
+            self.unreadable = str(error)
+        else:
+            self.renew(f"its table is damaged: {error}", keep_data=False)
 
     def renew(self, reason: str, *, keep_data: bool, epoch: int | None = None) -> None:
         """Take a new id. Without `keep_data`, the next `open` moves the log and the table to quarantine."""
@@ -210,7 +213,8 @@ class Directory:
             raise StorageError(f"{self.root} was replaced while it was in use", reason="ESTALE")
         usage = os.fstatvfs(self.lock_file)
         total = usage.f_blocks * usage.f_frsize
-        return usage.f_bavail * usage.f_frsize - max(_MIN_RESERVE, min(total // 16, _MAX_RESERVE)), total
+        self.reserve = max(_MIN_RESERVE, min(total // 16, _MAX_RESERVE))
+        return usage.f_bavail * usage.f_frsize - self.reserve, total
 
     def keep_reserve(self, wanted: bool) -> None:
         """Create or remove the file whose space lets a member remove rows after other programs have filled its disk."""
@@ -251,14 +255,27 @@ class Directory:
 
     def _set_identity(self, **changes: object) -> None:
         identity = replace(self.identity, **changes)  # type: ignore[arg-type]
-        if identity != self.identity:
-            data = json.dumps(asdict(identity)).encode()
-            replace_durably(self._metadata / "member.json", data, None, directory=self._incoming)
-            self.identity = identity
+        path, data = self._metadata / "member.json", 2 * _encoded(identity)
+        if not path.exists() or path.read_bytes() != data:
+            replace_durably(path, data, None, directory=self._incoming)
+        self.identity = identity
+
+    def _salvage(self) -> None:
+        """Raises TableDamaged if rows are lost."""
+        copy = self.values.temporary()
+        if not snapshots.salvage(self._metadata / "table", copy):
+            raise TableDamaged(self.unreadable)
+        log.warning("repaired the table in %s: %s", self.root, self.unreadable)
+        with contextlib.suppress(OSError):  # it is only evidence
+            os.link(self._metadata / "table", self._new_quarantine() / "table")
+        self.install(copy)
+        self.unreadable, self.repairs = "", self.repairs + 1
 
     def _load(self) -> Storage:
         if not self.identity.initialized:
             self._start_empty()
+        elif self.unreadable:
+            self._salvage()
         with contextlib.ExitStack() as undo:
             opened = undo.enter_context(contextlib.closing(Table(self._metadata / "table")))
             wal = undo.enter_context(contextlib.closing(WriteAheadLog(self._metadata / "log")))
@@ -289,10 +306,10 @@ class Directory:
         return stored
 
     def _start_empty(self) -> None:
-        if self.identity.store:
+        if self.identity.store or self.identity.orphaned:
             aside = self._new_quarantine()
             for path in [
-                *self.root.glob(PUBLISHED),
+                *self.root.glob(f"*{FILE_SUFFIX}"),
                 *(self._metadata / n for n in (*_TABLE_FILES, "log", "values")),
             ]:
                 with contextlib.suppress(FileNotFoundError):
@@ -307,8 +324,15 @@ class Directory:
         table.seal(table.create(path), path, Header())
         self.install(path)
         self._set_identity(initialized=True)
+        self.unreadable = ""
 
     def _new_quarantine(self) -> Path:
         path = self.quarantine / f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{secrets.token_hex(4)}"
         make_directory(path, below=self.root)
         return path
+
+
+def _encoded(identity: Identity) -> bytes:
+    """A flipped bit must not change an id, or raise the epoch, which would make all other members drop their data."""
+    fields = asdict(identity)
+    return json.dumps({"identity": fields, "crc32": zlib.crc32(json.dumps(fields).encode())}).encode() + b"\n"

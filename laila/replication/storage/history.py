@@ -5,9 +5,10 @@ The history is not replicated state: each member trims its own, and a snapshot h
 
 from __future__ import annotations
 
-import sqlite3
-from collections.abc import Mapping
-from typing import NamedTuple
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import apsw
 
 from laila.errors import HistoryCompacted
 from laila.replication import timeouts
@@ -48,9 +49,9 @@ class History:
         keeps_values: False while the disk is nearly full.
     """
 
-    def __init__(self, database: sqlite3.Connection) -> None:
-        self._execute = database.execute
-        self._floor, self._emptied = self._execute("SELECT floor, emptied FROM history_state").fetchone()
+    def __init__(self, database: apsw.Connection) -> None:
+        self._execute: Callable[..., Any] = database.execute
+        self._floor, self._emptied = self._execute("SELECT floor, emptied FROM history_state").get
         newest = self._execute("SELECT id + size FROM history ORDER BY id DESC LIMIT 1").fetchone()
         self._end = max(newest[0] if newest else 0, self._emptied)
         self.keeps_values = True
@@ -104,17 +105,17 @@ class History:
     def is_due(self, now: float) -> bool:
         """Whether the oldest version should be trimmed."""
         oldest = self._execute("SELECT time FROM history ORDER BY id LIMIT 1").fetchone()
-        return oldest is not None and oldest[0] < now - timeouts.HISTORY
+        return oldest is not None and not _is_recent(oldest[0], now)
 
     def trim(self, revision: int, now: float) -> list[bytes]:
         """Drop what is beyond the limits, and return the digests of the large values that this released."""
         last, floor = 0, self._floor
-        for id, ended, time in self._execute(
-            "SELECT id, ended, time FROM history ORDER BY id LIMIT ?", (_TRIM_ROWS,)
-        ):
-            if ended > revision - MAX_REVISIONS and time >= now - timeouts.HISTORY:
+        oldest = self._execute("SELECT id, ended, time FROM history ORDER BY id LIMIT ?", (_TRIM_ROWS,))
+        for id, ended, time in oldest:
+            if ended > revision - MAX_REVISIONS and _is_recent(time, now):
                 break
             last, floor = id, ended
+        oldest.close()
         emptied = max(self._emptied, last, self._end - MAX_BYTES * self.keeps_values)
         if (floor, emptied) == (self._floor, self._emptied) and not last:
             return []
@@ -126,3 +127,8 @@ class History:
         self._floor, self._emptied = floor, emptied
         self._execute("UPDATE history_state SET floor = ?, emptied = ?", (floor, emptied))
         return released
+
+
+def _is_recent(time: float, now: float) -> bool:
+    """`time` and `now` are both this member's. One in the future shows that its clock was set back."""
+    return abs(now - time) <= timeouts.HISTORY

@@ -1,100 +1,164 @@
-"""Snapshots: the table at one revision, read page by page while writes go on. Backups, rebuilds and scrubs use them."""
+"""Snapshots: the table at one revision, read page by page while writes go on. Long reads and rebuilds use them."""
 
 from __future__ import annotations
 
 import contextlib
-import math
+import itertools
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
-from laila.errors import Corrupt
+import apsw
+
+from laila.errors import Corrupt, NotFound
 from laila.replication.commands import FILE
-from laila.replication.storage import table
-from laila.replication.storage.table import COLUMNS, INSERT, PAGE_BYTES, ROW_OVERHEAD, Header, TableDamaged
+from laila.replication.storage import pages, table
+from laila.replication.storage.table import (
+    COLUMNS,
+    INSERT,
+    PAGE_BYTES,
+    Header,
+    Reader,
+    TableDamaged,
+)
 
+T = TypeVar("T")
 Page = Sequence[Sequence[Any]]
 """Rows in the order of their keys. Each has the fields of a `Row`, its checksum, and when it is due."""
 
+_SALVAGE_ROWS = 200
 FOREIGN = -1
 """The revision in `unsynced_files` of a key that is new here, so that a file with its name is somebody else's."""
 
 
+def snapshot_ended() -> NotFound:
+    return NotFound(
+        "the snapshot has ended, because its member was restarted, or it was read too slowly for the writes "
+        "meanwhile; try again"
+    )
+
+
 class Snapshot:
-    """The committed state of a table. Thread-safe. Its methods raise TableDamaged and sqlite3.Error."""
+    """The committed state of a table. Thread-safe. Its methods raise like those of `Reader`, and NotFound."""
 
     def __init__(self, path: Path) -> None:
-        self._database = table.connect(path)
-        self._lock = threading.Lock()
-        self._database.execute("BEGIN")
-        self.header = table.read_header(self._database)
-        self.sessions = self._database.execute("SELECT id, state FROM sessions").fetchall()
+        self._reader, self._lock = Reader(path), threading.Lock()
+        self.header = self._reader.header
         self._read_up_to, self._hash = b"", 0
 
-    def page(self, after: bytes, max_value_bytes: float = math.inf) -> Page:
-        """Return the rows after a key; none at the end. Rows that are missing are noticed there."""
-        rows, size, hash = [], 0, 0
-        query = f"SELECT {COLUMNS}, due FROM rows WHERE key > ? ORDER BY key"  # noqa: S608
+    def read(self, query: Callable[[Reader], T]) -> T:
         with self._lock:
-            for fields in self._database.execute(query, (after,)):
-                row = table.verified(fields)
-                rows.append(fields)
-                hash ^= fields[9]
-                size += ROW_OVERHEAD + len(row.key) + len(row.label or b"") + len(row.value or b"")
-                max_value_bytes -= row.size
-                if size >= PAGE_BYTES or max_value_bytes <= 0:
-                    break
-            if after == self._read_up_to and rows:
-                self._read_up_to, self._hash = rows[-1][0], self._hash ^ hash
-            elif after == self._read_up_to and self._hash != self.header.hash:
-                raise TableDamaged("its rows do not match its hash")
-        return rows
+            try:
+                return query(self._reader)
+            except (apsw.InterruptError, apsw.ConnectionClosedError):
+                raise snapshot_ended() from None
 
-    def check_structure(self) -> None:
-        """Verify that the indexes agree with the rows."""
-        with self._lock:
-            (result,) = self._database.execute("PRAGMA integrity_check(1)").fetchone()
-        if result != "ok":
-            raise TableDamaged(result)
+    def page(self, after: bytes) -> Page:
+        """Return the rows after a key; none at the end. Rows that are missing are noticed there."""
+        return self.read(lambda reader: self._page(reader, after))
+
+    def verify(self) -> None:
+        """Read the whole table. Its indexes must agree with its rows, and those with its hash."""
+        if (
+            result := self.read(lambda reader: reader.database.execute("PRAGMA integrity_check(1)").get)
+        ) != "ok":
+            raise pages.PageDamaged(result)
+        after = b""
+        while page := self.page(after):
+            after = page[-1][0]
 
     def close(self) -> None:
-        self._database.interrupt()
+        self._reader.database.interrupt()
         with self._lock:
-            self._database.close()
+            self._reader.database.close()
+
+    def _page(self, reader: Reader, after: bytes) -> Page:
+        rows, size, hash = [], 0, 0
+        query = f"SELECT {COLUMNS}, due FROM rows WHERE key > ? ORDER BY key"  # noqa: S608
+        for fields in reader.database.execute(query, (after,)):
+            size += table.size_of(table.verified(fields))
+            rows.append(fields)
+            hash ^= fields[9]
+            if size >= PAGE_BYTES:
+                break
+        if after == self._read_up_to and rows:
+            self._read_up_to, self._hash = rows[-1][0], self._hash ^ hash
+        elif after == self._read_up_to and self._hash != self.header.hash:
+            raise TableDamaged("its rows do not match its hash")
+        return rows
 
 
 class SnapshotWriter:
-    """Builds a new table at `path` from the pages of another member's snapshot."""
+    """Builds a new table at `path` from pages of rows. Thread-safe."""
 
-    def __init__(self, path: Path, header: Header, sessions: Sequence[Sequence[bytes]]) -> None:
+    def __init__(self, path: Path, header: Header, sessions: Iterable[Sequence[bytes]]) -> None:
         self.path, self.header = path, header
-        self._database = table.create(path)
-        self._database.executemany("INSERT INTO sessions VALUES (?, ?)", sessions)
+        self._database, self._lock = table.create(path), threading.Lock()
+        table.put_sessions(self._database, sessions)
         self._hash = 0
 
     def add(self, page: Page) -> None:
-        for fields in page:
-            self._hash ^= fields[9]
-        self._database.executemany(INSERT, page)
-        files = ((fields[0], FOREIGN) for fields in page if fields[0].startswith(FILE))
-        self._database.executemany("INSERT INTO unsynced_files VALUES (?, ?)", files)
+        with self._lock:
+            for fields in page:
+                self._hash ^= fields[9]
+            self._database.executemany(INSERT, page)
+            files = ((fields[0], FOREIGN) for fields in page if fields[0].startswith(FILE))
+            self._database.executemany("INSERT INTO unsynced_files VALUES (?, ?)", files)
 
     def finish(self) -> None:
         """Make the table durable. Raises Corrupt if it is incomplete."""
-        if self._hash != self.header.hash:
-            raise Corrupt("the snapshot does not match its hash")
-        table.seal(self._database, self.path, self.header)
+        with self._lock:
+            if self._hash != self.header.hash:
+                raise Corrupt("the snapshot does not match its hash")
+            table.seal(self._database, self.path, self.header)
 
     def review_files(self, keys: Iterable[bytes]) -> None:
         """Have these published files checked against the finished table, which may no longer have their keys."""
-        with contextlib.closing(table.connect(self.path)) as database:
-            database.execute("BEGIN")
-            database.executemany(
-                "INSERT OR REPLACE INTO unsynced_files VALUES (?, 0)", ((key,) for key in keys)
-            )
-            database.execute("COMMIT")
+        with contextlib.closing(pages.connect(self.path)) as database:
+            database.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
+            with database:
+                database.executemany(
+                    "INSERT OR REPLACE INTO unsynced_files VALUES (?, 0)", ((key,) for key in keys)
+                )
 
     def discard(self) -> None:
-        self._database.close()
+        if self._lock.acquire(
+            blocking=False
+        ):  # otherwise a job has it, and closes it with its last reference
+            self._database.close(True)
+            self._lock.release()
         self.path.unlink(missing_ok=True)
+
+
+def salvage(damaged: Path, path: Path) -> bool:
+    """Copy the rows of a table with damaged pages to a new one at `path`. Return False unless they are all intact.
+
+    The checksums of the rows prove that, so damage to an index or to the history costs no member. A damaged value is
+    copied as it is, and fetched from another member when it is read. Raises OSError and apsw.Error.
+    """
+    with contextlib.ExitStack() as stack:
+        try:
+            reader = Reader(damaged, verify=False)
+            stack.callback(reader.database.close, True)
+            writer = SnapshotWriter(path, reader.header, reader.sessions())
+            with contextlib.ExitStack() as undo:
+                undo.callback(writer.discard)
+                # `due` has no checksum. A row that its keeper holds is held again by the next expiry.
+                rows = reader.database.execute(f"SELECT {COLUMNS}, expires FROM rows NOT INDEXED")  # noqa: S608
+                while page := list(itertools.islice(rows, _SALVAGE_ROWS)):
+                    writer.add([_salvaged(fields) for fields in page])
+                writer.finish()
+                undo.pop_all()
+        except (TableDamaged, Corrupt, ValueError, TypeError, MemoryError, apsw.Error) as error:
+            if isinstance(error, apsw.FullError | apsw.IOError | apsw.CantOpenError):
+                raise
+            return False
+    return True
+
+
+def _salvaged(fields: Sequence[Any]) -> Sequence[Any]:
+    row = table.verified(fields)
+    if not isinstance(row.value, bytes | None):
+        raise TableDamaged("a value has another type")
+    return fields

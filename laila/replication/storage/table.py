@@ -1,29 +1,32 @@
 """The table: the state that the log's entries have produced, in a SQLite database.
 
 The applied index is part of the same SQLite transaction as the rows. So the table needs no fsync before an answer: what
-a crash takes from it is applied again from the log. Each row has a checksum, and the XOR of all checksums is the hash
-by which members are compared.
+a crash takes from it is applied again from the log. Each page has a checksum (`pages`), so no query gives a wrong
+answer. Each row has one too, and the XOR of those is the hash by which members are compared and copies are verified.
 """
 
 from __future__ import annotations
 
 import contextlib
-import sqlite3
-from collections.abc import Iterator
+import errno
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
+import apsw
+
 from laila.common.system.durable_files import sync_file
 from laila.replication.commands import Row, pack, unpack
 from laila.replication.raft.log import Applied
 from laila.replication.raft.messages import membership_from_wire
-from laila.replication.storage import history
+from laila.replication.storage import history, pages
 
 PAGE_BYTES = 2 << 20
 """The size at which an answer with many rows ends."""
 ROW_OVERHEAD = 150
+CACHE_KIB = 16384
 
 # `due` is `expires`, or NULL while a keeper holds the row.
 _SCHEMA = f"""
@@ -37,7 +40,7 @@ CREATE INDEX rows_by_label ON rows (label, key) WHERE label IS NOT NULL;
 CREATE INDEX rows_by_due ON rows (due, key) WHERE due IS NOT NULL;
 CREATE INDEX rows_held ON rows (keeper) WHERE keeper IS NOT NULL AND due IS NULL;
 CREATE INDEX rows_files ON rows (digest) WHERE value IS NULL;
-CREATE TABLE sessions (id BLOB PRIMARY KEY, state BLOB) WITHOUT ROWID;
+CREATE TABLE sessions (id BLOB PRIMARY KEY, state BLOB, checksum INTEGER) WITHOUT ROWID;
 CREATE TABLE unsynced_files (key BLOB PRIMARY KEY, revision INTEGER) WITHOUT ROWID;
 CREATE TABLE header (state BLOB, checksum INTEGER);
 {history.SCHEMA}
@@ -50,7 +53,31 @@ INSERT = f"INSERT OR REPLACE INTO rows ({COLUMNS}, due) VALUES (?, ?, ?, ?, ?, ?
 
 
 class TableDamaged(Exception):
-    """The table has lost rows, or has wrong ones."""
+    """The table has lost rows, or has wrong ones. Only another member can replace it."""
+
+
+def is_damage(error: BaseException) -> bool:
+    """Whether an error means that a table is damaged, rather than that its disk is unusable for now."""
+    return isinstance(error, TableDamaged) or pages.is_unreadable(error)
+
+
+@contextlib.contextmanager
+def disk_errors() -> Iterator[None]:
+    """Raise the errors of SQLite as OSError, unless they mean damage."""
+    try:
+        yield
+    except apsw.Error as error:
+        if is_damage(error):
+            raise
+        raise as_os_error(error) from error
+
+
+def as_os_error(error: Exception) -> OSError:
+    if isinstance(error, OSError):
+        return error
+    return OSError(
+        errno.ENOSPC if isinstance(error, apsw.FullError) else errno.EIO, f"{type(error).__name__}: {error}"
+    )
 
 
 @dataclass(slots=True)
@@ -61,6 +88,7 @@ class Header:
         offset: The revision of an entry minus its index.
         session_floor: The highest revision at which a session that has expired was used.
         totals: The number and the size of the rows, by the first byte of their keys.
+        clock_error: The seconds by which the clock of the only voter was ahead when it became the only one.
     """
 
     applied: Applied = field(default_factory=Applied)
@@ -68,13 +96,19 @@ class Header:
     hash: int = 0
     session_floor: int = 0
     totals: dict[bytes, tuple[int, int]] = field(default_factory=dict)
+    clock_error: float = 0.0
 
     @property
     def revision(self) -> int:
         return self.offset + self.applied.position
 
+    @property
+    def size(self) -> int:
+        """The bytes of all values."""
+        return sum(size for _, size in self.totals.values())
+
     def pack(self) -> bytes:
-        return pack((self.applied, self.offset, self.hash, self.session_floor, self.totals))
+        return pack((self.applied, self.offset, self.hash, self.session_floor, self.totals, self.clock_error))
 
     @classmethod
     def unpack(cls, data: bytes) -> Header:
@@ -93,60 +127,110 @@ def verified(fields: Any) -> Row:
     return Row._make(fields[:9])
 
 
-def connect(path: Path, mode: str = "rw") -> sqlite3.Connection:
-    return sqlite3.connect(
-        f"{path.as_uri()}?mode={mode}", uri=True, isolation_level=None, check_same_thread=False
+def size_of(row: Row) -> int:
+    """Return about how many bytes a row takes in an answer."""
+    key, _, _, _, label, summary, _, keeper, value = row
+    return (
+        ROW_OVERHEAD
+        + len(key)
+        + len(label or b"")
+        + len(summary or b"")
+        + len(keeper or b"")
+        + len(value or b"")
     )
 
 
-def create(path: Path) -> sqlite3.Connection:
+def create(path: Path) -> apsw.Connection:
     """Create an empty table that is not durable yet, and begin a transaction. Finish it with `seal`."""
-    database = connect(path, "rwc")
-    database.executescript(f"PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; {_SCHEMA} BEGIN;")
+    database = pages.connect(path, create=True)
+    database.execute(f"PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; {_SCHEMA} BEGIN;").fetchall()
     return database
 
 
-def seal(database: sqlite3.Connection, path: Path, header: Header) -> None:
+def seal(database: apsw.Connection, path: Path, header: Header) -> None:
     """Finish a table from `create`, and make it durable."""
     with contextlib.closing(database):
         database.execute("INSERT INTO header VALUES (?, ?)", (state := header.pack(), checksum_of(state)))
         database.execute("UPDATE history_state SET floor = ?", (header.revision,))
         database.execute("COMMIT")
-        database.execute("PRAGMA journal_mode = WAL")
+        database.pragma("journal_mode", "WAL")
     sync_file(path)
 
 
-def read_header(database: sqlite3.Connection) -> Header:
-    state, checksum = database.execute("SELECT state, checksum FROM header").fetchone() or (b"", None)
-    if checksum_of(state) != checksum:
-        raise TableDamaged("its header does not match its checksum")
-    return Header.unpack(state)
+class Reader:
+    """Reads a table in one SQLite transaction. Its methods raise TableDamaged, PageDamaged and apsw.Error."""
 
-
-class Table:
-    """An open table. Changes are in one transaction until `commit`. Methods raise TableDamaged and sqlite3.Error."""
-
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, verify: bool = True) -> None:
         if not path.exists():
             raise TableDamaged("it is missing")
         self.path = path
-        self.database = connect(path)
+        self.database = pages.connect(path, verify=verify)
+        self._execute: Callable[..., Any] = self.database.execute
         try:
-            self.database.executescript(
-                "PRAGMA synchronous = NORMAL; PRAGMA wal_autocheckpoint = 0; PRAGMA secure_delete = OFF;"
-                "PRAGMA cache_size = -16384; PRAGMA temp_store = MEMORY; BEGIN;"
-            )
-            self.header = read_header(self.database)
-            self.history = history.History(self.database)
+            self._begin()
         except BaseException:
-            self.database.close()
+            self.database.close(True)
             raise
-        self._execute = self.database.execute
-        self._saved_header = self.header.pack()
+
+    def _begin(self) -> None:
+        self._execute("BEGIN")
+        state, checksum = self._execute("SELECT state, checksum FROM header").fetchone() or (b"", None)
+        if checksum_of(state) != checksum:
+            raise TableDamaged("its header does not match its checksum")
+        self.header = Header.unpack(state)
 
     def get(self, key: bytes, *, value: bool = True) -> Row | None:
         fields = self._execute(_GET if value else _STAT, (key,)).fetchone()
         return None if fields is None else verified(fields)
+
+    def scan(self, start: bytes, end: bytes) -> Iterator[Row]:
+        """Yield the rows with `start <= key < end` in order, without their values."""
+        return map(verified, self._execute(_SCAN, (start, end)))
+
+    def labelled(self, start: bytes, end: bytes, after_key: bytes = b"") -> Iterator[Row]:
+        """Yield the rows from the label `start` up to before `end`, in order and without their values."""
+        return map(verified, self._execute(_LABELLED, (start, after_key, end)))
+
+    def last_write(self, label: bytes) -> int:
+        """Return the highest revision of the rows with this label, or 0."""
+        query = "SELECT max(revision) FROM rows WHERE label = ? AND label IS NOT NULL"
+        return self._execute(query, (label,)).get or 0
+
+    def large_values(self) -> list[tuple[bytes, int]]:
+        """Return the digest and the size of each value that is a file."""
+        return list(self._execute("SELECT digest, size FROM rows INDEXED BY rows_files WHERE value IS NULL"))
+
+    def keys_with(self, digest: bytes) -> list[bytes]:
+        """Return the keys of the rows that have this large value."""
+        return [
+            key
+            for (key,) in self._execute("SELECT key FROM rows WHERE digest = ? AND value IS NULL", (digest,))
+        ]
+
+    def sessions(self) -> list[tuple[bytes, bytes]]:
+        """Return the id and the packed state of each session."""
+        stored = list(self._execute("SELECT id, state, checksum FROM sessions"))
+        if any(checksum_of((id, state)) != checksum for id, state, checksum in stored):
+            raise TableDamaged("a session does not match its checksum")
+        return [(id, state) for id, state, _ in stored]
+
+
+def put_sessions(database: apsw.Connection, sessions: Iterable[Sequence[bytes]]) -> None:
+    rows = ((id, state, checksum_of((id, state))) for id, state in sessions)
+    database.executemany("INSERT OR REPLACE INTO sessions VALUES (?, ?, ?)", rows)
+
+
+class Table(Reader):
+    """An open table. Changes are in one transaction until `commit`."""
+
+    def _begin(self) -> None:
+        self._execute(
+            "PRAGMA synchronous = NORMAL; PRAGMA checkpoint_fullfsync = ON; PRAGMA wal_autocheckpoint = 0;"
+            f"PRAGMA secure_delete = OFF; PRAGMA cache_size = -{CACHE_KIB}; PRAGMA temp_store = MEMORY"
+        ).fetchall()
+        super()._begin()
+        self.history = history.History(self.database)
+        self._saved_header = self.header.pack()
 
     def put(self, row: Row, replaced: Row | None) -> None:
         if replaced is not None:
@@ -156,14 +240,6 @@ class Table:
     def delete(self, row: Row) -> None:
         self._count(row, -1)
         self._execute("DELETE FROM rows WHERE key = ?", (row.key,))
-
-    def scan(self, start: bytes, end: bytes) -> Iterator[Row]:
-        """Yield the rows with `start <= key < end` in order, without their values."""
-        return map(verified, self._execute(_SCAN, (start, end)))
-
-    def labelled(self, start: bytes, end: bytes, after_key: bytes = b"") -> Iterator[Row]:
-        """Yield the rows from the label `start` up to before `end`, in order and without their values."""
-        return map(verified, self._execute(_LABELLED, (start, after_key, end)))
 
     def next_due(self) -> tuple[float, bytes] | None:
         """Return the time and the key of the row that expires first."""
@@ -178,40 +254,49 @@ class Table:
     def release(self, keeper: bytes) -> bool:
         """Let the rows expire that this label has held, and return whether there were any."""
         query = "UPDATE rows SET due = expires WHERE keeper = ? AND keeper IS NOT NULL AND due IS NULL"
-        return self._execute(query, (keeper,)).rowcount > 0
+        self._execute(query, (keeper,))
+        return self.database.changes() > 0
 
-    def uses(self, digest: bytes) -> bool:
-        """Whether a row or the history has this large value."""
+    def uses(self, digest: bytes, *, history: bool = True) -> bool:
+        """Whether a row has this large value, or else the history."""
         user = self._execute("SELECT 1 FROM rows WHERE digest = ? AND value IS NULL", (digest,)).fetchone()
-        return user is not None or self.history.uses(digest)
+        return user is not None or (history and self.history.uses(digest))
 
-    def commit(self, *, durable: bool, shrink: bool = False) -> bool:
-        """Make the changes visible to other connections, and return whether the files have unused space.
+    def journal_size(self) -> int:
+        """Return the bytes of SQLite's own log."""
+        return Path(f"{self.path}-wal").stat().st_size
 
-        With `shrink`, some of that space is returned to the file system.
-        """
+    def commit(self) -> None:
+        """Make the changes visible to other connections."""
         if (state := self.header.pack()) != self._saved_header:
             self._execute("UPDATE header SET state = ?, checksum = ?", (state, checksum_of(state)))
             self._saved_header = state
+        self._execute("COMMIT; BEGIN")
+
+    def checkpoint(self, *, is_read: bool, shrink: bool) -> bool:
+        """Commit durably, and return whether the files may have unused space. With `shrink`, give some of it back.
+
+        SQLite's log is moved into the database as a whole, or while a snapshot `is_read` not at all. A log that was
+        moved in part, and then loses its end to damage, would mix two states (findings/sqlite-damaged-wal-mixes.sh).
+        """
+        self.commit()
         self._execute("COMMIT")
+        if shrink and not is_read:
+            self._execute("PRAGMA incremental_vacuum(4096)").fetchall()
+        sync_file(f"{self.path}-wal")
         unused = True
-        if shrink:
-            self.database.executescript("PRAGMA incremental_vacuum(4096)")
-        if durable:
-            sync_file(
-                f"{self.path}-wal"
-            )  # SQLite's checkpoint skips its fsync while a snapshot is being read
-            self._execute("PRAGMA busy_timeout = 0")
-            busy, *_ = self._execute(
-                f"PRAGMA wal_checkpoint({'TRUNCATE' if shrink else 'PASSIVE'})"
-            ).fetchone()
-            self._execute("PRAGMA busy_timeout = 5000")
-            unused = not shrink or busy or self._execute("PRAGMA freelist_count").fetchone()[0]
+        if not is_read:
+            self.database.set_busy_timeout(0)  # another program may be reading the table
+            busy, *_ = self._execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()[0]
+            self.database.set_busy_timeout(pages.BUSY_TIMEOUT)
+            unused = not shrink or busy or self._execute("PRAGMA freelist_count").get
         self._execute("BEGIN")
         return bool(unused)
 
-    def close(self) -> None:
-        """Close the database, and discard what was not committed."""
+    def close(self, *, merge: bool = False) -> None:
+        """Close the database, and discard what was not committed. With `merge`, it no longer needs SQLite's log."""
+        with contextlib.suppress(apsw.ConnectionClosedError):
+            self.database.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, int(not merge))
         self.database.close()
 
     def _count(self, row: Row, sign: int) -> int:

@@ -23,70 +23,90 @@ from laila.common.system.durable_files import (
     sync_directory,
 )
 from laila.common.system.mounts import mount_of
-from laila.errors import Corrupt
-from laila.replication.commands import FILE, Row
+from laila.replication.commands import FILE, MAX_PART, Row
 
 READING = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
 _PIECE = 4 << 20
 _DAMAGE = (errno.ENOENT, errno.EIO, errno.ELOOP, errno.EISDIR, errno.EBADMSG)
 
 
-class Upload:
-    """A value that arrives in order, piece by piece. Its methods raise OSError."""
+class IncomingValue:
+    """A value that arrives in order, piece by piece. One job at a time may use it. Its methods raise OSError."""
 
-    def __init__(self, values: Values, digest: bytes, size: int) -> None:
-        self._values, self._digest, self._size = values, digest, size
-        self._path = values.temporary()
-        self._hash = hashlib.sha256()
+    def __init__(self, path: Path, digest: bytes, size: int) -> None:
+        self.path, self.digest, self.size = path, digest, size
         self.received = 0
+        self._discarded = False
 
-    def write(self, piece: Buffer) -> bool:
-        """Append a piece, and return whether the value is complete and durable. Raises Corrupt."""
-        with os.fdopen(open_shared(self._path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC), "ab") as file:
+    @property
+    def is_complete(self) -> bool:
+        return self.received >= self.size
+
+    def write(self, piece: Buffer) -> None:
+        flags = os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC
+        with os.fdopen(
+            os.open(self.path, flags) if self.received else open_shared(self.path, flags), "ab"
+        ) as file:
             file.write(piece)
-            file.flush()
-            fdatasync(file.fileno())  # with much unwritten data, an fsync of the log could wait for seconds
-        self._hash.update(piece)
         self.received += len(piece)
-        if self.received < self._size:
-            return False
-        if self._hash.digest() != self._digest:
-            raise Corrupt(f"the bytes of the value {self._digest.hex()[:16]} do not match its digest")
-        self._values.add(self._path, self._digest)
-        return True
+        if self._discarded:  # while this job was waiting to run
+            self.discard()
+
+    def sync(self) -> bool:
+        """Make the pieces durable. Return False if the value is complete, but the file does not have its digest.
+
+        Each piece is synced, because with much unwritten data an fsync of the log could wait for seconds.
+        """
+        with closing(os.open(self.path, READING)) as descriptor:
+            fdatasync(descriptor)
+        return not self.is_complete or digest_of(self.path) == self.digest
 
     def discard(self) -> None:
+        self._discarded = True
         with contextlib.suppress(OSError):
-            self._path.unlink()
+            self.path.unlink()
 
 
 class Values:
-    """The large values of one member. Thread-safe. Its methods raise OSError."""
+    """The directory of one member's large values, which `member.retention` manages. Its methods raise OSError."""
 
-    def __init__(self, directory: Path, incoming: Path) -> None:
-        self.directory, self._incoming = directory, incoming
-        self._unsynced: set[bytes] = set()
+    def __init__(self, directory: Path, incoming: Path, quarantine: Path) -> None:
+        self.directory, self._incoming, self._quarantine = directory, incoming, quarantine
 
     def path(self, digest: bytes) -> Path:
         return self.directory / digest.hex()
 
-    def has(self, digest: bytes) -> bool:
-        """Whether a value is here, durably."""
-        return self.path(digest).exists() and digest not in self._unsynced
-
-    def add(self, path: Path, digest: bytes) -> None:
-        """Make a durable file the value with this digest."""
-        self._unsynced.add(digest)
-        path.rename(self.path(digest))
-        sync_directory(self.directory)
-        self._unsynced.discard(digest)
+    def inode(self, digest: bytes) -> int:
+        """Return the inode number of a value's file, or 0 if there is none."""
+        try:
+            return self.path(digest).lstat().st_ino
+        except FileNotFoundError:
+            return 0
 
     def digests(self) -> list[bytes]:
         return [bytes.fromhex(path.name) for path in self.directory.glob("[0-9a-f]" * 64)]
 
-    def read(self, digest: bytes, offset: int, size: int) -> bytes:
-        with closing(os.open(self.path(digest), READING)) as descriptor:
-            return os.pread(descriptor, size, offset)
+    def read(self, digest: bytes, offset: int, size: int) -> bytes | None:
+        """Return a piece of a value, or None if its file is missing or unreadable."""
+        try:
+            with closing(os.open(self.path(digest), READING)) as descriptor:
+                return os.pread(descriptor, size, offset)
+        except OSError as error:
+            if error.errno not in _DAMAGE:
+                raise
+            return None
+
+    def read_part(self, digest: bytes) -> bytes | None:
+        """Return a part of a transaction, or None if it is missing or damaged."""
+        data = self.read(digest, 0, MAX_PART)
+        return data if data is not None and hashlib.sha256(data).digest() == digest else None
+
+    def intact_size(self, digest: bytes) -> int | None:
+        """Read a value, and return its size if it has its digest."""
+        with contextlib.suppress(FileNotFoundError):
+            size = self.path(digest).stat().st_size
+            return size if digest_of(self.path(digest)) == digest else None
+        return None
 
     def temporary(self) -> Path:
         """Return an unused path. What is there is removed when the directory is opened again."""
@@ -98,6 +118,18 @@ class Values:
             return self.path(digest).rename(self.temporary())
         except FileNotFoundError:
             return None
+
+    def set_aside(self, digest: bytes) -> None:
+        """Move a damaged file to quarantine, if it exists."""
+        with contextlib.suppress(FileNotFoundError):
+            self.path(digest).rename(self._quarantine / f"{digest.hex()}.{secrets.token_hex(4)}")
+
+    def reuse(self, digests: Iterable[bytes]) -> None:
+        """Link the files of these values from quarantine, so that a rebuild needs no room for a second copy."""
+        for earlier in sorted(self._quarantine.glob("*/values"))[-1:]:
+            for digest in digests:
+                with contextlib.suppress(OSError):  # then it is fetched
+                    os.link(earlier / digest.hex(), self.path(digest))
 
 
 class PublishedFiles:
@@ -125,7 +157,7 @@ class PublishedFiles:
             return
         try:
             os.link(self._values.path(row.digest), temporary)
-        except FileNotFoundError:  # a read or a scrub notices that, and repairs both
+        except FileNotFoundError:  # it is published when the value has been fetched
             return
         except OSError as error:
             if error.errno not in NO_LINKS:

@@ -19,11 +19,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import msgspec
+
 from laila.common.system.durable_files import fdatasync, open_shared, sync_directory
 from laila.common.system.revalidation import drop_pages
-from laila.replication.commands import pack, unpack
+from laila.replication.commands import pack
 from laila.replication.raft.core import HardState
-from laila.replication.raft.messages import LogEntry, entry_from_wire
+from laila.replication.raft.messages import LogEntry
 
 _HEADER = struct.Struct("<8sII")
 _MARK = struct.Struct("<QQ")
@@ -31,6 +33,7 @@ _SEGMENT = re.compile(r"([0-9]{12})-([0-9a-f]{16})")
 _PADDING = bytes(128 << 10)
 """Follows a record that extends its segment. An fsync that changes no file size needs no commit of the journal."""
 _FLAGS = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
+_decode = msgspec.msgpack.Decoder(tuple[HardState, int, int, list[LogEntry], bool]).decode
 
 
 @dataclass(slots=True)
@@ -188,7 +191,7 @@ class WriteAheadLog:
 def _replay(log: StoredLog, segment: _Segment, data: bytes, *, continues: bool) -> str:
     """Add the valid records of a segment to the log. Return what is wrong if they do not fit."""
     while (payload := _payload_at(data, segment.size, segment.salt)) is not None:
-        state, commit, first, entries, new_log = unpack(payload)
+        state, commit, first, entries, new_log = _decode(payload)
         opens = not segment.size
         if new_log or (opens and not continues):
             log.base, log.entries = first - 1, []
@@ -196,8 +199,8 @@ def _replay(log: StoredLog, segment: _Segment, data: bytes, *, continues: bool) 
             return f"entries before {segment.name} are missing"
         elif first <= log.base:
             log.base, log.entries = first - 1, []
-        log.entries[first - log.base - 1 :] = map(entry_from_wire, entries)
-        log.state, log.commit = HardState(*state), commit
+        log.entries[first - log.base - 1 :] = entries
+        log.state, log.commit = state, commit
         segment.size += _HEADER.size + len(payload)
         segment.highest = max(segment.highest, log.last if entries else 0)
     return ""

@@ -25,8 +25,15 @@ _random = random.SystemRandom()
 
 def await_free(client: Client, key: bytes) -> None:
     """Wait until a lease has no holder. Raises LockTimeout if one holder keeps it for the client's timeout."""
-    first, since = None, 0.0
+    first, since, last, renewed = None, 0.0, None, 0.0
     while (row := client.get([key])[0]) is not None:
+        if row != last:
+            last, renewed = row, time.monotonic()
+        elif time.monotonic() - renewed > 2 * timeouts.LEASE:  # a member's wrong clock can delay its expiry
+            batch = Batch()
+            batch.require(key, row.revision)
+            batch.delete(key)
+            client.commit(batch, frees_space=True)
         if first is None or row.value != first.value:
             first, since = row, time.monotonic()
         elif row.revision != first.revision and time.monotonic() - since >= client.timeout:

@@ -6,20 +6,23 @@ save and a rotation of the secret need not read the file.
 
 from __future__ import annotations
 
+import contextlib
 import mmap
 import tempfile
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
+
 from laila.artifacts import Artifact, Signer, TrustSet
 from laila.artifacts.signing import certify
-from laila.artifacts.trust import CertifiedKey, unpack_certificates
+from laila.artifacts.trust import KEY_SIZE, CertifiedKey, unpack_certificates
 from laila.codec import Buffer
 from laila.common.system.durable_files import reported
-from laila.errors import RolledBack
+from laila.errors import ArtifactCorrupt, RolledBack
 from laila.replication.client import Batch, Client, Value
-from laila.replication.commands import FILE, Row, pack, unpack
+from laila.replication.commands import FILE, Row, pack
 
 IN_MEMORY = 16 << 20
 """The size up to which a version is kept in memory. A larger one is in an anonymous file in TMPDIR."""
@@ -43,7 +46,15 @@ class VersionSummary(NamedTuple):
 
     @classmethod
     def in_row(cls, row: Row) -> VersionSummary:
-        return cls(*unpack(row.summary))
+        """Raises ArtifactCorrupt, since whoever may write can put anything there."""
+        try:
+            summary: VersionSummary = msgspec.msgpack.decode(row.summary or b"", type=cls)
+            bytes.fromhex(summary.signer)
+        except (msgspec.DecodeError, ValueError) as error:
+            raise ArtifactCorrupt(
+                f"it was not saved as an artifact ({error}); forget it", path=name_of(row.key)
+            ) from None
+        return summary
 
 
 def key_of(name: str) -> bytes:
@@ -96,7 +107,11 @@ def verified(name: str, data: Buffer, trust: TrustSet | None) -> Artifact:
 
 def certificates(client: Client) -> list[CertifiedKey]:
     """Return the certificates that were issued after their keys had signed."""
-    return unpack_certificates(b"".join(row.summary or b"" for row in client.scan(_CERTIFICATE)))
+    return [
+        pair
+        for data in client.scan(_CERTIFICATE, lambda row: row.summary)
+        for pair in unpack_certificates(data or b"")
+    ]
 
 
 def add_certificates(client: Client, keys: Iterable[bytes], secrets: Sequence[str]) -> int:
@@ -115,10 +130,16 @@ def add_certificates(client: Client, keys: Iterable[bytes], secrets: Sequence[st
 def renew_certificates(client: Client, trust: TrustSet, secrets: Sequence[str]) -> int:
     """Certify the trusted signers of all artifacts under each secret, and return how many needed it."""
     trust.learn(certificates(client))
-    signers = {
-        (bytes.fromhex(summary.signer), summary.certificate)
-        for summary in map(VersionSummary.in_row, client.scan(FILE))
-    }
+    signers = set(filter(None, client.scan(FILE, _signer_of)))
     return add_certificates(
         client, {key for key, certificate in signers if trust.trusts(key, certificate)}, secrets
     )
+
+
+def _signer_of(row: Row) -> tuple[bytes, bytes | None] | None:
+    """A writer whose credential is about to be revoked must not be able to stop that with an invalid row."""
+    with contextlib.suppress(ArtifactCorrupt):
+        summary = VersionSummary.in_row(row)
+        if len(key := bytes.fromhex(summary.signer)) == KEY_SIZE:
+            return key, summary.certificate
+    return None

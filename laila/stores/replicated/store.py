@@ -254,7 +254,7 @@ class ReplicatedStore(Closable):
 
     def names(self) -> list[str]:
         """Return the names of all artifacts, sorted."""
-        return sorted(rows.name_of(row.key) for row in self._client().scan(FILE))
+        return sorted(self._client().scan(FILE, lambda row: rows.name_of(row.key)))
 
     def exists(self, name: str) -> bool:
         """Return whether `load` would find an artifact. Raises BadName."""

@@ -5,6 +5,7 @@ A key that starts with `artifact` is in a `ReplicatedStore`; any other is an ent
 """
 
 import json
+import os
 import re
 import sys
 from functools import cached_property
@@ -13,6 +14,11 @@ from pathlib import Path
 import laila
 from laila.errors import ArtifactNotFound, EntryNotFound
 from laila.maif import create_maif
+
+
+def padding(value):
+    """Every fifth value is a large one, which the members keep as a file."""
+    return os.urandom(0 if value % 5 else 300_000)
 
 
 class Artifacts:
@@ -26,6 +32,7 @@ class Artifacts:
     def write(self, key, value):
         artifact = create_maif("drill")
         artifact.add_text(json.dumps(value))
+        artifact.add_value(padding(value))
         self.store.save(key, artifact)
 
     def read(self, key):
@@ -41,11 +48,11 @@ class Entries:
         return laila.peers[laila.add_peer("laila:7400", failover=True)]
 
     def write(self, key, value):
-        self.cluster.memorize(laila.constant(value, nickname=key), pool="cluster").wait()
+        self.cluster.memorize(laila.constant([value, padding(value)], nickname=key), pool="cluster").wait()
 
     def read(self, key):
         try:
-            return self.cluster.remember(nickname=key, pool="cluster").data
+            return self.cluster.remember(nickname=key, pool="cluster").data[0]
         except EntryNotFound:
             return None
 

@@ -142,7 +142,7 @@ def test_cancel_frees_both_sides() -> None:
     right.feed(b"".join(left.output()))
     left.cancel(1)
     events = right.feed(drained(left))
-    assert wire.BodyReceived(3 * MAX_CHUNK) in events
+    assert wire.BodyReceived(FrameKind.REQUEST_BODY, 1) in events
     assert (left.bodies, right.bodies) == (0, 0)
 
     left.request(b"get")
@@ -155,7 +155,7 @@ def test_cancel_frees_both_sides() -> None:
     left.cancel(2)
     right.feed(drained(left))
     events = left.feed(drained(right))
-    assert wire.BodyReceived(3 * MAX_CHUNK) in events
+    assert wire.BodyReceived(FrameKind.REPLY_BODY, 2) in events
     assert (left.bodies, right.bodies) == (0, 0)
 
 
@@ -171,7 +171,7 @@ def test_cancel_of_an_answer_that_was_sent_already() -> None:
     data = drained(right)
     left.feed(data[:10_000])
     left.cancel(1)
-    assert left.feed(data[10_000:]) == [wire.BodyReceived(100_000)]
+    assert left.feed(data[10_000:]) == [wire.BodyReceived(FrameKind.REPLY_BODY, 1)]
     assert left.bodies == 0
 
 

@@ -17,14 +17,14 @@ import pytest
 import laila
 from laila import Manifest, constant, variable
 from laila.common.keyring import Role
-from laila.errors import AccessDenied, BadValue, ConditionFailed, HistoryCompacted, LailaError, Unreachable
+from laila.errors import AccessDenied, ConditionFailed, HistoryCompacted, LailaError, Unreachable
 from laila.peering.memory_api import MemoryApi
 from laila.peering.transport.authorities import credential
 from laila.pools import ReplicatedPool, replicated
-from laila.replication import remote
-from laila.replication.commands import Operation, pack
+from laila.replication import remote, timeouts
+from laila.replication.client import Batch, Value
 from laila.replication.links import Links
-from laila.replication.member.requests import ROLES
+from laila.stores.replicated.lease import await_free
 from tests.stores.replicated.support import Cluster, artifact, url
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
@@ -191,7 +191,7 @@ def test_a_watch_whose_history_is_gone_says_so(cluster: Cluster, pool: Replicate
 
 def test_idle_waits_send_no_requests(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     def record(node: Any, store: str, request: Any) -> Any:
-        sent.append(request[0])
+        sent.append(request.__struct_config__.tag)
         return submit(node, store, request)
 
     api, other, sent, submit = through(cluster, "direct"), cluster.peer(cluster.members[0]), [], remote.submit
@@ -338,46 +338,32 @@ def test_credentials_limit_what_a_program_may_do(cluster: Cluster) -> None:
     assert (writer["k"], saver.load("plan").texts, len(writer.admin.members())) == (large, ["one"], 3)
 
 
-def test_malformed_requests_harm_nobody(cluster: Cluster, pool: ReplicatedPool) -> None:
-    def terms() -> list[tuple[str, int]]:
-        views = [pool._client.transport.to_member(one, ("view", "", None), 60) for one in cluster.urls]
-        return [(view["id"], view["term"]) for view in views]
+@pytest.mark.parametrize("size", [60_000, 100_000], ids=["several pages", "large values"])
+def test_a_long_list_is_read_at_one_revision(cluster: Cluster, api: MemoryApi, size: int) -> None:
+    names, writer = (
+        [f"layer-{number}" for number in range(40 if size < 1 << 16 else 4)],
+        through(cluster, "direct"),
+    )
 
-    pool["k"] = "kept"
-    leader, _, follower = cluster.by_role(pool.admin)
-    before, links = terms(), Links(cluster.policy(), credential(cluster.secret, Role.WRITE))
-    junk = [None, -1, 1 << 63, float("nan"), "x", b"", b"x" * 32, (b"ek",), ((),), {1: 2}]
-    requests: list[Any] = [None, 1, (), ("get",), ((),), ("unknown", ""), ("get", 1)]
-    for name in (name for name, role in ROLES.items() if role < Role.NODE and name != "changes"):
-        requests += [
-            (name, "", *[value] * count) for value, count in zip(junk * 2, itertools.cycle((1, 2, 3)))
-        ]
-    requests += [
-        ("upload", "", b"id", b"x" * 32, one, 0, two, True)
-        for one, two in zip(junk * 2, [*junk, *[b"x"] * len(junk)], strict=True)
-    ]
-    requests += [("download", "", b"x" * 32, one, one) for one in junk]
-    requests += [("next_change", "", (b"ek",), one) for one in junk] + [
-        ("changes", "", one, False) for one in junk
-    ]
-    requests += [("check", "", b"ek", one) for one in junk] + [("spread", "", b"x" * 32, one) for one in junk]
-    operations = [*junk, *([(code, one, one)] for code in Operation for one in junk)]
-    operations += [
-        [(Operation.IF_REVISION, b"ek", (1 << 64) - 1)],
-        [(Operation.PUT, b"/../x.maif", *[None] * 8)],
-    ]
-    seen = pool._client.seen
-    requests += [("write", "", (os.urandom(16), 1, 1, seen, pack(one), ()), (), True) for one in operations]
-    requests += [("write", "", (b"s", one, one, one, pack([]), ()), (), True) for one in junk]
+    def write(step: int) -> None:
+        writer.memorize([constant([step, name, bytes(size)], nickname=name) for name in names]).wait()
 
-    def send(address: str, request: Any) -> None:
-        with contextlib.suppress(LailaError):
-            links.call(address, request, 60)
+    with repeating(write) as done:
+        while len(done) < amount(8, 100):
+            assert len({value[0] for value in api.remember(names).data}) == 1
 
-    with ThreadPoolExecutor(16) as threads:  # some wait for a revision that never comes
-        for node in (leader, follower):
-            list(threads.map(send, itertools.repeat(url(node)), requests))
-    with pytest.raises(BadValue):
-        links.peer(url(leader)).invoke("replica/store", {}, [b"\xc1"]).wait()
-    assert (pool["k"], pool.admin.compare()["ok"], terms()) == ("kept", True, before)
-    assert not any("a replica is unusable" in node.log_text() for node in cluster.members)
+
+def test_the_lock_of_a_dead_writer_is_taken_over_even_if_it_does_not_expire(
+    pool: ReplicatedPool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A wrong clock can delay its expiry by hours."""
+    monkeypatch.setattr(timeouts, "LEASE", 0.05)
+    batch = Batch()
+    batch.put(b"lock", Value([b"a dead writer"]), ttl=3600.0)
+    pool._client.commit(batch)
+    with ThreadPoolExecutor(1) as thread:
+        try:
+            thread.submit(await_free, pool._client, b"lock").result(60)
+        finally:
+            batch.delete(b"lock")
+            pool._client.commit(batch)

@@ -22,6 +22,7 @@ from laila.pools.replicated import ReplicatedPool
 from laila.replication.admin import revision_floor
 from laila.replication.client import Batch, Client
 from laila.replication.commands import MAX_INLINE_OPERATIONS
+from laila.replication.protocol import ANY, SkipTo
 from laila.stores.replicated import rows
 from laila.stores.replicated.backup.archive import OnProgress, VerifiedBackup, no_progress
 from laila.stores.replicated.rows import VersionSummary
@@ -83,7 +84,7 @@ def restore_backup(
         restore.require_no_conflict()
         _certify_writers(client, backup.summary.writers, trust, secret)
         # The backup's store may have issued any number of revisions after it.
-        client.request("skip_to", max(revision_floor(), backup.summary.revision + 1))
+        client.request(SkipTo(ANY, max(revision_floor(), backup.summary.revision + 1)))
         restore.write_artifacts(client, store)
         restore.write_entries(pool)
     return restore.report

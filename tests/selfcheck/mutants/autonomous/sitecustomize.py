@@ -6,7 +6,7 @@ import broken
 
 
 def is_alone(member):
-    return member.led_at > -math.inf and not member.raft.leader_id
+    return member.lag.heard_at > -math.inf and not member.raft.leader_id
 
 
 @broken.when_imported("laila.replication.member.requests")

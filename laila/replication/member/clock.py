@@ -1,0 +1,38 @@
+"""The store's time: an interval that contains the true time, even if the clocks of a minority are wrong.
+
+A time to live begins at the interval's end, and a row expires when the interval's beginning has reached its deadline.
+So a wrong clock can delay expiry, and never hastens it. With all of three members up, both ends are the middle clock.
+"""
+
+from __future__ import annotations
+
+import math
+
+from laila.replication.member.exchange import Exchange
+from laila.replication.member.host import Host
+from laila.replication.storage.table import Header
+
+_MAX_SECONDS = 1e11
+
+
+def bounded(seconds: float) -> float:
+    """Return a time or a difference that a command can hold, however wrong a clock is."""
+    return max(-_MAX_SECONDS, min(seconds, _MAX_SECONDS))
+
+
+def time_bounds(exchange: Exchange, host: Host, header: Header) -> tuple[float, float]:
+    """Return the earliest and the latest Unix time that it can be."""
+    own, now = host.wall(), host.now()
+    answers, needed = exchange.answers()
+    if not needed:  # the only voter compares its clock with what the others said last
+        earliest, latest = sorted((own, own - header.clock_error))
+        return earliest, latest
+    # Another member has read its clock after it was asked, and before its answer arrived.
+    lower, upper = [own], [own]
+    for asked_at, answered_at, sender in answers:
+        lower.append(sender.time + now - answered_at)
+        upper.append(sender.time + now - asked_at)
+    if len(answers) < needed:
+        return -math.inf, max(upper)
+    # At least one clock of a quorum is right.
+    return sorted(lower)[-needed - 1], sorted(upper)[needed]

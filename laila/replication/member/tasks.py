@@ -1,0 +1,104 @@
+"""Work of a member that has to wait: for its disk, for another member, or for its own state.
+
+A task is a coroutine that runs in the member's thread, so it needs no locks. Only its jobs run elsewhere, and those
+touch nothing but the files that they are given. Closing the member ends all of its tasks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Generator
+from functools import partial
+from typing import Any, TypeVar
+
+from laila.errors import LailaError
+from laila.replication.member.host import Host, Reply
+from laila.replication.protocol import Request
+from laila.replication.storage.table import disk_errors
+
+T = TypeVar("T")
+Task = Coroutine[Any, Any, T]
+
+
+class _Callback:
+    """Suspends a task until the callback that `begin` gets is called, with a result or an exception."""
+
+    def __init__(self, begin: Callable[[Reply], object]) -> None:
+        self._begin = begin
+
+    def __await__(self) -> Generator[Any, Any, Any]:
+        outcome = yield self._begin
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+
+class Tasks:
+    """The tasks of one member."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._running: dict[Task[Any], Reply] = {}
+        self._conditions: list[tuple[Callable[[], object], float, Reply]] = []
+
+    def start(self, task: Task[Any], done: Reply) -> None:
+        """Run a task. `done` gets its result, its LailaError or its OSError. Other errors close the member."""
+        self._running[task] = done
+        self._resume(task, None)
+
+    async def run(self, job: Callable[[], T]) -> T:
+        """Run a function in the background."""
+        result: T = await _Callback(partial(self._host.spawn, disk_errors()(job)))
+        return result
+
+    async def ask(self, address: str, request: Request) -> Any:
+        """Return another member's answer. Raises a LailaError."""
+        return await _Callback(partial(self._host.send, address, request))
+
+    async def answer_of(self, call: Callable[[Reply], object]) -> Any:
+        """Return what a function answers through the `Reply` that it gets, now or later."""
+        answers: list[Any] = []
+        waiting: list[Reply] = []
+        call(lambda answer: waiting.pop()(answer) if waiting else answers.append(answer))
+        return await _Callback(lambda resume: resume(answers[0]) if answers else waiting.append(resume))
+
+    async def until(self, condition: Callable[[], object], seconds: float) -> bool:
+        """Wait for a condition, and return whether it holds. The table may be read then, and by the condition."""
+        deadline = self._host.now() + seconds
+        return bool(await _Callback(lambda resume: self._conditions.append((condition, deadline, resume))))
+
+    async def between_transactions(self) -> None:
+        """Wait until the table may be read."""
+        await self.until(lambda: True, 0.0)
+
+    def check_conditions(self) -> bool:
+        """Resume the tasks whose time has come, and return whether there were any. Only between transactions."""
+        if not self._conditions:
+            return False
+        now, waiting, self._conditions, resumed = self._host.now(), self._conditions, [], False
+        for wait in waiting:
+            condition, deadline, resume = wait
+            if (holds := condition()) or now >= deadline:
+                resumed = True
+                resume(holds)
+            else:
+                self._conditions.append(wait)
+        return resumed
+
+    def close(self) -> None:
+        self._conditions.clear()
+        while self._running:
+            self._running.popitem()[0].close()
+
+    def _resume(self, task: Task[Any], outcome: Any) -> None:
+        if task not in self._running:
+            return
+        try:
+            begin = task.send(outcome)
+        except StopIteration as end:
+            outcome = end.value
+        except (LailaError, OSError) as error:
+            outcome = error
+        else:
+            begin(partial(self._resume, task))
+            return
+        self._running.pop(task)(outcome)

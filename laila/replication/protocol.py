@@ -1,0 +1,356 @@
+"""The requests that a member answers. docs/reference/replica-service.md describes their answers.
+
+Every request passes through `parse` where it arrives, also within one process. So a handler can trust the types and
+bounds of its fields, and checks only what depends on the member's state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated, Any, ClassVar, NamedTuple, Union
+
+import msgspec
+from msgspec import Meta
+
+from laila.codec import Buffer
+from laila.common.keyring import Role
+from laila.errors import BadValue
+from laila.replication.commands import (
+    Count,
+    Digest,
+    Key,
+    LargeValues,
+    Record,
+    Revision,
+    Seconds,
+    Size,
+    Token,
+    Transaction,
+    check_transaction,
+    pack,
+    transaction_in,
+    unpack,
+)
+from laila.replication.raft.messages import MAX_MEMBERS, Address, AppendRequest, Id, Membership, Message
+
+ANY = ""
+"""In place of a store's id: whichever store the member belongs to."""
+MAX_REQUEST = 8 << 20
+MAX_PIECE = 4 << 20
+"""The most bytes of large values in one request or answer."""
+MAX_KEYS = 2000
+MAX_PIECES = 256
+
+Bound = Annotated[bytes, Meta(max_length=(1 << 18) + 1)]
+"""A place in the order of keys or labels."""
+PieceSize = Annotated[int, Meta(ge=1, le=MAX_PIECE)]
+Messages = Annotated[list[Message], Meta(max_length=1000)]
+
+
+class Request(Record, frozen=True):
+    """A request to a member of `store`. `role` is the least one that may make it."""
+
+    role: ClassVar[Role] = Role.NODE
+
+    store: Id
+
+    def check(self) -> None:
+        """Check what the types cannot express. Raises BadValue."""
+
+
+# -- reading --
+
+
+class ReadRequest(Request, frozen=True):
+    role = Role.READ
+
+
+class View(ReadRequest, frozen=True, tag="view"):
+    known: tuple[Id, Id, Count, Count, Id, Count] | None = None
+
+
+class GetStatus(ReadRequest, frozen=True, tag="status"):
+    pass
+
+
+class Get(ReadRequest, frozen=True, tag="get"):
+    keys: Annotated[tuple[Key, ...], Meta(max_length=MAX_KEYS)]
+    values: bool
+    snapshot: Token = b""
+
+
+class Scan(ReadRequest, frozen=True, tag="scan"):
+    start: Bound
+    end: Bound
+    snapshot: Token = b""
+
+
+class Labelled(ReadRequest, frozen=True, tag="labelled"):
+    start: Bound
+    end: Bound
+    after_key: Bound
+    snapshot: Token = b""
+
+
+class Totals(ReadRequest, frozen=True, tag="totals"):
+    pass
+
+
+class NextChange(ReadRequest, frozen=True, tag="next_change"):
+    keys: Annotated[tuple[Key, ...], Meta(min_length=1, max_length=8)]
+    after: Count | None
+
+
+class Changes(ReadRequest, frozen=True, tag="changes"):
+    revision: Count
+    wait: bool
+
+
+class Download(ReadRequest, frozen=True, tag="download"):
+    digest: Digest
+    offset: Size
+    size: PieceSize
+    snapshot: Token = b""
+
+
+class Check(ReadRequest, frozen=True, tag="check"):
+    key: Key
+    revision: Count
+
+
+class Repair(ReadRequest, frozen=True, tag="repair"):
+    key: Key
+
+
+class OpenSnapshot(ReadRequest, frozen=True, tag="open_snapshot"):
+    revision: Count
+    with_sessions: bool = False
+
+
+class SnapshotPage(ReadRequest, frozen=True, tag="snapshot_page"):
+    snapshot: Token
+    after: Bound
+
+
+class CloseSnapshot(ReadRequest, frozen=True, tag="close_snapshot"):
+    snapshot: Token
+
+
+# -- writing --
+
+
+class WriteRequest(Request, frozen=True):
+    role = Role.WRITE
+
+
+class Upload(WriteRequest, frozen=True, tag="upload"):
+    lease: Token
+    digest: Digest
+    size: Size
+    offset: Size
+    piece: Annotated[bytes, Meta(min_length=1, max_length=MAX_PIECE)]
+    frees_space: bool
+
+    def check(self) -> None:
+        if self.offset + len(self.piece) > self.size:
+            raise BadValue("this piece reaches beyond the end of its value")
+
+
+class Spread(WriteRequest, frozen=True, tag="spread"):
+    lease: Token
+    values: LargeValues
+
+
+class Write(WriteRequest, frozen=True, tag="write"):
+    transaction: Transaction
+    values: LargeValues
+    frees_space: bool
+
+    def check(self) -> None:
+        check_transaction(self.transaction, self.values)
+
+
+# -- between members, and for operators --
+
+
+class Sender(Record, frozen=True):
+    """What a member tells the others about itself.
+
+    Attributes:
+        address: Its address in its membership.
+        room: The bytes that it can still store.
+        time: Its Unix time.
+        last: The index at which its log ends.
+        hash: That of its table, at the index `applied`.
+        behind: Whether it has not caught up.
+        stuck: Whether it cannot, because its disk is full.
+    """
+
+    store: Id
+    epoch: Revision
+    id: Id
+    address: Address
+    advertised: Address
+    node: Id
+    room: int
+    time: Seconds
+    commit: Count
+    last: Count
+    applied: Count
+    hash: Annotated[int, Meta(ge=-1 << 63, le=(1 << 63) - 1)]
+    behind: bool
+    stuck: bool
+
+
+class Delivered(NamedTuple):
+    """The answer to `Deliver`. `excluded_at` is the index of a committed membership that lacks the asker, or 0."""
+
+    sender: Sender
+    messages: Messages
+    excluded_at: Count
+
+
+class Deliver(Request, frozen=True, tag="messages"):
+    sender: Sender
+    to: Id
+    messages: Messages
+
+    def check(self) -> None:
+        for message in self.messages:
+            for entry in message.entries if type(message) is AppendRequest else ():
+                if entry.membership is not None:
+                    _check_members(entry.membership)
+                if transaction := transaction_in(entry.data):
+                    check_transaction(transaction, entry.values)
+
+
+class Fetch(Request, frozen=True, tag="fetch"):
+    lease: Token
+    values: LargeValues
+
+
+class Pull(Request, frozen=True, tag="pull"):
+    """`pieces` has the digest, the size of the value, the offset and the size of each."""
+
+    pieces: Annotated[tuple[tuple[Digest, Size, Size, PieceSize], ...], Meta(max_length=MAX_PIECES)]
+    snapshot: Token = b""
+
+    def check(self) -> None:
+        if sum(size for *_, size in self.pieces) > MAX_PIECE:
+            raise BadValue(f"the pieces of one request have at most {MAX_PIECE:,} bytes")
+
+
+class Inspect(Request, frozen=True, tag="inspect"):
+    digest: Digest
+    size: Size
+
+
+class GetValue(Request, frozen=True, tag="value"):
+    key: Key
+    digest: Digest
+
+
+class GetHash(Request, frozen=True, tag="hash"):
+    revision: Count
+
+
+class Scrub(Request, frozen=True, tag="scrub"):
+    after: Bound
+
+
+class Verify(Request, frozen=True, tag="verify"):
+    snapshot: Token
+
+
+class Rebuild(Request, frozen=True, tag="rebuild"):
+    member: Id
+
+
+class SkipTo(Request, frozen=True, tag="skip_to"):
+    revision: Revision
+
+
+class HandOver(Request, frozen=True, tag="hand_over"):
+    pass
+
+
+class Reconfigure(Request, frozen=True, tag="reconfigure"):
+    index: Count
+    members: Membership
+
+    def check(self) -> None:
+        _check_members(self.members)
+
+
+class Introduce(Request, frozen=True, tag="introduce"):
+    addresses: Annotated[dict[Id, Address], Meta(max_length=MAX_MEMBERS)]
+
+
+class Found(Request, frozen=True, tag="found"):
+    founded: Id
+    epoch: Revision
+    members: Membership
+    revision: Revision
+    time: Seconds | None = None
+
+    def check(self) -> None:
+        _check_members(self.members)
+
+
+class Reset(Request, frozen=True, tag="reset"):
+    epoch: Revision
+
+
+class Intent(Request, frozen=True, tag="intent"):
+    """The node answers this one, not its member."""
+
+    clients: Annotated[tuple[Id, ...], Meta(max_length=1 << 16)]
+
+
+REQUESTS: tuple[type[Request], ...] = (
+    View, GetStatus, Get, Scan, Labelled, Totals, NextChange, Changes, Download, Check, Repair, OpenSnapshot,
+    SnapshotPage, CloseSnapshot, Upload, Spread, Write, Deliver, Fetch, Pull, Inspect, GetValue, GetHash, Scrub,
+    Verify, Rebuild, SkipTo, HandOver, Reconfigure, Introduce, Found, Reset, Intent,
+)  # fmt: skip
+_decode = msgspec.msgpack.Decoder[Request](Union[REQUESTS]).decode  # noqa: UP007  # `|` takes no tuple
+_decode_delivered = msgspec.msgpack.Decoder(Delivered).decode
+
+
+def parse(data: Buffer) -> Request:
+    """Decode and validate a request. Raises BadValue."""
+    try:
+        if len(data) > MAX_REQUEST:
+            raise ValueError(f"it has more than {MAX_REQUEST:,} bytes")
+        request: Request = _decode(data)
+        request.check()
+    except BadValue:
+        raise
+    except (msgspec.DecodeError, ValueError) as error:
+        raise BadValue(
+            f"this is not a valid request to a replica: {error!s:.200}; see docs/reference/replica-service.md"
+        ) from None
+    return request
+
+
+def validated(request: object) -> Request:
+    """Return a request of this process as it would arrive over a link. Raises BadValue."""
+    return parse(encoded(request))
+
+
+def encoded(request: object) -> bytes:
+    """Raises BadValue."""
+    try:
+        return pack(request)
+    except (ValueError, TypeError, OverflowError) as error:
+        raise BadValue(f"this is not a valid request to a replica: {error}") from None
+
+
+def answer_decoder(request: Request) -> Callable[[Buffer], Any]:
+    """Return the function that decodes the answer to a request."""
+    return _decode_delivered if type(request) is Deliver else unpack
+
+
+def _check_members(members: Membership) -> None:
+    ids, addresses = {member.id for member in members}, {member.address for member in members}
+    if not len(ids - {""}) == len(addresses) == len(members) or not any(member.voter for member in members):
+        raise BadValue(f"a store needs 1 to {MAX_MEMBERS} members, each with its own directory and address")

@@ -1,0 +1,94 @@
+"""SQLite with a checksum in every page, so that damage is an error instead of a wrong answer.
+
+SQLite has none of its own: one flipped bit in an index hides a row, and no query fails. Its checksum extension does not
+cover the pages in the write-ahead log (findings/sqlite-cksumvfs-skips-the-wal.sh). So this VFS keeps a CRC-32 in the
+last bytes of each page, which the file format reserves for that purpose, both in the database and in its log. SQLite
+itself always sees zeros there, so the checksums of its own frames hold. Other programs can read a cleanly closed table.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+from zlib import crc32
+
+import apsw
+
+PAGE = 4096
+BUSY_TIMEOUT = 5000
+"""In milliseconds."""
+_CHECKSUM = 4
+_BLANK = bytes(_CHECKSUM)
+_FRAME = 24 + PAGE
+"""A page in the log, with its header."""
+_FILE_HEADER = 100
+"""SQLite reads that much of the first page before it reads the whole."""
+
+
+class PageDamaged(Exception):
+    """A page does not match its checksum."""
+
+
+def _checksum(content: bytes, offset: int) -> bytes:
+    # With the offset, a page that the disk has written to the wrong place is noticed too.
+    return crc32(content, offset & 0xFFFFFFFF).to_bytes(_CHECKSUM)
+
+
+class _File(apsw.VFSFile):
+    verifies = True
+
+    def xWrite(self, data: Any, offset: int) -> None:
+        if len(data) == PAGE:
+            content = data[:-_CHECKSUM]
+            data = content + _checksum(content, offset)
+        super().xWrite(data, offset)
+
+    def xRead(self, amount: int, offset: int) -> bytes:
+        data = bytes(super().xRead(amount, offset))
+        if amount <= _FILE_HEADER:
+            return data
+        content, start = data[:-_CHECKSUM], amount - PAGE
+        if start in (0, _FRAME - PAGE) and _checksum(content[start:], offset + start) == data[-_CHECKSUM:]:
+            return content + _BLANK
+        # Whole frames are read after a crash, and a torn one must end the log. SQLite's own checksum does that.
+        if self.verifies and amount != _FRAME:
+            raise PageDamaged(f"the page at byte {offset} does not match its checksum")
+        return data
+
+    def xDeviceCharacteristics(self) -> int:
+        """Have SQLite read only whole pages."""
+        return super().xDeviceCharacteristics() & ~apsw.SQLITE_IOCAP_SUBPAGE_READ
+
+
+class _Vfs(apsw.VFS):
+    def __init__(self, name: str, *, verifies: bool) -> None:
+        super().__init__(name, base="")
+        self.name, self._verifies = name, verifies
+
+    def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> apsw.VFSFile:
+        if not flags[0] & (apsw.SQLITE_OPEN_MAIN_DB | apsw.SQLITE_OPEN_WAL):
+            return apsw.VFSFile("", name, flags)
+        file = _File("", name, flags)
+        file.verifies = self._verifies
+        return file
+
+
+_VERIFYING, _TRUSTING = _Vfs("laila-verifying", verifies=True), _Vfs("laila-trusting", verifies=False)
+
+
+def connect(path: Path, *, create: bool = False, verify: bool = True) -> apsw.Connection:
+    """Open a database. With `verify`, its statements raise PageDamaged. All raise apsw.Error."""
+    flags = apsw.SQLITE_OPEN_READWRITE | (apsw.SQLITE_OPEN_CREATE if create else 0)
+    database = apsw.Connection(os.fspath(path), flags, (_VERIFYING if verify else _TRUSTING).name)
+    database.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+    database.set_busy_timeout(BUSY_TIMEOUT)
+    if create:
+        database.pragma("page_size", PAGE)
+        database.reserve_bytes("main", _CHECKSUM)
+    return database
+
+
+def is_unreadable(error: BaseException) -> bool:
+    """Whether an error means that a database's bytes are wrong, rather than that its disk is unusable for now."""
+    return isinstance(error, PageDamaged | apsw.CorruptError | apsw.NotADBError)

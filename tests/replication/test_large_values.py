@@ -1,0 +1,191 @@
+"""The lifetime of large values, whose rule is at the top of laila/replication/member/retention.py."""
+
+from __future__ import annotations
+
+import pytest
+
+from laila.errors import BadValue, Corrupt, NotFound
+from laila.replication import client, protocol, timeouts
+from laila.replication.member import retention
+from laila.replication.protocol import ANY
+from laila.replication.states import BEHIND, OK
+from laila.replication.storage import history
+from tests.replication import programs
+from tests.replication.cluster import Cluster
+from tests.replication.programs import connect
+from tests.replication.scripts import (
+    LARGE,
+    admin,
+    delete,
+    digest,
+    files,
+    followers,
+    head,
+    large_value,
+    member,
+    read,
+    rot,
+    state,
+    wipe,
+    write,
+)
+
+pytestmark = pytest.mark.linux
+SETTLED = 3 * timeouts.CHECKPOINT
+"""The seconds after which all members have removed the files without a name."""
+
+
+@pytest.fixture(autouse=True)
+def without_history(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history, "MAX_BYTES", 0)
+
+
+def test_a_snapshot_keeps_its_values_until_it_is_closed(world: Cluster) -> None:
+    write(world, {b"ekey": LARGE})
+    snapshot, *_ = world.ask(head(world), protocol.OpenSnapshot(ANY, 0))
+    delete(world, b"ekey")
+    world.pass_time(SETTLED)
+    assert [files(machine) for machine in (head(world), *followers(world))] == [1, 0, 0]
+    world.ask(head(world), protocol.CloseSnapshot(ANY, snapshot))
+    world.pass_time(SETTLED)
+    assert not files(head(world))
+
+
+def test_a_snapshot_lasts_while_it_is_read(world: Cluster) -> None:
+    snapshot, *_ = world.ask(head(world), protocol.OpenSnapshot(ANY, 0))
+    for pause, ended in ((0.6, False), (0.6, False), (1.1, True)):
+        world.pass_time(pause * timeouts.NO_PROGRESS)
+        assert (
+            isinstance(world.ask(head(world), protocol.SnapshotPage(ANY, snapshot, b"")), NotFound) == ended
+        )
+
+
+def test_closing_a_snapshot_that_does_not_exist_changes_nothing(world: Cluster) -> None:
+    write(world, {b"ekey": LARGE, b"eother": large_value()})
+    snapshot, *_ = world.ask(head(world), protocol.OpenSnapshot(ANY, 0))
+    for token in (b"", b"unknown", b"unknown"):
+        world.ask(head(world), protocol.CloseSnapshot(ANY, token))
+    delete(world, b"eother")
+    world.pass_time(SETTLED)
+    assert files(head(world)) == 2
+    assert len(world.ask(head(world), protocol.SnapshotPage(ANY, snapshot, b""))) == 2
+
+
+def test_a_download_keeps_its_value_while_it_makes_progress(world: Cluster) -> None:
+    write(world, {b"ekey": LARGE})
+    for offset in range(3):
+        assert world.ask(head(world), protocol.Download(ANY, digest(LARGE), offset, 1)) == b"\0"
+        delete(world, b"ekey")
+        world.pass_time(timeouts.NO_PROGRESS / 2)
+    world.pass_time(timeouts.NO_PROGRESS)
+    assert not files(head(world))
+
+
+def test_a_dead_writer_leaves_nothing(world: Cluster) -> None:
+    size, leader = len(LARGE), head(world)
+    assert world.ask(leader, protocol.Upload(ANY, b"one", digest(LARGE), size, 0, LARGE, False)) is True
+    assert world.ask(leader, protocol.Spread(ANY, b"one", ((digest(LARGE), size),))) is True
+    assert world.ask(leader, protocol.Upload(ANY, b"two", digest(b"ab"), 2, 0, b"a", False)) is False
+    world.pass_time(timeouts.NO_PROGRESS + SETTLED)
+    assert not any(map(files, world.machines.values()))
+    assert not list(leader.disk.metadata.glob("incoming/*"))
+
+
+def test_progress_with_one_value_of_a_list_keeps_the_earlier_ones(world: Cluster) -> None:
+    values, slowness = {b"e%d" % number: large_value() for number in range(5)}, timeouts.NO_PROGRESS / 3
+    slow = connect(world, slowness=slowness)
+    world.run_program(lambda: programs.put(slow, values), seconds=3 * len(values) * slowness)
+    assert read(world, b"e0") == values[b"e0"]
+
+
+def test_an_upload_must_have_its_digest(world: Cluster) -> None:
+    upload = protocol.Upload(ANY, b"lease", digest(b"right"), 5, 0, b"wrong", False)
+    assert isinstance(world.ask(head(world), upload), BadValue)
+    assert not files(head(world))
+
+
+def test_a_damaged_file_does_not_count_when_its_value_is_written_again(world: Cluster) -> None:
+    write(world, {b"efirst": LARGE})
+    world.until(world.has_converged, "not all have the value")
+    for machine in followers(world):
+        rot(world, machine, LARGE)
+    write(world, {b"esecond": LARGE})
+    world.until(world.has_converged, "not all have the value")
+    wipe(head(world))
+    assert read(world, b"esecond") == LARGE
+
+
+def test_a_member_is_not_rebuilt_from_a_damaged_file(world: Cluster) -> None:
+    write(world, {b"ekey": LARGE})
+    world.pass_time(SETTLED)
+    leader, victim = head(world), followers(world)[0]
+    rot(world, leader, LARGE)
+    wipe(victim)
+    victim.start()
+    world.until(lambda: state(victim) == OK == state(leader), "it was not rebuilt")
+    assert all(one.directory.values.intact_size(digest(LARGE)) for one in world.members())
+
+
+def test_a_value_that_all_have_lost_costs_only_its_entry(world: Cluster) -> None:
+    leader, (other, late) = head(world), followers(world)
+    late.crash(power=False)
+    write(world, {b"elost": LARGE})
+    write(world, {b"ekept": (kept := large_value())})
+    rot(world, leader, LARGE)
+    wipe(other)
+    late.start()
+    assert write(world, {b"enew": b"new"})
+    assert read(world, b"ekept") == kept
+    other.start()
+    world.until(world.has_converged, "the store did not recover")
+    with pytest.raises(Corrupt, match="'lost' is damaged on every replica"):
+        read(world, b"elost")
+    world.pass_time(2)
+    report = world.run_program(admin(world).status)
+    assert not report["ok"]
+    assert all("lacks 1 large values" in row["error"] for row in report["replicas"])
+    delete(world, b"elost")
+    world.pass_time(SETTLED)
+    assert world.run_program(admin(world).status)["ok"]
+
+
+def test_a_damaged_part_of_a_transaction_stops_no_store(
+    world: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(client, "MAX_INLINE_OPERATIONS", 200)
+    leader, (other, late) = head(world), followers(world)
+    late.crash(power=False)
+    write(world, {b"e%d" % number: b"value" for number in range(10)})
+    part = member(leader).directory.values.digests()[0]
+    for machine in (leader, other):
+        rot(world, machine, member(machine).directory.values.path(part).read_bytes())
+    late.start()
+    world.until(world.has_converged, "it did not catch up")
+    assert member(late).machine.table.get(b"e9")
+
+
+def test_a_full_follower_does_not_fill_the_leader(world: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "STALLED_BYTES", 3 * len(LARGE))
+    full = followers(world)[0]
+    full.disk.full = "new files"
+    for _ in range(12):
+        write(world, {b"ekey": large_value()})
+    world.pass_time(SETTLED)
+    assert files(head(world)) <= 4
+    rows = {row["address"]: row for row in world.run_program(admin(world).status)["replicas"]}
+    assert rows[full.advertised]["state"] == BEHIND
+    assert "has no room" in rows[full.advertised]["error"]
+    full.disk.full = ""
+    world.until(lambda: state(full) == OK and world.has_converged(), "it did not catch up")
+
+
+def test_a_stalled_reader_keeps_only_its_allowance(world: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "STALLED_BYTES", 4 * len(LARGE))
+    keys = [b"e%d" % number for number in range(12)]
+    write(world, {key: large_value() for key in keys})
+    snapshot, *_ = world.ask(head(world), protocol.OpenSnapshot(ANY, 0))
+    world.pass_time(timeouts.ANSWER)
+    delete(world, *keys)
+    world.pass_time(SETTLED)
+    assert not files(head(world))
+    assert isinstance(world.ask(head(world), protocol.SnapshotPage(ANY, snapshot, b"")), NotFound)
