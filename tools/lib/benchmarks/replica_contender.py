@@ -19,7 +19,7 @@ SERVERS = 3
 SIZE = 1024  # bytes per value
 LISTED = 11  # names that a listing finds
 RATES = ("newkeys", "onekey", "counter", "reads", "sequential", "concurrent")
-SHARED_WORKS = (*RATES, "failover")
+SHARED_WORKS = (*RATES, "failover", "catchup")
 ON_REQUEST = ("capacity", "verbs", "signed")
 OWN_WORKS = ("listing", "rebuild", "restore", "large", *ON_REQUEST)  # only laila has these
 
@@ -41,6 +41,7 @@ class Sizes:
     processes: int = 8
     large: int = 1 << 30  # bytes
     capacity: int = 1_000_000  # entries
+    missed: int = 400  # values
     settle: float = 4.0  # seconds for a node's checkpoint, before its memory and disk are measured
 
 

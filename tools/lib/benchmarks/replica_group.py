@@ -3,13 +3,14 @@
 All servers are real processes on loopback, with their files on the local disk. Values have 1 KB.
 
 - `newkeys`, `onekey`, `counter` and `reads`: eight processes. `sequential` and `concurrent`: one and 16 threads.
-- `failover`: the pause after the leader is killed (all of these: replica_works.py).
+- `failover`: the pause after the leader is killed. `catchup`: the pause when a follower that has missed 400 values of
+  70 KB returns, and the other one is killed (all of these: replica_works.py).
 - `listing`, `rebuild` and `restore`, with `--names` entries; `large`: a value of 1 GiB (replica_scale.py).
 
 These run only when `--works` names them: `capacity`, a million entries; `verbs`, values of several sizes; and
 `signed`, artifacts.
 
-The bars that compare with `--against` are meant for commit 4f6066c3, the last one with a Paxos for each key.
+The bars that compare with `--against` are meant for commit bf351d62, which fetched large values one at a time.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ WORK_TIMEOUT = 3600.0  # seconds per batch of workloads; writing a million entri
 SIZES = Sizes()
 # Each batch shares its processes. Those that run once take long to fill.
 ONCE = (("listing", "rebuild", "restore"), ("large",), ("capacity",))
-BATCHES = (RATES, ("failover",), ("verbs", "signed"), *ONCE)
+BATCHES = (RATES, ("failover",), ("catchup",), ("verbs", "signed"), *ONCE)
 
 
 def _rate(heading: str, metric: str) -> tuple[Table, ...]:
@@ -63,6 +64,12 @@ TABLES: dict[str, tuple[Table, ...]] = {
     "concurrent": _rate("16 threads, new keys", "concurrent.new"),
     "failover": (
         Table("the pause of writes after kill -9 of the leader", (("failover.pause", "ms", ",.0f"),)),
+    ),
+    "catchup": (
+        Table(
+            "a follower that missed 400 values of 70 KB forms a quorum",
+            (("catchup.seconds", "seconds", ",.2f"),),
+        ),
     ),
     "listing": (
         _own(
@@ -122,6 +129,7 @@ TABLES: dict[str, tuple[Table, ...]] = {
     ),
 }
 
+SMALL_RATES = ("newkeys.rate", "onekey.rate", "reads.rate", "sequential.new")
 BARS: tuple[Bar, ...] = (
     Bar("newkeys.rate", 1.0, "etcd"),
     Bar("onekey.rate", 1.0, "etcd"),
@@ -129,9 +137,9 @@ BARS: tuple[Bar, ...] = (
     Bar("reads.rate", 1.0, "etcd"),
     Bar("sequential.new", 0.8, "etcd"),
     Bar("concurrent.new", 1.5, "etcd-system"),
-    Bar("listing.rate", 100, older_build.NAME),
-    Bar("rebuild.rate", 10, older_build.NAME),
-    Bar("restore.rate", 10, older_build.NAME),
+    *(Bar(metric, 0.95, older_build.NAME) for metric in SMALL_RATES),
+    Bar("catchup.seconds", 1 / 20, older_build.NAME, at_most=True),
+    Bar("catchup.seconds", 3, "etcd", at_most=True),
     Bar("failover.pause", 1.0, "etcd", at_most=True),
     Bar("large.elections", 0, at_most=True),
     Bar("capacity.growth", 2, at_most=True),

@@ -1,19 +1,22 @@
-"""Workloads for every replica contender, with values of 1 KB: rates of calls, and the pause after a leader's death."""
+"""Workloads for every replica contender, with values of 1 KB: rates of calls, and the pauses after failures."""
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
+import socket
 import threading
 import time
 from collections.abc import Callable
 
 from .replica_cluster import TIMEOUT, Cluster
-from .replica_contender import SIZE
+from .replica_contender import SERVERS, SIZE
 from .replica_worker import count_of
 from .works import Numbers, check
 
 THREADS = 16
+MISSED_SIZE = 70_000  # bytes; just above what laila keeps in its log
 WARM_UP = 0.25  # the share of the measured time for which an operation runs first
 
 Operation = Callable[[int], object]
@@ -75,6 +78,35 @@ def failover(cluster: Cluster) -> Numbers:
     return {"failover.pause": 1000 * (time.perf_counter() - began)}
 
 
+def catchup(cluster: Cluster) -> Numbers:
+    """A follower misses large values. Measure the seconds from when it listens again until it completes a quorum."""
+    client, leader = cluster.client, cluster.client.leader()
+    late, other = (number for number in range(SERVERS) if number != leader)
+    cluster.kill(late)
+    for number in range(cluster.sizes.missed):
+        client.put(f"missed-{number}", os.urandom(MISSED_SIZE))
+    cluster.start(late)
+    check(
+        succeeds(lambda: socket.create_connection(("127.0.0.1", cluster.place.port(late))).close()),
+        "no restart",
+    )
+    began = time.perf_counter()
+    cluster.kill(other)
+    check(succeeds(lambda: client.put("after", b"")), "the follower did not catch up")
+    return {"catchup.seconds": time.perf_counter() - began}
+
+
+def succeeds(attempt: Callable[[], object]) -> bool:
+    """Repeat a call until it raises nothing, for at most `TIMEOUT` seconds."""
+    deadline = time.monotonic() + TIMEOUT
+    while time.monotonic() < deadline:
+        with contextlib.suppress(Exception):  # each contender has its own
+            attempt()
+            return True
+        time.sleep(0.005)
+    return False
+
+
 def new_in_threads(put: Callable[[str, bytes], None], threads: int, seconds: float) -> float:
     """Return the total puts of new names per second."""
     value, turns = os.urandom(SIZE), itertools.count()
@@ -121,5 +153,6 @@ def at_once(operation: Operation, count: int, seconds: float) -> float:
 
 
 WORKS: dict[str, Callable[[Cluster], Numbers]] = {
-    work.__name__: work for work in (newkeys, onekey, counter, reads, sequential, concurrent, failover)
+    work.__name__: work
+    for work in (newkeys, onekey, counter, reads, sequential, concurrent, failover, catchup)
 }
