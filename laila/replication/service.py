@@ -77,6 +77,11 @@ class ReplicaService:
             self._replica.close(clean=False)
             directory.unlock()
             raise
+        for member in self._replica.member.raft.log.membership:
+            if member.id != self._replica.member.raft.id:
+                self.problem(
+                    member.address
+                )  # this dials it, and its leader need not wait for its own next attempt
         self._thread.start()
 
     def __call__(self, caller: Caller, fields: dict[str, Any], buffers: Sequence[Buffer]) -> LongPoll:

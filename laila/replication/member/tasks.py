@@ -6,7 +6,7 @@ touch nothing but the files that they are given. Closing the member ends all of 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -60,6 +60,23 @@ class Tasks:
         waiting: list[Reply] = []
         call(lambda answer: waiting.pop()(answer) if waiting else answers.append(answer))
         return await _Callback(lambda resume: resume(answers[0]) if answers else waiting.append(resume))
+
+    async def together(self, tasks: Sequence[Task[Any]]) -> list[Any]:
+        """Run tasks at once. Return the result or the error of each, in the order in which they have ended."""
+        outcomes: list[Any] = []
+
+        def begin(reply: Reply) -> None:
+            def ended(outcome: Any) -> None:
+                outcomes.append(outcome)
+                if len(outcomes) == len(tasks):
+                    reply(None)
+
+            for task in tasks:
+                self.start(task, ended)
+
+        if tasks:
+            await self.answer_of(begin)
+        return outcomes
 
     async def until(self, condition: Callable[[], object], seconds: float) -> bool:
         """Wait for a condition, and return whether it holds. The table may be read then, and by the condition."""

@@ -192,10 +192,15 @@ class Transfers:
             shortfall = Shortfall(await self.verify(lease, values))
             for source in sources:
                 lost = shortfall.lost if source == sources[0] else set()
-                try:
-                    await self._pull(lease, source, shortfall.values, lost, snapshot)
-                except _Unanswered as unanswered:
-                    shortfall.failures[source] = unanswered.error
+                # One half is written while the other travels.
+                wanted = list(shortfall.values.items())
+                halves = [dict(half) for half in (wanted[::2], wanted[1::2]) if half]
+                pulls = [self._pull(lease, source, half, lost, snapshot) for half in halves]
+                for outcome in await self._tasks.together(pulls):
+                    if isinstance(outcome, _Unanswered):
+                        shortfall.failures[source] = outcome.error
+                    elif outcome is not None:
+                        raise outcome
                 shortfall.values = {
                     digest: size for digest, size in shortfall.values.items() if digest not in lease.verified
                 }
@@ -269,9 +274,8 @@ class Transfers:
         """Append pieces, and give the values that they complete to a lease. Return those that are damaged."""
 
         def write() -> list[bool]:
-            for incoming, piece in pieces:
-                incoming.write(piece)
-            return [incoming.sync() for incoming, _ in pieces]  # the first fsync does most of the work of all
+            self._values.append(pieces)
+            return [not incoming.is_damaged() for incoming, _ in pieces]
 
         intact = await self._tasks.run(write) if pieces else []
         self._progress(lease, sum(len(piece) for _, piece in pieces))
@@ -296,10 +300,11 @@ class Transfers:
         return self._retention.lose(digest, size, inode)
 
 
-class _Unanswered(Exception):
+class _Unanswered(LailaError):
     """The error of another member, as opposed to one of this member's disk."""
 
     def __init__(self, error: LailaError) -> None:
+        super().__init__(str(error))
         self.error = error
 
 

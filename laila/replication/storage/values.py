@@ -8,7 +8,7 @@ import hashlib
 import os
 import secrets
 import shutil
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from laila.codec import Buffer
@@ -26,7 +26,8 @@ from laila.common.system.mounts import mount_of
 from laila.replication.commands import FILE, MAX_PART, Row
 
 READING = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
-_PIECE = 4 << 20
+_PIECE = 120 << 10
+"""The size of a read. malloc maps larger buffers anew each time, which costs more than hashing a small file."""
 _DAMAGE = (errno.ENOENT, errno.EIO, errno.ELOOP, errno.EISDIR, errno.EBADMSG)
 
 
@@ -52,14 +53,9 @@ class IncomingValue:
         if self._discarded:  # while this job was waiting to run
             self.discard()
 
-    def sync(self) -> bool:
-        """Make the pieces durable. Return False if the value is complete, but the file does not have its digest.
-
-        Each piece is synced, because with much unwritten data an fsync of the log could wait for seconds.
-        """
-        with closing(os.open(self.path, READING)) as descriptor:
-            fdatasync(descriptor)
-        return not self.is_complete or digest_of(self.path) == self.digest
+    def is_damaged(self) -> bool:
+        """Whether the value is complete, but its file does not have its digest."""
+        return self.is_complete and digest_of(self.path) != self.digest
 
     def discard(self) -> None:
         self._discarded = True
@@ -107,6 +103,17 @@ class Values:
             size = self.path(digest).stat().st_size
             return size if digest_of(self.path(digest)) == digest else None
         return None
+
+    def append(self, pieces: Sequence[tuple[IncomingValue, Buffer]]) -> None:
+        """Write the next piece of each value, durably. Much unwritten data could delay an fsync of the log for long."""
+        with closing(os.open(self._incoming, os.O_RDONLY | os.O_CLOEXEC)) as directory:
+            for incoming, piece in pieces:
+                incoming.write(piece)
+            if _synced_at_once(directory, len(pieces)):
+                return
+        for incoming, _ in pieces:
+            with closing(os.open(incoming.path, READING)) as descriptor:
+                fdatasync(descriptor)
 
     def temporary(self) -> Path:
         """Return an unused path. What is there is removed when the directory is opened again."""
@@ -175,13 +182,19 @@ class PublishedFiles:
         """Make the files of these keys durable, or their absence."""
         paths = [self.path(key) for key in keys]
         with closing(os.open(self._root, os.O_RDONLY | os.O_CLOEXEC)) as root:
-            if syncfs.is_faster(len(paths)) and syncfs.is_safe(mount_of(root).fstype):
-                syncfs.sync(root)
+            if _synced_at_once(root, len(paths)):
                 return
         for path in paths:
             with contextlib.suppress(FileNotFoundError), closing(os.open(path, READING)) as descriptor:
                 fsync(descriptor)
         sync_directory(self._root)
+
+
+def _synced_at_once(directory: int, files: int) -> bool:
+    """Sync the file system of an open directory, if that can replace an fsync of each file. Return whether it did."""
+    if worthwhile := syncfs.is_faster(files) and syncfs.is_safe(mount_of(directory).fstype):
+        syncfs.sync(directory)
+    return worthwhile
 
 
 def digest_of(path: Path) -> bytes | None:
