@@ -15,6 +15,7 @@ from laila.common import buffers
 from laila.common.activity import checkpoint
 from laila.common.mutex import new_mutex
 from laila.errors import (
+    BadValue,
     Busy,
     Corrupt,
     HistoryCompacted,
@@ -401,17 +402,26 @@ class Client:
         spread = protocol.Spread(
             ANY, lease, tuple((digest, value.size) for digest, value in by_digest.items())
         )
+        cause: Exception = NotLeader("the leader keeps changing")
         for _ in range(_ATTEMPTS):
             size = 4 * MIN_PIECE
             for value in unsent:
-                with contextlib.suppress(NotFound):  # the leader has changed, and will say what it lacks
+                try:
                     size = self._upload(lease, value, size, frees_space)
+                except NotFound:  # the leader has changed, and will say what it lacks
+                    continue
+                except BadValue as error:
+                    if Value(value.pieces).digest != value.digest:
+                        raise BadValue(
+                            "nothing was stored: a value was changed while it was being sent"
+                        ) from error
+                    cause = error  # the leader's disk has damaged it
             if not (lacking := self._spread(spread)):
                 for value in values:
                     value.lease = lease
                 return
             unsent = [by_digest[digest] for digest in lacking]
-        raise self._quorum_lost(NotLeader("the leader keeps changing"), maybe=False)
+        raise self._quorum_lost(cause, maybe=False)
 
     def _upload(self, lease: bytes, value: Value, size: int, frees_space: bool) -> int:
         """Send a value, beginning with a piece of this size. Return the size for the next piece."""

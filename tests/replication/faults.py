@@ -227,5 +227,7 @@ class Faults:
         if path.parent.name in ("values", "incoming") or path.suffix == ".maif":
             same = (one for one in (machine.disk.metadata / "values").glob("*") if one.samefile(path))
             self._cluster.invariants.damaged_values.update(bytes.fromhex(one.name) for one in same)
+        elif path.name == "table-wal":
+            self._cluster.invariants.damaged_tables.add(machine.disk.root)
         machine.disk.flip(path)
         self._cluster.counts["flipped bit"] += 1

@@ -55,12 +55,14 @@ class Invariants:
 
     Attributes:
         damaged_values: The digests of the values in which a fault has flipped a bit.
+        damaged_tables: The directories in whose table it has. They may replay entries whose values were removed.
         addresses: Those of all voters so far.
     """
 
     def __init__(self, now: Callable[[], float], *, paused: bool = False) -> None:
         self._now, self.paused = now, paused
         self.damaged_values: set[bytes] = set()
+        self.damaged_tables: set[Path] = set()
         self.addresses: set[str] = set()
         self.snapshots = 0
         self._stores: set[str] = set()
@@ -123,7 +125,8 @@ class Invariants:
             self.addresses.update(one.address for one in entry.membership or () if one.voter)
             for digest, _ in entry.values:
                 stored = digest in self.damaged_values or member.directory.values.path(digest).exists()
-                require(stored, "an entry is stored without its value")
+                known = digest in member.retention.missing and member.directory.root in self.damaged_tables
+                require(stored or known, "an entry is stored without its value")
         if raft.leader is not None and log.commit > self._checked.get(member, 0):
             self._require_irrevocable(log.commit, log.term(log.commit))
         self._checked[member] = log.commit
