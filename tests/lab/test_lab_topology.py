@@ -307,7 +307,7 @@ def test_the_compose_files_say_the_same(name: str) -> None:
     assert re.search(f'LAILA_POOLS: "?{re.escape(pools)}', own)
     assert set(re.findall(r"^  (node\d+):$", own, re.MULTILINE)) == set(topology.names)
     for volume in topology.volumes:
-        assert own.count(f'"{volume.name}:{volume.at}"') == len(topology.nodes)
+        assert own.count(f'"{volume.name}:{volume.at}"') == len([*topology.nodes, "app"])
     mounted = ",".join(volume.at for volume in topology.volumes)
     assert (f"LAILA_VOLUMES: {mounted}" in own) == bool(mounted)
     replicas = ",".join(replica.text(places) for replica in laila_node(topology, "node1").replicas)
