@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from laila.codec import Encoded
-from laila.common.ids import COPY, DIGEST, MEMBERS, resolve_global_id, split_reference
+from laila.common.ids import COPY, DIGEST, MAX_NICKNAMES, MEMBERS, resolve_global_id, split_reference
 from laila.entries import Entry
 from laila.errors import EntryNotFound
 from laila.peering.wire.messages import EXISTS, FORGET, MEMORIZE, REMEMBER, Opcode
@@ -125,8 +125,11 @@ def require_found(references: Sequence[str], records: Sequence[object], nickname
 
         nickname = nickname or ALPHA
         shown = ", ".join(missing[:3]) + (f" and {len(missing) - 3} more" if len(missing) > 3 else "")
+        advice = "check the id or nickname, or name the pool that it is in"
+        if len(references) > MAX_NICKNAMES:
+            advice = f"a list of more than {MAX_NICKNAMES:,} takes only ids, so split one that has nicknames"
         raise EntryNotFound(
-            f"pool {nickname!r} has no entry {shown}; check the id or nickname, or name the pool that it is in",
+            f"pool {nickname!r} has no entry {shown}; {advice}",
             missing=tuple(missing[:20]),
             pool=nickname,
         )

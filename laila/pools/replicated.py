@@ -363,8 +363,16 @@ class ReplicatedPool(StoredPool):
 
     def empty(self) -> None:
         keys = self._client.scan(ENTRY, _key_of)
-        for start in range(0, len(keys), _EMPTY_BATCH):
-            self._remove(keys[start : start + _EMPTY_BATCH])
+        start, size = 0, _EMPTY_BATCH
+        while start < len(keys):
+            try:
+                self._remove(keys[start : start + size])
+            except StorageError as error:
+                if error.reason != "ENOSPC" or size == 1:
+                    raise
+                size //= 2  # a full disk has room for small removals only
+            else:
+                start, size = start + size, min(_EMPTY_BATCH, 2 * size)
 
     def _server_time(self) -> float:
         return float(self._client.request(GetStatus(ANY))["time"])

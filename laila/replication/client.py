@@ -8,7 +8,7 @@ import os
 import time
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from laila.codec import Buffer
 from laila.common import buffers
@@ -124,6 +124,19 @@ class Batch:
         self.writes[key] = Delete(key)
 
 
+class Snapshot(NamedTuple):
+    """A store at one revision.
+
+    Attributes:
+        rows: In order, with verified values.
+        renew: Keeps the snapshot open. Call it often while one row takes long.
+    """
+
+    header: Header
+    rows: Iterator[Row]
+    renew: Callable[[], None]
+
+
 class Client:
     """One session with a store. Thread-safe. Every read is linearizable.
 
@@ -237,8 +250,16 @@ class Client:
         return result if result.status == Status.COMMITTED else None
 
     @contextlib.contextmanager
-    def snapshot(self, allocate: Allocate = buffers.allocate) -> Iterator[tuple[Header, Iterator[Row]]]:
-        """Yield the store's header at one revision, and all its rows then, in order and with verified values."""
+    def snapshot(self, allocate: Allocate = buffers.allocate) -> Iterator[Snapshot]:
+        """Yield the store at one revision."""
+        renewed_at = time.monotonic()
+
+        def renew() -> None:
+            nonlocal renewed_at
+            if time.monotonic() - renewed_at > timeouts.ANSWER / 2:
+                with contextlib.suppress(NotFound):  # that matters only if there are more rows
+                    self.request(protocol.Get(ANY, (), False, snapshot))
+                renewed_at = time.monotonic()
 
         def rows() -> Iterator[Row]:
             after = b""
@@ -248,7 +269,10 @@ class Client:
                 after = page[-1][0]
 
         def loaded(row: Row) -> Row:
-            if complete := _Loader(self, allocate).load(row, snapshot):
+            loader = _Loader(self, allocate)
+            if complete := loader.load(row, snapshot) or loader.load(
+                row, snapshot
+            ):  # the first has it repaired
                 return complete
             self.request(protocol.Get(ANY, (), False, snapshot))  # raises NotFound if the snapshot has ended
             (current,) = self.get([row.key], allocate=allocate)  # a repair does not change the snapshot
@@ -257,18 +281,22 @@ class Client:
             return row._replace(value=current.value)
 
         with self.transport.exclusive(), self._snapshot() as (snapshot, header):
-            yield header, rows()
+            yield Snapshot(header, rows(), renew)
 
     def request(self, request: Request, *, allowance: float = 0.0, doubts: list[str] | None = None) -> Any:
         """Return the leader's answer. `allowance` extends the timeout. `doubts` gets each attempt that may have run."""
-        deadline = time.monotonic() + self.timeout + allowance
+        deadline, refusal = time.monotonic() + self.timeout + allowance, None
         while True:
             try:
                 return self.transport.to_leader(request, deadline)
             except NotLeader as error:
                 if doubts is not None and error.executed != "no":
                     doubts.append(error.message)
+                if isinstance(error.__cause__, Busy) and time.monotonic() > deadline - timeouts.ANSWER:
+                    refusal = error.__cause__
                 if time.monotonic() > deadline:
+                    if refusal is not None and not doubts:
+                        raise refusal from None
                     raise self._quorum_lost(error, maybe=bool(doubts)) from None
             except QuorumLost as error:
                 error.executed = "maybe" if doubts else error.executed
@@ -444,7 +472,7 @@ class Client:
                 return answer
             if answer not in known:  # the answers of different members do not grow together
                 known.add(answer)
-                deadline = time.monotonic() + self.timeout
+                deadline = time.monotonic() + self.timeout + allowance
             elif time.monotonic() > deadline:
                 raise self._quorum_lost(NotLeader("the other members do not take the value"), maybe=False)
             else:
@@ -502,7 +530,7 @@ class _Loader:
             return row._replace(value=self._buffers[position])  # type: ignore[arg-type]  # it is not copied
         self.failed = row.key
         try:
-            self._client.request(protocol.Repair(ANY, row.key), allowance=_reading_time(row.size))
+            self._client.request(protocol.Repair(ANY, row.key, row.digest), allowance=_reading_time(row.size))
         except NotFound:
             raise _damaged(row.key) from None
         except Corrupt as error:

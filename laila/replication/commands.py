@@ -146,16 +146,19 @@ class Transaction(Record, frozen=True):
 
 
 class Commit(Record, frozen=True, tag=1):
-    """Run a transaction. Its times to live begin at the Unix time `time`."""
+    """Run a transaction. Its times to live begin at the Unix time `time`; `footprint` is the disk that it may need."""
 
     time: Seconds
     transaction: Transaction
+    footprint: Count
 
 
 class Expire(Record, frozen=True, tag=2):
-    """Remove the rows that are due at this Unix time."""
+    """Remove the rows that are due at this Unix time, the earliest first, up to a `limit`."""
 
     time: Seconds
+    limit: Count
+    footprint: Count
 
 
 class Adjust(Record, frozen=True, tag=3):

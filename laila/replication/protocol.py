@@ -119,7 +119,10 @@ class Check(ReadRequest, frozen=True, tag="check"):
 
 
 class Repair(ReadRequest, frozen=True, tag="repair"):
+    """`digest` is that of the value which the caller could not read. The key may have a newer one."""
+
     key: Key
+    digest: Digest | None = None
 
 
 class OpenSnapshot(ReadRequest, frozen=True, tag="open_snapshot"):

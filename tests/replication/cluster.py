@@ -52,7 +52,7 @@ class Machine:
         self.replica: Replica | None = None
         self.paused_until = self.clock_offset = 0.0
         self._flush_due = False
-        self._jobs: list[Thread] = []
+        self.jobs: list[Thread] = []
 
     @property
     def member(self) -> Member | None:
@@ -66,8 +66,8 @@ class Machine:
 
     def crash(self, *, power: bool) -> None:
         replica, self.replica, self.disk.failure, self._flush_due = self.replica, None, None, False
-        while self._jobs:
-            self._jobs.pop().kill()
+        while self.jobs:
+            self.jobs.pop().kill()
         if replica is not None:
             replica.close(clean=False)
             replica.directory.unlock()
@@ -174,12 +174,12 @@ class Machine:
         def run() -> None:
             thread.sleep(self._cluster.disk_delay())
             outcome = outcome_of(job)
-            self._jobs.remove(thread)
+            self.jobs.remove(thread)
             self._later(self._cluster.disk_delay(), partial(done, outcome))
 
         if self.replica is not None:
             thread = Thread(run, partial(self._later, run=self._survive))
-            self._jobs.append(thread)
+            self.jobs.append(thread)
 
     def problem(self, address: str) -> str:
         return ""

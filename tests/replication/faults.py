@@ -214,8 +214,6 @@ class Faults:
         files = [
             path for path in sorted(disk.root.rglob("*")) if path.is_file() and "quarantine" not in path.parts
         ]
-        if victim.replica is not None:  # that is shared memory, and SQLite writes it anew at each start
-            files = [path for path in files if path.name != "table-shm"]
         self._flip(
             victim, self._chance.choice([*files, *(path for path in files * 5 if "table" in path.name)])
         )

@@ -161,7 +161,7 @@ class Programs:
             require(self._reckless or not early, "a row has expired early")
 
     def back_up(self, client: Client) -> None:
-        with client.snapshot() as (header, rows):
+        with client.snapshot() as (header, rows, _):
             count = 0
             for _ in rows:
                 count += 1

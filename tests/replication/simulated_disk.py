@@ -76,7 +76,6 @@ class SimulatedDisk:
             durable = self._tables.get(self._named_table) or (self._contents[self._named_table], b"")
             table.write_bytes(durable[0])
             (self.metadata / "table-wal").write_bytes(durable[1])
-            (self.metadata / "table-shm").unlink(missing_ok=True)
             self._named_table = table.stat().st_ino
             self._tables[self._named_table] = durable
 

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import math
 import random
+import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -16,9 +20,10 @@ from laila.replication.commands import ABSENT, Row
 from laila.replication.protocol import ANY
 from laila.replication.storage import pages, snapshots, table
 from laila.replication.storage.table import Header, Table
+from tests.replication import programs
 from tests.replication.cluster import Cluster
 from tests.replication.programs import connect
-from tests.replication.scripts import LARGE, admin, followers, head, member, read, rot, write
+from tests.replication.scripts import LARGE, admin, followers, head, large_value, member, read, rot, write
 from tests.support.effort import amount
 
 pytestmark = pytest.mark.linux
@@ -83,9 +88,78 @@ def test_a_damaged_page_in_the_log_of_sqlite_is_neither_read_nor_checkpointed(tm
     path, log = tmp_path / "table", tmp_path / "table-wal"
     with contextlib.closing(filled_table(path)) as opened:
         flip(log, log.read_bytes().rindex(b"ekey-060") + 1)
-        assert answers(path) is None
+        with contextlib.closing(snapshots.Snapshot(path)) as snapshot, pytest.raises(pages.PageDamaged):
+            snapshot.page(b"")
         with pytest.raises(pages.PageDamaged):
-            opened.checkpoint(is_read=False, shrink=False)
+            opened.checkpoint(is_read=False, shrink=0)
+
+
+def test_the_index_of_the_log_of_sqlite_has_no_file_that_could_be_damaged(tmp_path: Path) -> None:
+    with contextlib.closing(filled_table(path := tmp_path / "table")):
+        assert sorted(one.name for one in tmp_path.iterdir()) == ["table", "table-wal"]
+        with contextlib.closing(snapshots.Snapshot(path)) as snapshot:
+            assert snapshot.read(lambda reader: reader.get(ROWS[0].key)) == ROWS[0]
+
+
+def test_a_table_is_not_opened_with_the_index_from_before_another_process_wrote(tmp_path: Path) -> None:
+    program = (
+        "import sys, pathlib; from laila.replication.storage.table import Table;"
+        "table = Table(pathlib.Path(sys.argv[1])); table.delete(table.get(b'ekey-000')); table.commit()"
+    )
+    with contextlib.closing(filled_table(path := tmp_path / "table")):
+        subprocess.run([sys.executable, "-c", program, path], check=True, timeout=60)
+        with contextlib.closing(Table(path)) as second:
+            assert second.get(b"ekey-000") is None
+
+
+@pytest.mark.parametrize("size", [0, 1])
+def test_a_member_whose_table_was_truncated_is_rebuilt(world: Cluster, size: int) -> None:
+    write(world, {b"ekey": b"value"})
+    victim = followers(world)[0]
+    victim.crash(power=False)
+    (victim.disk.metadata / "table").write_bytes(bytes(size))
+    victim.start()
+    world.until(world.has_converged, "it was not rebuilt")
+    assert member(victim).machine.table.get(b"ekey")
+
+
+@pytest.mark.parametrize("name", ["incoming", "quarantine"])
+def test_a_directory_that_is_removed_from_a_running_member_comes_back(world: Cluster, name: str) -> None:
+    leader = head(world)
+    shutil.rmtree(leader.disk.metadata / name)
+    world.pass_time(2)
+    assert (leader.disk.metadata / name).is_dir()
+    write(world, {b"ekey": LARGE})
+    world.until(world.has_converged, "not all have the value")
+
+
+def test_a_deadline_of_minus_zero_is_stored_as_zero(world: Cluster) -> None:
+    """With apsw 3.53, SQLite returns it as 0.0. Every member took its table for damaged."""
+    write(world, {b"ekeeper": b""}, label=b"label")
+    write(world, {b"ekey": b""}, expires=-0.0, keeper=b"label")
+    (row,) = world.run_program(lambda: connect(world).get([b"ekey"]))
+    assert math.copysign(1, row.expires) == 1
+
+
+def test_a_watch_gets_a_replaced_value_that_is_damaged_from_another_member(world: Cluster) -> None:
+    start = write(world, {b"ekey": b"first"})
+    write(world, {b"ekey": LARGE})
+    write(world, {b"ekey": b"last"})
+    world.until(world.has_converged, "not all have the values")
+    rot(world, head(world), LARGE)
+    _, change = world.run_program(lambda: connect(world).next_change([b"ekey"], start))
+    assert change.row.value == LARGE
+
+
+def test_a_backup_gets_a_replaced_value_that_is_damaged_from_another_member(world: Cluster) -> None:
+    def back_up() -> list[bytes]:
+        with connect(world).snapshot() as snapshot:
+            programs.put(connect(world), {b"ekey": large_value()})
+            rot(world, world.leader(), LARGE)
+            return [bytes(row.value) for row in snapshot.rows]
+
+    write(world, {b"ekey": LARGE})
+    assert world.run_program(back_up) == [LARGE]
 
 
 def test_a_page_that_was_written_to_the_wrong_place_is_noticed(tmp_path: Path) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from laila.errors import BadValue, Corrupt, NotFound
@@ -9,10 +11,11 @@ from laila.replication import client, protocol, timeouts
 from laila.replication.member import retention
 from laila.replication.protocol import ANY
 from laila.replication.states import BEHIND, OK
-from laila.replication.storage import history
+from laila.replication.storage import history, values
 from tests.replication import programs
 from tests.replication.cluster import Cluster
 from tests.replication.programs import connect
+from tests.replication.scheduler import current_thread
 from tests.replication.scripts import (
     LARGE,
     admin,
@@ -58,6 +61,38 @@ def test_a_snapshot_lasts_while_it_is_read(world: Cluster) -> None:
         assert (
             isinstance(world.ask(head(world), protocol.SnapshotPage(ANY, snapshot, b"")), NotFound) == ended
         )
+
+
+def test_a_snapshot_lasts_while_its_reader_is_busy_with_one_row(world: Cluster) -> None:
+    def back_up() -> int:
+        with connect(world).snapshot() as snapshot:
+            for _ in range(4):
+                current_thread().sleep(timeouts.NO_PROGRESS / 2)
+                snapshot.renew()
+            return len(list(snapshot.rows))
+
+    write(world, {b"ekey": b"value"})
+    assert world.run_program(back_up) == 1
+
+
+def test_a_snapshot_lasts_while_a_member_verifies_the_values_that_it_has(
+    world: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def slow_digest_of(path: Path, digest_of=values.digest_of) -> bytes | None:
+        if path.is_relative_to(late.disk.root):
+            current_thread().sleep(1.5 * timeouts.NO_PROGRESS)
+        return digest_of(path)
+
+    monkeypatch.setattr(retention, "STALLED_BYTES", 0)
+    write(world, {b"eold": LARGE})
+    world.until(world.has_converged, "not all have the value")
+    late = followers(world)[0]
+    late.crash(power=False)
+    write(world, {b"enew": b"value"})
+    world.pass_time(SETTLED)
+    monkeypatch.setattr(values, "digest_of", slow_digest_of)
+    late.start()
+    world.until(lambda: state(late) == OK, "it starts over", 2 * timeouts.NO_PROGRESS)
 
 
 def test_closing_a_snapshot_that_does_not_exist_changes_nothing(world: Cluster) -> None:

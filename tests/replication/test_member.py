@@ -70,6 +70,20 @@ def test_a_member_that_is_needed_for_the_quorum_gets_a_snapshot(
     assert (behind.disk.root / "large.maif").read_bytes() == LARGE
 
 
+def test_a_full_store_keeps_a_few_entries_for_a_member_that_restarts(world: Cluster) -> None:
+    """It has no room for a snapshot."""
+    write(world, {b"ekey": b"value"})
+    world.pass_time(5)
+    late = followers(world)[0]
+    late.crash(power=False)
+    for machine in world.machines.values():
+        machine.disk.full = "new files"
+    delete(world, b"ekey")
+    world.pass_time(5)
+    late.start()
+    world.until(world.has_converged, "it did not catch up")
+
+
 def test_members_that_were_given_up_form_no_store_of_their_own(world: Cluster) -> None:
     survivor, lost = head(world), followers(world)
     for machine in lost:

@@ -47,6 +47,14 @@ def test_a_member_that_stops_applying_is_no_longer_ready(world: Cluster) -> None
     world.until(lambda: state(stuck) == BEHIND, "it stays ready", 2 * timeouts.LAG)
 
 
+def test_a_full_member_is_ready_only_if_the_others_are_full_too(world: Cluster) -> None:
+    machines = followers(world)[0], head(world), followers(world)[1]
+    for count, expected in ((1, [BEHIND, OK, OK]), (2, [OK, BEHIND, OK]), (3, [OK, OK, OK])):
+        machines[count - 1].disk.full = "new files"
+        world.pass_time(timeouts.LAG)
+        assert list(map(state, machines)) == expected
+
+
 @five_members
 def test_a_member_that_returns_with_its_old_disk_is_not_ready_as_a_learner(world: Cluster) -> None:
     everyone, returning = list(world.machines), followers(world)[0]

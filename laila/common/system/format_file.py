@@ -34,6 +34,8 @@ def unknown_format(where: str, stated: bytes, known: str, record: str) -> Storag
         )
         return StorageError(f"{where} has an unknown format: {advice}", reason="EPROTO")
     advice = "upgrade laila to the build that wrote it, or to a newer one"
+    if record:
+        advice += f"; if there was none, {record} is damaged"
     if text == REPLICA:
         advice = "open it with ReplicatedStore, which also reads its log"
     elif text in ("replica 1", "replica 2", "replica 3") and known == REPLICA:

@@ -60,6 +60,9 @@ class CatchUp:
         self._due = dict.fromkeys((_LOG, _SNAPSHOT, _REPAIR), -math.inf)
         """The monotonic time before which each kind of task is not begun again."""
         self._fetched_ahead = False
+        self._copying: tuple[str, bytes] | None = None
+        """The address and the id of the snapshot that is being copied."""
+        self._renewed_at = -math.inf
         self._lost: dict[bytes, int] = {}
         """The values of the next entries that the leader has lost, each with that leader's term."""
 
@@ -99,6 +102,12 @@ class CatchUp:
                     lease.verified.pop(digest, None)
 
     def tick(self) -> None:
+        if self._copying and self._host.now() - self._renewed_at > timeouts.ANSWER / 2:
+            # Verifying the values that are here already takes long, and sends no request.
+            (source, snapshot), self._renewed_at = self._copying, self._host.now()
+            self._host.send(
+                source, protocol.Pull(self._directory.identity.store, (), snapshot), lambda _: None
+            )
         if self._retention.missing:
             self._begin(_REPAIR, self._repair)
         else:
@@ -174,6 +183,7 @@ class CatchUp:
         self._raft.needs_snapshot = False
         id, packed, sessions = await self._tasks.ask(sources[0], protocol.OpenSnapshot(store, 0, True))
         header, lease = Header.unpack(packed), self._retention.lease(OWN, id)
+        self._copying = sources[0], id
         try:
             if header.applied.position <= self._raft.log.commit:
                 return None
@@ -185,6 +195,7 @@ class CatchUp:
             self._retention.end(OWN, id)  # after another error, the next attempt uses its values
             raise
         finally:
+            self._copying = None
             self._host.send(sources[0], protocol.CloseSnapshot(store, id), lambda _: None)
 
     async def _copy(

@@ -10,6 +10,7 @@ from itertools import islice
 from laila.replication.commands import FILE, Row
 from laila.replication.member.member import Member
 from laila.replication.member.retention import OWN
+from laila.replication.member.transfers import Shortfall
 from laila.replication.storage.directory import Directory
 from laila.replication.storage.values import digest_of
 
@@ -40,11 +41,7 @@ async def repair(member: Member, key: bytes) -> str:
         return ""
     table, value = member.machine.table, row.value
     if value is None:
-        lease = member.retention.lease(OWN, object())
-        try:
-            shortfall = await member.transfers.fetch(lease, {row.digest: row.size}, member.sources())
-        finally:
-            member.retention.end(*lease.key)
+        shortfall = await _fetch(member, row.digest, row.size)
         if shortfall.values:
             member.retention.lose(row.digest, row.size, 0)
             raise shortfall.error()
@@ -61,6 +58,15 @@ async def repair(member: Member, key: bytes) -> str:
     return damage
 
 
+async def repair_replaced(member: Member, digest: bytes) -> None:
+    """Repair a large value that only the history or a snapshot has, if another member has it too."""
+    await member.tasks.between_transactions()
+    table = member.machine.table
+    sizes = [table.history.size_of(digest), *(one.values.get(digest) for one in member.retention.snapshots)]
+    if (size := next(filter(None, sizes), 0)) and not table.uses(digest, history=False):
+        await _fetch(member, digest, size)
+
+
 async def scrub(member: Member, after: bytes) -> tuple[bytes | None, int, int, list[bytes]]:
     """Verify the rows after a key. Return the last key or None, the rows, their bytes, and the suspect keys."""
     await member.tasks.between_transactions()
@@ -71,6 +77,14 @@ async def scrub(member: Member, after: bytes) -> tuple[bytes | None, int, int, l
             break
     suspect = await member.tasks.run(lambda: [row.key for row in rows if _damage_of(member.directory, row)])
     return rows[-1].key if rows else None, len(rows), size, suspect
+
+
+async def _fetch(member: Member, digest: bytes, size: int) -> Shortfall:
+    lease = member.retention.lease(OWN, object())
+    try:
+        return await member.transfers.fetch(lease, {digest: size}, member.sources())
+    finally:
+        member.retention.end(*lease.key)
 
 
 def _damage_of(directory: Directory, row: Row) -> str:

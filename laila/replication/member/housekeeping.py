@@ -10,6 +10,7 @@ from laila.replication import timeouts
 from laila.replication.commands import FILE, transaction_in
 from laila.replication.member import retention
 from laila.replication.member.exchange import Exchange
+from laila.replication.member.footprint import footprint_of
 from laila.replication.member.host import Host
 from laila.replication.member.retention import Retention
 from laila.replication.member.state_machine import StateMachine
@@ -17,18 +18,15 @@ from laila.replication.raft.core import HardState, Raft
 from laila.replication.raft.messages import LogEntry
 from laila.replication.storage import history
 from laila.replication.storage.directory import Directory
+from laila.replication.storage.pages import PAGE
 from laila.replication.storage.snapshots import FOREIGN
 from laila.replication.storage.wal import WriteAheadLog
 
 CHECKPOINT_BYTES = 64 << 20
-"""The `footprint` of the entries after which a checkpoint is due at once."""
+"""The footprint of the entries after which a checkpoint is due at once."""
 _ENTRY_OVERHEAD = 200
-_PAGE = 4096
-
-
-def footprint(size: int) -> int:
-    """Return about how much an entry of this size adds to the table and to SQLite's own log."""
-    return 2 * size + _PAGE
+_SHRINK_PAGES = 4096
+"""The most unused pages that one checkpoint gives back."""
 
 
 class Housekeeping:
@@ -48,10 +46,15 @@ class Housekeeping:
         self._machine, self._table = machine, machine.table
         self._retention, self._exchange = values, exchange
         self._checkpointed, self._checkpointed_at = self._table.header.applied.position, host.now()
-        self._pending = 0
+        self._pending = self._unapplied_footprint()
         """The footprint of the entries since the last checkpoint."""
+        self._claimed = 0
+        """The same for those of them that are applied."""
+        self._unmerged = self._table.journal_size()
+        """The size of SQLite's log after the last checkpoint. Merging that into the table may take as much again."""
         self._may_shrink = self._syncing_files = self._was_read = False
-        self._free, self._total = directory.room()
+        self._free = self._total = 0
+        self._measure()
         directory.keep_reserve(self._free > 0)
         machine.changed_files = {key: revision == FOREIGN for key, revision in self.unsynced_files()}
         self.publish()
@@ -63,7 +66,7 @@ class Housekeeping:
     @property
     def room(self) -> int:
         """The bytes that can still be stored."""
-        return self._free - self._pending
+        return self._free - self._pending - self._unmerged
 
     @property
     def spare(self) -> int:
@@ -73,9 +76,17 @@ class Housekeeping:
     def wrote(self, entries: Sequence[LogEntry]) -> None:
         """Account for entries that were added to the log."""
         for entry in entries:
-            self._pending += footprint(len(entry.data))
+            self._pending += footprint_of(entry)
         if self._is_tight or self._pending > self._free // 4:
             self._measure()
+
+    def claim_room(self, entry: LogEntry) -> bool:
+        """Account for an entry that is about to be applied. Return False if it fits only after a checkpoint."""
+        claimed = self._claimed + footprint_of(entry)
+        if self._claimed and claimed > self._free - self._unmerged + self._directory.reserve // 2:
+            return False
+        self._claimed = claimed
+        return True
 
     def publish(self) -> None:
         """Bring the published files up to date."""
@@ -134,14 +145,14 @@ class Housekeeping:
         table, log, values = self._table, self._raft.log, self._retention
         applied = table.header.applied.position
         values.release(table.history.trim(table.header.revision, self._host.wall()))
-        values.limit_readers(full=self.room < 0)
+        values.limit_readers(self.room)
         self._machine.sessions.save()
-        self._was_read, shrink = bool(values.snapshots), applied == self._checkpointed or self._is_tight
-        self._may_shrink = table.checkpoint(is_read=self._was_read, shrink=shrink)
+        self._was_read = bool(values.snapshots)
+        self._may_shrink = table.checkpoint(is_read=self._was_read, shrink=self._pages_to_give_back())
         self._checkpointed, self._checkpointed_at = applied, self._host.now()
         log.compact(self._compactable(applied))
         self._wal.compact(log.base, state, log.stable)
-        self._pending = sum(footprint(len(entry.data)) for entry in log.slice(applied + 1))
+        self._pending, self._claimed, self._unmerged = self._unapplied_footprint(), 0, table.journal_size()
         values.collect()
         self._sync_files()
         self._measure()
@@ -151,13 +162,21 @@ class Housekeeping:
     @property
     def _is_tight(self) -> bool:
         """Whether a removal should free its space at once, at the cost of the history."""
-        return self.room < min(2 * history.MAX_BYTES, self._total // 8)
+        return self.room < 2 * history.capacity(self._total)
 
     def _measure(self) -> None:
         self._free, self._total = self._directory.room()
-        if self._is_tight and self._table.history.keeps_values:
+        if self._table.history.resize(self._total, keep_values=not self._is_tight):
             self._may_shrink = True
-        self._table.history.keeps_values = not self._is_tight
+
+    def _unapplied_footprint(self) -> int:
+        return sum(map(footprint_of, self._raft.log.slice(self._table.header.applied.position + 1)))
+
+    def _pages_to_give_back(self) -> int:
+        """A busy table needs its free pages again. Giving one back moves another, which takes room in SQLite's log."""
+        if self._table.header.applied.position > self._checkpointed and not self._is_tight:
+            return 0
+        return min(_SHRINK_PAGES, max(16, self.spare // (4 * PAGE)))
 
     def _replicated(self) -> int:
         leader = self._raft.leader
@@ -169,6 +188,10 @@ class Housekeeping:
         followers = {} if leader is None else leader.followers
         moving = [one.match for id, one in followers.items() if one.active and not contacts[id].stuck]
         needed, allowance = min(moving, default=applied), retention.allowance(self._table, moving=True)
+        # Even a full disk keeps a few entries, because a snapshot needs room for a second table.
+        stalled_bytes = retention.STALLED_BYTES
+        if self._is_tight:
+            stalled_bytes = min(stalled_bytes, self._directory.reserve // 8)
         in_memory = replaced = 0
         for index in range(applied, max(log.base, min(self._replicated(), applied)), -1):
             entry = log.entry(index)
@@ -180,7 +203,7 @@ class Housekeeping:
                 transaction = transaction_in(entry.data)
                 if transaction and not self._retention.missing.keys().isdisjoint(transaction.parts):
                     return index  # nobody could apply it
-            for_stalled = in_memory + replaced <= retention.STALLED_BYTES and not self._is_tight
+            for_stalled = in_memory + replaced <= stalled_bytes
             for_moving = index > needed and in_memory <= retention.MOVING_BYTES and replaced <= allowance
             if not (for_stalled or for_moving):
                 return index

@@ -10,15 +10,24 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from laila.errors import BadValue, MembershipBusy, NotFound, NotLeader, QuorumLost, StorageError
-from laila.replication.commands import MAX_PART, Adjust, Commit, Delete, Expire, Put, Result, pack
+from laila.replication.commands import (
+    MAX_PART,
+    MAX_REVISION,
+    Adjust,
+    Commit,
+    Expire,
+    Result,
+    Transaction,
+    pack,
+)
 from laila.replication.member.agreement import Agreement
 from laila.replication.member.clock import bounded, time_bounds
 from laila.replication.member.exchange import Exchange
+from laila.replication.member.footprint import Footprint, frees_space
 from laila.replication.member.host import Host, Reply
-from laila.replication.member.housekeeping import footprint
 from laila.replication.member.retention import WRITE, Retention
 from laila.replication.member.state_machine import StateMachine
-from laila.replication.protocol import Fetch, Rebuild, Spread, Write
+from laila.replication.protocol import MAX_REQUEST, Fetch, Rebuild, Spread, Write
 from laila.replication.raft.core import Raft
 from laila.replication.raft.leader import ELECTION_TICKS, Leader
 from laila.replication.raft.messages import MemberInfo, Membership
@@ -28,6 +37,11 @@ from laila.replication.storage.table import TableDamaged
 log = logging.getLogger("laila.replication")
 
 _MAX_UNAPPLIED = 10_000
+_MAX_ENTRY = MAX_REQUEST * 3 // 4
+"""The most bytes of an entry with its list of large values. It must fit into a request beside other messages."""
+_LISTED_VALUE = 44
+_SMALL_REMOVAL = 256 << 10
+"""The footprint of a removal that fits even if other programs have filled the disk; see `Directory.keep_reserve`."""
 
 
 class _Read(NamedTuple):
@@ -56,21 +70,22 @@ class Leadership:
         self._reads: deque[_Read] = deque()
         self._expiry_index = self._commit_at_last_tick = 0
 
-    def write(self, reply: Reply, request: Write) -> None:
+    def write(self, reply: Reply, request: Write, footprint: Footprint) -> None:
         """Append a transaction whose parts, if it has any, have been checked."""
         transaction, (earliest, latest) = request.transaction, self._time()
-        data = pack(Commit(latest, transaction))
-        size = len(data)
-        if size > MAX_PART + 40 * len(transaction.parts):
+        needed = footprint.size(self._machine.table)
+        data = pack(Commit(latest, transaction, needed))
+        if len(data) > MAX_PART + 40 * len(transaction.parts):
             raise BadValue(f"a transaction of more than {MAX_PART:,} bytes must be split into parts")
         if request.values:
+            if len(data) + _LISTED_VALUE * len(request.values) > _MAX_ENTRY:
+                raise BadValue("this transaction has too many large values; write fewer at a time")
             self.require_values(request)
-            sizes = dict(request.values)
-            size += sum(sizes[part] for part in transaction.parts)
-        if not request.frees_space:
-            self.require_room(size + footprint(size))
-        elif Put in (kinds := set(map(type, transaction.operations))) and Delete not in kinds:
-            self.require_room(size, frees_space=True)
+        try:
+            self.require_room(len(data) + needed, frees_space=request.frees_space)
+        except StorageError:
+            if not (request.frees_space and self._is_small_removal(transaction, len(data) + needed)):
+                raise
         self._require_open()
         self._propose_expiry(earliest)
         self._proposals[self.leader.append(data, request.values)] = reply
@@ -156,17 +171,19 @@ class Leadership:
     def require_room(self, size: int, *, frees_space: bool = False) -> None:
         """What `frees_space` may use half of the reserve. A client's word must not be enough to fill the disks."""
         wanted = size - self._directory.reserve // 2 if frees_space else size
-        answers, needed = self._exchange.answers()
-        rooms = sorted([self._exchange.room, *[answer.sender.room for answer in answers]], reverse=True)
-        of_quorum = rooms[min(needed, len(answers))]
+        of_quorum = self._room_of_quorum()
         if wanted <= min(self._exchange.room, of_quorum):
             return
+        answers, _ = self._exchange.answers()
         roomy = {answer.sender.id for answer in answers if answer.sender.room > 2 * size}
         if wanted <= of_quorum and self.hand_over(roomy):
             raise NotLeader("this member's disk is full, so it hands over")
+        advice = (
+            "a removal needs room too, so forget fewer entries at a time" if frees_space else "forget entries"
+        )
         raise StorageError(
             f"nothing was stored: the disks of a majority of the replicas have no room for {size:,} more bytes; "
-            "forget entries, or enlarge the disks",
+            f"{advice}, or enlarge the disks",
             reason="ENOSPC",
         )
 
@@ -207,6 +224,19 @@ class Leadership:
             read.reply(NotLeader("this member no longer leads"))
         self._proposals.clear()
         self._reads.clear()
+
+    def _room_of_quorum(self) -> int:
+        answers, needed = self._exchange.answers()
+        rooms = sorted([self._exchange.room, *[answer.sender.room for answer in answers]], reverse=True)
+        return rooms[min(needed, len(answers))]
+
+    def _is_small_removal(self, transaction: Transaction, size: int) -> bool:
+        """Whether a transaction is accepted however full the disks are. Raises NotLeader."""
+        if self._header.applied.position < self._raft.log.last:
+            raise NotLeader("the disks are full, so removals run one at a time")
+        if size > _SMALL_REMOVAL or transaction.parts:
+            return False
+        return frees_space(transaction.operations, self._machine.table)
 
     def _time(self) -> tuple[float, float]:
         earliest, latest = time_bounds(self._exchange, self._host, self._header)
@@ -253,7 +283,16 @@ class Leadership:
     def _propose_expiry(self, now: float) -> None:
         idle = self._expiry_index <= self._header.applied.position
         if self._machine.next_due <= now and idle and self.leader.successor is None:
-            self._expiry_index = self.leader.append(pack(Expire(now)))
+            self._expiry_index = self.leader.append(pack(self._expiry(now)))
+
+    def _expiry(self, now: float) -> Expire:
+        """Return the command that removes the rows that are due, or as many as the disks have room to remove."""
+        footprint = Footprint.of_expiry(self._machine.table, now)
+        needed = footprint.size(self._machine.table)
+        room = max(_SMALL_REMOVAL, min(self._exchange.room, self._room_of_quorum()))
+        if needed <= room:
+            return Expire(now, MAX_REVISION, needed)
+        return Expire(now, footprint.writes_within(room), room)
 
     def _has_quorum(self, voters: set[str]) -> bool:
         active = {id for id, progress in self.leader.followers.items() if progress.active}

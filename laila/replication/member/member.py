@@ -168,7 +168,11 @@ class Member:
         log, header, leadership = self.raft.log, self.machine.table.header, self.leadership
         first, last = header.applied.position + 1, min(log.commit, log.stable)
         for index in range(first, min(last + 1, first + _APPLY_BATCH)):
-            self._applying = self._applying or self.machine.apply(index, log.entry(index))
+            if self._applying is None:
+                if not self.housekeeping.claim_room(entry := log.entry(index)):
+                    self.housekeeping.checkpoint(self._state)
+                    return True
+                self._applying = self.machine.apply(index, entry)
             try:
                 next(self._applying)
             except StopIteration as end:

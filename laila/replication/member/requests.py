@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -12,13 +13,14 @@ from typing import Any
 import msgspec
 
 from laila.common.keyring import Role
-from laila.errors import BadValue, Busy, HistoryCompacted, MixedReplicas, NotFound, NotLeader
+from laila.errors import AccessDenied, BadValue, Busy, HistoryCompacted, MixedReplicas, NotFound, NotLeader
 from laila.replication import protocol, timeouts
 from laila.replication.addresses import check_member_address
 from laila.replication.commands import MAX_PART, Adjust, Operation, Row, check_operations, decode_part, pack
 from laila.replication.member import checks
 from laila.replication.member.clock import bounded
 from laila.replication.member.exchange import Superseded
+from laila.replication.member.footprint import Footprint
 from laila.replication.member.host import Host, Reply
 from laila.replication.member.member import Member
 from laila.replication.member.retention import SNAPSHOT, WRITE, Lease
@@ -34,6 +36,8 @@ MAX_TASKS = 64
 """The most requests that use the disk or other members at once."""
 MAX_POLLS = 10_000
 MAX_SNAPSHOTS = 32
+_FEW_KEYS = 2
+"""A read of more is a task, since it may take long and have a large answer."""
 _PROGRESS = 10 * timeouts.TICK
 """The seconds after which a request for long work is answered with its progress."""
 
@@ -51,6 +55,7 @@ class Requests:
         self._role = Role.NODE
         """That of the request whose handler is being called."""
         self._running = Counter[tuple[Role, bool]]()
+        self._is_reading = False
         self._views: list[tuple[Reply, float]] = []
         self._version = self._view_version()
 
@@ -161,8 +166,11 @@ class Requests:
         row, damage = await checks.check(self._member, request.key)
         return row and row._replace(value=None), damage
 
-    def _repair(self, reply: Reply, request: protocol.Repair) -> Task[str]:
-        return checks.repair(self._member, request.key)
+    async def _repair(self, reply: Reply, request: protocol.Repair) -> str:
+        damage = await checks.repair(self._member, request.key)
+        if request.digest is not None:
+            await checks.repair_replaced(self._member, request.digest)
+        return damage
 
     def _scrub(self, reply: Reply, request: protocol.Scrub) -> Task[Any]:
         return checks.scrub(self._member, request.after)
@@ -188,15 +196,23 @@ class Requests:
     # -- snapshots --
 
     def _open_snapshot(self, reply: Reply, request: protocol.OpenSnapshot) -> Task[Any]:
+        if (
+            request.with_sessions and self._role is not Role.NODE
+        ):  # their ids would let it answer for other clients
+            raise AccessDenied("only a member may read the sessions; that needs the secret")
         return self._new_snapshot(request, self._role)
 
     async def _new_snapshot(self, request: protocol.OpenSnapshot, role: Role) -> tuple[bytes, bytes, Any]:
         """This needs no quorum, because the member that asks may be needed for one."""
         await self._reach(request.revision)
-        if sum(lease.owner == role for lease in self._retention.snapshots) >= MAX_SNAPSHOTS:
-            raise Busy(
-                f"{MAX_SNAPSHOTS} backups or long reads are using this member already; try again later"
-            )
+        leases = [lease for lease in self._retention.snapshots if lease.owner == role]
+        if len(leases) >= MAX_SNAPSHOTS:
+            idlest = min(leases, key=lambda lease: lease.renewed)
+            if self._host.now() - idlest.renewed < timeouts.ANSWER:
+                raise Busy(
+                    f"{MAX_SNAPSHOTS} backups or long reads are using this member already; try again later"
+                )
+            self._retention.end(*idlest.key)
         self._member.housekeeping.commit()
         lease = self._retention.lease(SNAPSHOT, id := os.urandom(16))
         lease.snapshot, lease.owner = Snapshot(self._table.path), role
@@ -210,8 +226,19 @@ class Requests:
             raise snapshot_ended()
         return lease, lease.snapshot
 
-    async def _snapshot_page(self, reply: Reply, request: protocol.SnapshotPage) -> Any:
-        return await self._tasks.run(partial(self._snapshot(request.snapshot)[1].page, request.after))
+    async def _read_snapshot(self, id: bytes, read: Callable[[Snapshot], Any]) -> Any:
+        """Only one job reads at a time. Many would compete for the GIL with the member's heartbeats."""
+        self._snapshot(id)
+        await self._tasks.until(lambda: not self._is_reading, math.inf)
+        _, snapshot = self._snapshot(id)
+        self._is_reading = True
+        try:
+            return await self._tasks.run(partial(read, snapshot))
+        finally:
+            self._is_reading = False
+
+    def _snapshot_page(self, reply: Reply, request: protocol.SnapshotPage) -> Task[Any]:
+        return self._read_snapshot(request.snapshot, lambda snapshot: snapshot.page(request.after))
 
     async def _verify(self, reply: Reply, request: protocol.Verify) -> bool:
         """Return whether the whole table has been verified. Damage closes the member."""
@@ -234,15 +261,18 @@ class Requests:
         if request.transaction.parts:
             leadership.require_values(request)
             return self._write_parts(request)
-        leadership.write(reply, request)
+        leadership.write(reply, request, Footprint.of(request.transaction.operations))
         return None
 
     async def _write_parts(self, request: protocol.Write) -> Any:
-        damaged = await self._tasks.run(partial(_check_parts, self._member.directory.values, request))
+        footprint = Footprint()
+        damaged = await self._tasks.run(
+            partial(_check_parts, self._member.directory.values, request, footprint)
+        )
         if damaged is not None:
             await self._transfers.inspect(damaged, dict(request.values)[damaged])
             raise NotFound("a part of the transaction is no longer here; send it again")
-        return await self._tasks.answer_of(lambda reply: self._member.lead().write(reply, request))
+        return await self._tasks.answer_of(lambda reply: self._member.lead().write(reply, request, footprint))
 
     def _upload(self, reply: Reply, request: protocol.Upload) -> Task[bool]:
         self._member.lead().require_room(request.size - request.offset, frees_space=request.frees_space)
@@ -262,27 +292,31 @@ class Requests:
         return outcome
 
     def _get(self, reply: Reply, request: protocol.Get) -> Task[Any] | None:
-        keys, values = request.keys, request.values
-        return self._read(
-            reply, request.snapshot, lambda table: (table.get(key, value=values) for key in keys)
-        )
+        def rows(table: Reader) -> Iterator[Row | None]:
+            return (table.get(key, value=request.values) for key in request.keys)
 
-    def _scan(self, reply: Reply, request: protocol.Scan) -> Task[Any] | None:
-        return self._read(reply, request.snapshot, lambda table: table.scan(request.start, request.end))
+        if request.snapshot or len(request.keys) > _FEW_KEYS:
+            return self._read(request.snapshot, rows)
+        self._member.lead().read(reply, lambda: _page(rows(self._table)))
+        return None
 
-    def _labelled(self, reply: Reply, request: protocol.Labelled) -> Task[Any] | None:
+    def _scan(self, reply: Reply, request: protocol.Scan) -> Task[Any]:
+        return self._read(request.snapshot, lambda table: table.scan(request.start, request.end))
+
+    def _labelled(self, reply: Reply, request: protocol.Labelled) -> Task[Any]:
         start, end, after = request.start, request.end, request.after_key
-        return self._read(reply, request.snapshot, lambda table: table.labelled(start, end, after))
+        return self._read(request.snapshot, lambda table: table.labelled(start, end, after))
 
-    def _read(self, reply: Reply, id: bytes, rows: Rows) -> Task[Any] | None:
-        """Answer with a page of the current table, or of a snapshot."""
-        if not id:
-            self._member.lead().read(reply, lambda: _page(rows(self._table)))
-            return None
-        _, snapshot = self._snapshot(id)
-        return self._tasks.run(
-            lambda: (snapshot.header.revision, snapshot.read(lambda table: _page(rows(table))))
-        )
+    async def _read(self, id: bytes, rows: Rows) -> Any:
+        """Return the revision and a page of the current table, or of a snapshot."""
+        if id:
+            return await self._read_snapshot(
+                id,
+                lambda snapshot: (snapshot.header.revision, snapshot.read(lambda table: _page(rows(table)))),
+            )
+        await self._tasks.answer_of(lambda reply: self._member.lead().read(reply, lambda: None))
+        await self._tasks.between_transactions()
+        return self._table.header.revision, _page(rows(self._table))
 
     def _totals(self, reply: Reply, request: protocol.Totals) -> None:
         self._member.lead().read(reply, lambda: dict(self._table.header.totals))
@@ -370,8 +404,8 @@ def store_id(member_ids: Iterable[str]) -> str:
     return hashlib.sha256(" ".join(sorted(member_ids)).encode()).hexdigest()[:32]
 
 
-def _check_parts(values: Values, request: protocol.Write) -> bytes | None:
-    """In a job: check the operations in a transaction's parts. Return the digest of a damaged one. Raises BadValue."""
+def _check_parts(values: Values, request: protocol.Write, footprint: Footprint) -> bytes | None:
+    """In a job: check and measure a transaction's parts. Return the digest of a damaged one. Raises BadValue."""
     sizes, damaged = dict(request.values), list[bytes]()
 
     def operations() -> Iterator[Operation]:
@@ -382,9 +416,12 @@ def _check_parts(values: Values, request: protocol.Write) -> bytes | None:
                 damaged.append(digest)
                 return
             try:
-                yield from decode_part(data)
+                part = decode_part(data)
             except msgspec.DecodeError as error:
                 raise BadValue(f"this is not a valid part of a transaction: {error}") from None
+            for operation in part:
+                footprint.add(operation)
+                yield operation
 
     check_operations(operations(), sizes)
     return damaged[0] if damaged else None

@@ -36,7 +36,7 @@ STALLED_BYTES = 32 << 20
 MOVING_BYTES = 256 << 20
 """The same for one that makes progress."""
 _FULL_BYTES = 1 << 20
-"""The same for readers while writes are refused for lack of room."""
+"""The same for readers on a full disk. Otherwise they keep no more than the room that is left."""
 MAX_WRITES = 10_000
 """The most leases of writers. Those of downloads are at most as many as the files."""
 
@@ -179,7 +179,7 @@ class Retention:
             if lease.snapshot is not None and row.revision <= lease.snapshot.header.revision:
                 lease.values[row.digest] = row.size
 
-    def limit_readers(self, *, full: bool) -> None:
+    def limit_readers(self, room: int) -> None:
         """End the oldest reads until the others keep no more than their allowance. Call it before a checkpoint."""
         readers = [lease for lease in self._leases.values() if lease.key[0] in (DOWNLOAD, SNAPSHOT)]
         kept, kept_bytes, now = set[bytes](), 0, self._host.now()
@@ -187,9 +187,8 @@ class Retention:
         for lease in reversed(readers):
             replaced = [digest for digest in lease.values.keys() - kept if not self._table.uses(digest)]
             size = kept_bytes + sum(lease.values[digest] for digest in replaced)
-            limit = (
-                _FULL_BYTES if full else allowance(self._table, moving=now - lease.renewed < timeouts.ANSWER)
-            )
+            moving = now - lease.renewed < timeouts.ANSWER
+            limit = min(allowance(self._table, moving=moving), max(_FULL_BYTES, room))
             if size + (journal if lease.snapshot else 0) > limit:
                 self.end(*lease.key)
             else:

@@ -120,6 +120,7 @@ class StateMachine:
         self.changed_files: dict[bytes, bool] = {}
         self.last_change = self._recent_floor = table.header.revision
         self._recent: deque[tuple[int, bytes]] = deque()
+        self._recent_bytes = 0
         self.next_due = math.inf
         self._find_next_due()
 
@@ -133,7 +134,7 @@ class StateMachine:
                 if entry.values and result.status == Status.COMMITTED:  # otherwise its client may try again
                     self._retention.end(WRITE, command.transaction.lease)
             elif isinstance(command, Expire):
-                yield from self._expire(header.offset + index, command.time)
+                yield from self._expire(header.offset + index, command)
             else:
                 header.offset = max(header.offset, command.revision - index)
                 if command.clock_error is not None:
@@ -145,7 +146,7 @@ class StateMachine:
         return result
 
     def changed_since(self, revision: int) -> list[bytes] | None:
-        """Return the keys that have changed after a revision, or None if they are unknown or too many."""
+        """Return the keys that have changed after a revision, or None if they are no longer known."""
         if revision < self._recent_floor:
             return None
         keys = set()
@@ -153,7 +154,7 @@ class StateMachine:
             if changed <= revision:
                 break
             keys.add(key)
-        return list(keys) if sum(map(len, keys)) < PAGE_BYTES else None
+        return list(keys)
 
     def _run(self, transaction: Transaction, revision: int, time: float) -> Steps[Result]:
         if earlier := self.sessions.earlier_result(transaction, revision):
@@ -174,7 +175,7 @@ class StateMachine:
 
     def _execute(self, operations: Iterable[Operation], revision: int, time: float) -> Steps[Result]:
         """The comparisons come first, so nothing has been written when one of them fails."""
-        deleted = 0
+        deleted, last_writes = 0, dict[bytes, int]()
         for count, operation in enumerate(operations, 1):
             if isinstance(operation, Put):
                 self._put(operation, revision, time)
@@ -183,9 +184,11 @@ class StateMachine:
                 if operation.revision not in ((ABSENT,) if row is None else (row.revision, PRESENT)):
                     return Result(Status.FAILED, revision)
             elif isinstance(operation, IfNotWritten):
-                if self.table.last_write(operation.label) > operation.revision:
+                if operation.label not in last_writes:
+                    last_writes[operation.label] = self.table.last_write(operation.label)
+                    yield  # any number of rows may have the label
+                if last_writes[operation.label] > operation.revision:
                     return Result(Status.FAILED, revision)
-                yield  # any number of rows may have the label
             elif row := self.table.get(operation.key):
                 self._delete(row, revision)
                 deleted += 1
@@ -198,6 +201,8 @@ class StateMachine:
         if old is not None and not put.replace:
             return
         expires = put.expires if put.ttl is None else time + put.ttl
+        if expires == 0:
+            expires = 0.0  # SQLite may return -0.0 as 0.0, which would not match the row's checksum
         row = Row(
             put.key, revision, put.size, put.digest, put.label, put.summary, expires, put.keeper, put.value
         )
@@ -232,12 +237,14 @@ class StateMachine:
             )
         self.last_change = revision
         self._recent.append((revision, key))
-        if len(self._recent) > _RECENT_CHANGES:
-            self._recent_floor = self._recent.popleft()[0]
+        self._recent_bytes += len(key)
+        while len(self._recent) > _RECENT_CHANGES or self._recent_bytes > PAGE_BYTES:
+            self._recent_floor, forgotten = self._recent.popleft()
+            self._recent_bytes -= len(forgotten)
 
-    def _expire(self, revision: int, time: float) -> Steps[None]:
+    def _expire(self, revision: int, command: Expire) -> Steps[None]:
         count = 0
-        while (due := self.table.next_due()) is not None and due[0] <= time:
+        while count < command.limit and (due := self.table.next_due()) and due[0] <= command.time:
             row = self.table.get(due[1])
             if row is None:
                 raise TableDamaged("an index has a row that the table lacks")

@@ -100,7 +100,24 @@ def state_of(member: Member, host: Host) -> tuple[str, str]:
         )
     if lacking := len(member.retention.missing.keys() - member.catch_up.unobtainable):
         return BEHIND, f"it is fetching {lacking:,} large values that it has lost"
+    if _is_full_alone(member):
+        return (
+            BEHIND,
+            "its disk is full, so it could not stand in for another member; enlarge it, or free some",
+        )
     return OK, ""
+
+
+def _is_full_alone(member: Member) -> bool:
+    """If all disks are full, the members stay ready, since reads and removals must still reach them."""
+    if member.housekeeping.room > 0:
+        return False
+    exchange = member.exchange
+    if member.raft.leader is None:
+        others = [exchange.contacts.get(member.raft.leader_id)]
+    else:
+        others = [answer.sender for answer in exchange.answers()[0]]
+    return any(other is not None and other.room > member.directory.reserve for other in others)
 
 
 def creation_refusal(member: Member, host: Host) -> tuple[str, list[str]]:

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from laila.errors import LailaError
+from laila.replication import timeouts
 from laila.replication.member.host import Host, Reply
 from laila.replication.protocol import Request
 from laila.replication.storage.table import disk_errors
@@ -92,11 +93,14 @@ class Tasks:
         if not self._conditions:
             return False
         now, waiting, self._conditions, resumed = self._host.now(), self._conditions, [], False
-        for wait in waiting:
+        for position, wait in enumerate(waiting):
             condition, deadline, resume = wait
             if (holds := condition()) or now >= deadline:
                 resumed = True
                 resume(holds)
+                if self._host.now() - now > timeouts.TICK / 2:  # heartbeats and writes come before the others
+                    self._conditions[:0] = waiting[position + 1 :]
+                    break
             else:
                 self._conditions.append(wait)
         return resumed

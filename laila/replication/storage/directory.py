@@ -5,7 +5,7 @@
     .laila/member.json      the identity with a checksum, twice
     .laila/lock             held by the one process that uses the directory
     .laila/log/             the log
-    .laila/table            the table; SQLite adds table-wal and table-shm
+    .laila/table            the table; SQLite adds table-wal
     .laila/values/          large values, by digest
     .laila/incoming/        files that are being written or removed
     .laila/reserve          space that is given up when the disk is full
@@ -29,6 +29,8 @@ import time
 import zlib
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+
+import apsw
 
 from laila.common.system import mounts
 from laila.common.system.durable_files import (
@@ -54,6 +56,7 @@ from laila.replication.storage.wal import StoredLog, WriteAheadLog
 log = logging.getLogger("laila.replication")
 
 _TABLE_FILES = ("table-wal", "table-shm", "table")
+_SUBDIRECTORIES = ("log", "values", "incoming", "quarantine")
 _RESERVE_FILE = 512 << 10
 _MIN_RESERVE, _MAX_RESERVE = 2 << 20, 64 << 20
 
@@ -163,7 +166,7 @@ class Directory:
         """Open the log and the table. After an error for which `is_damage` holds, call `note_damage` and try again."""
         self._format.write()
         self._require_own_host()
-        for part in ("log", "values", "incoming", "quarantine"):
+        for part in _SUBDIRECTORIES:
             make_directory(self._metadata / part, below=self.root)
         refuse_links(self._metadata, *(self._metadata / part for part in ("log", "values", "incoming")))
         for leftover in self._incoming.iterdir():
@@ -211,6 +214,9 @@ class Directory:
         """
         if not os.path.samestat(os.fstat(self.lock_file), (self._metadata / "lock").stat()):
             raise StorageError(f"{self.root} was replaced while it was in use", reason="ESTALE")
+        for part in _SUBDIRECTORIES:
+            if not (path := self._metadata / part).is_dir():
+                raise StorageError(f"{path} was removed while it was in use", reason="ENOENT")
         usage = os.fstatvfs(self.lock_file)
         total = usage.f_blocks * usage.f_frsize
         self.reserve = max(_MIN_RESERVE, min(total // 16, _MAX_RESERVE))
@@ -263,7 +269,15 @@ class Directory:
     def _salvage(self) -> None:
         """Raises TableDamaged if rows are lost."""
         copy = self.values.temporary()
-        if not snapshots.salvage(self._metadata / "table", copy):
+        try:
+            intact = snapshots.salvage(self._metadata / "table", copy)
+        except apsw.FullError as error:
+            raise StorageError(
+                f"the table in {self.root} is damaged, and its disk has no room for a repaired copy; enlarge the disk, "
+                "or empty the directory to have it rebuilt from the other members",
+                reason="ENOSPC",
+            ) from error
+        if not intact:
             raise TableDamaged(self.unreadable)
         log.warning("repaired the table in %s: %s", self.root, self.unreadable)
         with contextlib.suppress(OSError):  # it is only evidence

@@ -17,14 +17,18 @@ from laila.replication.commands import Row
 MAX_REVISIONS = 100_000
 MAX_BYTES = 64 << 20
 """Beyond this size, the oldest versions lose their values."""
+MAX_KEY_BYTES = 32 << 20
+"""Beyond this size of their keys, the oldest versions are dropped."""
+_DISK_SHARE = 16
+"""Neither takes more than this fraction of the disk."""
 _TRIM_ROWS = 20_000
 """The most rows that one call trims, so that it does not hold up heartbeats."""
 
-# The id of a version is the total size of all versions before it.
+# The id of a version is the total size of all versions before it, and `keys` that of their keys and its own.
 SCHEMA = """
 CREATE TABLE history (
     id INTEGER PRIMARY KEY, key BLOB, revision INTEGER, ended INTEGER, removed INTEGER, time REAL,
-    size INTEGER, digest BLOB, value BLOB
+    keys INTEGER, size INTEGER, digest BLOB, value BLOB
 );
 CREATE INDEX history_by_key ON history (key, ended);
 CREATE INDEX history_files ON history (digest) WHERE value IS NULL AND digest IS NOT NULL;
@@ -42,25 +46,37 @@ class Change(NamedTuple):
     row: Row | None
 
 
-class History:
-    """The history in a table's database.
+def capacity(disk: int) -> int:
+    """Return the bytes of values that are kept on a disk of this size."""
+    return min(MAX_BYTES, disk // _DISK_SHARE)
 
-    Attributes:
-        keeps_values: False while the disk is nearly full.
-    """
+
+class History:
+    """The history in a table's database."""
 
     def __init__(self, database: apsw.Connection) -> None:
         self._execute: Callable[..., Any] = database.execute
         self._floor, self._emptied = self._execute("SELECT floor, emptied FROM history_state").get
-        newest = self._execute("SELECT id + size FROM history ORDER BY id DESC LIMIT 1").fetchone()
+        newest = self._execute("SELECT id + size, keys FROM history ORDER BY id DESC LIMIT 1").fetchone()
         self._end = max(newest[0] if newest else 0, self._emptied)
-        self.keeps_values = True
+        self._keys: int = newest[1] if newest else 0
+        self._max_bytes, self._max_key_bytes = MAX_BYTES, MAX_KEY_BYTES
+        self._copied = 0
+        """The bytes of values that were copied here since the last `trim`."""
+
+    def resize(self, disk: int, *, keep_values: bool) -> bool:
+        """Adapt the limits to a disk of this size. Return whether that lowers them."""
+        before, self._max_bytes = self._max_bytes, capacity(disk) if keep_values else 0
+        self._max_key_bytes = min(MAX_KEY_BYTES, disk // _DISK_SHARE)
+        return self._max_bytes < before
 
     def add(self, row: Row, ended: int, time: float, *, removed: bool) -> None:
         id, self._end = self._end + 1, self._end + 1 + row.size
-        digest, value = (row.digest, row.value) if self.keeps_values else (None, None)
-        fields = id, row.key, row.revision, ended, removed, time, row.size, digest, value
-        self._execute("INSERT INTO history VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", fields)
+        self._keys += len(row.key)
+        self._copied += len(row.value or b"")
+        digest, value = (row.digest, row.value) if self._copied < self._max_bytes else (None, None)
+        fields = id, row.key, row.revision, ended, removed, time, self._keys, row.size, digest, value
+        self._execute("INSERT INTO history VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", fields)
 
     def next_change(self, rows: Mapping[bytes, Row | None], after: int) -> Change | None:
         """Return the first change of any of these keys after a revision. Raises HistoryCompacted.
@@ -98,9 +114,11 @@ class History:
         ).fetchone()
         return None if result is None else bytes(result[0] or b"")
 
-    def uses(self, digest: bytes) -> bool:
-        query = "SELECT 1 FROM history WHERE digest = ? AND value IS NULL AND digest IS NOT NULL"
-        return self._execute(query, (digest,)).fetchone() is not None
+    def size_of(self, digest: bytes) -> int | None:
+        """Return the size of a large value, or None if no version has it."""
+        query = "SELECT size FROM history WHERE digest = ? AND value IS NULL AND digest IS NOT NULL LIMIT 1"
+        size: int | None = self._execute(query, (digest,)).get
+        return size
 
     def is_due(self, now: float) -> bool:
         """Whether the oldest version should be trimmed."""
@@ -109,14 +127,15 @@ class History:
 
     def trim(self, revision: int, now: float) -> list[bytes]:
         """Drop what is beyond the limits, and return the digests of the large values that this released."""
-        last, floor = 0, self._floor
-        oldest = self._execute("SELECT id, ended, time FROM history ORDER BY id LIMIT ?", (_TRIM_ROWS,))
-        for id, ended, time in oldest:
-            if ended > revision - MAX_REVISIONS and _is_recent(time, now):
+        last, floor, self._copied = 0, self._floor, 0
+        oldest = self._execute("SELECT id, ended, time, keys FROM history ORDER BY id LIMIT ?", (_TRIM_ROWS,))
+        for id, ended, time, keys in oldest:
+            fits = ended > revision - MAX_REVISIONS and self._keys - keys < self._max_key_bytes
+            if fits and _is_recent(time, now):
                 break
             last, floor = id, ended
         oldest.close()
-        emptied = max(self._emptied, last, self._end - MAX_BYTES * self.keeps_values)
+        emptied = max(self._emptied, last, self._end - self._max_bytes)
         if (floor, emptied) == (self._floor, self._emptied) and not last:
             return []
         span = self._emptied, emptied

@@ -8,7 +8,9 @@ itself always sees zeros there, so the checksums of its own frames hold. Other p
 
 from __future__ import annotations
 
+import contextlib
 import os
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 from zlib import crc32
@@ -16,8 +18,6 @@ from zlib import crc32
 import apsw
 
 PAGE = 4096
-BUSY_TIMEOUT = 5000
-"""In milliseconds."""
 _CHECKSUM = 4
 _BLANK = bytes(_CHECKSUM)
 _FRAME = 24 + PAGE
@@ -77,16 +77,40 @@ class _Vfs(apsw.VFS):
 _VERIFYING, _TRUSTING = _Vfs("laila-verifying", verifies=True), _Vfs("laila-trusting", verifies=False)
 
 
+class _Connection(apsw.Connection):
+    file: os.stat_result | None = None
+
+
 def connect(path: Path, *, create: bool = False, verify: bool = True) -> apsw.Connection:
     """Open a database. With `verify`, its statements raise PageDamaged. All raise apsw.Error."""
     flags = apsw.SQLITE_OPEN_READWRITE | (apsw.SQLITE_OPEN_CREATE if create else 0)
-    database = apsw.Connection(os.fspath(path), flags, (_VERIFYING if verify else _TRUSTING).name)
+    database = _Connection(os.fspath(path), flags, (_VERIFYING if verify else _TRUSTING).name)
     database.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
-    database.set_busy_timeout(BUSY_TIMEOUT)
+    database.file = path.stat()
     if create:
         database.pragma("page_size", PAGE)
         database.reserve_bytes("main", _CHECKSUM)
     return database
+
+
+@contextlib.contextmanager
+def private_index(path: Path, close: Callable[[], None]) -> Iterator[None]:
+    """Have the connection that the block opens build its own index of SQLite's log, which has no file afterwards.
+
+    That index has no checksums, and a flipped bit in it hides a page. The later connections of this process share it in
+    memory. So do the earlier ones, whose index is stale if another process has written meanwhile: they are closed.
+    """
+    index, file = Path(f"{path}-shm"), path.stat()
+    for database in apsw.connections():
+        if isinstance(database, _Connection) and database.file and os.path.samestat(database.file, file):
+            database.close(True)
+    index.unlink(missing_ok=True)
+    yield
+    try:
+        index.unlink()
+    except OSError:  # if it is missing, another thread was still closing an earlier connection
+        close()
+        raise
 
 
 def is_unreadable(error: BaseException) -> bool:

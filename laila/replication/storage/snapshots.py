@@ -69,7 +69,8 @@ class Snapshot:
             after = page[-1][0]
 
     def close(self) -> None:
-        self._reader.database.interrupt()
+        with contextlib.suppress(apsw.ConnectionClosedError):
+            self._reader.database.interrupt()
         with self._lock:
             self._reader.database.close()
 

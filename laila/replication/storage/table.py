@@ -157,12 +157,16 @@ def seal(database: apsw.Connection, path: Path, header: Header) -> None:
     sync_file(path)
 
 
+def _require_file(path: Path) -> None:
+    if not path.exists() or path.stat().st_size < pages.PAGE:  # SQLite would take it for a new database
+        raise TableDamaged("it is missing or empty")
+
+
 class Reader:
     """Reads a table in one SQLite transaction. Its methods raise TableDamaged, PageDamaged and apsw.Error."""
 
     def __init__(self, path: Path, *, verify: bool = True) -> None:
-        if not path.exists():
-            raise TableDamaged("it is missing")
+        _require_file(path)
         self.path = path
         self.database = pages.connect(path, verify=verify)
         self._execute: Callable[..., Any] = self.database.execute
@@ -221,7 +225,12 @@ def put_sessions(database: apsw.Connection, sessions: Iterable[Sequence[bytes]])
 
 
 class Table(Reader):
-    """An open table. Changes are in one transaction until `commit`."""
+    """An open table. Changes are in one transaction until `commit`. Only one process may use it at a time."""
+
+    def __init__(self, path: Path) -> None:
+        _require_file(path)
+        with pages.private_index(path, self.close):
+            super().__init__(path)
 
     def _begin(self) -> None:
         self._execute(
@@ -247,6 +256,12 @@ class Table(Reader):
         due: tuple[float, bytes] | None = self._execute(query).fetchone()
         return due
 
+    def count_due(self, time: float) -> tuple[int, int]:
+        """Return the number of rows that are due at a Unix time, and the bytes of their keys."""
+        query = "SELECT count(*), total(length(key)) FROM rows WHERE due IS NOT NULL AND due <= ?"
+        rows, key_bytes = self._execute(query, (time,)).get
+        return rows, int(key_bytes)
+
     def hold(self, key: bytes) -> None:
         """Keep a row from expiring until its keeper is released."""
         self._execute("UPDATE rows SET due = NULL WHERE key = ?", (key,))
@@ -260,7 +275,11 @@ class Table(Reader):
     def uses(self, digest: bytes, *, history: bool = True) -> bool:
         """Whether a row has this large value, or else the history."""
         user = self._execute("SELECT 1 FROM rows WHERE digest = ? AND value IS NULL", (digest,)).fetchone()
-        return user is not None or (history and self.history.uses(digest))
+        return user is not None or (history and self.history.size_of(digest) is not None)
+
+    def size(self) -> int:
+        """Return the bytes of the database."""
+        return int(self._execute("PRAGMA page_count").get) * pages.PAGE
 
     def journal_size(self) -> int:
         """Return the bytes of SQLite's own log."""
@@ -273,8 +292,8 @@ class Table(Reader):
             self._saved_header = state
         self._execute("COMMIT; BEGIN")
 
-    def checkpoint(self, *, is_read: bool, shrink: bool) -> bool:
-        """Commit durably, and return whether the files may have unused space. With `shrink`, give some of it back.
+    def checkpoint(self, *, is_read: bool, shrink: int) -> bool:
+        """Commit durably, and return whether the files may have unused space. Give back up to `shrink` pages.
 
         SQLite's log is moved into the database as a whole, or while a snapshot `is_read` not at all. A log that was
         moved in part, and then loses its end to damage, would mix two states (findings/sqlite-damaged-wal-mixes.sh).
@@ -282,13 +301,11 @@ class Table(Reader):
         self.commit()
         self._execute("COMMIT")
         if shrink and not is_read:
-            self._execute("PRAGMA incremental_vacuum(4096)").fetchall()
+            self._execute(f"PRAGMA incremental_vacuum({shrink})").fetchall()
         sync_file(f"{self.path}-wal")
         unused = True
         if not is_read:
-            self.database.set_busy_timeout(0)  # another program may be reading the table
             busy, *_ = self._execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()[0]
-            self.database.set_busy_timeout(pages.BUSY_TIMEOUT)
             unused = not shrink or busy or self._execute("PRAGMA freelist_count").get
         self._execute("BEGIN")
         return bool(unused)

@@ -21,9 +21,14 @@ def dump(
     progress: OnProgress = no_progress,
 ) -> BackupSummary:
     """Write a backup through `write`. Raises like `ReplicatedStore.load`."""
+
+    def write_and_renew(data: Buffer) -> None:
+        write(data)
+        renew()
+
     trust.learn(rows.certificates(client))
-    with client.snapshot(rows.allocate) as (header, snapshot):
-        writer = BackupWriter(write, client.transport.store, header.revision, signer)
+    with client.snapshot(rows.allocate) as (header, snapshot, renew):
+        writer = BackupWriter(write_and_renew, client.transport.store, header.revision, signer)
         summary, total = writer.summary, sum(header.totals.get(space, (0, 0))[0] for space in (ENTRY, FILE))
         for row in snapshot:
             assert row.value is not None
@@ -33,4 +38,4 @@ def dump(
             elif row.key.startswith(ENTRY):
                 writer.add_entry(row.key.removeprefix(ENTRY), record_of(row), row.revision)
             progress(summary.artifacts + summary.entries, total, summary.bytes)
-    return writer.finish()
+        return writer.finish()

@@ -1,0 +1,82 @@
+"""Estimates how much disk a command needs from when it is applied until the next checkpoint has ended.
+
+A committed command must be applied, so the leader refuses one that may not fit. That includes a removal: SQLite copies
+each page that it changes to its own log, and frees nothing before the checkpoint.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from laila.replication.commands import FILE, Adjust, Delete, Operation, Put, decode_command
+from laila.replication.raft.messages import LogEntry
+from laila.replication.storage.pages import PAGE
+from laila.replication.storage.table import ROW_OVERHEAD, Table, size_of
+
+_CHANGED_BYTES = 4 * PAGE
+"""For each write: a page of the rows, and one of each index by key, by label and of the history."""
+_FEW_WRITES = 4
+
+
+@dataclass(slots=True)
+class Footprint:
+    """The number of writes in a command, and the bytes that they add to the table and its history."""
+
+    writes: int = 0
+    added: int = 0
+
+    @classmethod
+    def of(cls, operations: Iterable[Operation]) -> Footprint:
+        footprint = cls()
+        for operation in operations:
+            footprint.add(operation)
+        return footprint
+
+    @classmethod
+    def of_expiry(cls, table: Table, time: float) -> Footprint:
+        rows, key_bytes = table.count_due(time)
+        return cls(rows, 2 * key_bytes)
+
+    def add(self, operation: Operation) -> None:
+        if type(operation) is Put:
+            self.writes += 1
+            self.added += _size_of_put(operation)
+        elif type(operation) is Delete:
+            self.writes += 1
+            self.added += 2 * len(operation.key)
+
+    def size(self, table: Table) -> int:
+        """Return the bytes. What is added counts twice, since a checkpoint copies it from SQLite's log."""
+        changed = self.writes * _CHANGED_BYTES
+        return 2 * self.added + (changed if self.writes <= _FEW_WRITES else min(changed, table.size()))
+
+    def writes_within(self, room: int) -> int:
+        """Return how many of the writes fit into this many bytes, and at least one."""
+        return max(1, room // (_CHANGED_BYTES + 2 * self.added // self.writes))
+
+
+def footprint_of(entry: LogEntry) -> int:
+    """Return the bytes that the leader has estimated for an entry."""
+    command = decode_command(entry.data) if entry.data else Adjust()
+    return PAGE if isinstance(command, Adjust) else command.footprint
+
+
+def frees_space(operations: Iterable[Operation], table: Table) -> bool:
+    """Return whether operations remove at least as much from a table as they add."""
+    growth = 0
+    for operation in operations:
+        if type(operation) is Put:
+            growth += _size_of_put(operation) + (operation.size if operation.value is None else 0)
+        removes = type(operation) is Delete or (type(operation) is Put and operation.replace)
+        if removes and (row := table.get(operation.key, value=False)):  # type: ignore[union-attr]
+            growth -= size_of(row) + row.size
+    return growth <= 0
+
+
+def _size_of_put(put: Put) -> int:
+    """A key is in the row, in up to three indexes, and twice in the history. A label is in the row and in an index."""
+    names = 6 * len(put.key) + 2 * len(put.label or b"") + 2 * len(put.keeper or b"")
+    published = PAGE if put.key.startswith(FILE) else 0
+    value = len(put.value or b"")
+    return ROW_OVERHEAD + names + len(put.summary or b"") + (2 * value + published if published else value)
