@@ -16,15 +16,17 @@ from laila.pools.replicated import ReplicatedPool
 from laila.replication import protocol
 from laila.replication.client import Batch, Client, Value
 from laila.replication.local import LocalTransport
+from laila.replication.member import housekeeping
 from laila.replication.protocol import ANY
 
 pytestmark = pytest.mark.real
 
 
 @pytest.fixture
-def replica(tmp_path: Path, mounts: Callable[..., None]) -> Path:
+def replica(request: pytest.FixtureRequest, tmp_path: Path, mounts: Callable[..., None]) -> Path:
+    """A directory on a disk of 16 MiB, or as many as the parameter."""
     (disk := tmp_path / "disk").mkdir()
-    mounts("-t", "tmpfs", "-o", "size=16m", "tmpfs", disk)
+    mounts("-t", "tmpfs", "-o", f"size={getattr(request, 'param', 16)}m", "tmpfs", disk)
     return disk / "replica"
 
 
@@ -42,13 +44,18 @@ def client(pool: ReplicatedPool, replica: Path) -> Iterator[Client]:
 
 
 def fill(
-    client: Client, *, each: Callable[[Batch], object] = id, frees_space: bool = False, **options: float
+    client: Client,
+    size: int = 1500,
+    *,
+    each: Callable[[Batch], object] = id,
+    frees_space: bool = False,
+    **options: float,
 ) -> int:
-    """Write small rows in a random order of keys until the store refuses, and return their number."""
+    """Write rows in a random order of keys until the store refuses, and return their number."""
     for rows in itertools.count(0, 20):
         batch = Batch()
         for _ in range(20):
-            batch.put(b"e" + os.urandom(8).hex().encode(), Value([bytes(1500)]), **options)
+            batch.put(b"e" + os.urandom(8).hex().encode(), Value([bytes(size)]), **options)
         each(batch)
         try:
             client.commit(batch, frees_space=frees_space)
@@ -92,22 +99,20 @@ def test_a_claim_to_free_space_does_not_fill_the_disk(pool: ReplicatedPool, clie
     assert not pool.count()
 
 
-def test_an_open_snapshot_does_not_fill_the_disk(pool: ReplicatedPool, client: Client) -> None:
+@pytest.mark.parametrize("replica", [64], indirect=True)
+def test_an_open_snapshot_does_not_fill_the_disk(
+    pool: ReplicatedPool, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Slow writes first let SQLite's log grow to nearly half of the disk. Then they come in a burst."""
+    batches, usual = itertools.count(), housekeeping.CHECKPOINT_BYTES
+
+    def pace(_: Batch) -> None:
+        monkeypatch.setattr(housekeeping, "CHECKPOINT_BYTES", 0 if next(batches) < 22 else usual)
+
     with client.transport.exclusive():
         client.request(protocol.OpenSnapshot(ANY, 0))
-        rows = fill(client)
-    assert pool.count() == rows > 4000
-
-
-def test_deleted_values_are_not_copied_to_the_history_beyond_its_limit(client: Client) -> None:
-    keys, everything = [b"e%d" % number for number in range(150)], Batch()
-    for key in keys:
-        batch = Batch()
-        batch.put(key, Value([bytes(60_000)]))
-        client.commit(batch)
-        everything.delete(key)
-    assert client.commit(everything, frees_space=True).deleted == len(keys)
-    assert client.totals(b"e") == (0, 0)
+        rows = fill(client, 60_000, each=pace)
+    assert pool.count() == rows > 800
 
 
 def test_a_damaged_table_without_room_for_its_copy_says_what_to_do(

@@ -17,7 +17,7 @@ from laila.replication.storage import history
 from laila.replication.storage.table import Reader
 from tests.replication.cluster import Cluster
 from tests.replication.programs import connect
-from tests.replication.scripts import head, member, write
+from tests.replication.scripts import delete, head, member, write
 
 pytestmark = pytest.mark.linux
 
@@ -89,6 +89,17 @@ def test_long_keys_fill_neither_the_history_nor_memory(
     assert machine.table.database.execute("SELECT count(*) FROM history").get == 3
     assert machine.changed_since(revisions[0]) is None
     assert machine.changed_since(revisions[-3]) == [key]
+
+
+def test_one_removal_copies_no_more_values_than_the_history_keeps(
+    world: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(history, "MAX_BYTES", 3500)
+    monkeypatch.setattr(timeouts, "CHECKPOINT", 60.0)
+    values = {b"e%d" % number: bytes(1000) for number in range(10)}
+    write(world, values)
+    delete(world, *values)
+    assert member(head(world)).machine.table.database.execute("SELECT count(value) FROM history").get == 3
 
 
 @pytest.mark.parametrize("role", [Role.READ, Role.WRITE])

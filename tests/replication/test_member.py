@@ -78,10 +78,12 @@ def test_a_full_store_keeps_a_few_entries_for_a_member_that_restarts(world: Clus
     late.crash(power=False)
     for machine in world.machines.values():
         machine.disk.full = "new files"
+    world.pass_time(5)
     delete(world, b"ekey")
     world.pass_time(5)
     late.start()
     world.until(world.has_converged, "it did not catch up")
+    assert not world.invariants.snapshots
 
 
 def test_members_that_were_given_up_form_no_store_of_their_own(world: Cluster) -> None:
