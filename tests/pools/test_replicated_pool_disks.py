@@ -103,11 +103,14 @@ def test_a_claim_to_free_space_does_not_fill_the_disk(pool: ReplicatedPool, clie
 def test_an_open_snapshot_does_not_fill_the_disk(
     pool: ReplicatedPool, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Slow writes first let SQLite's log grow to nearly half of the disk. Then they come in a burst."""
+    """Slow writes first let SQLite's log grow to 14 MiB, which its merge needs again. Then they come in a burst."""
     batches, usual = itertools.count(), housekeeping.CHECKPOINT_BYTES
 
     def pace(_: Batch) -> None:
-        monkeypatch.setattr(housekeeping, "CHECKPOINT_BYTES", 0 if next(batches) < 22 else usual)
+        batch = next(batches)
+        monkeypatch.setattr(housekeeping, "CHECKPOINT_BYTES", 0 if batch < 12 else usual)
+        if batch == 12:
+            assert client.request(protocol.GetStatus(ANY))["room"] < 35 << 20
 
     with client.transport.exclusive():
         client.request(protocol.OpenSnapshot(ANY, 0))

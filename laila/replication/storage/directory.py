@@ -56,7 +56,6 @@ from laila.replication.storage.wal import StoredLog, WriteAheadLog
 log = logging.getLogger("laila.replication")
 
 _TABLE_FILES = ("table-wal", "table-shm", "table")
-_SUBDIRECTORIES = ("log", "values", "incoming", "quarantine")
 _RESERVE_FILE = 512 << 10
 _MIN_RESERVE, _MAX_RESERVE = 2 << 20, 64 << 20
 
@@ -106,6 +105,8 @@ class Directory:
         self.values = Values(self._metadata / "values", self._incoming, self.quarantine)
         self.files = PublishedFiles(root, self.values, self.quarantine)
         self._format = FormatFile(root, self._metadata / "format", REPLICA, adopts=(SHARED,))
+        self._lock_path = self._metadata / "lock"
+        self._subdirectories = self._metadata / "log", self.values.directory, self._incoming, self.quarantine
         self.identity = Identity("")
         self.lock_file = -1
         self.reserve = _MIN_RESERVE
@@ -126,7 +127,7 @@ class Directory:
         if not (self._metadata / "member.json").exists():
             self._prepare()
         self._format.check()
-        descriptor = open_shared(self._metadata / "lock", os.O_RDWR | os.O_NOFOLLOW)
+        descriptor = open_shared(self._lock_path, os.O_RDWR | os.O_NOFOLLOW)
         try:
             if try_flock(descriptor, fcntl.LOCK_EX):
                 self.lock_file, descriptor = descriptor, -1
@@ -166,8 +167,8 @@ class Directory:
         """Open the log and the table. After an error for which `is_damage` holds, call `note_damage` and try again."""
         self._format.write()
         self._require_own_host()
-        for part in _SUBDIRECTORIES:
-            make_directory(self._metadata / part, below=self.root)
+        for path in self._subdirectories:
+            make_directory(path, below=self.root)
         refuse_links(self._metadata, *(self._metadata / part for part in ("log", "values", "incoming")))
         for leftover in self._incoming.iterdir():
             leftover.unlink()
@@ -212,10 +213,10 @@ class Directory:
 
         Raises StorageError if the directory has been removed or unmounted, since nothing written there would last.
         """
-        if not os.path.samestat(os.fstat(self.lock_file), (self._metadata / "lock").stat()):
+        if not os.path.samestat(os.fstat(self.lock_file), self._lock_path.stat()):
             raise StorageError(f"{self.root} was replaced while it was in use", reason="ESTALE")
-        for part in _SUBDIRECTORIES:
-            if not (path := self._metadata / part).is_dir():
+        for path in self._subdirectories:
+            if not path.is_dir():
                 raise StorageError(f"{path} was removed while it was in use", reason="ENOENT")
         usage = os.fstatvfs(self.lock_file)
         total = usage.f_blocks * usage.f_frsize
