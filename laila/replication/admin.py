@@ -284,7 +284,8 @@ class Admin:
         if silent:
             raise QuorumLost(
                 f"nothing was changed: {', '.join(silent)} did not answer, and may have later writes. Start them, with "
-                "their disks or empty ones, or else name each with --lost",
+                "their disks or empty ones, and try again: a new address can take half a minute to reach all DNS "
+                "caches. If they will never return, name each with --lost",
                 reasons=silent,
             )
         if not holders:

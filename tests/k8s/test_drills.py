@@ -306,6 +306,12 @@ def test_an_upgrade_from_the_previous_image_and_back(drill_table: list[Row]) -> 
 # -- accidents
 
 
+def recover(release: Release) -> None:
+    """Repeat the command, as it advises, while the cluster's DNS has the old addresses of the new pods."""
+    first = release.lab.nodes["laila-0"]
+    release.until(lambda: first.exec("laila", "replicas", "recover").code == 0, "all pods to answer")
+
+
 @pytest.mark.thorough
 def test_a_lost_majority_waits_for_the_command(new_release: Release) -> None:
     release = new_release
@@ -317,7 +323,7 @@ def test_a_lost_majority_waits_for_the_command(new_release: Release) -> None:
     release.until(lambda: all("laila replicas recover" in node.logs() for node in nodes), "the advice")
     release.until(lambda: not any(map(is_ready, release.pods().values())), "the survivor not to be ready")
     assert release.kubectl("get", "pdb", "laila", "--output=jsonpath={.status.disruptionsAllowed}") == "0"
-    release.laila("replicas", "recover")
+    recover(release)
     release.wait_for_pods(THREE)
     assert release.lost() == []
 
@@ -331,7 +337,7 @@ def test_a_recovery_finds_the_pods_beyond_the_first_three(drill_table: list[Row]
         release.kubectl("delete", "pod", *THREE, "--now")
         first = release.lab.nodes["laila-0"]
         release.until(lambda: "laila replicas recover" in first.logs(), "the advice")
-        release.until(lambda: first.exec("laila", "replicas", "recover").code == 0, "all pods to answer")
+        recover(release)
         release.wait_for_pods(FIVE)
         assert release.lost() == []
 

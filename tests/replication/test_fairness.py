@@ -7,17 +7,17 @@ from typing import Any
 import pytest
 
 from laila.common.keyring import Role
-from laila.errors import AccessDenied, Busy, NotFound
+from laila.errors import AccessDenied, BadValue, Busy, NotFound
 from laila.replication import protocol, timeouts
 from laila.replication.client import Batch
-from laila.replication.member import requests, state_machine
+from laila.replication.member import leadership, requests, state_machine
 from laila.replication.member.tasks import Tasks
 from laila.replication.protocol import ANY
 from laila.replication.storage import history
 from laila.replication.storage.table import Reader
 from tests.replication.cluster import Cluster
 from tests.replication.programs import connect
-from tests.replication.scripts import delete, head, member, write
+from tests.replication.scripts import delete, head, large_value, member, write
 
 pytestmark = pytest.mark.linux
 
@@ -137,3 +137,11 @@ def test_one_job_at_a_time_reads_snapshots(world: Cluster) -> None:
         world.pass_time(0.001)
         jobs.add(len(leader.jobs))
     assert max(jobs) == 1
+
+
+def test_an_entry_must_fit_into_a_request_between_members(
+    world: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leadership, "MAX_ENTRY", 300)
+    with pytest.raises(BadValue, match="too many large values"):
+        write(world, {b"e%d" % number: large_value() for number in range(3)})

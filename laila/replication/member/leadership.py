@@ -37,7 +37,7 @@ from laila.replication.storage.table import TableDamaged
 log = logging.getLogger("laila.replication")
 
 _MAX_UNAPPLIED = 10_000
-_MAX_ENTRY = MAX_REQUEST * 3 // 4
+MAX_ENTRY = MAX_REQUEST * 3 // 4
 """The most bytes of an entry with its list of large values. It must fit into a request beside other messages."""
 _LISTED_VALUE = 44
 _SMALL_REMOVAL = 256 << 10
@@ -78,7 +78,7 @@ class Leadership:
         if len(data) > MAX_PART + 40 * len(transaction.parts):
             raise BadValue(f"a transaction of more than {MAX_PART:,} bytes must be split into parts")
         if request.values:
-            if len(data) + _LISTED_VALUE * len(request.values) > _MAX_ENTRY:
+            if len(data) + _LISTED_VALUE * len(request.values) > MAX_ENTRY:
                 raise BadValue("this transaction has too many large values; write fewer at a time")
             self.require_values(request)
         try:

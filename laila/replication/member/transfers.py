@@ -227,8 +227,8 @@ class Transfers:
     def require_room(self, size: int) -> None:
         if size > self._spare():
             raise StorageError(
-                f"the disk of {self._directory.root} has no room for {size:,} more bytes; enlarge it, or empty "
-                "the directory to have it rebuilt without its old data",
+                f"the disk of {self._directory.root} has no room for {size:,} more bytes; enlarge it, free some, "
+                "or empty the directory to have it rebuilt",
                 reason="ENOSPC",
             )
 
