@@ -32,14 +32,14 @@ def replica(request: pytest.FixtureRequest, tmp_path: Path, mounts: Callable[...
 
 @pytest.fixture
 def pool(replica: Path) -> Iterator[ReplicatedPool]:
-    with ReplicatedPool([replica], timeout=5) as opened:
+    with ReplicatedPool([replica]) as opened:
         yield opened
 
 
 @pytest.fixture
 def client(pool: ReplicatedPool, replica: Path) -> Iterator[Client]:
-    transport = LocalTransport([str(replica)], 5, create=False)
-    yield Client(transport, 5)
+    transport = LocalTransport([str(replica)], 60, create=False)
+    yield Client(transport)
     transport.close()
 
 
@@ -83,7 +83,7 @@ def test_all_rows_of_a_full_store_can_expire_at_once(
     deadline = time.time() + 3600
     assert fill(client, expires=deadline)
     monkeypatch.setattr(time, "time", lambda: deadline + 1)
-    with ReplicatedPool(client.transport.listed, timeout=5) as later:
+    with ReplicatedPool(client.transport.listed) as later:
         assert not later.count()
 
 

@@ -166,7 +166,7 @@ class Member:
     def _apply(self) -> bool:
         """Apply committed entries for a short while, and serve reads. Return whether there is more to do at once."""
         log, header, leadership = self.raft.log, self.machine.table.header, self.leadership
-        first, last = header.applied.position + 1, min(log.commit, log.stable)
+        first, last, appended = header.applied.position + 1, min(log.commit, log.stable), log.last
         for index in range(first, min(last + 1, first + _APPLY_BATCH)):
             if self._applying is None:
                 if not self.housekeeping.claim_room(entry := log.entry(index)):
@@ -185,7 +185,6 @@ class Member:
                     leadership.serve_reads()
             else:
                 return True
-        appended = log.last
         if leadership is not None:
             leadership.serve_reads()
         return header.applied.position < last or log.last > appended
