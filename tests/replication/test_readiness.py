@@ -6,6 +6,7 @@ import pytest
 
 from laila.errors import MixedReplicas
 from laila.replication import timeouts
+from laila.replication.member.status import state_of
 from laila.replication.states import BEHIND, OK
 from tests.replication.cluster import Cluster, Machine
 from tests.replication.scripts import (
@@ -44,7 +45,9 @@ def test_a_member_that_stops_applying_is_no_longer_ready(world: Cluster) -> None
     world.until(lambda: state(stuck) == OK, "it is never ready")
     stuck.disk.full = "new files"
     write(world, {b"ekey": large_value()})
-    world.until(lambda: state(stuck) == BEHIND, "it stays ready", 2 * timeouts.LAG)
+    world.pass_time(2 * timeouts.LAG)
+    assert state(stuck) == BEHIND
+    assert "it cannot catch up" in state_of(member(stuck), stuck)[1]
 
 
 def test_a_full_member_is_ready_only_if_the_others_are_full_too(world: Cluster) -> None:
