@@ -270,9 +270,8 @@ class Client:
 
         def loaded(row: Row) -> Row:
             loader = _Loader(self, allocate)
-            if complete := loader.load(row, snapshot) or loader.load(
-                row, snapshot
-            ):  # the first has it repaired
+            # A load that fails has the value repaired, so a second one may succeed.
+            if complete := loader.load(row, snapshot) or loader.load(row, snapshot):
                 return complete
             self.request(protocol.Get(ANY, (), False, snapshot))  # raises NotFound if the snapshot has ended
             (current,) = self.get([row.key], allocate=allocate)  # a repair does not change the snapshot

@@ -196,9 +196,8 @@ class Requests:
     # -- snapshots --
 
     def _open_snapshot(self, reply: Reply, request: protocol.OpenSnapshot) -> Task[Any]:
-        if (
-            request.with_sessions and self._role is not Role.NODE
-        ):  # their ids would let it answer for other clients
+        # With their ids, a client could have the writes of others acknowledged without running.
+        if request.with_sessions and self._role is not Role.NODE:
             raise AccessDenied("only a member may read the sessions; that needs the secret")
         return self._new_snapshot(request, self._role)
 
