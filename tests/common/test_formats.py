@@ -100,7 +100,7 @@ def test_a_directory_that_states_no_format_is_read_and_gets_one_at_a_write(kind:
 @pytest.mark.parametrize("damaged", [False, True])
 def test_an_unknown_format_is_refused_before_anything_changes(kind: Kind, path: Path, damaged: bool) -> None:
     (path / kind.file).write_text("" if damaged else f"{kind.format}0")
-    advice = f"{kind.file} is damaged" if damaged else "upgrade laila"
+    advice = f"{kind.file} is damaged. If no newer build" if damaged else "upgrade laila"
     with unchanged(path), pytest.raises(LailaError, match=f"has an unknown format: .*{advice}"):
         kind.open(path)
 

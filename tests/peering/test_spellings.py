@@ -16,6 +16,7 @@ import pytest
 import laila
 from laila import errors
 from laila.codec import decode, encode
+from laila.common.ids import MAX_NICKNAMES
 from laila.macros.defaults import DefaultPolicy, DefaultTCPProtocol
 from laila.peering import policy as policies
 from laila.peering.memory_api import MemoryApi
@@ -513,3 +514,10 @@ def test_a_forked_child_is_told_why_it_has_no_peers(pair: Pair, caplog: pytest.L
         finally:
             os._exit(99)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 3
+
+
+def test_a_list_that_is_too_long_for_nicknames_says_so() -> None:
+    with node("here") as (here, _):
+        here.memorize(laila.constant(1, nickname="one")).wait()
+        with pytest.raises(errors.EntryNotFound, match="takes only ids, so split"):
+            here.remember(["one"] * (MAX_NICKNAMES + 1)).wait()

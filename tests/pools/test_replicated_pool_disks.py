@@ -70,7 +70,7 @@ def test_a_full_store_can_be_emptied(pool: ReplicatedPool, client: Client) -> No
     everything = Batch()
     for key in client.scan(b"e", lambda row: row.key):
         everything.delete(key)
-    with pytest.raises(StorageError, match="forget fewer entries at a time"):
+    with pytest.raises(StorageError, match="a few at a time, since a removal needs room"):
         client.commit(everything, frees_space=True)
     pool.empty()
     assert not pool.count()

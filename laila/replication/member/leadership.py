@@ -178,12 +178,9 @@ class Leadership:
         roomy = {answer.sender.id for answer in answers if answer.sender.room > 2 * size}
         if wanted <= of_quorum and self.hand_over(roomy):
             raise NotLeader("this member's disk is full, so it hands over")
-        advice = (
-            "a removal needs room too, so forget fewer entries at a time" if frees_space else "forget entries"
-        )
         raise StorageError(
             f"nothing was stored: the disks of a majority of the replicas have no room for {size:,} more bytes; "
-            f"{advice}, or enlarge the disks",
+            "enlarge the disks, or forget entries (a few at a time, since a removal needs room too)",
             reason="ENOSPC",
         )
 
