@@ -5,6 +5,6 @@ updates:
     schedule: {interval: monthly}
     cooldown: {default-days: 7}
   - package-ecosystem: docker
-    directory: /laila/images/node
+    directory: /images/node
     schedule: {interval: monthly}
     cooldown: {default-days: 7}

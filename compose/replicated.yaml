@@ -19,7 +19,7 @@ x-node: &node
   image: ${LAILA_IMAGE:-laila-node:dev}
   build: # only if the image is missing; without a registry, run tools/image node or set LAILA_BASE_IMAGE
     context: ..
-    dockerfile: laila/images/node/Dockerfile
+    dockerfile: images/node/Dockerfile
     args: {BASE_IMAGE: "${LAILA_BASE_IMAGE:-python:3.13-slim}"}
   restart: unless-stopped
   init: false # laila handles SIGTERM as PID 1 itself

@@ -26,21 +26,22 @@ TYPE_CHECKING = False
 
 _MODULES = {
     "codec": "register",
-    "common.ids": "resolve_global_id",
-    "common.limits": "Limits",
-    "common.secret": "new_secret",
-    "entries": "Entry constant variable",
+    "pools.ids": "resolve_global_id",
+    "peering.limits": "Limits",
+    "system.secret": "new_secret",
+    "pools.entries": "Entry constant variable",
     "errors": "LailaError",
-    "futures": "Future FutureGroup guarantee guarantee_async",
+    "peering.futures": "Future FutureGroup guarantee guarantee_async",
     "macros.arguments": "args read_args",
-    "manifests": "Manifest manifest",
+    "peering.manifests": "Manifest manifest",
     "peering.policy": "Policy activate_policy add_peer exists forget keys listen local_policies memorize "
     "remember remote_policies terminate universe update update_async using wait_for wait_for_async watch "
     "watch_async",
     "peering.transport.tcp": "Listener",
-    "stores.agents": "DistributedAgent",
-    "stores.replicated.store": "ReplicatedStore",
-    "stores.shared": "SharedArtifactStore",
+    "replication.pool": "ReplicatedPool",
+    "artifacts.stores.agents": "DistributedAgent",
+    "artifacts.stores.replicated.store": "ReplicatedStore",
+    "artifacts.stores.shared": "SharedArtifactStore",
 }
 _MODULE_OF = {name: module for module, names in _MODULES.items() for name in names.split()}
 _UNSUPPORTED = (
@@ -71,25 +72,23 @@ if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
     from collections.abc import Mapping
     from typing import Any
 
-    from laila import runtime as runtime
+    from laila.artifacts.stores.agents import DistributedAgent as DistributedAgent
+    from laila.artifacts.stores.replicated.store import ReplicatedStore as ReplicatedStore
+    from laila.artifacts.stores.shared import SharedArtifactStore as SharedArtifactStore
     from laila.codec import register as register
-    from laila.common.ids import resolve_global_id as resolve_global_id
-    from laila.common.limits import Limits as Limits
-    from laila.common.secret import new_secret as new_secret
-    from laila.entries import Entry as Entry
-    from laila.entries import constant as constant
-    from laila.entries import variable as variable
     from laila.errors import LailaError as LailaError
-    from laila.futures import Future as Future
-    from laila.futures import FutureGroup as FutureGroup
-    from laila.futures import guarantee as guarantee
-    from laila.futures import guarantee_async as guarantee_async
+    from laila.macros import data as data
+    from laila.macros import runtime as runtime
     from laila.macros.arguments import args as args
     from laila.macros.arguments import read_args as read_args
-    from laila.manifests import Manifest as Manifest
-    from laila.manifests import manifest as manifest
     from laila.peering.communication import Communication
-    from laila.peering.memory_api import MemoryApi
+    from laila.peering.futures import Future as Future
+    from laila.peering.futures import FutureGroup as FutureGroup
+    from laila.peering.futures import guarantee as guarantee
+    from laila.peering.futures import guarantee_async as guarantee_async
+    from laila.peering.limits import Limits as Limits
+    from laila.peering.manifests import Manifest as Manifest
+    from laila.peering.manifests import manifest as manifest
     from laila.peering.policy import Policy as Policy
     from laila.peering.policy import activate_policy as activate_policy
     from laila.peering.policy import add_peer as add_peer
@@ -111,11 +110,15 @@ if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
     from laila.peering.policy import watch as watch
     from laila.peering.policy import watch_async as watch_async
     from laila.peering.transport.tcp import Listener as Listener
-    from laila.pooling.base import Pool
-    from laila.pooling.pool_registry import PoolRegistry
-    from laila.stores.agents import DistributedAgent as DistributedAgent
-    from laila.stores.replicated.store import ReplicatedStore as ReplicatedStore
-    from laila.stores.shared import SharedArtifactStore as SharedArtifactStore
+    from laila.peering.verbs.memory_api import MemoryApi
+    from laila.pools.base import Pool
+    from laila.pools.entries import Entry as Entry
+    from laila.pools.entries import constant as constant
+    from laila.pools.entries import variable as variable
+    from laila.pools.ids import resolve_global_id as resolve_global_id
+    from laila.pools.pool_registry import PoolRegistry
+    from laila.replication.pool import ReplicatedPool as ReplicatedPool
+    from laila.system.secret import new_secret as new_secret
 
     __version__: str
     active_policy: MemoryApi
@@ -133,7 +136,7 @@ def __getattr__(name: str) -> Any:
         value = import_module(".version", __name__).VERSION
     elif name in _MODULE_OF:
         value = getattr(import_module(f".{_MODULE_OF[name]}", __name__), name)
-    elif name in (*_SUBMODULES, "common", "entries", "futures", "peering", "version"):
+    elif name in (*_SUBMODULES, "peering", "system", "version"):
         return import_module(f".{name}", __name__)
     else:
         reason = (
@@ -187,7 +190,9 @@ class _PublicModules:
 
     @staticmethod
     def find_spec(name: str, path: object = None, target: object = None) -> Any:
-        if name.split(".")[:2] in (["laila", top] for top in ("basics", "data", "entry", "policy")):
+        if name.split(".")[:2] in (
+            ["laila", top] for top in ("basics", "data", "entry", "policy", "runtime")
+        ):
             return import_module(".macros.modules", __name__).find_spec(name)
         return None
 
@@ -197,7 +202,7 @@ sys.modules[__name__].__class__ = _Laila
 if not hasattr(os, "uname"):
     raise ImportError("laila needs Linux or macOS; on Windows, install it in WSL 2")
 if os.uname().sysname == "Darwin":
-    import_module(".common.system.macos", __name__).raise_file_limit()
+    import_module(".system.macos", __name__).raise_file_limit()
 sys.meta_path.append(_PublicModules)
 
 # No other distribution has this file. Its package has the same import name, and pip lets both write to one directory.

@@ -26,6 +26,15 @@ from tests.support.memory_disk import memory_directory
 if TYPE_CHECKING:
     from tests.support.browser import Browser
 
+pytest_plugins = ["tests.support.mounts"]
+pytest.register_assert_rewrite(
+    "tests.locks.lock_conformance",
+    "tests.locks.served",
+    "tests.pools.durable_conformance",
+    "tests.pools.pool_conformance",
+    "tests.pools.served_conformance",
+)
+
 # Python collects after 700 new objects. Imports and histories make millions that stay.
 gc.set_threshold(20_000)
 

@@ -79,7 +79,7 @@ jobs:
         id: build
         with:
           context: .
-          file: laila/images/node/Dockerfile
+          file: images/node/Dockerfile
           platforms: linux/amd64,linux/arm64
           build-args: |
             BASE_IMAGE=${{ env.BASE_IMAGE }}@${{ steps.base.outputs.digest }}

@@ -1,15 +1,24 @@
-"""Signed artifacts: read, verify and write MAIF 2.1 files. See docs/reference/maif.md for the format."""
+"""Signed artifacts: read, verify and write MAIF 2.1 files, and keep them in `stores/` on volumes and on replicas.
+
+It may import `locks`, `replication` and the packages below them. Start reading at docs/reference/maif.md for the
+format, and then at `artifact.py`. The names below are imported on first use.
+"""
 
 from __future__ import annotations
 
-from laila.artifacts.artifact import Artifact, UnsignedWarning
-from laila.artifacts.file_writer import Saved
-from laila.artifacts.head import Head, read_head
-from laila.artifacts.layout import Version
-from laila.artifacts.shortcuts import create_maif
-from laila.artifacts.signing import Signer, certify, default_identity
-from laila.artifacts.trust import TrustSet
-from laila.artifacts.verification import Finding
+from typing import TYPE_CHECKING
+
+from laila.system.lazy import lazy_names
+
+if TYPE_CHECKING:
+    from laila.artifacts.artifact import Artifact, UnsignedWarning
+    from laila.artifacts.file_writer import Saved
+    from laila.artifacts.head import Head, read_head
+    from laila.artifacts.layout import Version
+    from laila.artifacts.shortcuts import create_maif, load_maif
+    from laila.artifacts.signing import Signer, certify, default_identity
+    from laila.artifacts.trust import TrustSet
+    from laila.artifacts.verification import Finding
 
 __all__ = [
     "Artifact",
@@ -26,8 +35,19 @@ __all__ = [
     "load_maif",
     "read_head",
 ]
-
-load_maif = Artifact.load
+__getattr__ = lazy_names(
+    __name__,
+    {
+        ".artifact": "Artifact UnsignedWarning",
+        ".file_writer": "Saved",
+        ".head": "Head read_head",
+        ".layout": "Version",
+        ".shortcuts": "create_maif load_maif",
+        ".signing": "Signer certify default_identity",
+        ".trust": "TrustSet",
+        ".verification": "Finding",
+    },
+)
 
 
 def __dir__() -> list[str]:

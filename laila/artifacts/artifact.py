@@ -38,9 +38,9 @@ from laila.artifacts.reading import ParsedFile, read
 from laila.artifacts.signing import Signer, ascii_agent_id, check_agent_id, default_identity
 from laila.artifacts.trust import TrustSet
 from laila.artifacts.verification import UNSIGNED, Finding, Verification, raise_for, untrusted, verify
-from laila.common.secret import check_secret
 from laila.errors import ArtifactCorrupt, ArtifactError, BadValue, UnsupportedType
 from laila.peering.transport.identity import Identity
+from laila.system.secret import check_secret
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -16,8 +16,8 @@ from laila import codec
 from laila.artifacts.canonical import MAX_METADATA, canonical, check_keys, json_bytes, parse_metadata
 from laila.artifacts.input_buffer import InputBuffer
 from laila.artifacts.layout import BLOCK_HEADER, MAX_BLOCK, NO_HASH, type_name
-from laila.common import buffers
 from laila.errors import BadValue, NotAnArtifact, UnsupportedType
+from laila.system import buffers
 
 JSON = "application/json"
 CONTENT_TYPE = "content_type"
@@ -124,7 +124,7 @@ def decoded(item: dict[str, Any]) -> dict[str, Any]:
     """Return the item with its value decoded, if it has one. Raises the errors of `codec.decode`."""
     if item["type"] != "value":
         return item
-    from laila.pools import record_format
+    from laila.pools.backends import record_format
 
     record = record_format.unpack(item["content"], b"", f"item {item['index']} of the artifact")
     # Arrays use their buffers directly. The file's own bytes are neither aligned nor writable.

@@ -33,11 +33,11 @@ from laila.artifacts.provenance import Chain, sign_again
 from laila.artifacts.reading import MAX_PROVENANCE, ParsedFile
 from laila.artifacts.signing import SIGNATURE_COST, Signer, did_of, run_jobs
 from laila.codec import Buffer
-from laila.common import buffers
-from laila.common.system import staging
-from laila.common.system.durable_files import TEMPORARY, fsync, reported, sync_directory
-from laila.common.system.mounts import mount_of
 from laila.errors import ArtifactCorrupt, BadValue
+from laila.system import buffers
+from laila.system.files import staging
+from laila.system.files.durable_files import TEMPORARY, fsync, reported, sync_directory
+from laila.system.files.mounts import mount_of
 
 LARGE_BLOCK = 1 << 20
 """Blocks of at least this many bytes are signed in place."""

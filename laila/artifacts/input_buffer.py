@@ -20,12 +20,12 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from laila.common import buffers
-from laila.common.activity import checkpoint
-from laila.common.system.durable_files import reported
-from laila.common.system.macos import IS_MACOS
-from laila.common.system.mounts import mount_of
 from laila.errors import ArtifactCorrupt, NotAnArtifact
+from laila.system import buffers
+from laila.system.activity import checkpoint
+from laila.system.files.durable_files import reported
+from laila.system.files.mounts import mount_of
+from laila.system.macos import IS_MACOS
 
 READ_UP_TO = 128 << 20
 JOINED_UP_TO = 64 << 10

@@ -19,8 +19,8 @@ from json.encoder import encode_basestring_ascii as _quoted
 from typing import Any, NamedTuple
 
 from laila.artifacts.canonical import canonical, load_json
-from laila.common.name_rules import check_name
 from laila.errors import BadValue
+from laila.system.name_rules import check_name
 
 MAGIC, END_MAGIC = b"MAIF", b"FIAM"
 MAJOR, MINOR = 2, 1

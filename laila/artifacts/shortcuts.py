@@ -10,6 +10,7 @@ from laila.artifacts.artifact import DEFAULT_AGENT, Artifact
 from laila.errors import BadValue, UnsupportedType
 
 FilePath = str | os.PathLike[str]
+load_maif = Artifact.load
 
 
 @overload

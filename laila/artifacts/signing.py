@@ -19,11 +19,11 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from laila.artifacts.layout import DID_PREFIX, MAX_AGENT_ID
-from laila.common.concurrency import in_parallel
-from laila.common.keyring import Keyring, Role, Secret, keyring_of, role_of
-from laila.common.system.home import expanded
 from laila.errors import BadConfig, BadName, BadValue
 from laila.peering.transport.identity import Identity
+from laila.system.concurrency import in_parallel
+from laila.system.files.home import expanded
+from laila.system.keyring import Keyring, Role, Secret, keyring_of, role_of
 
 T = TypeVar("T")
 CERTIFICATE_SCHEME = b"laila signer, version 1\0"

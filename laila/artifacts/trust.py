@@ -21,11 +21,11 @@ from typing import Any
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from laila.artifacts.signing import CERTIFICATE_SCHEME, Signer, default_identity, verify_signature
-from laila.common.ids import node_id
-from laila.common.keyring import Role, Secret, cluster_keyring, keyring_of
-from laila.common.system.forks import unlocked_in_child
 from laila.errors import BadValue
 from laila.peering.transport.identity import Identity
+from laila.pools.ids import node_id
+from laila.system.forks import unlocked_in_child
+from laila.system.keyring import Role, Secret, cluster_keyring, keyring_of
 
 Key = str | bytes | Ed25519PublicKey | Identity | Signer
 NodeIds = Container[str] | Callable[[], Container[str]]

@@ -16,7 +16,7 @@ from typing import Any
 from laila.artifacts.canonical import content_hash
 from laila.artifacts.layout import FILE_HEADER
 from laila.artifacts.reading import NO_BLOCKS, BlockSummary, ParsedFile
-from laila.common.system.forks import unlocked_in_child
+from laila.system.forks import unlocked_in_child
 
 MIN_VERSIONS = 8
 """A shorter history is quick to verify, and most such artifacts never grow."""

@@ -9,11 +9,11 @@ from datetime import datetime
 from typing import Any
 
 from laila.artifacts import TrustSet
+from laila.artifacts.stores.agents.agent import AgentDirectory
 from laila.cli.command import command, option, trust_options
 from laila.cli.output import print_result, trust_set, when
-from laila.common.display.formatting import plain, span, table
 from laila.errors import BadConfig, NotFound
-from laila.stores.agents.agent import AgentDirectory
+from laila.system.display.formatting import plain, span, table
 
 _TRUST_HELP = """
 Trusted signers are the keys given with --trust and those certified under the secret in --secret-file.

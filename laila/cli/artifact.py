@@ -11,11 +11,11 @@ from typing import Any
 
 from laila.artifacts import Artifact, Finding, TrustSet, load_maif
 from laila.artifacts.contents import VALUE_TYPE
+from laila.artifacts.stores.shared.certificate_file import CertificateFile
 from laila.cli.command import Command, command, group, option, trust_options
 from laila.cli.output import print_result, trust_set, when
-from laila.common.display.formatting import plain, quantity, size, table
 from laila.errors import ArtifactError, NotFound, StorageError
-from laila.stores.shared.certificate_file import CertificateFile
+from laila.system.display.formatting import plain, quantity, size, table
 
 _ABOUT = """\
 Inspect a MAIF 2.1 artifact. By default, a file passes if it is intact and its signature matches the

@@ -16,18 +16,23 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 from laila.artifacts import Signer, TrustSet, default_identity
+from laila.artifacts.stores.replicated.backup.archive import BackupSummary, VerifiedBackup
+from laila.artifacts.stores.replicated.backup.dump import dump
+from laila.artifacts.stores.replicated.backup.locations import backups_in, generated_name, open_folder, prune
+from laila.artifacts.stores.replicated.backup.restore import (
+    OnConflict,
+    RestoreReport,
+    restore_backup,
+    restore_entries,
+)
 from laila.cli.output import ProgressBar, print_result, when
-from laila.common.display.formatting import plain, size
-from laila.common.keyring import Keyring, command_keyring
-from laila.common.secret import is_known, read_secret
-from laila.common.system.durable_files import reported
 from laila.errors import BadConfig, BadValue
 from laila.node.pools import open_pool, pools
 from laila.replication.client import Client
-from laila.stores.replicated.backup.archive import BackupSummary, VerifiedBackup
-from laila.stores.replicated.backup.dump import dump
-from laila.stores.replicated.backup.locations import backups_in, generated_name, open_folder, prune
-from laila.stores.replicated.backup.restore import OnConflict, RestoreReport, restore_backup, restore_entries
+from laila.system.display.formatting import plain, size
+from laila.system.files.durable_files import reported
+from laila.system.keyring import Keyring, command_keyring
+from laila.system.secret import is_known, read_secret
 
 
 class OpenedStore(NamedTuple):

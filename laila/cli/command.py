@@ -9,8 +9,8 @@ import argparse
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
-from laila.common.display.formatting import MAX_WIDTH
 from laila.errors import BadConfig, LailaError
+from laila.system.display.formatting import MAX_WIDTH
 
 Run = Callable[[argparse.Namespace], int | None]
 Option = Callable[[argparse.ArgumentParser], object]

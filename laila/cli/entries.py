@@ -20,12 +20,12 @@ from typing import Any
 from laila.cli.command import command, option, timeout_option
 from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import address_of, print_result, show
-from laila.common.display import formatting
-from laila.common.ids import nickname_id
-from laila.common.keyring import command_keyring
-from laila.entries import constant
 from laila.errors import BadConfig, Unreachable
 from laila.pools import EntryKey
+from laila.pools.entries import constant
+from laila.pools.ids import nickname_id
+from laila.system.display import formatting
+from laila.system.keyring import command_keyring
 
 MAX_ARRAY = 10_000
 """The maximum number of array items to print. For a larger array, only the type and shape are printed."""

@@ -16,8 +16,8 @@ from typing import NoReturn
 
 from laila.cli.command import Command, Parser, UsageError, command
 from laila.cli.output import print_result
-from laila.common import startup
 from laila.errors import BadConfig, LailaError, WeakSecret
+from laila.system import startup
 
 EPILOG = """\
 examples:
@@ -80,7 +80,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         else:
             line = "laila: " + " ".join(str(error).split())
             if args[:1] == ["lab"]:
-                from laila.lab import terminal
+                from laila.system.display import terminal
 
                 line = terminal.fit(line, terminal.width_of(sys.stderr))
         print(line, file=sys.stderr)

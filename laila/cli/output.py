@@ -11,15 +11,15 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from laila.common.closable import Closable
-from laila.common.display.formatting import size, span
-from laila.common.display.progress import TerminalLine, on_terminal
 from laila.errors import BadConfig, BadValue
 from laila.node.settings import ListenAddress
+from laila.system.closable import Closable
+from laila.system.display.formatting import size, span
+from laila.system.display.progress import TerminalLine, on_terminal
 
 if TYPE_CHECKING:
     from laila.artifacts import TrustSet
-    from laila.common.keyring import Secret
+    from laila.system.keyring import Secret
 
 REDRAW_INTERVAL = 0.1
 """Minimum interval between updates of a progress bar, in seconds."""

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from laila.cli.output import when
-from laila.common.display.formatting import plain, size, table
+from laila.system.display.formatting import plain, size, table
 
 _MAX_NAMES = 20
 

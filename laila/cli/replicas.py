@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 
 from laila.artifacts import TrustSet
+from laila.artifacts.stores.replicated.store import ReplicatedStore
 from laila.cli import backups
 from laila.cli.command import Command, Option, Run, command, group, option, timeout_option, trust_options
 from laila.cli.identity import IDENTITY_OPTION, command_policy
@@ -22,16 +23,15 @@ from laila.cli.replica_table import (
     verify_lines,
     version_lines,
 )
-from laila.common.display.formatting import plain
-from laila.common.keyring import command_keyring
-from laila.common.secret import is_known
 from laila.errors import BadConfig, ConditionFailed, Corrupt, MembershipBusy, NotFound, UnknownService
 from laila.node.settings import size
 from laila.replication.addresses import SCHEME, address_of, is_node, split_node
 from laila.replication.admin import Admin
 from laila.replication.opening import await_store, open_client
 from laila.replication.raft.messages import Membership
-from laila.stores.replicated.store import ReplicatedStore
+from laila.system.display.formatting import plain
+from laila.system.keyring import command_keyring
+from laila.system.secret import is_known
 
 ENV = "LAILA_REPLICATED"
 INTO_ENV = "LAILA_RESTORE_INTO"

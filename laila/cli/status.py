@@ -13,9 +13,9 @@ from typing import Any
 
 from laila.cli.command import command, option, timeout_option
 from laila.cli.output import address_of, print_result, show
-from laila.common.display.formatting import size, span, table
 from laila.errors import BadConfig, DeadlineExceeded, LailaError, ProtocolError, Unreachable
 from laila.node.settings import ListenAddress
+from laila.system.display.formatting import size, span, table
 
 MAX_RESPONSE = 16 << 20
 """Largest answer in bytes; a larger one raises ProtocolError."""

@@ -12,8 +12,8 @@ from pathlib import Path
 from laila.cli.command import command, group, option
 from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import print_result
-from laila.common.system.volume_verdict import SAFE, UNSAFE, VolumeVerdict, assess
 from laila.errors import BadConfig
+from laila.system.files.volume_verdict import SAFE, UNSAFE, VolumeVerdict, assess
 
 _CHECK = """\
 Test a shared volume from two or more real nodes. The check verifies that a lock excludes other nodes,
@@ -70,9 +70,9 @@ _PATH = option("PATH", "the volume, or a directory on it")
     failures=(),
 )
 def check(arguments: argparse.Namespace) -> int:
-    from laila.common.keyring import command_keyring
-    from laila.volumecheck.check import run
-    from laila.volumecheck.nodes import LOCAL, NodeLinks, ParticipantSpec, parse
+    from laila.locks.volumecheck.check import run
+    from laila.locks.volumecheck.nodes import LOCAL, NodeLinks, ParticipantSpec, parse
+    from laila.system.keyring import command_keyring
 
     path = Path(arguments.path)
     if arguments.not_here and not path.is_absolute():
@@ -124,7 +124,7 @@ def show(arguments: argparse.Namespace) -> int:
 def restored(arguments: argparse.Namespace) -> None:
     if not Path(arguments.path).is_dir():
         raise BadConfig(f"{arguments.path} is not a directory; specify the directory of the shared store")
-    from laila.stores.shared import SharedArtifactStore
+    from laila.artifacts.stores.shared import SharedArtifactStore
 
     with SharedArtifactStore(arguments.path) as store:
         store.restored()
@@ -151,7 +151,7 @@ def _print_verdict(arguments: argparse.Namespace, verdict: VolumeVerdict) -> int
     json="",
 )
 def probe(arguments: argparse.Namespace) -> int:
-    from laila.volumecheck.service import run
+    from laila.locks.volumecheck.service import run
 
     return run()
 

@@ -3,6 +3,8 @@
 Most values are a few dicts and lists of scalars. For these, one fast check of the types is enough, and msgpack does the
 rest. All others use the encoder and decoder trees. Received bytes are not trusted: every error in them raises Corrupt
 or LimitExceeded.
+
+This package imports only `errors`. Start reading below, and then at `encoder.py`.
 """
 
 from __future__ import annotations

@@ -6,4 +6,6 @@ things, `history` records every operation, and the `checkers` judge it. `run` ti
 
 Importing this package loads no driver. The container libraries come with `pip install laila-kit[lab]`, and are imported
 on first use.
+
+It knows nothing of laila's nodes: it may import only `system` and `errors`.
 """

@@ -7,6 +7,9 @@
 Use `flock` on a single host, or on a shared volume that `laila volume check` reports as SAFE. Otherwise use one of the
 servers. No lock service can stop a holder that is paused between its last check and its write. To be safe against that,
 the storage must compare `hold.token`, which increases with every exclusive hold, and reject a smaller one.
+
+`volumecheck/` is the check of a volume. The package may import the packages below `replication`. Start reading at
+`base.py`, and then at `flock.py`.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from laila.errors import BadConfig
 from laila.locks.base import Hold, Holder, Lock, LockCapabilities, LockService
+from laila.system.lazy import lazy_names
 
 if TYPE_CHECKING:
     from laila.locks.flock import FlockService
@@ -71,14 +75,7 @@ _SCHEMES = {
     "kubernetes": ("kubernetes_lock", "KubernetesService"),
 }
 """The module and the class for each kind of address; they are imported when they are needed."""
-
-
-def __getattr__(name: str) -> Any:
-    if name == "FlockService":
-        from laila.locks.flock import FlockService
-
-        return FlockService
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+__getattr__ = lazy_names(__name__, {".flock": "FlockService"})
 
 
 def __dir__() -> list[str]:

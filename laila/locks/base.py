@@ -21,11 +21,11 @@ from dataclasses import dataclass, field
 from types import EllipsisType
 from typing import Any, ClassVar, Self
 
-from laila.common.closable import Closable
-from laila.common.name_rules import check_name
-from laila.common.system import forks
 from laila.errors import BadValue, LockError, LockLost, LockReentered, LockTimeout, LockUnavailable
 from laila.locks.callers import Deadline, Holder, current_owner, in_thread, node_name, shares_thread
+from laila.system import forks
+from laila.system.closable import Closable
+from laila.system.name_rules import check_name
 
 __all__ = ["Deadline", "Hold", "Holder", "Lock", "LockCapabilities", "LockService", "node_name"]
 

@@ -16,11 +16,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from laila.common.host_port import format_address, split_address
-from laila.common.servers.server_address import ServerAddress
 from laila.errors import BadConfig
 from laila.locks.leases import now
 from laila.locks.lock_server import first_cause
+from laila.system.host_port import format_address, split_address
+from laila.system.servers.server_address import ServerAddress
 
 if TYPE_CHECKING:
     from etcd3gw.client import Etcd3Client

@@ -30,14 +30,14 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
-from laila.common.system.bounded_calls import NoResponse
-from laila.common.system.durable_files import make_directory
-from laila.common.system.mounts import remember, require_mounted
 from laila.errors import LockTimeout, LockUnavailable, StorageError
 from laila.locks.base import Hold, Holder, Lock, LockCapabilities, LockService
 from laila.locks.callers import Deadline
 from laila.locks.lock_file_state import LockFileState
 from laila.locks.lockfile import LockDirectory, LockFile
+from laila.system.files.bounded_calls import NoResponse
+from laila.system.files.durable_files import make_directory
+from laila.system.files.mounts import remember, require_mounted
 
 _MAX_CACHED_NAMES = 128
 """Maximum number of locks per service whose files stay open between acquisitions."""

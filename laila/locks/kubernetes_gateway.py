@@ -21,12 +21,12 @@ from types import ModuleType
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
-from laila.common.host_port import format_address
-from laila.common.servers.server_address import ServerAddress, client_library, one_line
-from laila.common.system.home import expanded
 from laila.errors import BadConfig, LockUnavailable
 from laila.locks.leases import now
 from laila.locks.lock_server import first_cause
+from laila.system.files.home import expanded
+from laila.system.host_port import format_address
+from laila.system.servers.server_address import ServerAddress, client_library, one_line
 
 Object = dict[str, Any]
 EXAMPLE = "kubernetes://NAMESPACE?context=NAME"

@@ -27,10 +27,6 @@ from fcntl import LOCK_EX, LOCK_SH, LOCK_UN, flock
 from pathlib import Path
 from time import monotonic
 
-from laila.common.green_threads import threads_are_green
-from laila.common.system.bounded_calls import BoundedCalls
-from laila.common.system.durable_files import fdatasync, try_flock
-from laila.common.system.revalidation import MISSING, SMB, listed_inode, revalidate
 from laila.errors import LockUnavailable
 from laila.locks.callers import Deadline, Holder, holder_record
 from laila.locks.lockfile import (
@@ -44,6 +40,10 @@ from laila.locks.lockfile import (
 )
 from laila.locks.token_ceiling import TokenCeiling
 from laila.locks.waiters import WaitersFile, WaiterThread
+from laila.system.files.bounded_calls import BoundedCalls
+from laila.system.files.durable_files import fdatasync, try_flock
+from laila.system.files.revalidation import MISSING, SMB, listed_inode, revalidate
+from laila.system.green_threads import threads_are_green
 
 _LOCKS = Path("/proc/locks")
 

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from laila.common.servers.server_address import one_line, split
 from laila.errors import BadConfig
+from laila.system.servers.server_address import one_line, split
 
 Request = TypeVar("Request")
 MAX_PREFIX = 200

@@ -30,13 +30,13 @@ import stat
 from dataclasses import dataclass
 from pathlib import Path
 
-from laila.common.system import forks
-from laila.common.system.durable_files import drop_cached, identity, open_or_create, share
-from laila.common.system.mounts import ONE_KERNEL, mount_of
-from laila.common.system.record_locks import OPEN_FLAGS, RecordLock
-from laila.common.system.revalidation import SMB, revalidate
 from laila.errors import LockUnavailable, StorageError
 from laila.locks.callers import Holder, printable_line
+from laila.system import forks
+from laila.system.files.durable_files import drop_cached, identity, open_or_create, share
+from laila.system.files.mounts import ONE_KERNEL, mount_of
+from laila.system.files.record_locks import OPEN_FLAGS, RecordLock
+from laila.system.files.revalidation import SMB, revalidate
 
 READ_ONLY = (errno.EROFS, errno.EACCES, errno.EPERM)
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL)

@@ -29,7 +29,11 @@ import time
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from laila.common.servers.postgres_session import (
+from laila.errors import LockUnavailable
+from laila.locks.base import Deadline, Hold, Holder, Lock, LockCapabilities, LockService
+from laila.locks.callers import holder_record
+from laila.locks.lock_server import ActiveRequests, ServerSettings
+from laila.system.servers.postgres_session import (
     SLICE,
     SYNCHRONOUS_COMMIT,
     Failed,
@@ -37,11 +41,7 @@ from laila.common.servers.postgres_session import (
     PostgresSessions,
     keepalives,
 )
-from laila.common.servers.server_address import UnsuitableServerError, client_library
-from laila.errors import LockUnavailable
-from laila.locks.base import Deadline, Hold, Holder, Lock, LockCapabilities, LockService
-from laila.locks.callers import holder_record
-from laila.locks.lock_server import ActiveRequests, ServerSettings
+from laila.system.servers.server_address import UnsuitableServerError, client_library
 
 MAX_IDLE_CONNECTIONS = 4
 """Maximum number of idle connections that are kept for the next hold."""

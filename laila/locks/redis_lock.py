@@ -33,13 +33,13 @@ import secrets
 import time
 from typing import Any, ClassVar
 
-from laila.common.servers.redis_client import Command, RedisClient, RedisReply
-from laila.common.servers.server_address import UnsuitableServerError, client_library
 from laila.errors import LockUnavailable
 from laila.locks.base import Deadline, Holder, Lock, LockService
 from laila.locks.callers import holder_record
 from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, LeasedHold, LeaseKeeper, now
 from laila.locks.lock_server import ServerSettings
+from laila.system.servers.redis_client import Command, RedisClient, RedisReply
+from laila.system.servers.server_address import UnsuitableServerError, client_library
 
 _HEAD = """
 local X, R, Q, W, T = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]

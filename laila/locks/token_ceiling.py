@@ -11,8 +11,8 @@ import contextlib
 import os
 from dataclasses import dataclass
 
-from laila.common.system.durable_files import fdatasync
 from laila.locks.lockfile import LockFile, unavailable
+from laila.system.files.durable_files import fdatasync
 
 CEILING_MARGIN = 1_000_000
 """Microseconds by which the ceiling is raised above the current token: one write per second of use."""

@@ -20,9 +20,9 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 
-from laila.common.system.durable_files import try_flock
 from laila.errors import LockError, LockUnavailable
 from laila.locks.lockfile import LockFile
+from laila.system.files.durable_files import try_flock
 
 
 @dataclass(slots=True, eq=False)

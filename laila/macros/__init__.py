@@ -1,4 +1,7 @@
-"""Default classes, under the names of the public LAILA library."""
+"""The names and import paths of the public LAILA library, so that its tutorials run unchanged.
+
+It may import every other package, and none imports it. Start reading at `modules.py`.
+"""
 
 from importlib import import_module
 from types import ModuleType

@@ -12,22 +12,24 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import NoReturn
 
-from laila.common.ids import nickname_id
-from laila.entries import NO_CODE
 from laila.peering.policy import NO_TASKS
+from laila.pools.entries import NO_CODE
+from laila.pools.ids import nickname_id
 
 _MODULES = {
     "basics.definitions.identifiable_object": {"_LAILA_IDENTIFIABLE_OBJECT": "macros.modules.Identifiers"},
-    "data.schema.base": {"_LAILA_IDENTIFIABLE_POOL": "pools.key_value.KeyValuePool"},
-    "entry": {"Entry": "entries.Entry", "EntryState": "entries.EntryState"},
+    "data.schema.base": {"_LAILA_IDENTIFIABLE_POOL": "pools.backends.key_value.KeyValuePool"},
+    "entry": {"Entry": "pools.entries.Entry", "EntryState": "pools.entries.EntryState"},
     "entry.compdata.taxonomy.compdata": {
         "ComputationalData": "macros.serializers.ComputationalData",
         "register_cdtype": "macros.serializers.register_cdtype",
     },
     "entry.compdata.transformation.base": {"_data_transformation": "macros.serializers.Transformation"},
-    "policy.central.memory.schema.manifest": {"Manifest": "manifests.Manifest"},
+    "policy.central.memory.schema.manifest": {"Manifest": "peering.manifests.Manifest"},
 }
 """For each module below `laila`, its names and where they are."""
+_WHOLE_MODULES = ("data", "runtime")
+"""The modules below `laila` that have all public names of the module with the same name in this package."""
 _NO_PICKLE = (
     "laila stores values by its own codec and never by pickle, which runs code when it reads; "
     "laila.register(cls, encode=…, decode=…) sets the stored form of a class"
@@ -81,7 +83,14 @@ class Identifiers:
 
 class _AliasLoader(Loader):
     def exec_module(self, module: ModuleType) -> None:
-        for name, target in _MODULES.get(module.__name__.removeprefix("laila."), {}).items():
+        relative = module.__name__.removeprefix("laila.")
+        if relative in _WHOLE_MODULES:
+            whole = import_module(f"laila.macros.{relative}")
+            vars(module).update(
+                {name: getattr(whole, name) for name in ("__all__", "__doc__", *whole.__all__)}
+            )
+            vars(module)["__dir__"] = whole.__all__.copy
+        for name, target in _MODULES.get(relative, {}).items():
             source, _, attribute = target.rpartition(".")
             setattr(module, name, getattr(import_module(f"laila.{source}"), attribute))
         vars(module)["__getattr__"] = partial(raise_missing, module.__name__)
@@ -90,7 +99,7 @@ class _AliasLoader(Loader):
 def find_spec(name: str) -> ModuleSpec:
     """Return the spec of an alias module, or of a package above one. Raises ModuleNotFoundError with advice."""
     relative = name.removeprefix("laila.")
-    if any(f"{known}.".startswith(f"{relative}.") for known in _MODULES):
+    if any(f"{known}.".startswith(f"{relative}.") for known in (*_MODULES, *_WHOLE_MODULES)):
         return ModuleSpec(name, _AliasLoader(), is_package=True)
     reason = (
         unsupported_reason(relative)

@@ -16,9 +16,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from laila.common.limits import Limits
-from laila.common.secret import CONTAINER_SECRET, read_text
-from laila.common.tables import parse_toml
 from laila.errors import BadConfig
 from laila.node import settings
 from laila.node.pools import POOL_KINDS, PoolConfig
@@ -26,6 +23,9 @@ from laila.node.pools import pools as read_pools
 from laila.node.replicas import ReplicaConfig, check_pools
 from laila.node.replicas import replicas as read_replicas
 from laila.node.settings import InvalidSetting, ListenAddress, PeerSource, nearest
+from laila.peering.limits import Limits
+from laila.system.secret import CONTAINER_SECRET, read_text
+from laila.system.tables import parse_toml
 
 # ruff: noqa: RUF009  # `_key` returns a dataclass field
 CONFIG_ENV = "LAILA_CONFIG"

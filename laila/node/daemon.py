@@ -20,9 +20,6 @@ from pathlib import Path
 from secrets import token_hex
 from typing import Any
 
-from laila.common import startup
-from laila.common.limits import raise_file_limit
-from laila.common.secret import exposure
 from laila.errors import LailaError, Unreachable
 from laila.node import logs
 from laila.node.config import NodeConfig, misspelled_variables
@@ -37,8 +34,11 @@ from laila.node.status import NodeStatus, routes
 from laila.node.stopping import StopGuard
 from laila.peering.policy import Policy
 from laila.peering.transport.tcp import Listener
-from laila.pooling.memory import MemoryPool
-from laila.pooling.pool_registry import ALPHA
+from laila.pools.backends.memory import MemoryPool
+from laila.pools.pool_registry import ALPHA
+from laila.system import startup
+from laila.system.open_files import raise_file_limit
+from laila.system.secret import exposure
 from laila.version import VERSION
 
 log = logging.getLogger("laila.node")
@@ -173,7 +173,7 @@ class Daemon:
         for pool in self.config.pools:
             if pool.replica is None:
                 continue
-            from laila.pools.replicated import ReplicatedPool  # few nodes need it
+            from laila.replication.pool import ReplicatedPool  # few nodes need it
 
             served = replicas[pool.replica]
             if pool.initial_members or self.config.statefulset:
@@ -206,7 +206,7 @@ class Daemon:
             with _attribute_errors(self.config, "volumes", f"{volume} cannot be used"):
                 os.scandir(volume).close()
         if volumes:
-            from laila.volumecheck.service import VolumeService  # few nodes need it
+            from laila.locks.volumecheck.service import VolumeService  # few nodes need it
 
             service = VolumeService(volumes)
             self._undo.callback(service.close)

@@ -14,9 +14,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from laila.common.limits import memory
-from laila.common.secret import exposure, read_text
-from laila.common.servers.server_address import quoted
 from laila.errors import BadConfig
 from laila.node.settings import (
     ListenAddress,
@@ -31,10 +28,13 @@ from laila.node.settings import (
     text_of,
     within,
 )
-from laila.pooling.pool_registry import ALPHA
+from laila.peering.limits import memory
+from laila.pools.pool_registry import ALPHA
+from laila.system.secret import exposure, read_text
+from laila.system.servers.server_address import quoted
 
 if TYPE_CHECKING:
-    from laila.pooling.base import Pool
+    from laila.pools.base import Pool
 
 log = logging.getLogger("laila.node.pools")
 

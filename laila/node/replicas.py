@@ -16,13 +16,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from laila.common.keyring import Keyring, Role
 from laila.errors import BadConfig, LailaError, UnknownService
 from laila.node.pools import PoolConfig
 from laila.node.settings import ListenAddress, checked_name, distinct, kind_of, named, path
 from laila.replication import timeouts
 from laila.replication.addresses import node_address
 from laila.replication.states import BEHIND, BLANK, OK, REBUILDING, UNREACHABLE
+from laila.system.keyring import Keyring, Role
 
 if TYPE_CHECKING:
     from laila.node.discovery import Discovery

@@ -14,12 +14,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from laila.common.clock import Pace
-from laila.common.keyring import RELOAD_INTERVAL, Keyring, ReloadingKeyring, Role, role_of
 from laila.errors import BadConfig, LailaError
 from laila.node.http import Route
 from laila.node.status import json_response
 from laila.peering.dialer import DialerState
+from laila.system.clock import Pace
+from laila.system.keyring import RELOAD_INTERVAL, Keyring, ReloadingKeyring, Role, role_of
 
 if TYPE_CHECKING:
     from laila.node.config import NodeConfig
@@ -182,7 +182,7 @@ def _store_view(served: ServedReplica) -> dict[str, Any] | None:
 
 def _certify_replica(served: ServedReplica, trusted: Keyring, secrets: Sequence[str]) -> None:
     from laila.artifacts import TrustSet  # few nodes need these
-    from laila.stores.replicated.rows import renew_certificates
+    from laila.artifacts.stores.replicated.rows import renew_certificates
 
     if served.client.transport.store and (
         keys := renew_certificates(served.client, TrustSet(secret=trusted), secrets)
@@ -192,7 +192,7 @@ def _certify_replica(served: ServedReplica, trusted: Keyring, secrets: Sequence[
 
 def _certify_volume(volume: Path, secrets: Sequence[str]) -> list[str]:
     """Certify the signers of every store on a volume, and return the errors."""
-    from laila.stores.shared.certificate_file import renew, store_directories
+    from laila.artifacts.stores.shared.certificate_file import renew, store_directories
 
     errors: list[Exception] = []
     for directory in store_directories(volume, errors.append):

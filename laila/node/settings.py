@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
-from laila.common.host_port import format_address, split_address
-from laila.common.limits import Limits
-from laila.common.system.home import expanded
 from laila.errors import BadConfig
+from laila.peering.limits import Limits
+from laila.system.files.home import expanded
+from laila.system.host_port import format_address, split_address
 
 _WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 -- mapped away from, never bound here
 T = TypeVar("T")

@@ -19,15 +19,15 @@ from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from laila.common.clock import CachedGauge
-from laila.common.concurrency import in_parallel
-from laila.common.stats import BOUNDS, Stats
-from laila.common.system.bounded_calls import BoundedCalls, NoResponse
-from laila.common.system.durable_files import storage_error
 from laila.errors import LailaError
 from laila.node.http import Response, Route
-from laila.pooling.base import Pool
+from laila.peering.stats import BOUNDS, Stats
+from laila.pools.base import Pool
 from laila.replication.states import STATES
+from laila.system.clock import CachedGauge
+from laila.system.concurrency import in_parallel
+from laila.system.files.bounded_calls import BoundedCalls, NoResponse
+from laila.system.files.durable_files import storage_error
 
 if TYPE_CHECKING:
     from prometheus_client import Metric

@@ -13,12 +13,12 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from laila.common.concurrency import in_parallel
-from laila.common.keyring import Keyring
 from laila.errors import LailaError
 from laila.node.http import Response, Route
 from laila.node.status import NodeStatus, disk_problems, json_response
 from laila.replication.states import BEHIND, BLANK, NO_QUORUM, OK
+from laila.system.concurrency import in_parallel
+from laila.system.keyring import Keyring
 
 if TYPE_CHECKING:
     from laila.node.replicas import ServedReplica

@@ -17,13 +17,6 @@ from contextlib import contextmanager
 from typing import cast
 
 from laila.codec import Encoded
-from laila.common.buffers import ReceiveBudget, private
-from laila.common.display.prompt import Completable
-from laila.common.host_port import format_address, split_address
-from laila.common.keyring import Secret, keyring_of
-from laila.common.limits import Limits, leaves_room_for_files
-from laila.common.mutex import new_mutex
-from laila.common.stats import Stats
 from laila.errors import (
     AuthenticationFailed,
     BadConfig,
@@ -35,23 +28,31 @@ from laila.errors import (
     PeerLost,
     SelfPeer,
 )
-from laila.futures import Future
-from laila.peering.call_future import CallFuture
 from laila.peering.dialer import Dialer
 from laila.peering.failover import Failover
-from laila.peering.keyed_executor import KeyedExecutor
-from laila.peering.memory_api import FORKED
+from laila.peering.futures import Future
+from laila.peering.limits import Limits
 from laila.peering.peer import Events, LinkInfo, Peer, PeerTable
-from laila.peering.pool_operations import persist
 from laila.peering.request_handler import AnswerBudget, RequestHandler
 from laila.peering.services import AccessRules, Services
+from laila.peering.stats import Stats
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.link import Link
 from laila.peering.transport.multiplexer import Budgets, LinkState, Multiplexer, finish_calls
 from laila.peering.transport.reactor import Reactor
 from laila.peering.transport.tcp import ContextCache, Listener, ServerSocket, check_address
+from laila.peering.verbs.call_future import CallFuture
+from laila.peering.verbs.keyed_executor import KeyedExecutor
+from laila.peering.verbs.memory_api import FORKED
+from laila.peering.verbs.pool_operations import persist
 from laila.peering.wire.messages import Hello
-from laila.pooling.pool_registry import PoolRegistry
+from laila.pools.pool_registry import PoolRegistry
+from laila.system.buffers import ReceiveBudget, private
+from laila.system.display.prompt import Completable
+from laila.system.host_port import format_address, split_address
+from laila.system.keyring import Secret, keyring_of
+from laila.system.mutex import new_mutex
+from laila.system.open_files import leaves_room_for_files
 from laila.version import VERSION
 
 _NO_FILES = "this process is near its limit of open files; raise its hard limit (ulimit -Hn, LimitNOFILE)"

@@ -11,15 +11,15 @@ from enum import Enum
 from functools import partial
 from typing import Protocol
 
-from laila.common.host_port import format_address
-from laila.common.limits import Limits
 from laila.errors import Closed, LailaError, SelfPeer, Unreachable
-from laila.futures import Future
+from laila.peering.futures import Future
+from laila.peering.limits import Limits
 from laila.peering.peer import Events
 from laila.peering.transport.link import Link
 from laila.peering.transport.multiplexer import LinkState
 from laila.peering.transport.reactor import Reactor
 from laila.peering.transport.tcp import ContextCache, is_literal, resolve, start_connect
+from laila.system.host_port import format_address
 
 _STABLE_AFTER = 5.0
 """Seconds after which a link counts as stable; when it is lost, the pauses start again from the shortest."""

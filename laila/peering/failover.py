@@ -15,11 +15,11 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from laila.common.limits import Limits
 from laila.errors import Busy, Closed, DeadlineExceeded, LailaError, PeerLost, QuorumLost
-from laila.futures import Future
-from laila.peering.call_future import CallFuture
+from laila.peering.futures import Future
+from laila.peering.limits import Limits
 from laila.peering.transport.link import Link
+from laila.peering.verbs.call_future import CallFuture
 from laila.peering.wire.messages import WRITES
 
 RETRY_INTERVAL = 0.05

@@ -11,12 +11,6 @@ from dataclasses import asdict, dataclass
 from typing import Any, NoReturn, Protocol
 
 from laila.codec import Buffer, Encoded
-from laila.common.display.formatting import plain, size
-from laila.common.display.prompt import Facts, HtmlRepr
-from laila.common.ids import has_name, resolve_ids
-from laila.common.keyring import Role
-from laila.common.limits import Limits
-from laila.common.mutex import new_mutex
 from laila.errors import (
     BadValue,
     Closed,
@@ -27,14 +21,15 @@ from laila.errors import (
     UnsupportedType,
     VersionMismatch,
 )
-from laila.peering.call_future import CallFuture
 from laila.peering.failover import Failover
-from laila.peering.memory_api import FORKED, MemoryApi
+from laila.peering.limits import Limits
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.link import Link
 from laila.peering.transport.multiplexer import LinkState
-from laila.peering.versioned_calls import VersionedFuture
-from laila.peering.versioned_operations import SERVICE
+from laila.peering.verbs.call_future import CallFuture
+from laila.peering.verbs.memory_api import FORKED, MemoryApi
+from laila.peering.verbs.versioned_calls import VersionedFuture
+from laila.peering.verbs.versioned_operations import SERVICE
 from laila.peering.wire.messages import (
     MEMORIZE,
     VERSION_FIRST,
@@ -45,6 +40,11 @@ from laila.peering.wire.messages import (
     pack_call,
     split_records,
 )
+from laila.pools.ids import has_name, resolve_ids
+from laila.system.display.formatting import plain, size
+from laila.system.display.prompt import Facts, HtmlRepr
+from laila.system.keyring import Role
+from laila.system.mutex import new_mutex
 
 
 class PeerOwner(Protocol):

@@ -21,31 +21,31 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from laila.codec import Encoded
-from laila.common.buffers import copy
-from laila.common.closable import Closable
-from laila.common.display.prompt import Facts
-from laila.common.ids import has_name, resolve_ids
-from laila.common.keyring import Secret
-from laila.common.system.forks import unlocked_in_child
 from laila.errors import BadValue, Closed, EntryNotFound, UnknownPeer
-from laila.futures import Future
-from laila.peering.call_future import CallFuture, at_exit, left_to_parent, log_unread_failures
-from laila.peering.long_poll import LongPolls
-from laila.peering.memory_api import FORKED, MemoryApi
-from laila.peering.pool_operations import Put, may_block, perform, persist
-from laila.peering.versioned_calls import VersionedFuture
-from laila.peering.versioned_operations import VersionedOperation
+from laila.peering.futures import Future
+from laila.peering.verbs.call_future import CallFuture, at_exit, left_to_parent, log_unread_failures
+from laila.peering.verbs.long_poll import LongPolls
+from laila.peering.verbs.memory_api import FORKED, MemoryApi
+from laila.peering.verbs.pool_operations import Put, may_block, perform, persist
+from laila.peering.verbs.versioned_calls import VersionedFuture
+from laila.peering.verbs.versioned_operations import VersionedOperation
 from laila.peering.wire.messages import Opcode
+from laila.pools.ids import has_name, resolve_ids
+from laila.system.buffers import copy
+from laila.system.closable import Closable
+from laila.system.display.prompt import Facts
+from laila.system.forks import unlocked_in_child
+from laila.system.keyring import Secret
 
 if TYPE_CHECKING:
-    from laila.common.limits import Limits
     from laila.peering.communication import Communication
-    from laila.peering.keyed_executor import KeyedExecutor
+    from laila.peering.limits import Limits
     from laila.peering.peer import Peer
     from laila.peering.services import Services
     from laila.peering.transport.identity import Identity
     from laila.peering.transport.tcp import Listener
-    from laila.pooling.base import Pool
+    from laila.peering.verbs.keyed_executor import KeyedExecutor
+    from laila.pools.base import Pool
 
 Node = TypeVar("Node", bound=MemoryApi)
 NO_TASKS = "laila runs no tasks, since they travel as code; use concurrent.futures, or offer the function as a service"
@@ -89,8 +89,8 @@ class Policy(MemoryApi, Closable):
         limits: Limits | None = None,
     ) -> None:
         global _active, _reset_reason
-        from laila.common.limits import Limits
-        from laila.pooling.pool_registry import PoolRegistry
+        from laila.peering.limits import Limits
+        from laila.pools.pool_registry import PoolRegistry
 
         self.name = name
         self.limits = limits or Limits()
@@ -217,7 +217,7 @@ class Policy(MemoryApi, Closable):
         """Return the worker threads for pools that block on a disk or a network. They start on first use."""
         with self._init_lock:
             if self._executor is None:
-                from laila.peering.keyed_executor import KeyedExecutor
+                from laila.peering.verbs.keyed_executor import KeyedExecutor
 
                 self._executor = self._worker_calls.executor = KeyedExecutor(self.limits.workers, self.name)
             return self._executor
@@ -301,7 +301,7 @@ class Policy(MemoryApi, Closable):
             return others[0]
 
     def _check_pool(self, pool: object) -> None:
-        from laila.pooling.base import Pool
+        from laila.pools.base import Pool
 
         if not isinstance(pool, Pool):
             raise BadValue(f"expected a pool, or its nickname or id, not {pool!r}")

@@ -20,12 +20,6 @@ from functools import partial
 from typing import Any
 
 from laila.codec import Buffer, Encoded
-from laila.common.activity import Abandoned, Activity
-from laila.common.buffers import MAP_FROM, counted
-from laila.common.ids import resolve_ids
-from laila.common.keyring import Role
-from laila.common.limits import Limits
-from laila.common.stats import Stats
 from laila.errors import (
     AccessDenied,
     Busy,
@@ -36,14 +30,16 @@ from laila.errors import (
     ProtocolError,
     UnknownPeer,
 )
-from laila.futures import Future
-from laila.peering.keyed_executor import KeyedExecutor, Postponed, may_wait
-from laila.peering.long_poll import LongPoll, LongPolls
+from laila.peering.futures import Future
+from laila.peering.limits import Limits
 from laila.peering.peer import LinkInfo, PeerTable
-from laila.peering.pool_operations import Put, may_block, perform
 from laila.peering.services import AccessRules, Caller, Handler, Services
+from laila.peering.stats import Stats
 from laila.peering.transport.multiplexer import Multiplexer
-from laila.peering.versioned_operations import (
+from laila.peering.verbs.keyed_executor import KeyedExecutor, Postponed, may_wait
+from laila.peering.verbs.long_poll import LongPoll, LongPolls
+from laila.peering.verbs.pool_operations import Put, may_block, perform
+from laila.peering.verbs.versioned_operations import (
     SERVICE,
     WAITS,
     WRITE,
@@ -73,8 +69,12 @@ from laila.peering.wire.messages import (
     split_records,
     unpack_call,
 )
-from laila.pooling.base import Pool, check_key
-from laila.pooling.pool_registry import ALPHA, PoolRegistry
+from laila.pools.base import Pool, check_key
+from laila.pools.ids import resolve_ids
+from laila.pools.pool_registry import ALPHA, PoolRegistry
+from laila.system.activity import Abandoned, Activity
+from laila.system.buffers import MAP_FROM, counted
+from laila.system.keyring import Role
 
 Out = tuple[bytes, Sequence[Buffer]]
 """The envelope and the buffers of an answer."""

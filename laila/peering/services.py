@@ -21,14 +21,14 @@ from functools import lru_cache
 from typing import Any
 
 from laila.codec import Buffer
-from laila.common.ids import has_name, is_node_id
-from laila.common.keyring import Role
-from laila.common.mutex import new_mutex
 from laila.errors import AccessDenied, BadConfig, BadValue, UnknownService
-from laila.peering.keyed_executor import KeyedExecutor
-from laila.peering.long_poll import LongPoll
-from laila.peering.versioned_operations import SERVICE
+from laila.peering.verbs.keyed_executor import KeyedExecutor
+from laila.peering.verbs.long_poll import LongPoll
+from laila.peering.verbs.versioned_operations import SERVICE
 from laila.peering.wire.messages import ServiceAnswer
+from laila.pools.ids import has_name, is_node_id
+from laila.system.keyring import Role
+from laila.system.mutex import new_mutex
 
 _CACHE_SIZE = 4096
 """The maximum number of cached access decisions."""

@@ -1,22 +1,25 @@
-"""Pools store entries: one interface with several backends. Disk and server backends are imported on first use."""
+"""Entries, and the pools that store them: one `Pool` in front of several backends.
+
+It also owns ids, histories, expiry and listings. It may import `system` and `codec`. Start reading at `entries.py`, and
+then at `base.py`. The names below are imported on first use.
+"""
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import TYPE_CHECKING
 
-from laila.pooling.base import Pool, PoolCapabilities
-from laila.pooling.listing import EntryKey
-from laila.pooling.memory import DefaultPool, MemoryPool
+from laila.system.lazy import lazy_names
 
 if TYPE_CHECKING:
-    from laila.pools.filesystem import FilesystemPool
-    from laila.pools.key_value import KeyValuePool
-    from laila.pools.postgres import PostgresPool
-    from laila.pools.redis import RedisPool
-    from laila.pools.replicated import ReplicatedPool
-    from laila.pools.s3 import S3Pool
-    from laila.pools.sqlite import SqlitePool
+    from laila.pools.backends.filesystem import FilesystemPool
+    from laila.pools.backends.key_value import KeyValuePool
+    from laila.pools.backends.memory import DefaultPool, MemoryPool
+    from laila.pools.backends.postgres import PostgresPool
+    from laila.pools.backends.redis import RedisPool
+    from laila.pools.backends.s3 import S3Pool
+    from laila.pools.backends.sqlite import SqlitePool
+    from laila.pools.base import Pool, PoolCapabilities
+    from laila.pools.listing import EntryKey
 
 __all__ = [
     "DefaultPool",
@@ -28,19 +31,23 @@ __all__ = [
     "PoolCapabilities",
     "PostgresPool",
     "RedisPool",
-    "ReplicatedPool",
     "S3Pool",
     "SqlitePool",
 ]
-_MODULES = {"KeyValuePool": ".key_value"}
-
-
-def __getattr__(name: str) -> type[Pool]:
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    module = _MODULES.get(name, "." + name.removesuffix("Pool").lower())
-    pool_class: type[Pool] = getattr(import_module(module, __name__), name)
-    return pool_class
+__getattr__ = lazy_names(
+    __name__,
+    {
+        ".backends.filesystem": "FilesystemPool",
+        ".backends.key_value": "KeyValuePool",
+        ".backends.memory": "DefaultPool MemoryPool",
+        ".backends.postgres": "PostgresPool",
+        ".backends.redis": "RedisPool",
+        ".backends.s3": "S3Pool",
+        ".backends.sqlite": "SqlitePool",
+        ".base": "Pool PoolCapabilities",
+        ".listing": "EntryKey",
+    },
+)
 
 
 def __dir__() -> list[str]:

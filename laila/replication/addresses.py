@@ -10,9 +10,9 @@ from functools import lru_cache
 from pathlib import Path
 from urllib.parse import quote, unquote
 
-from laila.common.host_port import split_address
-from laila.common.system.home import expanded
 from laila.errors import BadConfig
+from laila.system.files.home import expanded
+from laila.system.host_port import split_address
 
 Location = str | os.PathLike[str]
 SCHEME = "laila://"

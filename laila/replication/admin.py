@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from laila.common.concurrency import in_parallel
 from laila.errors import (
     BadConfig,
     Corrupt,
@@ -27,6 +26,7 @@ from laila.replication.member.requests import store_id
 from laila.replication.protocol import ANY, GetStatus, Request
 from laila.replication.raft.messages import MAX_MEMBERS, MemberInfo, Membership, membership_from_wire
 from laila.replication.states import BEHIND, BLANK, FOREIGN, OK, REBUILDING, UNREACHABLE
+from laila.system.concurrency import in_parallel
 
 Progress = Callable[[str], object]
 _LOST = "it has lost its data; a leader rebuilds it, or else `laila replicas recover` does"

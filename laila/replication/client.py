@@ -11,9 +11,6 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from laila.codec import Buffer
-from laila.common import buffers
-from laila.common.activity import checkpoint
-from laila.common.mutex import new_mutex
 from laila.errors import (
     BadValue,
     Busy,
@@ -45,6 +42,9 @@ from laila.replication.protocol import ANY, Request
 from laila.replication.storage.history import Change
 from laila.replication.storage.table import Header
 from laila.replication.transport import Transport
+from laila.system import buffers
+from laila.system.activity import checkpoint
+from laila.system.mutex import new_mutex
 
 T = TypeVar("T")
 Allocate = Callable[[int], memoryview]

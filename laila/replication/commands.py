@@ -18,8 +18,8 @@ import msgpack
 import msgspec
 from msgspec import Meta
 
-from laila.common.name_rules import is_name
 from laila.errors import BadValue
+from laila.system.name_rules import is_name
 
 FILE = b"/"
 FILE_SUFFIX = ".maif"

@@ -9,21 +9,21 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from laila.codec import Buffer
-from laila.common.host_port import format_address, split_address
-from laila.common.keyring import Secret
-from laila.common.mutex import new_mutex
-from laila.common.system.forks import unlocked_in_child
 from laila.errors import BadConfig, LailaError, ProtocolError, Unreachable
-from laila.futures import Future
-from laila.peering.call_future import CallFuture
 from laila.peering.dialer import Dialer
+from laila.peering.futures import Future
 from laila.peering.peer import Peer, RemoteMemory
 from laila.peering.policy import Policy
+from laila.peering.verbs.call_future import CallFuture
 from laila.replication import timeouts
 from laila.replication.addresses import split_node
 from laila.replication.commands import unpack
 from laila.replication.member.host import Reply
 from laila.replication.protocol import Request, encoded
+from laila.system.forks import unlocked_in_child
+from laila.system.host_port import format_address, split_address
+from laila.system.keyring import Secret
+from laila.system.mutex import new_mutex
 
 SERVICE = "replica/"
 """With the replica's name, the name of its service."""

@@ -23,8 +23,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from laila.common.system import mounts
-from laila.common.system.durable_files import reported
 from laila.errors import (
     BadConfig,
     Closed,
@@ -45,6 +43,8 @@ from laila.replication.protocol import Changes, Deliver, Request, validated
 from laila.replication.raft.leader import ELECTION_TICKS
 from laila.replication.storage import former_members
 from laila.replication.storage.directory import Directory
+from laila.system.files import mounts
+from laila.system.files.durable_files import reported
 
 _TOKEN = 8
 """A lock file has two tokens of this size: the owner of the last turn, and one that changes with the rows."""

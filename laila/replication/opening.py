@@ -9,8 +9,6 @@ import threading
 import time
 from collections.abc import Sequence
 
-from laila.common.keyring import Secret
-from laila.common.system.forks import unlocked_in_child
 from laila.errors import BadConfig, Closed, MixedReplicas, NotLeader, QuorumLost
 from laila.peering.policy import Policy, local
 from laila.replication import timeouts
@@ -20,6 +18,8 @@ from laila.replication.client import Client
 from laila.replication.local import LocalTransport
 from laila.replication.protocol import ANY, View
 from laila.replication.remote import RemoteTransport
+from laila.system.forks import unlocked_in_child
+from laila.system.keyring import Secret
 
 
 def open_client(

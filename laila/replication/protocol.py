@@ -13,7 +13,6 @@ import msgspec
 from msgspec import Meta
 
 from laila.codec import Buffer
-from laila.common.keyring import Role
 from laila.errors import BadValue
 from laila.replication.commands import (
     Count,
@@ -32,6 +31,7 @@ from laila.replication.commands import (
     unpack,
 )
 from laila.replication.raft.messages import MAX_MEMBERS, Address, AppendRequest, Id, Membership, Message
+from laila.system.keyring import Role
 
 ANY = ""
 """In place of a store's id: whichever store the member belongs to."""

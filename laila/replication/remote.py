@@ -16,8 +16,6 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from laila.common.keyring import Secret
-from laila.common.timers import call_later
 from laila.errors import (
     AccessDenied,
     AuthenticationFailed,
@@ -34,7 +32,7 @@ from laila.errors import (
     UnknownService,
     VersionMismatch,
 )
-from laila.futures import Future
+from laila.peering.futures import Future
 from laila.peering.peer import Peer
 from laila.peering.policy import Policy
 from laila.replication import timeouts
@@ -42,6 +40,8 @@ from laila.replication.addresses import split_node
 from laila.replication.links import Links, answer_of, on_outcome, submit
 from laila.replication.protocol import ANY, Changes, Request, View
 from laila.replication.service import ReplicaService
+from laila.system.keyring import Secret
+from laila.system.timers import call_later
 
 OWN = "laila://self/"
 """The address of a node's own member, which it reaches without a link."""

@@ -13,13 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from laila.codec import Buffer
-from laila.common.keyring import Role, Secret
-from laila.common.system.durable_files import reported
 from laila.errors import BadConfig, Busy, LailaError, MixedReplicas, NotLeader, StorageError
-from laila.futures import Future
-from laila.peering.long_poll import MAX_HOLD, LongPoll
+from laila.peering.futures import Future
 from laila.peering.policy import Policy
 from laila.peering.services import Caller
+from laila.peering.verbs.long_poll import MAX_HOLD, LongPoll
 from laila.peering.wire.messages import ServiceAnswer
 from laila.replication import timeouts
 from laila.replication.addresses import is_node, split_node
@@ -27,6 +25,8 @@ from laila.replication.links import Links, answer_of, from_wire, on_outcome, sub
 from laila.replication.member.host import Reply, outcome_of
 from laila.replication.member.replica import Replica
 from laila.replication.protocol import Intent, Request, View, answer_decoder, parse, validated
+from laila.system.files.durable_files import reported
+from laila.system.keyring import Role, Secret
 
 _BATCH = 256
 """The most events that are handled before the member writes and answers."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from laila.common.limits import Limits
 from laila.errors import BadConfig
 from laila.lab.topology import NodeSpec, Topology
+from laila.peering.limits import Limits
 
 CHART = Path(__file__).parents[2] / "k8s" / "chart"
 """Like the compose files, the chart is part of the sources, not of the package."""

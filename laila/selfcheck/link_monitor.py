@@ -11,7 +11,7 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from laila.lab.client_connection import RemoteClient
+from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.history.record import History
 
 POLL_INTERVAL = 0.1

@@ -10,9 +10,8 @@ import operator
 from collections.abc import Sequence
 from typing import Any
 
-from laila.common.concurrency import in_parallel, wait_until
 from laila.errors import LabError
-from laila.lab.client_connection import Outcome, RemoteClient
+from laila.lab.drivers.client_connection import Outcome, RemoteClient
 from laila.lab.report.result import Summary
 from laila.lab.run.client import Client, ProgramClient
 from laila.lab.run.client_programs import START_TIMEOUT, ProgramKey
@@ -24,6 +23,7 @@ from laila.selfcheck.commands import client_argv, command
 from laila.selfcheck.link_monitor import LinkMonitor
 from laila.selfcheck.summary import summarize
 from laila.selfcheck.thresholds import LailaThresholds
+from laila.system.concurrency import in_parallel, wait_until
 
 UNSAFE = "the volume is UNSAFE, and stores refuse to work on it"
 NEED_SAFE_VOLUME = frozenset({"shared", "agents"})

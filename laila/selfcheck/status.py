@@ -7,9 +7,9 @@ import json
 from contextlib import closing, suppress
 from typing import Any
 
-from laila.common.host_port import split_address
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver, NodeState
+from laila.system.host_port import split_address
 
 PAGE_TIMEOUT = 0.5
 """Seconds that a node's status page may take to answer."""

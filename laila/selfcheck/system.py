@@ -12,14 +12,14 @@ from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
 from laila.errors import BadConfig
-from laila.images.recipes import NODE, VOLUMES
 from laila.lab import workloads
-from laila.lab.image_recipe import ImageRecipe
 from laila.lab.run.session import SystemSession
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.run.system import DEFAULT_FAULTS, Defaults, System
 from laila.lab.topology import MAX_NODES, NodeSpec, PackageSpec, Topology, VolumeSpec
+from laila.lab.topology.image_recipe import ImageRecipe
 from laila.selfcheck import SYSTEM_NAME, chart, steps
+from laila.selfcheck.images import NODE, VOLUMES
 from laila.selfcheck.nodes import LEADS, STORE, LailaNode, as_command, as_service, laila_node
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.thresholds import NETWORKED, SHARED, LailaThresholds

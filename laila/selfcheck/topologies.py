@@ -9,11 +9,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from laila.common.tables import build
 from laila.errors import BadConfig, BadValue
-from laila.lab import topology_file
+from laila.lab.run import topology_file
+from laila.lab.run.topology_file import Table
 from laila.lab.topology import MAX_NODES, PLAIN, VOLUME_KINDS, KubernetesSpec, NodeSpec, Topology, VolumeSpec
-from laila.lab.topology_file import Table
 from laila.selfcheck.chart import DEAD_AFTER
 from laila.selfcheck.file_server.session import SERVER_KINDS
 from laila.selfcheck.file_server.system import file_server
@@ -21,6 +20,7 @@ from laila.selfcheck.nodes import DEFAULT_POOLS, PORTS, STORE, LailaNode, Replic
 from laila.selfcheck.promises import SHORT_DEAD_AFTER, PromisesSystem
 from laila.selfcheck.stateless.system import stateless
 from laila.selfcheck.system import MIN_REPLICAS, STRANGER, LailaSystem
+from laila.system.tables import build
 
 COMPOSE_DIRECTORY = Path(__file__).parents[2] / "compose"
 """laila's compose files. They are part of the sources, not of the package."""

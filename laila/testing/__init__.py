@@ -10,12 +10,16 @@
 
 `MyClient(node)` needs a method `invoke(op)` that returns `ok(value)`, `fail(reason)` or `unknown(reason)`.
 For operations and rules of your own, subclass `RuleBasedWorkload`. See docs/lab/testing.md.
+
+This package owns the pytest plugin, the testcontainers module and the loading of topologies. It may import every
+package but `cli`. Start reading at `plugin.py`, and then at `lab.py`.
 """
 
 from __future__ import annotations
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+from laila.system.lazy import lazy_names
 
 if TYPE_CHECKING:
     from laila.lab.checkers.rules import Model, OperationCall
@@ -60,27 +64,22 @@ __all__ = [
     "unknown",
 ]
 
-_WHERE = {
-    "Invocation": "laila.lab.workloads.base",
-    "Lab": "laila.testing.lab",
-    "SystemSession": "laila.lab.run.session",
-    "Step": "laila.lab.run.steps",
-    "System": "laila.lab.run.system",
-    "Node": "laila.lab.run.node",
-    "TrialResult": "laila.testing.result",
-    **dict.fromkeys(("Model", "OperationCall"), "laila.lab.checkers.rules"),
-    **dict.fromkeys(
-        ("RuleBasedWorkload", "always", "at_end", "eventually", "operation", "sometimes", "unique"),
-        "laila.lab.run.rules.definition",
-    ),
-}
-
-
-def __getattr__(name: str) -> Any:
-    """Import a name on first use, because pytest imports this package in every run where laila is installed."""
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(_WHERE.get(name, "laila.lab.run.client")), name)
+# pytest imports this package in every run where laila is installed.
+__getattr__ = lazy_names(
+    __name__,
+    {
+        ".lab": "Lab",
+        ".result": "TrialResult",
+        "laila.lab.checkers.rules": "Model OperationCall",
+        "laila.lab.run.client": "ClientResult fail ok unknown",
+        "laila.lab.run.node": "Node",
+        "laila.lab.run.rules.definition": "RuleBasedWorkload always at_end eventually operation sometimes unique",
+        "laila.lab.run.session": "SystemSession",
+        "laila.lab.run.steps": "Step",
+        "laila.lab.run.system": "System",
+        "laila.lab.workloads.base": "Invocation",
+    },
+)
 
 
 def __dir__() -> list[str]:

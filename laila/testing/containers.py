@@ -18,14 +18,14 @@ from testcontainers.core.container import DockerContainer
 from testcontainers.core.network import Network
 from testcontainers.core.waiting_utils import WaitStrategy
 
-from laila.common.host_port import format_address
-from laila.common.secret import check_secret, new_secret
+from laila.artifacts.stores.replicated.store import ReplicatedStore
 from laila.errors import BadConfig, LabError
-from laila.images.recipes import NODE
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.endpoint import EngineEndpoint
 from laila.lab.drivers.docker.images import ImageBuilder
-from laila.stores.replicated.store import ReplicatedStore
+from laila.selfcheck.images import NODE
+from laila.system.host_port import format_address
+from laila.system.secret import check_secret, new_secret
 
 __all__ = ["LailaCluster", "LailaContainer"]
 

@@ -10,7 +10,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from laila import topologies
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab.campaign.report import findings
 from laila.lab.campaign.search import SHRINK_SECONDS, Campaign, CampaignOptions, prepare_for_campaign
@@ -30,6 +29,7 @@ from laila.lab.run.steps import Step
 from laila.lab.run.system import system_of
 from laila.lab.topology import Topology
 from laila.lab.workloads.base import Workload
+from laila.testing import topologies
 from laila.testing.result import TrialResult
 
 ClientFactory = Callable[[Node], Any]

@@ -183,15 +183,13 @@ def pytest_runtest_makereport(
 
 def _raised_by_lab(error: pytest.ExceptionInfo[BaseException]) -> bool:
     *_, (frame, _) = traceback.walk_tb(error.tb)
-    return str(frame.f_globals.get("__name__")).startswith(
-        ("laila.lab.", "laila.testing.", "laila.topologies")
-    )
+    return str(frame.f_globals.get("__name__")).startswith(("laila.lab.", "laila.testing."))
 
 
 def _fit_error(report: pytest.TestReport) -> None:
     """Fit the message of an error as pytest shows it. The exception keeps its text, for `pytest.raises`."""
-    from laila.common.display.formatting import MAX_WIDTH
-    from laila.lab import terminal
+    from laila.system.display import terminal
+    from laila.system.display.formatting import MAX_WIDTH
 
     def fit(line: str) -> list[str]:
         margin = match[0] if (match := _ERROR_MARGIN.match(line)) else ""
@@ -261,7 +259,7 @@ def pytest_testnodedown(node: Any) -> None:
 
 def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
     if messages := config.stash[_LABS].messages:
-        from laila.lab import terminal
+        from laila.system.display import terminal
 
         terminalreporter.section("labs")
         for line in messages:
@@ -373,7 +371,7 @@ def _lab_marker(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
         )
     if unknown := sorted(set(options) - {"driver", "nodes"}):
         _fail_setup(f"the lab marker has no argument {', '.join(unknown)}; it accepts driver and nodes")
-    from laila.topologies import SUFFIXES  # pytest imports this plugin for every project
+    from laila.testing.topologies import SUFFIXES  # pytest imports this plugin for every project
 
     topology = str(args[0]) if args else "replicated"
     if topology.endswith(SUFFIXES):
@@ -446,7 +444,7 @@ def _record_failure(
 
 def _remove_attempts(item: pytest.Item, out: Path) -> None:
     """Remove the reports and kept labs of a test that finally passed. The summary still shows each error."""
-    from laila.lab import run_registry
+    from laila.lab.drivers import run_registry
     from laila.lab.run import persistent_labs
 
     messages, attempts = item.config.stash[_LABS].messages, item.stash.get(_ATTEMPTS, [])

@@ -12,10 +12,10 @@ import pytest
 
 from laila.artifacts import Signer, TrustSet, Version, create_maif, default_identity, load_maif, read_head
 from laila.artifacts.artifact import Artifact
-from laila.common.ids import node_id
-from laila.common.secret import new_secret
 from laila.errors import ArtifactCorrupt, BadName, BadValue, StorageError, UnsupportedType
 from laila.peering.transport.identity import Identity
+from laila.pools.ids import node_id
+from laila.system.secret import new_secret
 from tests.support.effort import amount
 
 

@@ -13,8 +13,8 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from laila import SharedArtifactStore
 from laila.artifacts import Artifact, create_maif, default_identity, encryption, load_maif
 from laila.cli.main import main
-from laila.common.secret import new_secret
 from laila.errors import ArtifactCorrupt, BadValue, Denied, WeakSecret
+from laila.system.secret import new_secret
 from tests.artifacts import independent
 
 PNG = Path(__file__).parent / "media" / "image.png"

@@ -463,7 +463,7 @@ def test_a_new_version_that_cannot_be_read_back_is_not_published(
 
 
 def test_a_forged_certificate_is_rejected(me: Identity, stranger: Identity) -> None:
-    from laila.common.secret import new_secret
+    from laila.system.secret import new_secret
 
     secret, other = new_secret(), new_secret()
     for certificate, trusted in ((Signer.of(stranger, secret), True), (Signer.of(stranger, other), False)):

@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from laila.common.ids import nickname_id
-from laila.common.secret import check_secret
+from laila.pools.ids import nickname_id
+from laila.system.secret import check_secret
 from tests.support.ports import free_port
 from tests.support.running_nodes import LAILA, Nodes, Running, environment, laila
 from tests.support.waiting import wait_until
@@ -261,10 +261,10 @@ UNNEEDED = {
     "peers": LIGHT,
     "version": LIGHT,
     "secret new": LIGHT,
-    "ls": "laila.artifacts laila.stores laila.lab",
-    "artifact verify none": "ssl laila.stores.replicated laila.lab",
-    "agents --store none": "ssl laila.stores.replicated laila.lab",
-    "replicas status": "laila.stores.agents laila.stores.shared.store laila.lab",
+    "ls": "laila.artifacts laila.artifacts.stores laila.lab",
+    "artifact verify none": "ssl laila.artifacts.stores.replicated laila.lab",
+    "agents --store none": "ssl laila.artifacts.stores.replicated laila.lab",
+    "replicas status": "laila.artifacts.stores.agents laila.artifacts.stores.shared.store laila.lab",
     "lab status": "cryptography msgpack laila.lab.checkers laila.lab.drivers.docker.driver",
     "lab judge none --as cas": "ssl cryptography laila.lab.faults",
 }

@@ -9,8 +9,8 @@ import pytest
 
 from laila.artifacts import Signer, create_maif
 from laila.cli.main import main
-from laila.common.secret import new_secret
 from laila.peering.transport.identity import Identity
+from laila.system.secret import new_secret
 
 
 @pytest.fixture

@@ -13,13 +13,14 @@ from typing import Any
 import pytest
 
 import laila
-from laila.common.secret import new_secret
+from laila import ReplicatedPool
+from laila.artifacts.stores.replicated.backup.locations import open_folder
+from laila.artifacts.stores.replicated.store import ReplicatedStore
 from laila.errors import Corrupt, QuorumLost
 from laila.maif import create_maif
 from laila.peering.transport.identity import Identity
-from laila.pools import FilesystemPool, PostgresPool, ReplicatedPool, SqlitePool
-from laila.stores.replicated.backup.locations import open_folder
-from laila.stores.replicated.store import ReplicatedStore
+from laila.pools import FilesystemPool, PostgresPool, SqlitePool
+from laila.system.secret import new_secret
 from tests.locks.servers import PASSWORD, DurablePostgresServer, started
 from tests.pools.s3_server import shared_server
 from tests.support import forked
@@ -29,7 +30,9 @@ pytestmark = [pytest.mark.real, pytest.mark.group("s3")]
 
 PART = 5 << 20
 """The smallest part that S3 allows."""
-WITH_SMALL_PARTS = laila_with({"laila.pools.s3_files.PART": PART, "laila.pools.s3_files._RANGE": PART // 2})
+WITH_SMALL_PARTS = laila_with(
+    {"laila.pools.backends.s3_files.PART": PART, "laila.pools.backends.s3_files._RANGE": PART // 2}
+)
 
 
 @pytest.fixture

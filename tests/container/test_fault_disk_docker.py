@@ -12,15 +12,16 @@ from typing import Any
 import pytest
 
 from laila.errors import LabError
-from laila.lab import drivers, faults, run_registry
+from laila.lab import drivers, faults
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import Driver, unsupported_reason
 from laila.lab.drivers.capabilities import Disks
 from laila.lab.drivers.linux import disks
+from laila.lab.drivers.process_id import ProcessId
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.probes import written
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology, VolumeSpec
 from laila.selfcheck.topologies import replicated, shared_volume
 from tests.support.fault_conformance import FaultConformance

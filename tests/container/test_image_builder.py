@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from laila.errors import LabError
-from laila.images.recipes import pip_secrets
 from laila.lab.drivers.docker.engine import find_image
 from laila.lab.drivers.docker.images import BASE_VARIABLE, ImageBuilder
-from laila.lab.image_recipe import ImageRecipe
+from laila.lab.topology.image_recipe import ImageRecipe
+from laila.selfcheck.images import pip_secrets
 
 pytestmark = pytest.mark.container
 FROM_BASE = "ARG BASE_IMAGE\nFROM $BASE_IMAGE\n"
@@ -35,7 +35,7 @@ def recipe(
     name, sources = f"laila-test:{uuid.uuid4().hex[:8]}", tmp_path / "sources"
     sources.mkdir()
     (sources / "Dockerfile").write_text(f"{FROM_BASE}LABEL name={name}")
-    yield ImageRecipe(name, sources / "Dockerfile", sources, lambda context: ())
+    yield ImageRecipe(name, sources / "Dockerfile", [sources], lambda context: ())
     if find_image(engine, name):
         engine.images.remove(name)
 
@@ -49,7 +49,7 @@ def test_concurrent_runs_build_once_and_an_upgrade_replaces_the_image(
         list(threads.map(builder.ensure, [recipe] * 3))
     assert len(builds) == 1
     stale = engine.images.get(recipe.name).id
-    (recipe.sources / "new.py").touch()
+    (recipe.sources[0] / "new.py").touch()
     builder.ensure(recipe)
     assert (len(builds), builder.is_current(recipe), find_image(engine, stale)) == (2, True, None)
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from laila.lab import run_registry
+from laila.lab.drivers import run_registry
 from laila.lab.report import run_folder
 from tests.support.effort import slow_clients
 from tests.support.labs import collects, interrupted, lab, started, typed

@@ -8,10 +8,11 @@ from typing import Any, ClassVar
 import pytest
 
 from laila.errors import BadConfig, LabError
-from laila.lab import faults, run_registry
-from laila.lab.client_connection import AgentClient
+from laila.lab import faults
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import Driver, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, Mounts, Packets
+from laila.lab.drivers.client_connection import AgentClient
 from laila.lab.drivers.docker.engine import RUN_LABEL
 from laila.lab.drivers.docker.fault_agents import AGENT_LABEL, MODE_VARIABLE
 from laila.lab.faults import fault_journal, healing

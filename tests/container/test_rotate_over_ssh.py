@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from laila import ReplicatedStore
-from laila.common.secret import new_secret, read_secrets
 from laila.peering.transport.identity import Identity
+from laila.system.secret import new_secret, read_secrets
 from tests.node.replicated_nodes import content, text
 from tests.node.test_node_rotation import writing
 from tests.support import pages

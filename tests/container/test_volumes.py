@@ -14,12 +14,12 @@ import pytest
 from volume_nodes import Cluster, cluster
 
 import laila
-from laila.common.system.volume_verdict import BAD, SAFE, UNSAFE, VolumeVerdict
 from laila.lab.drivers.base import NodeState
 from laila.lab.drivers.capabilities import Pausing
 from laila.lab.drivers.docker import containers
 from laila.lab.topology import NETWORK_KINDS
 from laila.selfcheck.topologies import shared_volume
+from laila.system.files.volume_verdict import BAD, SAFE, UNSAFE, VolumeVerdict
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("volumes_image")]

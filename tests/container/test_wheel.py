@@ -22,9 +22,9 @@ from typing import Any
 import pytest
 from packaging.requirements import Requirement
 
-from laila.images.recipes import NODE
 from laila.lab.campaign.saved_schedules import SavedSchedules
 from laila.lab.drivers.docker.images import ImageBuilder
+from laila.selfcheck.images import NODE
 from tests.support import pages
 from tests.support.pages import ROOT
 
@@ -41,7 +41,8 @@ class Client(test_app.Client):
 
 
 def build_wheel(directory: Path) -> Path:
-    shutil.copytree(ROOT / "laila", directory / "laila", ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("laila", "images"):
+        shutil.copytree(ROOT / name, directory / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, directory)
     build = "from setuptools import build_meta; build_meta.build_wheel('dist')"

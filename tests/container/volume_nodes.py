@@ -8,14 +8,15 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from laila.common.line_channel import JsonLineClient, Output
-from laila.common.system.volume_verdict import VolumeVerdict
-from laila.lab import drivers, run_registry
+from laila.lab import drivers
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import Driver, NodeState
-from laila.lab.process_id import ProcessId
+from laila.lab.drivers.process_id import ProcessId
+from laila.locks.volumecheck import check
+from laila.locks.volumecheck.nodes import PROBE, NodeLink, step_error
 from laila.selfcheck.topologies import shared_volume
-from laila.volumecheck import check
-from laila.volumecheck.nodes import PROBE, NodeLink, step_error
+from laila.system.files.volume_verdict import VolumeVerdict
+from laila.system.line_channel import JsonLineClient, Output
 from tests.support.effort import amount
 from tests.support.fault_holder import is_ready
 from tests.support.waiting import wait_until

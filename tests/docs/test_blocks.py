@@ -21,11 +21,11 @@ from pathlib import Path
 import pytest
 
 import laila
-from laila import topologies
 from laila.errors import BadConfig
 from laila.lab.history import read as saved_history
 from laila.lab.run.plan import Plan
 from laila.node import config
+from laila.testing import topologies
 from tests.support import forked, pages
 from tests.support.compose_projects import need_engine
 from tests.support.effort import THOROUGH
@@ -335,9 +335,9 @@ def test_the_examples_in_the_help_of_the_commands_are_accepted() -> None:
 
 @pytest.mark.real
 def test_the_examples_in_docstrings_run(tmp_path: Path) -> None:
-    """tests/stores/agents runs the one of the agents."""
+    """tests/artifacts/stores/agents runs the one of the agents."""
     program = (
-        "import doctest, laila.locks, laila.pooling.pool_registry as registry\n"
+        "import doctest, laila.locks, laila.pools.pool_registry as registry\n"
         "results = [doctest.testmod(module) for module in (laila, laila.locks, registry)]\n"
         "assert all(one.attempted and not one.failed for one in results)"
     )

@@ -14,8 +14,8 @@ from concurrent.futures import Future, ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from laila.common.concurrency import wait_until
 from laila.selfcheck.file_server.session import MACHINE
+from laila.system.concurrency import wait_until
 
 TIMEOUT = 240.0
 

@@ -23,16 +23,16 @@ from typing import Any
 import pytest
 
 from laila import ReplicatedStore
+from laila.artifacts.stores.agents import DistributedAgent
+from laila.artifacts.stores.shared import SharedArtifactStore
 from laila.codec import decode, encode
-from laila.common.concurrency import wait_until
-from laila.common.system.mounts import mount_of
-from laila.common.system.revalidation import list_current, read_current, revalidate
 from laila.errors import LailaError, LockTimeout, UnsafeVolume
 from laila.locks import connect
 from laila.pools import FilesystemPool, SqlitePool
 from laila.selfcheck.file_server.session import SERVER_KINDS
-from laila.stores.agents import DistributedAgent
-from laila.stores.shared import SharedArtifactStore
+from laila.system.concurrency import wait_until
+from laila.system.files.mounts import mount_of
+from laila.system.files.revalidation import list_current, read_current, revalidate
 from tests.guest.machines import TIMEOUT, Client, Machines
 
 SECRET = "0123456789abcdef" * 4

@@ -7,8 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from laila.common.concurrency import wait_until
-from laila.lab import run_registry
+from laila.lab.drivers import run_registry
+from laila.system.concurrency import wait_until
 
 _PROGRAM = """
 import contextlib, os, signal, sys

@@ -1,4 +1,4 @@
-"""What laila/images/node/Dockerfile says about the final image."""
+"""What images/node/Dockerfile says about the final image."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 import shlex
 from pathlib import Path
 
-_TEXT = (Path(__file__).parents[2] / "laila/images/node/Dockerfile").read_text()
+_TEXT = (Path(__file__).parents[2] / "images/node/Dockerfile").read_text()
 
 
 def _lines() -> list[str]:

@@ -12,10 +12,10 @@ import pytest
 import yaml
 from rendering import Manifests, matches
 
-from laila.common.secret import new_secret
 from laila.node.config import load
 from laila.node.daemon import Daemon
 from laila.node.secrets import NodeSecrets
+from laila.system.secret import new_secret
 
 pytestmark = pytest.mark.real
 

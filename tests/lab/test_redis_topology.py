@@ -16,9 +16,9 @@ import pytest
 
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers, faults, workloads
-from laila.lab.client_connection import Outcome, RemoteClient
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Clients, Pausing
+from laila.lab.drivers.client_connection import Outcome, RemoteClient
 from laila.lab.drivers.clients import ProgramClients, read_files
 from laila.lab.drivers.compose.driver import ComposeDriver
 from laila.lab.drivers.docker.clients import CLIENT_DIR
@@ -30,7 +30,7 @@ from laila.lab.topology import BESIDE, HERE, ClientSpec
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import Invocation
 from laila.selfcheck.topologies import replicated
-from laila.topologies import load
+from laila.testing.topologies import load
 from tests.support.compose_projects import FOREIGN, ROOT, need_engine, new_run, redis_image
 from tests.support.waiting import wait_until
 

@@ -19,10 +19,10 @@ from dataclasses import replace
 from typing import Any, ClassVar
 
 import pytest
-from lock_conformance import SOON, LockConformance
 
 from laila.errors import BadConfig, LockTimeout, LockUnavailable
 from laila.locks import LockService, connect
+from tests.locks.lock_conformance import SOON, LockConformance
 from tests.locks.locker import Locker
 from tests.locks.servers import PASSWORD, Server, running
 from tests.support.effort import amount

@@ -8,12 +8,12 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from kube_servers import LeaseApi
 
+from laila.artifacts.stores.agents import DistributedAgent
+from laila.artifacts.stores.shared import SharedArtifactStore
 from laila.errors import LockLost
 from laila.locks import lock_file_state
-from laila.stores.agents import DistributedAgent
-from laila.stores.shared import SharedArtifactStore
+from tests.locks.kube_servers import LeaseApi
 from tests.locks.servers import EtcdServer, PostgresServer, RedisServer, running
 
 pytestmark = [pytest.mark.real, pytest.mark.group("postgres")]

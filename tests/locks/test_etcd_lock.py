@@ -9,12 +9,12 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from served import LeasedLock, short_leases
 
 from laila.errors import BadConfig, LockUnavailable
 from laila.locks import connect
 from laila.locks.etcd_gateway import EtcdAddress, from_base64, to_base64
 from laila.locks.etcd_lock import EtcdService
+from tests.locks.served import LeasedLock, short_leases
 from tests.locks.servers import PASSWORD, EtcdServer, running, started
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until

@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from lock_conformance import SOON, LockConformance
 
 from laila.errors import BadName, BadValue, LockLost, LockReentered, LockTimeout, LockUnavailable
 from laila.locks import FlockService, LockService, connect
+from tests.locks.lock_conformance import SOON, LockConformance
 from tests.locks.locker import ROOT, Locker
 from tests.support.effort import amount
 

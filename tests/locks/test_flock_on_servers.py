@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from laila.common.system.mounts import mount_of
 from laila.errors import LockTimeout, LockUnavailable
 from laila.locks import FlockService, flock, lockfile
 from laila.locks.lockfile import LockFile
+from laila.system.files.mounts import mount_of
 from tests.support.waiting import wait_until
 
 REAL = fcntl.flock

@@ -20,9 +20,6 @@ import pytest
 import yaml
 from hypothesis import given
 from hypothesis import strategies as st
-from kube_servers import NOBODY, ApiServer, Cluster, LeaseApi, server_class
-from lock_conformance import SOON
-from served import TTL, LeasedLock
 
 from laila.errors import BadConfig, LockLost, LockUnavailable
 from laila.locks import connect
@@ -37,6 +34,9 @@ from laila.locks.kubernetes_queue import (
 )
 from laila.locks.lease_cache import LeaseCache
 from laila.selfcheck.clients.base import RequestRefused
+from tests.locks.kube_servers import NOBODY, ApiServer, Cluster, LeaseApi, server_class
+from tests.locks.lock_conformance import SOON
+from tests.locks.served import TTL, LeasedLock
 from tests.locks.servers import PASSWORD, running, started
 from tests.support.waiting import wait_until
 

@@ -9,13 +9,13 @@ from typing import Any
 
 import psycopg
 import pytest
-from lock_conformance import SOON
-from served import ServedLock
 
-from laila.common.servers.postgres_session import PostgresSession, PostgresSessions
 from laila.errors import BadConfig, LockUnavailable
 from laila.locks import connect, postgres_lock
 from laila.locks.postgres_lock import PostgresService
+from laila.system.servers.postgres_session import PostgresSession, PostgresSessions
+from tests.locks.lock_conformance import SOON
+from tests.locks.served import ServedLock
 from tests.locks.servers import PASSWORD, PostgresServer, running, started
 from tests.support.waiting import wait_until
 

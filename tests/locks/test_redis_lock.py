@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 import redis
-from lock_conformance import SOON
-from served import TTL, LeasedLock, short_leases
 
 from laila.errors import BadConfig, LockUnavailable
 from laila.locks import connect
 from laila.locks.redis_lock import RedisService
+from tests.locks.lock_conformance import SOON
+from tests.locks.served import TTL, LeasedLock, short_leases
 from tests.locks.servers import PASSWORD, RedisServer, running, started
 from tests.support.waiting import wait_until
 

@@ -9,9 +9,9 @@ from typing import Any
 
 from laila import ReplicatedStore
 from laila.artifacts import Artifact, create_maif
-from laila.common.keyring import Secret
 from laila.errors import LailaError
 from laila.peering.transport.identity import Identity
+from laila.system.keyring import Secret
 from tests.peering.slow_line import SlowLine
 from tests.support.running_nodes import Nodes, Running, laila
 from tests.support.waiting import wait_until

@@ -13,11 +13,11 @@ import msgspec
 from hypothesis import strategies as st
 from msgspec import inspect as types
 
-from laila.peering import versioned_operations
+from laila.locks.volumecheck import locking, steps
+from laila.peering.verbs import versioned_operations
 from laila.peering.wire.messages import Opcode
 from laila.replication import protocol
 from laila.replication.commands import Put, Transaction
-from laila.volumecheck import locking, steps
 
 Strategy = st.SearchStrategy[Any]
 JUNK = st.sampled_from(

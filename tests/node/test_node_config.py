@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from laila.common.limits import Limits
 from laila.errors import BadConfig
 from laila.node.config import KEYS, NodeConfig, load, misspelled_variables
 from laila.node.pools import PoolConfig
 from laila.node.settings import ListenAddress, PeerSource
+from laila.peering.limits import Limits
 
 ROOT = Path(__file__).resolve().parents[2]
 SECRET = {"LAILA_SECRET_FILE": "/keys/secret"}

@@ -12,13 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from laila import DistributedAgent, Policy, SharedArtifactStore, constant
+from laila import DistributedAgent, Policy, ReplicatedPool, SharedArtifactStore, constant
 from laila.cli.secret.report import fingerprints
-from laila.common.keyring import Keyring, Secret
-from laila.common.secret import new_secret, read_secret, read_secrets
 from laila.errors import AuthenticationFailed, UntrustedSigner
 from laila.peering.transport.identity import Identity
-from laila.pools import ReplicatedPool
+from laila.system.keyring import Keyring, Secret
+from laila.system.secret import new_secret, read_secret, read_secrets
 from tests.node.replicated_nodes import content, open_store, places, text
 from tests.support.effort import amount
 from tests.support.running_nodes import Nodes, Running, laila

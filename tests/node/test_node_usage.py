@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from laila.common.clock import CachedGauge
-from laila.entries import constant
 from laila.node.status import pool_problems, pool_usage
 from laila.pools import MemoryPool
+from laila.pools.entries import constant
+from laila.system.clock import CachedGauge
 from tests.support.clock import ManualClock
 
 

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from laila.common.limits import Limits
 from laila.macros.defaults import DefaultPolicy, DefaultPool, DefaultTCPIPProtocol
+from laila.peering.limits import Limits
 from tests.support.forked import Forked
 
 SECRET = "4f1c9a7e0b2d4c8f9e3a6b5d7c1f0e2a"  # noqa: S105  of nodes that live for seconds
@@ -20,7 +20,7 @@ IMPATIENT = replace(FAST, dead_after=2.0)
 
 CHILD = """
 import sys
-from laila.common.limits import Limits
+from laila.peering.limits import Limits
 from laila.macros.defaults import DefaultPolicy, DefaultPool, DefaultTCPIPProtocol
 from laila.pools import SqlitePool
 secret, port, state, durable = sys.argv[1], int(sys.argv[2]), sys.argv[3], sys.argv[4]

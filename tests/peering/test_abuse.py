@@ -17,15 +17,15 @@ from pathlib import Path
 from typing import BinaryIO
 
 import pytest
-from support import FAST, IMPATIENT, SECRET, child, node
 
 import laila
-from laila.common.limits import MIB, Limits
 from laila.macros.defaults import DefaultPolicy
+from laila.peering.limits import MIB, Limits
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.tls import make_context
 from laila.peering.wire.frames import HEADER, Flag, FrameKind, frame
 from laila.peering.wire.messages import Hello, Opcode, pack_call, pack_hello
+from tests.peering.support import FAST, IMPATIENT, SECRET, child, node
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
 

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 import laila
-from laila.common.limits import MIB
 from laila.errors import AccessDenied, DeadlineExceeded, EntryNotFound, LimitExceeded, PeerLost, ProtocolError
 from laila.macros.defaults import DefaultPolicy
-from laila.peering.call_future import CallFuture
+from laila.peering.limits import MIB
 from laila.peering.peer import Peer
 from laila.peering.transport.reactor import Reactor
+from laila.peering.verbs.call_future import CallFuture
 from laila.peering.wire import frames as wire
 from laila.peering.wire.frames import MAX_FRAME, MAX_REQUEST_ID, FrameKind, frame
 from laila.peering.wire.messages import (

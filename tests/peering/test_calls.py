@@ -18,11 +18,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support import FAST, IMPATIENT, SECRET, child, node
 
 import laila
 from laila.codec import Buffer
-from laila.common.limits import Limits
 from laila.errors import (
     BadConfig,
     BadValue,
@@ -33,15 +31,17 @@ from laila.errors import (
     PeerLost,
     ProtocolError,
 )
-from laila.futures import Future
 from laila.macros.defaults import DefaultPolicy
-from laila.peering.call_future import CallFuture
-from laila.peering.keyed_executor import EntryOrder, PendingCall, _OrderedCall
+from laila.peering.futures import Future
+from laila.peering.limits import Limits
 from laila.peering.peer import Peer
 from laila.peering.transport import multiplexer
 from laila.peering.transport.reactor import Reactor
+from laila.peering.verbs.call_future import CallFuture
+from laila.peering.verbs.keyed_executor import EntryOrder, PendingCall, _OrderedCall
 from laila.peering.wire.messages import Opcode, pack
 from laila.pools import MemoryPool
+from tests.peering.support import FAST, IMPATIENT, SECRET, child, node
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
 

@@ -17,11 +17,11 @@ import pytest
 import laila
 from laila.errors import DeadlineExceeded, PeerLost
 from laila.macros.defaults import DefaultPolicy
-from laila.peering.call_future import CallFuture
 from laila.peering.peer import Peer
 from laila.peering.transport import reactor
 from laila.peering.transport.link import Link
 from laila.peering.transport.reactor import Patrol, Reactor, Spinner
+from laila.peering.verbs.call_future import CallFuture
 from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import pack
 from tests.peering.support import SECRET, node

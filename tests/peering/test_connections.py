@@ -16,7 +16,6 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from laila.common.secret import new_secret
 from laila.errors import LinkError
 from laila.macros.defaults import DefaultPolicy
 from laila.peering import communication
@@ -25,6 +24,7 @@ from laila.peering.transport import tls
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.reactor import Patrol, Reactor
 from laila.peering.wire.messages import Hello
+from laila.system.secret import new_secret
 from tests.peering.slow_line import slow_line
 from tests.peering.support import FAST, SECRET, node
 from tests.support.ports import free_port

@@ -12,10 +12,10 @@ from types import SimpleNamespace
 import pytest
 
 from laila import Limits, Policy, constant
-from laila.common.secret import new_secret
 from laila.errors import DeadlineExceeded, PeerLost
 from laila.peering.peer import Peer
 from laila.pools import SqlitePool
+from laila.system.secret import new_secret
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 

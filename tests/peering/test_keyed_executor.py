@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 
 from laila.errors import Busy, Closed
-from laila.peering.keyed_executor import KeyedExecutor
+from laila.peering.verbs.keyed_executor import KeyedExecutor
 
 
 @pytest.fixture
@@ -82,7 +82,7 @@ def test_a_deferred_call_runs_in_the_thread_that_waits_and_otherwise_in_a_worker
     def submit() -> None:
         executor.submit(lambda: threads.put(threading.get_ident()), defer=True)
 
-    with mock.patch("laila.peering.keyed_executor.call_later") as call_later:
+    with mock.patch("laila.peering.verbs.keyed_executor.call_later") as call_later:
         executor.run_deferred()
         submit()
         executor.run_deferred()

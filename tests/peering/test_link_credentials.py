@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from laila import Policy
-from laila.common.keyring import Keyring
-from laila.common.secret import new_secret
+from laila.system.keyring import Keyring
+from laila.system.secret import new_secret
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real

@@ -9,12 +9,12 @@ import time
 from pathlib import Path
 
 import pytest
-from support import FAST, IMPATIENT, SECRET, child, node
 
 import laila
-from laila.common.limits import Limits
 from laila.errors import Closed, DeadlineExceeded, PeerLost
 from laila.macros.defaults import DefaultPolicy
+from laila.peering.limits import Limits
+from tests.peering.support import FAST, IMPATIENT, SECRET, child, node
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 

@@ -12,9 +12,8 @@ import pytest
 
 import laila
 from laila import errors
-from laila.peering.memory_api import MemoryApi
-from laila.pooling import manifest_index
-from laila.pools import FilesystemPool, MemoryPool, Pool, SqlitePool
+from laila.peering.verbs.memory_api import MemoryApi
+from laila.pools import FilesystemPool, MemoryPool, Pool, SqlitePool, manifest_index
 from tests.peering.support import SECRET, node
 from tests.support.waiting import wait_until
 

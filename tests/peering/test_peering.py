@@ -7,7 +7,6 @@ import time
 
 import numpy as np
 import pytest
-from support import FAST, OTHER_SECRET, SECRET, child, node
 
 import laila
 from laila.errors import (
@@ -21,6 +20,7 @@ from laila.errors import (
 )
 from laila.macros.defaults import DefaultPolicy, DefaultPool, DefaultTCPIPProtocol
 from laila.pools import SqlitePool
+from tests.peering.support import FAST, OTHER_SECRET, SECRET, child, node
 from tests.support.waiting import wait_until
 
 ANY = "0.0.0.0"  # noqa: S104  listening everywhere is what is tested

@@ -19,12 +19,12 @@ import anyio
 import pytest
 
 import laila
-from laila.common.display import progress
-from laila.common.limits import MIB
 from laila.errors import DeadlineExceeded, PeerLost
-from laila.futures import Future, FutureGroup
+from laila.peering.futures import Future, FutureGroup
+from laila.peering.limits import MIB
 from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import pack
+from laila.system.display import progress
 from tests.peering.support import node
 from tests.peering.test_slow_links import QUIET, hand_moved
 from tests.support.waiting import wait_until

@@ -12,8 +12,6 @@ import pytest
 from laila import Policy, SharedArtifactStore, constant
 from laila.artifacts import Artifact, Signer, TrustSet
 from laila.artifacts.signing import CERTIFICATE_SCHEME, certify
-from laila.common.keyring import Keyring, Role, Secret
-from laila.common.secret import new_secret
 from laila.errors import (
     AccessDenied,
     AuthenticationFailed,
@@ -26,6 +24,8 @@ from laila.peering.peer import Peer, RemoteMemory
 from laila.peering.transport import tcp
 from laila.peering.transport.authorities import authority_key, credential
 from laila.peering.transport.identity import Identity
+from laila.system.keyring import Keyring, Role, Secret
+from laila.system.secret import new_secret
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real

@@ -12,15 +12,15 @@ import time
 import uuid
 
 import pytest
-from support import FAST, OTHER_SECRET, SECRET, node
 
 import laila
-from laila.common.secret import check_secret
 from laila.errors import AuthenticationFailed, LinkError, Unreachable, VersionMismatch, WeakSecret
 from laila.macros.defaults import DefaultPolicy
 from laila.peering.transport import tls
 from laila.peering.transport.identity import Identity
 from laila.peering.wire import messages
+from laila.system.secret import check_secret
+from tests.peering.support import FAST, OTHER_SECRET, SECRET, node
 from tests.support.waiting import wait_until
 
 

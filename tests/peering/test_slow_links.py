@@ -17,13 +17,13 @@ import pytest
 
 import laila
 from laila.codec import Encoded
-from laila.common.limits import MIB, Limits
 from laila.errors import DeadlineExceeded, EntryNotFound, LailaError, LimitExceeded
 from laila.macros.defaults import DefaultPolicy
-from laila.peering.call_future import CallFuture
+from laila.peering.limits import MIB, Limits
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.link import Link
 from laila.peering.transport.tls import make_context
+from laila.peering.verbs.call_future import CallFuture
 from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import Hello, Opcode, pack, pack_call
 from laila.pools import FilesystemPool, MemoryPool

@@ -16,13 +16,13 @@ from typing import Any
 import pytest
 
 import laila
-from laila.common.activity import checkpoint
-from laila.common.limits import Limits
 from laila.errors import DeadlineExceeded
 from laila.macros.defaults import DefaultPolicy
 from laila.peering import communication, services
+from laila.peering.limits import Limits
 from laila.peering.peer import Peer
 from laila.peering.transport.round_trips import RoundTrips
+from laila.system.activity import checkpoint
 from tests.peering.slow_line import SlowLine, slow_line
 from tests.peering.support import FAST, IMPATIENT, SECRET, node
 from tests.support.waiting import wait_until

@@ -16,13 +16,12 @@ import pytest
 import laila
 from laila import errors
 from laila.codec import decode, encode
-from laila.common.ids import MAX_NICKNAMES
 from laila.macros.defaults import DefaultPolicy, DefaultTCPProtocol
 from laila.peering import policy as policies
-from laila.peering.memory_api import MemoryApi
 from laila.peering.peer import Peer
-from laila.pooling import manifest_index, variable_index
-from laila.pools import FilesystemPool, MemoryPool, Pool
+from laila.peering.verbs.memory_api import MemoryApi
+from laila.pools import FilesystemPool, MemoryPool, Pool, manifest_index, variable_index
+from laila.pools.ids import MAX_NICKNAMES
 from tests.peering.support import FAST, SECRET, node
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
@@ -264,7 +263,8 @@ def test_a_version_is_found_by_its_timestamp(pair: Pair, monkeypatch: pytest.Mon
     for number, seconds in enumerate((86400.25, 86401.5)):
         with monkeypatch.context() as patch:
             patch.setattr(
-                "laila.entries._timestamp", lambda _, own=laila.entries._timestamp, at=seconds: own(at)
+                "laila.pools.entries._timestamp",
+                lambda _, own=laila.pools.entries._timestamp, at=seconds: own(at),
             )
             variable = laila.variable(0, nickname="v") if not number else laila.remember("v").wait().evolve(1)
         laila.memorize(variable).wait()

@@ -14,8 +14,8 @@ import pytest
 import laila
 from laila.codec import Encoded
 from laila.macros.defaults import DefaultPolicy
-from laila.pooling.base import PoolCapabilities
 from laila.pools import MemoryPool, SqlitePool
+from laila.pools.base import PoolCapabilities
 from tests.peering.support import SECRET, node
 
 LEAVES = """

@@ -21,19 +21,19 @@ import pytest
 import laila
 from laila.artifacts import Artifact, input_buffer
 from laila.artifacts.file_writer import FileOutput
-from laila.common import buffers
-from laila.common.system import durable_files
-from laila.common.system.mounts import mount_of
+from laila.artifacts.stores.shared.rollback_guard import HighWaterMark, RollbackGuard
 from laila.errors import BadName, Denied, LabError, StorageError
 from laila.lab import drivers
-from laila.lab.process_id import ProcessId
+from laila.lab.drivers.process_id import ProcessId
 from laila.locks import leases
+from laila.locks.volumecheck.probe_directory import open_volume
 from laila.macros.defaults import DefaultPolicy
 from laila.maif import create_maif
 from laila.pools import FilesystemPool, SqlitePool
 from laila.selfcheck.topologies import replicated
-from laila.stores.shared.rollback_guard import HighWaterMark, RollbackGuard
-from laila.volumecheck.probe_directory import open_volume
+from laila.system import buffers
+from laila.system.files import durable_files
+from laila.system.files.mounts import mount_of
 from tests.peering.support import SECRET, node
 from tests.support.running_nodes import Running
 from tests.support.running_nodes import laila as command
@@ -165,7 +165,7 @@ def test_no_write_gives_2_gib() -> None:
 
 
 def test_a_forked_child_has_its_own_large_buffers() -> None:
-    program = "import os; from laila.common.buffers import allocate; memory = allocate(1 << 20)\n"
+    program = "import os; from laila.system.buffers import allocate; memory = allocate(1 << 20)\n"
     program += "if os.fork(): os.wait(); print(memory[0])\nelse: memory[0] = 1"
     assert subprocess.check_output([sys.executable, "-c", program]) == b"0\n"
 

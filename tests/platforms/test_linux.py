@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import laila
-from laila.common.line_channel import LocalProgram
 from laila.maif import create_maif
+from laila.system.line_channel import LocalProgram
 from tests.peering.support import SECRET
 
 pytestmark = pytest.mark.linux

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from laila.common import mutex
+from laila.system import mutex
 
 
 class Interrupted(mutex._Guarded):

@@ -20,8 +20,8 @@ import yaml
 
 from laila.lab.drivers.docker import engine, fault_agents
 from laila.lab.drivers.docker.endpoint import EngineEndpoint
-from laila.lab.image_recipe import TAG
-from laila.lab.process_id import ProcessId
+from laila.lab.drivers.process_id import ProcessId
+from laila.lab.topology.image_recipe import TAG
 from laila.selfcheck.topologies import replicated
 from tests.support.effort import amount
 
@@ -117,7 +117,9 @@ print(pathlib.Path.home().joinpath("A").read_text())
 
 def test_gc_on_this_machine_leaves_the_labs_of_that_system_alone(mac: Mac) -> None:
     """Other tests run `laila lab gc` on the same engine meanwhile. It cannot see that such a controller lives."""
-    program = "import os; from laila.lab.process_id import ProcessId; print(ProcessId.of(os.getpid()))"
+    program = (
+        "import os; from laila.lab.drivers.process_id import ProcessId; print(ProcessId.of(os.getpid()))"
+    )
     controller = ProcessId.from_text(mac.python("-c", program).stdout.strip())
     assert controller is not None
     assert not controller.here

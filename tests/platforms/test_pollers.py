@@ -16,12 +16,12 @@ from pathlib import Path
 
 import pytest
 
-from laila.common.system import forks
 from laila.errors import BadConfig, StorageError
 from laila.peering.transport import pollers
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.pollers import END, FORCE, READ, READABLE, WRITE, SelectorPoller, new_poller
 from laila.peering.transport.tls import make_context
+from laila.system import forks
 from tests.peering.support import SECRET, node
 from tests.support.waiting import wait_until
 

@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import ClassVar
 
 import pytest
-import writer
-from pool_conformance import PoolConformance, content, record
 
 from laila import Policy, errors
-from laila.common.concurrency import wait_until
-from laila.peering import versioned_calls
+from laila.peering.verbs import versioned_calls
 from laila.pools import Pool
+from laila.system.concurrency import wait_until
+from tests.pools import writer
+from tests.pools.pool_conformance import PoolConformance, content, record
 from tests.support.effort import amount
 from tests.support.forked import Forked
 

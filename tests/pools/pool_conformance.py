@@ -12,15 +12,15 @@ from typing import ClassVar
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from writer import count_up
 
 from laila import errors
 from laila.codec import Encoded
-from laila.entries import constant, variable
 from laila.macros.defaults import DefaultPolicy
-from laila.manifests import Manifest
-from laila.pooling.expiry import NOTICE_KEY
+from laila.peering.manifests import Manifest
 from laila.pools import MemoryPool, Pool
+from laila.pools.entries import constant, variable
+from laila.pools.expiry import NOTICE_KEY
+from tests.pools.writer import count_up
 from tests.support.clock import ManualClock
 from tests.support.effort import amount
 from tests.support.waiting import wait_until

@@ -19,15 +19,15 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 import pytest
-import writer
-from durable_conformance import SharedPoolConformance
-from pool_conformance import content, record
 
 from laila import constant, errors
-from laila.common.limits import MIB, Limits
+from laila.peering.limits import MIB, Limits
 from laila.peering.request_handler import AnswerBudget
 from laila.pools import Pool
 from tests.locks.servers import Server, started
+from tests.pools import writer
+from tests.pools.durable_conformance import SharedPoolConformance
+from tests.pools.pool_conformance import content, record
 from tests.support.effort import amount
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until

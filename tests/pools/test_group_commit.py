@@ -16,18 +16,18 @@ import pytest
 import laila
 from laila import errors
 from laila.codec import Encoded
-from laila.common.limits import Limits
-from laila.common.system import syncfs
-from laila.common.system.durable_files import sync_directory
-from laila.common.system.mounts import mount_of
-from laila.common.system.staging import DIRECT
-from laila.futures import FutureGroup
 from laila.lab.drivers.linux import disks
 from laila.macros.defaults import DefaultPolicy, DefaultTCPIPProtocol
-from laila.peering import keyed_executor
-from laila.peering.call_future import CallFuture
-from laila.peering.memory_api import MemoryApi
+from laila.peering.futures import FutureGroup
+from laila.peering.limits import Limits
+from laila.peering.verbs import keyed_executor
+from laila.peering.verbs.call_future import CallFuture
+from laila.peering.verbs.memory_api import MemoryApi
 from laila.pools import FilesystemPool
+from laila.system.files import syncfs
+from laila.system.files.durable_files import sync_directory
+from laila.system.files.mounts import mount_of
+from laila.system.files.staging import DIRECT
 
 pytestmark = pytest.mark.disk
 

@@ -8,8 +8,8 @@ import pytest
 
 from laila import errors
 from laila.codec import Encoded
-from laila.pooling.pool_registry import PoolRegistry
 from laila.pools import MemoryPool
+from laila.pools.pool_registry import PoolRegistry
 
 
 def test_the_default_is_a_fresh_memory_pool_called_alpha() -> None:

@@ -9,13 +9,13 @@ import pytest
 
 from laila import pools
 from laila.errors import BadValue, UnknownPool
-from laila.pooling.pool_registry import PoolRegistry
+from laila.pools.pool_registry import PoolRegistry
 
 
 def test_the_public_names_are_these() -> None:
     assert pools.__all__ == [
         "DefaultPool", "EntryKey", "FilesystemPool", "KeyValuePool", "MemoryPool", "Pool", "PoolCapabilities",
-        "PostgresPool", "RedisPool", "ReplicatedPool", "S3Pool", "SqlitePool",
+        "PostgresPool", "RedisPool", "S3Pool", "SqlitePool",
     ]  # fmt: skip
     assert {getattr(pools, name).__name__ for name in pools.__all__} == set(pools.__all__) - {"DefaultPool"}
     with pytest.raises(AttributeError):
@@ -36,7 +36,7 @@ def test_promises_are_data() -> None:
 @pytest.mark.real
 def test_clients_of_servers_are_imported_when_a_pool_is_made() -> None:
     program = (
-        "import laila.pools.redis, laila.pools.postgres, laila.pools.s3, sys; "
+        "import laila.pools.backends.redis, laila.pools.backends.postgres, laila.pools.backends.s3, sys; "
         "print(*(name in sys.modules for name in ('redis', 'psycopg', 'boto3', 'botocore')))"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
@@ -45,7 +45,7 @@ def test_clients_of_servers_are_imported_when_a_pool_is_made() -> None:
 
 @pytest.mark.real
 def test_stores_on_a_disk_are_imported_when_used() -> None:
-    late = ("sqlite3", "laila.common.system.durable_files")
+    late = ("sqlite3", "laila.system.files.durable_files")
     program = f"import laila.pools, sys; print(*(name in sys.modules for name in {late}))"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["False", "False"]

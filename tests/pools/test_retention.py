@@ -14,14 +14,13 @@ import pytest
 import laila
 from laila import errors
 from laila.codec import Encoded, encode
-from laila.common.ids import COPY
-from laila.entries import Entry, record_digest
 from laila.macros.defaults import DefaultPolicy
-from laila.peering.call_future import ListingFuture
 from laila.peering.peer import Peer
+from laila.peering.verbs.call_future import ListingFuture
 from laila.peering.wire.messages import KEYS, pack
-from laila.pooling import expiry, manifest_index
-from laila.pools import FilesystemPool, MemoryPool, Pool, SqlitePool
+from laila.pools import FilesystemPool, MemoryPool, Pool, SqlitePool, expiry, manifest_index
+from laila.pools.entries import Entry, record_digest
+from laila.pools.ids import COPY
 from tests.support.clock import ManualClock
 from tests.support.waiting import wait_until
 

@@ -11,13 +11,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from served_conformance import assert_a_fast_clock_deletes_nothing, shift_clock
 from test_key_value_pool import DictPool
 
 import laila
 from laila import errors
-from laila.pooling.server_clock import ServerClock
-from laila.pools import FilesystemPool, filesystem
+from laila.pools import FilesystemPool
+from laila.pools.backends import filesystem
+from laila.pools.server_clock import ServerClock
+from tests.pools.served_conformance import assert_a_fast_clock_deletes_nothing, shift_clock
 
 HOUR = 3600
 

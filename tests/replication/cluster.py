@@ -17,7 +17,6 @@ from unittest import mock
 
 from msgspec.structs import replace
 
-from laila.common.system import mounts, syncfs
 from laila.errors import LailaError, Unreachable
 from laila.replication import admin, client, timeouts
 from laila.replication.addresses import node_address
@@ -30,6 +29,7 @@ from laila.replication.protocol import ANY, Deliver, Found, Request, Totals, ans
 from laila.replication.raft.core import Raft
 from laila.replication.raft.messages import AppendRequest, MemberInfo, Message
 from laila.replication.storage import directory, former_members
+from laila.system.files import mounts, syncfs
 from tests.replication.invariants import Invariants, require
 from tests.replication.scheduler import Event, Scheduler, Thread, current_thread
 from tests.replication.simulated_disk import PowerLoss, SimulatedDisk

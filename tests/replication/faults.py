@@ -5,9 +5,9 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from laila.common.system.format_file import REPLICA
 from laila.replication.protocol import ANY, HandOver, Reconfigure
 from laila.replication.raft.messages import MemberInfo
+from laila.system.files.format_file import REPLICA
 from tests.replication.cluster import Cluster, Machine
 from tests.replication.programs import Programs
 

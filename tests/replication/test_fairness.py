@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from laila.common.keyring import Role
 from laila.errors import AccessDenied, BadValue, Busy, NotFound
 from laila.replication import protocol, timeouts
 from laila.replication.client import Batch
@@ -15,6 +14,7 @@ from laila.replication.member.tasks import Tasks
 from laila.replication.protocol import ANY
 from laila.replication.storage import history
 from laila.replication.storage.table import Reader
+from laila.system.keyring import Role
 from tests.replication.cluster import Cluster
 from tests.replication.programs import connect
 from tests.replication.scripts import delete, head, large_value, member, write

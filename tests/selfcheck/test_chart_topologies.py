@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from laila import topologies
 from laila.errors import BadConfig
 from laila.lab.run.plan import plan_check
 from laila.lab.run.system import system_of
@@ -12,6 +11,7 @@ from laila.lab.topology import Topology
 from laila.selfcheck import steps
 from laila.selfcheck.chart import image_values
 from laila.selfcheck.topologies import replicated, shared_volume
+from laila.testing import topologies
 
 
 def on(driver: str, topology: Topology) -> Topology:

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from laila.artifacts import TrustSet, load_maif, signing
-from laila.common.json_lines import LineServer
 from laila.errors import ArtifactError, Unsigned, UntrustedSigner
 from laila.selfcheck.clients.base import describe, run
 from laila.selfcheck.clients.files import FilesClient
+from laila.system.json_lines import LineServer
 
 SECRET = "9f3c61e2b7d84a05c1e96f2038ab47d5"  # noqa: S105  opens nothing
 FILE = "store/doc.maif"

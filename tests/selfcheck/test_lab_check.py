@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from laila.lab import run_registry
+from laila.lab.drivers import run_registry
 from laila.lab.report.result import RunVerdict
 from laila.selfcheck.nodes import DEFAULT_POOLS
 from laila.selfcheck.session import LailaSession

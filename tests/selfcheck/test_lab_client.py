@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from laila.common.json_lines import LineServer
 from laila.macros.defaults import DefaultPolicy, DefaultPool, DefaultTCPIPProtocol
 from laila.selfcheck import values
 from laila.selfcheck.clients.base import describe, run
 from laila.selfcheck.clients.node import NodeClient
+from laila.system.json_lines import LineServer
 
 SECRET = "9f3c61e2b7d84a05c1e96f2038ab47d5"  # noqa: S105  opens nothing
 

@@ -11,8 +11,8 @@ import pytest
 
 from laila.errors import LabError
 from laila.lab.checkers.operations import FAIL, OK, Op
-from laila.lab.client_connection import Outcome
 from laila.lab.drivers.capabilities import Unsupported
+from laila.lab.drivers.client_connection import Outcome
 from laila.lab.run.steps import CheckFailed
 from laila.selfcheck.steps.crashes import CrashTimes, Load, _judge_executed, find_violation
 from tests.support.waiting import wait_until

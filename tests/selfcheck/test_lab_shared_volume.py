@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from laila.lab import run_registry
 from laila.lab.checkers import atomic, critical_section, locks, sets
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.process.driver import ProcessDriver
 from laila.lab.report.result import RunResult, RunVerdict
 from laila.lab.run import trial_steps as trials

@@ -15,15 +15,16 @@ from functools import partial
 
 import pytest
 
-from laila.lab import drivers, faults, run_registry
-from laila.lab.client_connection import RemoteClient
+from laila.lab import drivers, faults
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.capabilities import Disks
+from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.drivers.linux import disks
+from laila.lab.drivers.process_id import ProcessId
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology
 from laila.selfcheck.commands import client_argv
 from laila.selfcheck.topologies import replicated, shared_volume

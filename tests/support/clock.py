@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from laila.common.clock import Clock
+from laila.system.clock import Clock
 
 
 class ManualClock(Clock):

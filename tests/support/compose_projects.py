@@ -20,15 +20,16 @@ from pathlib import Path
 import pytest
 from docker.errors import ImageNotFound
 
-from laila.lab import drivers, run_registry
+from laila.lab import drivers
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.endpoint import EngineEndpoint
-from laila.lab.process_id import ProcessId
+from laila.lab.drivers.process_id import ProcessId
 from laila.lab.topology import Topology
 from laila.selfcheck.topologies import replicated
-from laila.topologies import load
+from laila.testing.topologies import load
 
 ROOT = Path(__file__).parents[2]
 FOREIGN = Path(__file__).with_name("redis_project")

@@ -18,10 +18,11 @@ import pytest
 
 from laila.cli.status import get
 from laila.errors import BadConfig, DeadlineExceeded, LabError
-from laila.lab import drivers, run_registry
+from laila.lab import drivers
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Pausing, Pods
-from laila.lab.process_id import ProcessId
+from laila.lab.drivers.process_id import ProcessId
 from laila.lab.run import persistent_labs
 from laila.node.settings import ListenAddress
 from laila.selfcheck.topologies import replicated

@@ -31,13 +31,14 @@ from typing import ClassVar
 import pytest
 
 from laila.errors import LabError
-from laila.lab import drivers, faults, run_registry
+from laila.lab import drivers, faults
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Pausing, Restarts
+from laila.lab.drivers.process_id import ProcessId
 from laila.lab.faults import fault_journal, healing
 from laila.lab.faults.base import Fault, FaultHadNoEffect
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology
 from tests.support import fault_holder, forked
 from tests.support.labs import processes_of

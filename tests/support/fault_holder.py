@@ -18,9 +18,9 @@ from collections.abc import Callable, Iterator, Mapping
 import pytest
 
 from laila.cli.status import get
-from laila.common.concurrency import wait_until
 from laila.errors import LailaError
-from laila.lab import faults, run_registry
+from laila.lab import faults
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import Driver, NodeState, require_state, unsupported_reason
 from laila.lab.drivers.capabilities import Pods
 from laila.lab.faults import fault_journal
@@ -28,6 +28,7 @@ from laila.lab.faults.base import Fault, FaultContext
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.run import persistent_labs
 from laila.node.settings import ListenAddress
+from laila.system.concurrency import wait_until
 from tests.support.tiny_labs import shorten_waits
 
 BLANK = b"is blank, and"

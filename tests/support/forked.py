@@ -45,14 +45,14 @@ MODULES = (
     "laila.macros.defaults",
     "laila.node.daemon",
     "laila.peering.communication",
-    "laila.pools.filesystem",
-    "laila.pools.replicated",
-    "laila.pools.sqlite",
+    "laila.pools.backends.filesystem",
+    "laila.replication.pool",
+    "laila.pools.backends.sqlite",
     "laila.replication.service",
-    "laila.stores.agents",
-    "laila.stores.replicated.store",
-    "laila.stores.shared",
-    "laila.common.system.volume_verdict",
+    "laila.artifacts.stores.agents",
+    "laila.artifacts.stores.replicated.store",
+    "laila.artifacts.stores.shared",
+    "laila.system.files.volume_verdict",
 )
 HELPERS = {
     r"-m laila\.cli\.main lab client ": (
@@ -62,7 +62,7 @@ HELPERS = {
     ),
     r"-m laila\.cli\.main volume probe |\S+/broken_agent\.py ": (
         "laila.cli.volume",
-        "laila.volumecheck.service",
+        "laila.locks.volumecheck.service",
     ),
     r"-m laila\.lab\.drivers\.process\.proxy ": ("laila.lab.remote.exchanges", "laila.lab.drivers.registry"),
     r"-BIS \S+/supervisor\.py keep ": (),
@@ -231,8 +231,8 @@ def _serve() -> list[str]:
 
 def _prepare_openssl() -> None:
     """OpenSSL builds its tables of algorithms on first use, which would take 8 ms in every child."""
-    from laila.common.secret import new_secret
     from laila.peering.transport import identity, tls
+    from laila.system.secret import new_secret
 
     tls.make_context(identity.Identity.ephemeral(), new_secret(), server=True)
 

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from laila.lab import run_registry
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.capabilities import Packets
 from laila.lab.faults import fault_journal

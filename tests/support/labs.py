@@ -21,11 +21,10 @@ from unittest import mock
 import pytest
 
 from laila.cli.main import main, make_parser
-from laila.common.line_channel import LineChannel
 from laila.errors import LabError
-from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver
+from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.remote import supervisor
 from laila.lab.report.result import RunResult
 from laila.lab.run import trial_steps
@@ -41,6 +40,7 @@ from laila.selfcheck.steps import FINAL_STEPS, PEERING, READY
 from laila.selfcheck.system import LailaSystem
 from laila.selfcheck.thresholds import LailaThresholds
 from laila.selfcheck.topologies import replicated
+from laila.system.line_channel import LineChannel
 from tests.support import forked
 
 IMPORTS = ("laila.cli.lab.check",)

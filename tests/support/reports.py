@@ -11,12 +11,12 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from laila.lab import idle_links
 from laila.lab.checkers import integrity
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Explanation, Judgement, Verdict, conclude
 from laila.lab.faults.base import FaultRecord
 from laila.lab.history.record import History, HistorySummary
+from laila.lab.report import idle_links
 from laila.lab.report import render as report
 from laila.lab.report.result import RunResult, StepResult, Summary, Tile
 from laila.lab.report.run_folder import SavedRun, write_json

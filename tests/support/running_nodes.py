@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from laila.cli.status import HttpResponse, get
-from laila.common.secret import new_secret
 from laila.errors import LailaError
 from laila.node.settings import ListenAddress
+from laila.system.secret import new_secret
 from tests.support import forked
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until

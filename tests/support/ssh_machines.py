@@ -21,12 +21,12 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
 import laila
-from laila.lab import run_registry
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.engine import CONTROLLER_LABEL, MODE_LABEL, RUN_LABEL, tar_of
-from laila.lab.image_recipe import TAG
-from laila.lab.process_id import ProcessId
+from laila.lab.drivers.process_id import ProcessId
 from laila.lab.topology import HostSpec, Topology
+from laila.lab.topology.image_recipe import TAG
 from tests.support.tiny_labs import tiny
 from tests.support.waiting import wait_until
 

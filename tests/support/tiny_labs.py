@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from laila import topologies
 from laila.lab.run.trial import Trial
 from laila.lab.topology import Topology
 from laila.selfcheck.topologies import replicated
+from laila.testing import topologies
 
 NODE = Path(__file__).with_name("tiny_node.py")
 CLIENT = ["sh", "-c", 'exec "$PYTHON" -IS "$CLIENT"']

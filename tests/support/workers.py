@@ -29,7 +29,7 @@ ALONE = "alone"
 CONTAINER = "container "  # how the names of such groups begin
 EARLY = (
     "tests/locks/",
-    "tests/volumecheck/",
+    "tests/locks/volumecheck/",
     "tests/testing/",
     "tests/selfcheck/",
     "tests/docs/",

@@ -12,10 +12,10 @@ import pytest
 from testcontainers.core.config import testcontainers_config
 
 import laila
-from laila.common.secret import new_secret
 from laila.errors import BadConfig, LabError, QuorumLost, WeakSecret
 from laila.lab.drivers.docker import engine
 from laila.maif import create_maif
+from laila.system.secret import new_secret
 from laila.testing import Lab
 from laila.testing.containers import LailaCluster, LailaContainer
 from tests.support.compose_projects import IMAGE, need_testcontainers

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from laila.lab import run_registry
 from laila.lab.checkers import atomic
+from laila.lab.drivers import run_registry
 from laila.lab.report import evidence_page, run_folder
 from laila.lab.run.plan import Plan
 from tests.support.compose_projects import ROOT, need_engine, need_testcontainers, redis_image

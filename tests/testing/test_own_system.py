@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from laila.lab import run_registry
+from laila.lab.drivers import run_registry
 from tests.support.compose_projects import ROOT, need_engine
 from tests.support.labs import lab
 from tests.support.ssh_machines import machines

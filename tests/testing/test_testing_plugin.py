@@ -16,9 +16,9 @@ from xml.etree import ElementTree as xml
 import pytest
 
 from laila.errors import BadConfig, LabError
-from laila.lab import run_registry
 from laila.lab.checkers.operations import UNKNOWN
 from laila.lab.checkers.verdict import Judgement, Verdict
+from laila.lab.drivers import run_registry
 from laila.lab.report.result import RunResult
 from laila.lab.run.client import ObjectClient
 from laila.lab.workloads.base import Invocation

@@ -171,7 +171,7 @@ def test_images_are_for_two_processors_with_sbom_provenance_and_labels() -> None
     # The action adds source, revision and url by itself.
     assert labels >= {"title", "description", "licenses", "version", "created", "documentation"}
     assert labels >= {"base.name", "base.digest"}
-    dockerfile = (ROOT / "laila/images/node/Dockerfile").read_text()
+    dockerfile = (ROOT / "images/node/Dockerfile").read_text()
     for label in ("title", "description"):
         (output,) = re.findall(rf"image\.{label}=(.*)", metadata["with"]["labels"])
         assert f'image.{label}="{output}"' in dockerfile

@@ -9,7 +9,7 @@
 #   LAILA_SOURCE_URL      the source URL for the `source` label (default: the remote `origin`, if it uses https)
 
 TAG=${LAILA_IMAGE_TAG:-dev}
-PACKAGE_LISTS=(laila/images/volumes/packages images/sshd/packages)
+PACKAGE_LISTS=(images/volumes/packages images/sshd/packages)
 export DOCKER_BUILDKIT=1
 [[ -n ${SOURCE_DATE_EPOCH:-} ]] || SOURCE_DATE_EPOCH=$(git log -1 --format=%ct 2>/dev/null || date +%s)
 export SOURCE_DATE_EPOCH

@@ -15,7 +15,7 @@ from importlib import import_module
 
 from laila.cli.command import Command, Option, Run, command, group, option, trailing_command
 from laila.errors import LailaError
-from laila.lab import terminal
+from laila.system.display import terminal
 
 COMMANDS: Mapping[str, tuple[str, str]] = {
     "check": ("check.check", "start a topology, inject faults under load, and check the results"),

@@ -12,9 +12,7 @@ from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
 
-from laila import topologies
 from laila.cli.lab.output import print_result
-from laila.common.display.formatting import quantity
 from laila.errors import BadConfig
 from laila.lab import drivers
 from laila.lab.campaign.command.learning import Learning
@@ -35,10 +33,12 @@ from laila.lab.report.result import RunResult
 from laila.lab.run import progress
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, RunOptions, plan_check
+from laila.lab.run.signals import interruptible
 from laila.lab.run.system import system_of
-from laila.lab.signals import interruptible
 from laila.lab.topology import Topology
 from laila.selfcheck.topologies import shared_volume
+from laila.system.display.formatting import quantity
+from laila.testing import topologies
 
 REPEATED = (
     "volume", "context", "confirm_namespace", "nodes", "image", "faults", "duration", "settle", "time",

@@ -12,20 +12,21 @@ from dataclasses import asdict, dataclass, replace
 from importlib import util
 from pathlib import Path
 
-from laila import topologies
 from laila.cli.lab.output import print_result
-from laila.common.display.formatting import table
-from laila.common.system.macos import IS_MACOS
 from laila.errors import LailaError
-from laila.lab import drivers, faults, run_registry
+from laila.lab import drivers, faults
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.docker import engine
-from laila.lab.drivers.docker.fault_image.recipe import FAULTS
+from laila.lab.drivers.docker.fault_image import FAULTS
 from laila.lab.drivers.docker.images import ImageBuilder
+from laila.lab.drivers.process_id import ProcessId
 from laila.lab.drivers.ssh import connection
-from laila.lab.process_id import ProcessId
 from laila.lab.run.system import system_of
 from laila.lab.topology import Topology
 from laila.selfcheck.topologies import replicated
+from laila.system.display.formatting import table
+from laila.system.macos import IS_MACOS
+from laila.testing import topologies
 
 PROGRAMS: Mapping[str, str] = {
     "nsenter": "entering a container's namespaces (Debian: util-linux)",

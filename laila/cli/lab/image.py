@@ -7,10 +7,10 @@ from contextlib import closing
 
 from laila.cli.output import print_result
 from laila.errors import BadConfig
-from laila.images.recipes import NODE, VOLUMES
 from laila.lab.drivers.docker import engine
-from laila.lab.drivers.docker.fault_image.recipe import FAULTS
+from laila.lab.drivers.docker.fault_image import FAULTS
 from laila.lab.drivers.docker.images import ImageBuilder
+from laila.selfcheck.images import NODE, VOLUMES
 
 RECIPES = {"node": NODE, "volumes": VOLUMES, "faults": FAULTS}
 

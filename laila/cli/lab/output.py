@@ -7,7 +7,7 @@ import sys
 from typing import Any
 
 from laila.cli.output import show
-from laila.lab import terminal
+from laila.system.display import terminal
 
 
 def print_result(options: argparse.Namespace, value: Any, text: str) -> None:

@@ -18,9 +18,9 @@ from typing import Any
 
 from laila.cli.lab.output import print_result
 from laila.cli.output import show
-from laila.common.display.formatting import table
 from laila.errors import BadConfig, LabError
-from laila.lab import faults, run_registry, terminal
+from laila.lab import faults
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import Driver
 from laila.lab.faults import fault_journal, healing
 from laila.lab.faults.base import FaultContext
@@ -29,8 +29,10 @@ from laila.lab.faults.restarts import Follower, RestartWatch, restarted, start_i
 from laila.lab.faults.roles import Roles
 from laila.lab.faults.schedule import HOOK, LONGEST, FaultSpec
 from laila.lab.run import persistent_labs
-from laila.lab.signals import interruptible
+from laila.lab.run.signals import interruptible
 from laila.selfcheck import SYSTEM_NAME
+from laila.system.display import terminal
+from laila.system.display.formatting import table
 
 
 def status(options: argparse.Namespace) -> None:

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 from laila.cli.command import UsageError, command, group, option, timeout_option
 from laila.cli.output import address_of, print_result
 from laila.cli.secret.report import SecretReport, node_report
-from laila.common.keyring import Role, command_keyring
-from laila.common.secret import new_secret
 from laila.errors import BadConfig
+from laila.system.keyring import Role, command_keyring
+from laila.system.secret import new_secret
 
 if TYPE_CHECKING:
     from laila.cli.secret.deployments import DeployedNodes, SecretCopy
@@ -95,7 +95,7 @@ def credential(arguments: argparse.Namespace) -> None:
 def renew(arguments: argparse.Namespace) -> None:
     from dataclasses import asdict
 
-    from laila.stores.shared import certificate_file
+    from laila.artifacts.stores.shared import certificate_file
 
     secrets = command_keyring(arguments.secret_file, arguments.also_accept).secrets
     if len(secrets) == 1:

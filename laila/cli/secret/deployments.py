@@ -19,9 +19,9 @@ from typing import Any
 
 from laila.cli.output import address_of
 from laila.cli.secret.report import TOO_OLD, SecretReport, node_report
-from laila.common.secret import read_secrets
-from laila.common.system.durable_files import fsync, reported
 from laila.errors import BadConfig, ProtocolError, Unreachable, VersionMismatch
+from laila.system.files.durable_files import fsync, reported
+from laila.system.secret import read_secrets
 
 COMMAND_TIMEOUT = 60.0
 _CREDENTIALS = ("read-credential", "write-credential")

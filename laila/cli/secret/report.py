@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from laila.cli.status import get
-from laila.common.keyring import ReloadingKeyring, file_versions
 from laila.errors import BadConfig, ProtocolError, VersionMismatch
 from laila.node.settings import ListenAddress
+from laila.system.keyring import ReloadingKeyring, file_versions
 
 TOO_OLD = "its version of laila cannot reload the secret; upgrade it first"
 SecretReport = dict[str, Any]

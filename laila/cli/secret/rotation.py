@@ -19,12 +19,12 @@ from typing import Any
 
 from laila.cli.secret.deployments import DeployedNodes, LocalSecretFile, SecretCopy
 from laila.cli.secret.report import SecretReport, fingerprints
-from laila.common.keyring import Role, role_of
-from laila.common.secret import new_secret, weakness
-from laila.common.system.durable_files import fsync, reported
-from laila.common.system.home import expanded
 from laila.errors import BadConfig, ConditionFailed, DeadlineExceeded, LailaError, Unreachable
 from laila.peering.transport.authorities import credential
+from laila.system.files.durable_files import fsync, reported
+from laila.system.files.home import expanded
+from laila.system.keyring import Role, role_of
+from laila.system.secret import new_secret, weakness
 
 ROUNDS = ("accept the new secret too", "use the new secret", "retire the old secret")
 POLL_INTERVAL = 1.0

@@ -9,10 +9,10 @@ from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from laila.common.system.durable_files import replace_durably
 from laila.errors import BadConfig, LabError
 from laila.lab.campaign.candidates import Candidate
 from laila.lab.faults.schedule import format_schedule, schedule
+from laila.system.files.durable_files import replace_durably
 
 DIRECTORY = "campaign-progress"
 _FIRST_ROUND, _SINGLES_PER_SECOND_FAULT = 45, 2

@@ -8,13 +8,13 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
-from laila.common.concurrency import in_parallel
 from laila.errors import LabError, LailaError
 from laila.lab.campaign.trials import Trials
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan
-from laila.lab.signals import uninterruptible
+from laila.lab.run.signals import uninterruptible
+from laila.system.concurrency import in_parallel
 
 _MAX_DEFAULT = 8
 

@@ -10,7 +10,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from laila.common.display.formatting import quantity
 from laila.lab.campaign import diagram
 from laila.lab.campaign.attempt import Attempt
 from laila.lab.campaign.calls import ObservedCall
@@ -25,6 +24,7 @@ from laila.lab.report.result import RunResult, StepResult, Summary, Tile
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import NEED_DISK, NEED_RELAYS
 from laila.lab.run.rules.runner import source_of
+from laila.system.display.formatting import quantity
 
 DETAILS = "campaign"
 """The key of a campaign's figures in `Summary.details`."""

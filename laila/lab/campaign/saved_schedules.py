@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from laila.common.system.durable_files import replace_durably
 from laila.errors import LabError
+from laila.system.files.durable_files import replace_durably
 
 DIRECTORY = "failing-schedules"
 MAX_SAVED = 20

@@ -15,7 +15,6 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
 
-from laila.common.display.formatting import quantity
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab.campaign import copies, points
 from laila.lab.campaign.agenda import Agenda, file_name
@@ -45,6 +44,7 @@ from laila.lab.run.step_runner import StepRunner
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.run.system import open_context
 from laila.lab.topology import Topology
+from laila.system.display.formatting import quantity
 
 SHRINK_SECONDS = 120.0
 """The default time for shrinking."""

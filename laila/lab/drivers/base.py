@@ -14,12 +14,12 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, TypeVar
 
-from laila.common.host_port import format_address
-from laila.common.line_channel import LineChannel, Output
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.capabilities import Capability, DataDirectory, Unsupported
-from laila.lab.run_registry import Run
+from laila.lab.drivers.run_registry import Run
 from laila.lab.topology import PLAIN, Topology, VolumeSpec
+from laila.system.host_port import format_address
+from laila.system.line_channel import LineChannel, Output
 
 C = TypeVar("C", bound=Capability)
 Capabilities = dict[type[Capability], Capability | str]

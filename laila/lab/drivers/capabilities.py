@@ -15,10 +15,10 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6
 from pathlib import Path
 from typing import Any, ClassVar, Literal, Protocol
 
-from laila.common.line_channel import LineChannel
 from laila.errors import LabError
 from laila.lab.drivers.linux.cgroups import Usage
 from laila.lab.drivers.linux.disks import LoopDisks
+from laila.system.line_channel import LineChannel
 
 
 class Unsupported(LabError):

@@ -10,12 +10,12 @@ import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from laila.common.line_channel import LineChannel, LocalProgram
 from laila.errors import BadConfig
 from laila.lab.drivers.base import LOOPBACK, Driver, NodeState, require_state
 from laila.lab.drivers.capabilities import Clients
 from laila.lab.remote import supervisor
 from laila.lab.topology import HERE, ClientSpec
+from laila.system.line_channel import LineChannel, LocalProgram
 
 
 class ClientLauncher(abc.ABC):

@@ -11,8 +11,6 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from laila.common.host_port import format_address
-from laila.common.line_channel import LineChannel, Output, Program
 from laila.errors import LabError
 from laila.lab.drivers import launch
 from laila.lab.drivers.base import (
@@ -29,9 +27,11 @@ from laila.lab.drivers.capabilities import MAX_SDK_OUTPUT, Clients, Clocks, Paus
 from laila.lab.drivers.clients import ClientLauncher, LocalPrograms, ProgramClients, read_files
 from laila.lab.drivers.linux import clock_shift
 from laila.lab.drivers.node_cache import NodeCache
+from laila.lab.drivers.run_registry import Run
 from laila.lab.drivers.supervised import Request, SupervisedFiles, SupervisedNodes, read_chunks, with_marks
-from laila.lab.run_registry import Run
 from laila.lab.topology import BESIDE, Topology, VolumeSpec
+from laila.system.host_port import format_address
+from laila.system.line_channel import LineChannel, Output, Program
 
 
 class HostedDriver(Driver):

@@ -15,12 +15,12 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import Any
 
-from laila.common.concurrency import in_parallel
 from laila.errors import LabError
-from laila.lab.client_connection import AgentClient
 from laila.lab.drivers.base import ALIVE, Driver, record, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, Links, Packets, Relays, Unsupported
+from laila.lab.drivers.client_connection import AgentClient
 from laila.lab.remote.fault_agent import PROBE_PORTS
+from laila.system.concurrency import in_parallel
 
 FACT = "intercepted"
 """The key of the nodes that have had a relay, in the record of a run."""

@@ -16,12 +16,12 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import TYPE_CHECKING
 
-from laila.common.system.macos import IS_MACOS
 from laila.errors import BadConfig, LabError
+from laila.system.macos import IS_MACOS
 
 if TYPE_CHECKING:  # the link proxy imports this package too, and must start quickly
     from laila.lab.drivers.base import Driver
-    from laila.lab.run_registry import Run
+    from laila.lab.drivers.run_registry import Run
     from laila.lab.topology import Topology
 
 DRIVERS: Mapping[str, str] = {

@@ -20,7 +20,7 @@ _FUTURE = "from __future__ import annotations\n"
 def script(name: str) -> str:
     """Return the source of a module, with the source of `json_lines` in the place of its import."""
     source = files("laila.lab.remote").joinpath(f"{name}.py").read_text("utf-8")
-    server = files("laila.common").joinpath("json_lines.py").read_text("utf-8").partition(_FUTURE)[2]
+    server = files("laila.system").joinpath("json_lines.py").read_text("utf-8").partition(_FUTURE)[2]
     return re.sub(r"(?m)^from laila\.common\.json_lines import .*$", lambda _: server, source)
 
 

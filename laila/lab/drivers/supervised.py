@@ -13,15 +13,15 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from laila.common.concurrency import wait_until
-from laila.common.line_channel import LineChannel, Output, Program, run_to_end
 from laila.errors import DeadlineExceeded, LabError
-from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import ALIVE, Driver, ExitStatus, Files, NodeState, require_state
 from laila.lab.drivers.capabilities import Pausing
+from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.drivers.scripts import script
 from laila.lab.remote.supervisor import NODE, RUN, SIGNAL_TIMEOUT, TOKEN, last_line
 from laila.lab.topology import VolumeSpec
+from laila.system.concurrency import wait_until
+from laila.system.line_channel import LineChannel, Output, Program, run_to_end
 
 AGENT_LEASE = 10.0
 """Seconds after which a fault agent undoes its faults, unless its controller renews the lease."""

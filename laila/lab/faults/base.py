@@ -18,13 +18,13 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Generic, TypeVar
 
-from laila.common.concurrency import in_parallel, wait_until
 from laila.errors import BadConfig, LabError
-from laila.lab.client_connection import AgentClient
 from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, Capability, Shells
+from laila.lab.drivers.client_connection import AgentClient
 from laila.lab.drivers.interception import Interception
 from laila.lab.faults.schedule import ALL, MOST, TIMING, FaultSpec
+from laila.system.concurrency import in_parallel, wait_until
 
 T = TypeVar("T")
 V = TypeVar("V", int, float, str)

@@ -17,13 +17,13 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from laila.common.concurrency import wait_until
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Pausing
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, Option, missing_shell
 from laila.lab.faults.probes import run_script
 from laila.lab.faults.schedule import FaultSpec
+from laila.system.concurrency import wait_until
 
 KEPT = ".laila-lab-kept"
 GONE = "gone"

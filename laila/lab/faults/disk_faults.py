@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from laila.errors import BadConfig, LabError
-from laila.lab.client_connection import AgentClient
 from laila.lab.drivers.base import NO_RESOURCE_LIMITS, Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, DiskThrottling, Mounts, StateDisks
+from laila.lab.drivers.client_connection import AgentClient
 from laila.lab.drivers.linux import disks, volume_mounts
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, Option, undo_by_agents
 from laila.lab.faults.probes import free_kib, fsync_seconds, reason, run_script, shell, written

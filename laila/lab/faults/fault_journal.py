@@ -18,11 +18,11 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from laila.common.system.durable_files import replace_durably
 from laila.errors import LailaError
+from laila.lab.drivers.process_id import ProcessId
+from laila.lab.drivers.run_registry import Run
 from laila.lab.faults.base import Fault
-from laila.lab.process_id import ProcessId
-from laila.lab.run_registry import Run
+from laila.system.files.durable_files import replace_durably
 
 _DIRECTORY = "faults"
 _ORPHAN_GRACE = 60.0

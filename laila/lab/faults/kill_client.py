@@ -13,7 +13,6 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
-from laila.common.line_channel import LineChannel
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.faults.base import (
@@ -28,6 +27,7 @@ from laila.lab.faults.base import (
 )
 from laila.lab.faults.probes import ProcessInfo
 from laila.lab.faults.schedule import FaultSpec
+from laila.system.line_channel import LineChannel
 
 _SIGNALS = """
 while read -r signal pid; do

@@ -18,7 +18,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from laila.common.concurrency import in_parallel, wait_until
 from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver, ExitStatus, NodeState, require_state
 from laila.lab.drivers.capabilities import ResourceLimits
@@ -33,6 +32,7 @@ from laila.lab.faults.base import (
 from laila.lab.faults.probes import KILLED, exit_message, incarnation, process_tree, reason, run_script, shell
 from laila.lab.faults.process_faults import NodeProcesses, restart_exited
 from laila.lab.faults.schedule import FaultSpec
+from laila.system.concurrency import in_parallel, wait_until
 
 _OOM_EVENT_DELAY = 2.0
 """Seconds by which an engine may report the lack of memory later than the exit."""

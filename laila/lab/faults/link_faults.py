@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any, ClassVar, TypeVar
 
-from laila.common.concurrency import in_parallel
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import ALIVE, Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import NO_TEST_LINKS, REFUSED, RESET, Dial, Links, Packets, Unsupported
@@ -30,6 +29,7 @@ from laila.lab.faults.link_selection import LinkSelection, Route, shown
 from laila.lab.faults.network import ANSWERED, Effect, PacketControl, ProxyControl, by_packets
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.remote.fault_agent import HOLD, PROBE_PORTS
+from laila.system.concurrency import in_parallel
 
 T = TypeVar("T")
 SILENCE_TIMEOUT = 0.8

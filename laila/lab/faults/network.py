@@ -22,10 +22,7 @@ from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 from typing import Any, ClassVar
 
-from laila.common.concurrency import in_parallel
-from laila.common.host_port import split_address
 from laila.errors import LabError
-from laila.lab.client_connection import AgentClient
 from laila.lab.drivers import interception
 from laila.lab.drivers.base import LOOPBACK, Driver, unsupported_reason
 from laila.lab.drivers.capabilities import (
@@ -39,12 +36,15 @@ from laila.lab.drivers.capabilities import (
     Packets,
     Pipe,
 )
+from laila.lab.drivers.client_connection import AgentClient
 from laila.lab.drivers.linux import local_addresses
 from laila.lab.faults import packet_rules
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.link_selection import Route
 from laila.lab.faults.packet_rules import IN, OUT, Addresses, Match
 from laila.lab.remote.fault_agent import PROBE_PORTS
+from laila.system.concurrency import in_parallel
+from laila.system.host_port import split_address
 
 ANSWERED = "answered"
 _MARGIN = 10.0

@@ -17,8 +17,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from laila.common.concurrency import in_parallel
-from laila.common.system.durable_files import sync_directory
 from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Driver, NodeState, require_state
 from laila.lab.drivers.capabilities import DataDirectory, Disks, Pausing
@@ -26,6 +24,8 @@ from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault
 from laila.lab.faults.probes import fsync_seconds
 from laila.lab.faults.process_faults import NodeProcesses, restart_exited
 from laila.lab.faults.schedule import FaultSpec
+from laila.system.concurrency import in_parallel
+from laila.system.files.durable_files import sync_directory
 
 _QUIET_PERIOD = 2.0
 """Seconds in which the nodes write and the lab does not fsync, because that would also save the nodes' data."""

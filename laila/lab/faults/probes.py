@@ -18,14 +18,14 @@ from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 from pathlib import Path
 
-from laila.common.host_port import format_address, split_address
-from laila.common.line_channel import Output
 from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Restarts
 from laila.lab.drivers.linux import local_addresses
 from laila.lab.remote.fault_agent import PROBE_PORTS
 from laila.lab.remote.supervisor import last_line
+from laila.system.host_port import format_address, split_address
+from laila.system.line_channel import Output
 
 EXEC_TIMEOUT = 30.0
 """The timeout for a small program on a busy node, in seconds."""

@@ -16,13 +16,13 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from laila.common.concurrency import in_parallel, wait_until
-from laila.common.line_channel import Output
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.faults.base import FaultContext, NodeFault, Option, Unrecovered
 from laila.lab.faults.schedule import HEALED, HOOK, FaultSpec
 from laila.lab.remote.supervisor import last_line
+from laila.system.concurrency import in_parallel, wait_until
+from laila.system.line_channel import Output
 
 EVERY = "every-"
 NEW = "new-"

@@ -17,7 +17,6 @@ from dataclasses import dataclass, field, fields, replace
 from itertools import islice
 from typing import Any
 
-from laila.common.tables import build
 from laila.errors import BadConfig, BadValue
 from laila.lab.checkers.operations import INVOKED, Op, gc_paused
 from laila.lab.checkers.verdict import Judgement, Verdict, conclude
@@ -26,6 +25,7 @@ from laila.lab.history.record import END, WORKLOAD
 from laila.lab.workloads import make
 from laila.lab.workloads.protocol import validation_error
 from laila.lab.workloads.rule_set import RuleSet
+from laila.system.tables import build
 
 CHECK = "readable history"
 BATCH_SIZE = 200

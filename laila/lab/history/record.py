@@ -25,12 +25,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
-from laila.common.closable import Closable
 from laila.lab.checkers.operations import FAIL, INVOKED, OK, UNKNOWN, Op
-from laila.lab.client_connection import Outcome
+from laila.lab.drivers.client_connection import Outcome
 from laila.lab.history.assertions import ASSERTION, AssertionRecord
 from laila.lab.history.client_errors import ErrorCounts
-from laila.lab.threads import PollingLock
+from laila.system.closable import Closable
+from laila.system.threads import PollingLock
 
 T = TypeVar("T")
 

@@ -43,7 +43,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Any, Iterator  # noqa: UP035  Python 3.9 too
 
-from laila.common.json_lines import LineServer
+from laila.system.json_lines import LineServer
 
 WORKERS = 24
 COMMAND_TIMEOUT = 20.0

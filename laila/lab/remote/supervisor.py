@@ -32,7 +32,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
-from laila.common.json_lines import LineServer, describe_error, write_stdout
+from laila.system.json_lines import LineServer, describe_error, write_stdout
 
 T = TypeVar("T")
 RUN, NODE, TOKEN, HELPER = "LAILA_LAB_RUN", "LAILA_LAB_NODE", "LAILA_LAB_TOKEN", "LAILA_LAB_HELPER"

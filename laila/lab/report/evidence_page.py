@@ -17,13 +17,12 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
-from laila.lab import idle_links
 from laila.lab.checkers.locks import ACQUIRE, holds_by_lock
 from laila.lab.checkers.operations import FAIL, OK, OUTCOMES, UNKNOWN, Op, describe_compound, short, shortened
 from laila.lab.checkers.rules import RULE_KINDS
 from laila.lab.history import client_errors
 from laila.lab.history.record import ROLE, ROLE_END, HistorySummary, Invoked
-from laila.lab.report import affected, causes
+from laila.lab.report import affected, causes, idle_links
 from laila.lab.report.result import RunResult
 from laila.lab.report.run_folder import ENVIRONMENT, HISTORY, JUNIT, RESULT, SavedRun
 from laila.lab.topology import TEST

@@ -12,10 +12,10 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
-from laila.lab import terminal
 from laila.lab.report import affected, causes
 from laila.lab.report.result import RunResult, RunVerdict, StepResult, counted
 from laila.lab.report.run_folder import REPORT
+from laila.system.display import terminal
 
 VARIABLE = "GITHUB_STEP_SUMMARY"
 MAX_BYTES = 1_000_000

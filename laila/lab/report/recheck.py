@@ -13,10 +13,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from laila.lab import idle_links
 from laila.lab.checkers.verdict import Judgement, Verdict, worst, worst_first
 from laila.lab.history import read as saved_history
-from laila.lab.report import causes, run_folder
+from laila.lab.report import causes, idle_links, run_folder
 from laila.lab.report import render as report
 from laila.lab.report.evidence_page import causes_of
 from laila.lab.report.result import RunResult, RunVerdict, StepResult

@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from laila.common.display.formatting import quantity, table
-from laila.lab import idle_links
 from laila.lab.checkers.verdict import count_excused
 from laila.lab.history import assertions, client_errors
+from laila.lab.report import idle_links
+from laila.system.display.formatting import quantity, table
 
 Record = Mapping[str, Any]
 """A JSON object."""

@@ -18,12 +18,12 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from laila.common.tables import build
 from laila.errors import BadConfig
 from laila.lab.drivers.base import Driver
 from laila.lab.history import read as saved_history
 from laila.lab.history.record import HistorySummary
 from laila.lab.report.result import RunResult, StepResult
+from laila.system.tables import build
 
 HISTORY, RESULT, ENVIRONMENT = "history.jsonl", "result.json", "environment.json"
 REPORT, JUNIT = "report.html", "junit.xml"

@@ -25,7 +25,7 @@ from typing import Any, TypeVar, cast
 
 from laila.errors import LabError, LailaError
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
-from laila.lab.client_connection import BAD_ANSWER, DEAD, MARGIN, Outcome, RemoteClient
+from laila.lab.drivers.client_connection import BAD_ANSWER, DEAD, MARGIN, Outcome, RemoteClient
 from laila.lab.history.client_errors import in_code
 from laila.lab.run.defects import Defects
 from laila.lab.run.pace import Pace

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from laila.common.concurrency import in_parallel
 from laila.errors import LabError
-from laila.lab.client_connection import RemoteClient
+from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.run.client import ProgramClient
+from laila.system.concurrency import in_parallel
 
 MIN_START_TIMEOUT = 30.0
 """Seconds that a workload's program always gets to start. After that the trial tries again."""

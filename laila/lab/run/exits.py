@@ -10,13 +10,13 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
 
-from laila.common.concurrency import wait_until
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Restarts, Unsupported
 from laila.lab.faults.base import Unrecovered
 from laila.lab.remote.supervisor import last_line
-from laila.lab.threads import in_threads
+from laila.system.concurrency import wait_until
+from laila.system.threads import in_threads
 
 POLL_INTERVAL = 0.5
 """Seconds between two polls of a node."""

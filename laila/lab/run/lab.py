@@ -19,15 +19,16 @@ from pathlib import Path
 from typing import Any
 
 from laila.errors import LabError
-from laila.lab import drivers, idle_links, run_registry
+from laila.lab import drivers
 from laila.lab.checkers.verdict import Judgement
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import ALIVE, Driver, NodeState
 from laila.lab.drivers.capabilities import Pausing
 from laila.lab.drivers.interception import Interception
+from laila.lab.drivers.process_id import ProcessId
 from laila.lab.faults import healing
 from laila.lab.history.record import History
-from laila.lab.process_id import ProcessId
-from laila.lab.report import render, run_folder
+from laila.lab.report import idle_links, render, run_folder
 from laila.lab.report.evidence_page import causes_of
 from laila.lab.report.result import Promise, RunResult, StepResult
 from laila.lab.report.run_folder import ENVIRONMENT, HISTORY, RESULT, SavedRun
@@ -37,10 +38,10 @@ from laila.lab.run.manual import ManualActions
 from laila.lab.run.node import Node
 from laila.lab.run.plan import Plan, RunOptions
 from laila.lab.run.progress import ProgressDisplay
+from laila.lab.run.signals import uninterruptible
 from laila.lab.run.step_runner import StepRunner
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.run.system import open_context, system_of
-from laila.lab.signals import uninterruptible
 from laila.lab.topology import Topology
 
 ALREADY_RUNNING = "was already running"

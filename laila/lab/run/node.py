@@ -7,10 +7,10 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Protocol
 
-from laila.common.line_channel import Output
 from laila.lab.drivers.base import Driver
 from laila.lab.run.client import address_lookup
 from laila.lab.run.manual import ManualActions
+from laila.system.line_channel import Output
 
 
 class LabOfNode(Protocol):

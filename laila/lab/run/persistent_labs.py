@@ -8,15 +8,17 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any
 
-from laila.common.concurrency import in_parallel, wait_until
 from laila.errors import BadConfig, LabError
-from laila.lab import drivers, run_registry, topology_file
+from laila.lab import drivers
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import ALIVE, Driver
+from laila.lab.drivers.process_id import ProcessId
+from laila.lab.drivers.watchdog import Watchdog
 from laila.lab.faults import fault_journal, healing
-from laila.lab.process_id import ProcessId
-from laila.lab.signals import uninterruptible
+from laila.lab.run import topology_file
+from laila.lab.run.signals import uninterruptible
 from laila.lab.topology import NodeSpec, Topology
-from laila.lab.watchdog import Watchdog
+from laila.system.concurrency import in_parallel, wait_until
 
 _UNRECORDED = Topology("unrecorded", (NodeSpec("node"),))
 """Stands in for the topology of a run without a record. Removing a run needs only its labels."""

@@ -7,7 +7,7 @@ import time
 from dataclasses import dataclass
 from typing import IO, Any
 
-from laila.lab import terminal
+from laila.system.display import terminal
 
 MARKS = {"waiting": "·", "working": "▸", "ok": "✔", "failed": "✘", "error": "!", "skipped": "-"}
 _STYLES = {

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from laila.common.concurrency import wait_until
-from laila.common.host_port import split_address
 from laila.errors import LabError
-from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Clients
+from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.faults.probes import connect_from, own_sources
 from laila.lab.report.result import Summary
 from laila.lab.run.client import Client
 from laila.lab.run.client_programs import ProgramKey, Programs
 from laila.lab.workloads.base import ClientId, Workload
+from laila.system.concurrency import wait_until
+from laila.system.host_port import split_address
 
 
 @dataclass(frozen=True, slots=True)

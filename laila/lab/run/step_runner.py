@@ -13,8 +13,8 @@ from dataclasses import replace
 
 from laila.errors import LabError, LailaError
 from laila.lab.report.result import StepResult
+from laila.lab.run.signals import uninterruptible
 from laila.lab.run.steps import CheckFailed, SkipStep, Step, StepContext
-from laila.lab.signals import uninterruptible
 
 DISPLAYED_EVIDENCE = 8
 """The lines of evidence that the progress display shows. The report has all of them."""

@@ -11,13 +11,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NoReturn, TypeVar
 
-from laila.common.concurrency import in_parallel
 from laila.lab.checkers.verdict import Judgement
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.history.record import History
 from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.session import SystemSession, Thresholds
 from laila.lab.topology import Topology
+from laila.system.concurrency import in_parallel
 
 T = TypeVar("T")
 

@@ -6,17 +6,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, cast
 
-from laila.common.display.formatting import quantity
 from laila.errors import BadConfig
 from laila.lab import workloads
 from laila.lab.drivers.base import Driver
 from laila.lab.history.record import History
-from laila.lab.image_recipe import ImageRecipe
 from laila.lab.report.result import Promise
 from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.session import SystemSession, Thresholds
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.topology import Topology
+from laila.lab.topology.image_recipe import ImageRecipe
+from laila.system.display.formatting import quantity
 
 DEFAULT_FAULTS = ("pause", "kill", "isolate", "one-way", "latency", "reset", "power-loss")
 """The faults that a trial injects by default, if the driver supports them."""

@@ -18,17 +18,16 @@ from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Any
 
-from laila.common.concurrency import wait_until
 from laila.errors import LabError
-from laila.lab import idle_links
 from laila.lab.checkers.operations import FAIL, Op
 from laila.lab.checkers.verdict import Judgement
-from laila.lab.client_connection import MARGIN
+from laila.lab.drivers.client_connection import MARGIN
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, FaultRecord, NotServed, Unrecovered
 from laila.lab.faults.schedule import FaultSpec, Schedule
 from laila.lab.faults.turns import ScheduledFault, run_turn
 from laila.lab.history.client_errors import in_code
 from laila.lab.history.record import History
+from laila.lab.report import idle_links
 from laila.lab.run.client import Client, ClientFailure, ClientProcess
 from laila.lab.run.defects import Defects
 from laila.lab.run.events import note_fault, note_healing, note_violations
@@ -36,9 +35,10 @@ from laila.lab.run.exits import ExitWatch
 from laila.lab.run.pace import Pace
 from laila.lab.run.plan import Plan
 from laila.lab.run.steps import CheckFailed
-from laila.lab.threads import PollingLock, in_threads
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import ClientId, Workload
+from laila.system.concurrency import wait_until
+from laila.system.threads import PollingLock, in_threads
 
 PROGRESS_TIMEOUT = 60.0
 """Seconds to wait for clients to make progress: enough to give up on one that does not start, and start another."""

@@ -9,13 +9,12 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 
-from laila.common.display.formatting import quantity
 from laila.errors import BadConfig, LabError, LailaError
-from laila.lab import idle_links, terminal, workloads
+from laila.lab import workloads
 from laila.lab.checkers.verdict import Verdict, format_excuses, format_remarks
 from laila.lab.faults.base import FaultContext, Unrecovered
 from laila.lab.faults.schedule import HOOK, NONE
-from laila.lab.report import causes
+from laila.lab.report import causes, idle_links
 from laila.lab.report.result import counted
 from laila.lab.run import fault_selection
 from laila.lab.run.client import Client
@@ -28,6 +27,8 @@ from laila.lab.run.system import system_of
 from laila.lab.run.trial import PROGRESS_TIMEOUT, Trial
 from laila.lab.topology import Topology
 from laila.lab.workloads.base import ClientId, Keyed, Workload
+from laila.system.display import terminal
+from laila.system.display.formatting import quantity
 
 Observer = Callable[[Trial], AbstractContextManager[None]]
 """Returns a context manager in which the trial runs."""

@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from laila.errors import BadConfig
-from laila.lab import user_code
 from laila.lab.checkers import rules
 from laila.lab.checkers.operations import Op
 from laila.lab.checkers.rules import Model
 from laila.lab.checkers.verdict import Judgement, conclude
+from laila.lab.workloads import user_code
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from __future__ import annotations
 from laila.macros.modules import raise_missing
 from laila.peering.policy import Policy as DefaultPolicy
 from laila.peering.transport.tcp import Listener as DefaultTCPIPProtocol
-from laila.pooling.memory import MemoryPool as DefaultPool
+from laila.pools.backends.memory import MemoryPool as DefaultPool
 
 DefaultTCPProtocol = DefaultTLSProtocol = DefaultWebSocketProtocol = DefaultLoopbackProtocol = (
     DefaultTCPIPProtocol

@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from laila.common.keyring import Role, role_of
 from laila.errors import BadConfig
+from laila.system.keyring import Role, role_of
 
 SCHEME = b"laila peering authority, version 1"
 _INFO = {Role.NODE: b"ed25519 seed", Role.WRITE: b"write seed", Role.READ: b"read seed"}

@@ -29,16 +29,16 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
 
-from laila.common.buffers import counting, uncounted
-from laila.common.mutex import new_mutex
 from laila.errors import LailaError, Unreachable
-from laila.futures import Future
+from laila.peering.futures import Future
 from laila.peering.transport.pollers import END, READ, READABLE, WRITE
 from laila.peering.transport.reactor import Patrol, Reactor, Spinner
 from laila.peering.transport.tls import TlsStream
 from laila.peering.wire.frames import MAX_CHUNK, Event
 from laila.peering.wire.messages import Hello
 from laila.peering.wire.session import Session
+from laila.system.buffers import counting, uncounted
+from laila.system.mutex import new_mutex
 
 RECEIVE = 64 * 1024
 """Bytes of one read. During a body it takes up to `MAX_CHUNK`."""

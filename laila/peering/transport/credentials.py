@@ -11,10 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from laila.common.keyring import Role
 from laila.errors import AuthenticationFailed
 from laila.peering.transport.authorities import authority_key, signed_by
 from laila.peering.transport.tls import issued_under
+from laila.system.keyring import Role
 
 SCHEME = b"laila link proof, version 1\0"
 PROOF_SIZE = 64

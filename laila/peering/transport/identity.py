@@ -10,8 +10,8 @@ from pathlib import Path
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from laila.common.ids import node_id
 from laila.errors import BadConfig, StorageError
+from laila.pools.ids import node_id
 
 KEY_FILE = "identity.key"
 
@@ -64,7 +64,7 @@ class Identity:
 
 
 def _create(path: Path) -> None:
-    from laila.common.system.durable_files import (  # only the first start needs them
+    from laila.system.files.durable_files import (  # only the first start needs them
         AtomicWrite,
         add_name,
         sync_directory,

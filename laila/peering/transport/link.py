@@ -14,8 +14,6 @@ from collections.abc import Callable
 from typing import Protocol
 
 from laila import errors
-from laila.common.keyring import Role
-from laila.common.limits import Limits
 from laila.errors import (
     AuthenticationFailed,
     Closed,
@@ -24,6 +22,7 @@ from laila.errors import (
     PeerLost,
     Unreachable,
 )
+from laila.peering.limits import Limits
 from laila.peering.transport.credentials import LinkCredentials
 from laila.peering.transport.multiplexer import Budgets, LinkState, Multiplexer, RequestServer
 from laila.peering.transport.reactor import Reactor
@@ -31,6 +30,7 @@ from laila.peering.transport.tls import explain, peer_identity
 from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import Hello
 from laila.peering.wire.session import Phase
+from laila.system.keyring import Role
 
 _MIN_TICKS = 4
 _IDLE_BYTES = 128

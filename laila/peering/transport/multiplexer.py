@@ -18,10 +18,6 @@ from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from laila.codec import Buffer
-from laila.common.activity import Activity
-from laila.common.buffers import ReceiveBudget
-from laila.common.keyring import Role
-from laila.common.limits import Limits
 from laila.errors import (
     Busy,
     Closed,
@@ -31,12 +27,13 @@ from laila.errors import (
     PeerLost,
     ProtocolError,
 )
-from laila.futures import Future
-from laila.peering.call_future import CallFuture
-from laila.peering.keyed_executor import EntryOrder, PendingCall
+from laila.peering.futures import Future
+from laila.peering.limits import Limits
 from laila.peering.transport.channel import Channel
 from laila.peering.transport.reactor import Reactor
 from laila.peering.transport.round_trips import RoundTrips
+from laila.peering.verbs.call_future import CallFuture
+from laila.peering.verbs.keyed_executor import EntryOrder, PendingCall
 from laila.peering.wire import frames as wire
 from laila.peering.wire.frames import MAX_INLINE, FrameKind, needs_credit
 from laila.peering.wire.messages import (
@@ -50,6 +47,9 @@ from laila.peering.wire.messages import (
     unpack_call,
     unpack_error,
 )
+from laila.system.activity import Activity
+from laila.system.buffers import ReceiveBudget
+from laila.system.keyring import Role
 
 _COALESCE = 700
 """While answers are pending, small requests are collected up to this many bytes (about twelve requests) before they are

@@ -13,10 +13,10 @@ import selectors
 import socket
 import time
 
-from laila.common.green_threads import require_poll
-from laila.common.mutex import new_mutex
-from laila.common.system import forks
 from laila.errors import BadConfig
+from laila.system import forks
+from laila.system.green_threads import require_poll
+from laila.system.mutex import new_mutex
 
 FORCE = "LAILA_PORTABLE_LINKS"
 

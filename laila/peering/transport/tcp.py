@@ -12,14 +12,14 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Self
 
-from laila.common.host_port import format_address
-from laila.common.keyring import Keyring, Role, Secret, keyring_of, role_of
-from laila.common.secret import new_secret
 from laila.errors import BadConfig, Unreachable
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.pollers import READ
 from laila.peering.transport.reactor import Patrol, Reactor
 from laila.peering.transport.tls import make_context
+from laila.system.host_port import format_address
+from laila.system.keyring import Keyring, Role, Secret, keyring_of, role_of
+from laila.system.secret import new_secret
 
 UNRESOLVED = "the name does not resolve"
 _ACCEPTS_PER_EVENT = 8

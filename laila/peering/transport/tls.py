@@ -22,12 +22,12 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from laila.common.ids import node_id
-from laila.common.keyring import Role
 from laila.errors import AuthenticationFailed
 from laila.peering.transport.authorities import authority_key, public_keys, signed_by
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.pollers import forced
+from laila.pools.ids import node_id
+from laila.system.keyring import Role
 
 if TYPE_CHECKING:
     from laila.peering.wire.frames import Event
@@ -156,7 +156,7 @@ def _load_encrypted(context: ssl.SSLContext, certificate: bytes, identity: Ident
     """Load the key from a temporary file. Its random password is never on a disk. Raises StorageError."""
     import tempfile
 
-    from laila.common.system.durable_files import reported
+    from laila.system.files.durable_files import reported
 
     password = os.urandom(32).hex().encode()
     with (

@@ -20,9 +20,9 @@ from enum import IntEnum, IntFlag
 from typing import Any, NamedTuple
 
 from laila.codec import Buffer
-from laila.common.buffers import allocate, uncounted
 from laila.errors import ProtocolError
 from laila.peering.wire.messages import Hello, Opcode
+from laila.system.buffers import allocate, uncounted
 
 HEADER = struct.Struct(">IBBHI")
 HEADER_SIZE = HEADER.size

@@ -11,8 +11,6 @@ from typing import Any
 
 import apsw
 
-from laila.common.keyring import Role
-from laila.common.system.durable_files import storage_error
 from laila.errors import LailaError, NotLeader, StorageError
 from laila.replication import timeouts
 from laila.replication.member.exchange import Superseded
@@ -23,6 +21,8 @@ from laila.replication.protocol import Deliver, Request
 from laila.replication.raft.core import LogRolledBack
 from laila.replication.storage.directory import Directory
 from laila.replication.storage.table import as_os_error, is_damage
+from laila.system.files.durable_files import storage_error
+from laila.system.keyring import Role
 
 log = logging.getLogger("laila.replication")
 

@@ -12,7 +12,6 @@ from typing import Any
 
 import msgspec
 
-from laila.common.keyring import Role
 from laila.errors import AccessDenied, BadValue, Busy, HistoryCompacted, MixedReplicas, NotFound, NotLeader
 from laila.replication import protocol, timeouts
 from laila.replication.addresses import check_member_address
@@ -30,6 +29,7 @@ from laila.replication.storage.history import Change
 from laila.replication.storage.snapshots import Snapshot, snapshot_ended
 from laila.replication.storage.table import PAGE_BYTES, ROW_OVERHEAD, Reader, TableDamaged, size_of
 from laila.replication.storage.values import Values
+from laila.system.keyring import Role
 
 # Each limit is for one role, so that readers can starve neither writers nor members.
 MAX_TASKS = 64

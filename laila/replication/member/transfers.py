@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from laila.common.system.durable_files import sync_directory
 from laila.errors import BadValue, Busy, Corrupt, LailaError, NotFound, StorageError
 from laila.replication import protocol, timeouts
 from laila.replication.commands import Row
@@ -24,6 +23,7 @@ from laila.replication.member.tasks import Tasks
 from laila.replication.protocol import MAX_PIECE, MAX_PIECES
 from laila.replication.storage.directory import Directory
 from laila.replication.storage.values import IncomingValue
+from laila.system.files.durable_files import sync_directory
 
 log = logging.getLogger("laila.replication")
 

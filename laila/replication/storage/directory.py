@@ -32,18 +32,6 @@ from pathlib import Path
 
 import apsw
 
-from laila.common.system import mounts
-from laila.common.system.durable_files import (
-    make_directory,
-    open_shared,
-    refuse_links,
-    replace_durably,
-    share,
-    sync_directory,
-    try_flock,
-)
-from laila.common.system.format_file import REPLICA, SHARED, FormatFile, unknown_format
-from laila.common.system.revalidation import SMB
 from laila.errors import StorageError, UnsafeVolume
 from laila.replication.commands import FILE_SUFFIX
 from laila.replication.raft.core import HardState
@@ -52,6 +40,18 @@ from laila.replication.storage import pages, snapshots, table
 from laila.replication.storage.table import Header, Table, TableDamaged
 from laila.replication.storage.values import PublishedFiles, Values
 from laila.replication.storage.wal import StoredLog, WriteAheadLog
+from laila.system.files import mounts
+from laila.system.files.durable_files import (
+    make_directory,
+    open_shared,
+    refuse_links,
+    replace_durably,
+    share,
+    sync_directory,
+    try_flock,
+)
+from laila.system.files.format_file import REPLICA, SHARED, FormatFile, unknown_format
+from laila.system.files.revalidation import SMB
 
 log = logging.getLogger("laila.replication")
 

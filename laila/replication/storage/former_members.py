@@ -12,8 +12,8 @@ import json
 import os
 from pathlib import Path
 
-from laila.common.system.durable_files import cache_home, private_directory, replace_durably
 from laila.errors import LailaError
+from laila.system.files.durable_files import cache_home, private_directory, replace_durably
 
 _RECORDS = "members"
 

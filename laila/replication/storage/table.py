@@ -17,11 +17,11 @@ from typing import Any
 
 import apsw
 
-from laila.common.system.durable_files import sync_file
 from laila.replication.commands import Row, pack, unpack
 from laila.replication.raft.log import Applied
 from laila.replication.raft.messages import membership_from_wire
 from laila.replication.storage import history, pages
+from laila.system.files.durable_files import sync_file
 
 PAGE_BYTES = 2 << 20
 """The size at which an answer with many rows ends."""

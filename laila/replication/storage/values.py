@@ -12,8 +12,9 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from laila.codec import Buffer
-from laila.common.system import syncfs
-from laila.common.system.durable_files import (
+from laila.replication.commands import FILE, MAX_PART, Row
+from laila.system.files import syncfs
+from laila.system.files.durable_files import (
     NO_LINKS,
     AtomicWrite,
     closing,
@@ -22,8 +23,7 @@ from laila.common.system.durable_files import (
     open_shared,
     sync_directory,
 )
-from laila.common.system.mounts import mount_of
-from laila.replication.commands import FILE, MAX_PART, Row
+from laila.system.files.mounts import mount_of
 
 READING = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
 _PIECE = 120 << 10

@@ -21,11 +21,11 @@ from pathlib import Path
 
 import msgspec
 
-from laila.common.system.durable_files import fdatasync, open_shared, sync_directory
-from laila.common.system.revalidation import drop_pages
 from laila.replication.commands import pack
 from laila.replication.raft.core import HardState
 from laila.replication.raft.messages import LogEntry
+from laila.system.files.durable_files import fdatasync, open_shared, sync_directory
+from laila.system.files.revalidation import drop_pages
 
 _HEADER = struct.Struct("<8sII")
 _MARK = struct.Struct("<QQ")

@@ -17,10 +17,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from typing import Any, ClassVar
 
-from laila.common import startup
-from laila.common.closable import Closable
-from laila.common.json_lines import LineServer
 from laila.errors import ArtifactNotFound, BadConfig, BadValue, DeadlineExceeded, LailaError
+from laila.system import startup
+from laila.system.closable import Closable
+from laila.system.json_lines import LineServer
 
 DEFAULT_TIMEOUT = 10.0
 MAX_TIMEOUT = 600.0

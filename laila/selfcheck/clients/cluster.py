@@ -7,8 +7,8 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from laila.entries import constant
 from laila.errors import ConditionFailed, EntryNotFound, LailaError
+from laila.pools.entries import constant
 from laila.selfcheck.clients.base import Request, RequestRefused, string_field
 from laila.selfcheck.clients.node import NodeClient
 

@@ -19,12 +19,12 @@ from pathlib import Path
 from typing import Any
 
 from laila.artifacts import Signer, UnsignedWarning, create_maif, default_identity, layout, load_maif
-from laila.common.keyring import cluster_keyring
-from laila.common.system.durable_files import replace_durably
+from laila.artifacts.stores.shared import SharedArtifactStore
 from laila.errors import BadConfig, BadValue
+from laila.locks.volumecheck.steps import ProbeRunner
 from laila.selfcheck.clients.base import ClientBase, Request, has_artifact, option, string_field
-from laila.stores.shared import SharedArtifactStore
-from laila.volumecheck.steps import ProbeRunner
+from laila.system.files.durable_files import replace_durably
+from laila.system.keyring import cluster_keyring
 
 FILLER = 2048
 """The average size of a version's text, in bytes."""

@@ -10,11 +10,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from laila.artifacts.stores.shared import SharedArtifactStore
 from laila.codec import decode, encode
 from laila.errors import DeadlineExceeded, NotFound
 from laila.pools import FilesystemPool
 from laila.selfcheck.clients.base import ClientBase, Request, option, string_field
-from laila.stores.shared import SharedArtifactStore
 
 ARTIFACT, ENTRY = "artifact", "entry"
 """The forms of a list: the texts of an artifact in a shared store, or an entry in a filesystem pool of its own."""

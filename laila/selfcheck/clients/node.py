@@ -15,11 +15,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from laila.common.host_port import split_address
-from laila.entries import constant
 from laila.errors import BadValue, DeadlineExceeded, EntryNotFound, LinkError
+from laila.pools.entries import constant
 from laila.selfcheck import values
 from laila.selfcheck.clients.base import ClientBase, Request, option, string_field
+from laila.system.host_port import split_address
 
 CLIENT_NAME = "lab-client"
 """The peer name of these programs. They are not nodes, so lists of peers leave them out."""

@@ -16,14 +16,11 @@ from pathlib import Path
 from typing import Any
 
 from laila.artifacts import create_maif
-from laila.common.concurrency import wait_until
-from laila.common.host_port import split_address
-from laila.common.keyring import cluster_keyring
-from laila.common.system.durable_files import sync_directory
-from laila.entries import constant, payload
+from laila.artifacts.stores.replicated.store import ReplicatedStore
 from laila.errors import ArtifactNotFound, BadValue, DeadlineExceeded, MixedReplicas, QuorumLost
 from laila.peering.policy import Policy
-from laila.pools.replicated import ReplicatedPool
+from laila.pools.entries import constant, payload
+from laila.replication.pool import ReplicatedPool
 from laila.selfcheck.clients.base import (
     ClientBase,
     Request,
@@ -35,7 +32,10 @@ from laila.selfcheck.clients.base import (
 )
 from laila.selfcheck.clients.node import CLIENT_NAME, own_address, status_page
 from laila.selfcheck.nodes import ENTRY, STORE, replica_at
-from laila.stores.replicated.store import ReplicatedStore
+from laila.system.concurrency import wait_until
+from laila.system.files.durable_files import sync_directory
+from laila.system.host_port import split_address
+from laila.system.keyring import cluster_keyring
 
 JOIN_TIMEOUT = 40.0
 """Seconds to wait for the links to come up. The DNS of a cluster may remember for 30 s that a pod had no name."""

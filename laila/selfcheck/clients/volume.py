@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from laila.artifacts import create_maif
-from laila.common.system.durable_files import closing, sync_directory
+from laila.artifacts.stores.agents import DistributedAgent
+from laila.artifacts.stores.shared import SharedArtifactStore
 from laila.errors import ArtifactError, ArtifactNotFound, LockTimeout
 from laila.locks import Hold, connect
 from laila.selfcheck.clients.base import (
@@ -22,8 +23,7 @@ from laila.selfcheck.clients.base import (
     option,
     string_field,
 )
-from laila.stores.agents import DistributedAgent
-from laila.stores.shared import SharedArtifactStore
+from laila.system.files.durable_files import closing, sync_directory
 
 EXPIRY = 3600.0
 """Seconds. Agents of a trial send no heartbeats, and must not expire while it runs."""

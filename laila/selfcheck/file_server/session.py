@@ -12,10 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from laila.common.concurrency import wait_until
-from laila.common.secret import new_secret
 from laila.errors import LabError
-from laila.lab.client_connection import Outcome, RemoteClient
+from laila.lab.drivers.client_connection import Outcome, RemoteClient
 from laila.lab.faults.base import FaultRecord
 from laila.lab.report.result import Summary
 from laila.lab.run.client_programs import ProgramKey
@@ -23,6 +21,8 @@ from laila.lab.run.session import SystemSession
 from laila.lab.run.steps import StepContext
 from laila.selfcheck.commands import command
 from laila.selfcheck.summary import summarize
+from laila.system.concurrency import wait_until
+from laila.system.secret import new_secret
 
 MACHINE = Path(__file__).with_name("machine.sh")
 SERVER, VOLUME = "server", "machines"

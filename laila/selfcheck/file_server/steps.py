@@ -10,14 +10,14 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 
-from laila.common.concurrency import in_parallel, wait_until
-from laila.common.system.volume_verdict import BAD, SAFE, UNKNOWN
 from laila.errors import LabError
-from laila.lab.client_connection import Outcome
+from laila.lab.drivers.client_connection import Outcome
+from laila.locks.volumecheck import check
+from laila.locks.volumecheck.nodes import AgentNode
 from laila.selfcheck.clients.lists import ARTIFACT, ENTRY
 from laila.selfcheck.file_server.session import LEASE, SERVER_KINDS, FileServerSession
-from laila.volumecheck import check
-from laila.volumecheck.nodes import AgentNode
+from laila.system.concurrency import in_parallel, wait_until
+from laila.system.files.volume_verdict import BAD, SAFE, UNKNOWN
 
 FORMS = (ARTIFACT, ENTRY)
 _LATE = [(op, form) for op in ("add", "remove") for form in FORMS]

@@ -9,13 +9,13 @@ from __future__ import annotations
 import operator
 from collections.abc import Collection
 
-from laila.common.concurrency import wait_until
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.clock_faults import ClockSkew
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.faults.turns import run_turn
 from laila.lab.run.steps import SkipStep
 from laila.selfcheck.session import LailaSession
+from laila.system.concurrency import wait_until
 
 JUMP = 86_400
 LONG, SHORT = 3600.0, 0.1

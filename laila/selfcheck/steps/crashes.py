@@ -22,18 +22,18 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from laila.common.concurrency import wait_until
-from laila.common.ids import nickname_id
 from laila.errors import DeadlineExceeded, LabError
 from laila.lab.checkers.operations import FAIL, OK, Op
-from laila.lab.client_connection import Outcome
 from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.capabilities import Pausing
-from laila.lab.threads import in_threads
+from laila.lab.drivers.client_connection import Outcome
+from laila.pools.ids import nickname_id
 from laila.selfcheck.commands import command
 from laila.selfcheck.link_monitor import POLL_INTERVAL, Observation
 from laila.selfcheck.nodes import laila_node
 from laila.selfcheck.session import LailaSession
+from laila.system.concurrency import wait_until
+from laila.system.threads import in_threads
 
 LINK_ERRORS = frozenset({"PeerLost", "Unreachable", "UnknownPeer"})
 """The errors with which a call to a node that is down may end."""

@@ -12,18 +12,18 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
-from laila.common.concurrency import wait_until
 from laila.errors import LabError
 from laila.lab.checkers import atomic, swaps
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Verdict
 from laila.lab.run.client import ProgramClient
-from laila.lab.threads import in_threads
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import Invocation
 from laila.selfcheck.nodes import ENTRY
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.steps import replicas
+from laila.system.concurrency import wait_until
+from laila.system.threads import in_threads
 
 _PAUSE = 0.02
 """Seconds between two operations of a client."""

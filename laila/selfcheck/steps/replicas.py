@@ -13,16 +13,16 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
-from laila.common.concurrency import wait_until
 from laila.errors import LabError
 from laila.lab.checkers.operations import short
-from laila.lab.client_connection import Outcome
 from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.capabilities import Pausing
+from laila.lab.drivers.client_connection import Outcome
 from laila.lab.run.client import ProgramClient
 from laila.lab.run.steps import SkipStep
 from laila.selfcheck.nodes import ENTRY, STORE, laila_node
 from laila.selfcheck.session import PATIENT, LailaSession
+from laila.system.concurrency import wait_until
 
 _POLL_INTERVAL = 0.1
 _MAX_LINES = 8

@@ -14,9 +14,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from laila.common.system.volume_verdict import BAD, SAFE, UNKNOWN
 from laila.errors import DeadlineExceeded, LabError, PeerLost
-from laila.lab.client_connection import Outcome
+from laila.lab.drivers.client_connection import Outcome
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.probes import written
 from laila.lab.faults.schedule import FaultSpec
@@ -24,9 +23,10 @@ from laila.lab.faults.turns import run_turn
 from laila.lab.run.client import ProgramClient
 from laila.lab.run.steps import SkipStep
 from laila.lab.topology import VolumeSpec
+from laila.locks.volumecheck import check
+from laila.locks.volumecheck.nodes import NodeLink, step_error
 from laila.selfcheck.session import LailaSession
-from laila.volumecheck import check
-from laila.volumecheck.nodes import NodeLink, step_error
+from laila.system.files.volume_verdict import BAD, SAFE, UNKNOWN
 
 STORE = "lab-check/store"
 """The directory of the checks' store on the volume."""

@@ -23,10 +23,11 @@ from laila.cli import lab as cli
 from laila.cli.lab import check, doctor
 from laila.cli.main import Parser
 from laila.errors import BadConfig, LabError
-from laila.lab import drivers, faults, run_registry
+from laila.lab import drivers, faults
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import Driver
+from laila.lab.drivers.process_id import ProcessId
 from laila.lab.faults.requests.base import RequestFault
-from laila.lab.process_id import ProcessId
 from laila.lab.run import fault_selection, persistent_labs
 from laila.lab.run.plan import Plan
 from laila.lab.topology import HostSpec, NodeSpec, Topology

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from laila.cli.lab import COMMANDS
-from laila.lab import terminal
+from laila.system.display import terminal
 from tests.support import forked
 from tests.support.inner_pytest import IMPORTS, PYTEST
 from tests.support.labs import assert_fits, lab

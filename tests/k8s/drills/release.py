@@ -13,15 +13,14 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from laila import topologies
-from laila.common.concurrency import wait_until
 from laila.lab.checkers.operations import Op
-from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.capabilities import Clients
+from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.history.read import read
 from laila.lab.report.run_folder import HISTORY
 from laila.selfcheck.chart import image_values
-from laila.testing import Lab
+from laila.system.concurrency import wait_until
+from laila.testing import Lab, topologies
 from tests.k8s.drills.table import Row
 from tests.k8s.drills.writers import CALL_TIMEOUT, KINDS, Writers
 

@@ -15,16 +15,16 @@ from pathlib import Path
 import pytest
 
 from laila.cli.main import main
-from laila.common.concurrency import wait_until
-from laila.lab import run_registry
 from laila.lab.campaign.candidates import RANDOM_ONLY, SYSTEMATIC, Candidates
 from laila.lab.campaign.saved_schedules import SavedSchedules
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import Driver
 from laila.lab.faults import healing
 from laila.lab.report.recheck import recheck
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, RunOptions
-from laila.lab.signals import interruptible
+from laila.lab.run.signals import interruptible
+from laila.system.concurrency import wait_until
 from laila.testing import Lab, at_end, eventually, operation, sometimes, unique
 from tests.support.browser import Browser
 from tests.support.compose_projects import ROOT, need_engine

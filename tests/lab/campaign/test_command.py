@@ -17,14 +17,14 @@ import pytest
 
 from laila.cli.main import main
 from laila.errors import BadConfig, LabError
-from laila.lab import run_registry
 from laila.lab.campaign.command.learning import Learning
 from laila.lab.campaign.command.program import Command
 from laila.lab.campaign.search import Campaign
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.compose.file import detach_resources
 from laila.lab.faults.schedule import format_schedule
 from laila.lab.report.recheck import recheck
-from laila.topologies import load
+from laila.testing.topologies import load
 from tests.support.compose_projects import ROOT, need_engine
 from tests.support.ports import free_port
 

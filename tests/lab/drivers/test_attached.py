@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from laila.errors import BadConfig, LabError
-from laila.lab import run_registry
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.docker import engine
 from laila.lab.run import fault_selection, persistent_labs
 from laila.lab.run.plan import Plan

@@ -11,10 +11,11 @@ from typing import ClassVar
 import pytest
 
 from laila.errors import BadConfig, LabError
-from laila.lab import drivers, run_registry
-from laila.lab.client_connection import RemoteClient
+from laila.lab import drivers
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Packets
+from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.drivers.compose.driver import ComposeDriver
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.containers import copy_files
@@ -22,7 +23,7 @@ from laila.lab.run import persistent_labs
 from laila.lab.run.system import system_of
 from laila.selfcheck.system import LailaSystem
 from laila.selfcheck.topologies import replicated, shared_volume
-from laila.topologies import load
+from laila.testing.topologies import load
 from tests.support.compose_projects import IMAGE, ROOT, need_engine, new_run, running, write
 from tests.support.driver_conformance import DriverConformance
 from tests.support.labs import collects, only, open_client, run_check

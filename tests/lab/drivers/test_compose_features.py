@@ -14,7 +14,7 @@ from laila.lab.drivers.capabilities import Packets
 from laila.lab.drivers.compose.driver import ComposeDriver
 from laila.lab.faults import probes
 from laila.testing import Lab
-from laila.topologies import load
+from laila.testing.topologies import load
 from tests.support.compose_projects import need_engine, project, running, write
 from tests.support.waiting import wait_until
 

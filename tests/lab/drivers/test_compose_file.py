@@ -27,9 +27,9 @@ from laila.lab.drivers.compose.file import (
     without,
 )
 from laila.lab.drivers.compose.health import condition_met
-from laila.lab.topology_file import from_dict, node_name
+from laila.lab.run.topology_file import from_dict, node_name
 from laila.selfcheck.topologies import replicated
-from laila.topologies import from_toml, load
+from laila.testing.topologies import from_toml, load
 
 LABELS = {"laila.lab.run": "R"}
 BRIDGE = {"com.docker.network.bridge.name": "br-of-all"}

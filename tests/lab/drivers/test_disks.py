@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from laila.errors import BadConfig, LabError
-from laila.lab import run_registry
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.linux import disks, volume_mounts
 from laila.lab.drivers.linux.disks import LoopDisks
 from laila.lab.remote import supervisor
@@ -270,7 +270,7 @@ def test_gc_removes_the_disks_of_a_killed_run(lab_home: Path, tmp_path: Path) ->
         "import os, signal\n"
         "from dataclasses import replace\n"
         "from laila.lab import drivers, run_registry\n"
-        "from laila.lab.process_id import ProcessId\n"
+        "from laila.lab.drivers.process_id import ProcessId\n"
         "from laila.selfcheck.topologies import replicated\n"
         "shape = replace(replicated(2), state_mib=16)\n"
         "run = run_registry.Run(run_registry.new_run_id(), 'process', shape.to_dict(), 'check',"

@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 
 from laila.errors import LabError
-from laila.lab import drivers, faults, run_registry
-from laila.lab.drivers import node_cache
+from laila.lab import drivers, faults
+from laila.lab.drivers import node_cache, run_registry
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.compose import health
 from laila.lab.drivers.compose import project as compose_project

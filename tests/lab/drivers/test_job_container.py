@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from laila.lab.drivers.docker import engine
-from laila.lab.image_recipe import TAG
 from laila.lab.run import persistent_labs
+from laila.lab.topology.image_recipe import TAG
 from tests.support.compose_projects import IMAGE, ROOT, engine_access, need_engine
 from tests.support.labs import collects
 from tests.support.waiting import wait_until

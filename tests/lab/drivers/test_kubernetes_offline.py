@@ -15,18 +15,19 @@ from typing import Any
 import pytest
 import yaml
 
-from laila import topologies
 from laila.cli.lab import check
 from laila.errors import BadConfig, LabError
-from laila.lab import drivers, run_registry, topology, topology_file
+from laila.lab import drivers, topology
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.kubernetes import manifests, namespace, pod_status
 from laila.lab.drivers.kubernetes.cluster import Cluster, error_summary, exit_code
+from laila.lab.drivers.process_id import ProcessId
 from laila.lab.faults import packet_rules
 from laila.lab.faults.packet_rules import Addresses
-from laila.lab.process_id import ProcessId
-from laila.lab.run import persistent_labs
+from laila.lab.run import persistent_labs, topology_file
 from laila.lab.topology import KubernetesSpec
 from laila.selfcheck.topologies import replicated, shared_volume
+from laila.testing import topologies
 
 ROOT = Path(__file__).parents[3]
 KUBECONFIG = {

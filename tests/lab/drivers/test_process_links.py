@@ -18,12 +18,13 @@ from pathlib import Path
 import pytest
 
 from laila.errors import BadConfig, LabError
-from laila.lab import drivers, run_registry
-from laila.lab.client_connection import RemoteClient
+from laila.lab import drivers
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.capabilities import Links, Packets
+from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.drivers.process.driver import ProcessDriver
-from laila.lab.process_id import ProcessId
+from laila.lab.drivers.process_id import ProcessId
 from laila.lab.run import persistent_labs
 from laila.lab.topology import Topology
 from laila.selfcheck.topologies import replicated
@@ -195,7 +196,7 @@ def test_capabilities_say_what_processes_can_do(nodes: Nodes) -> None:
 CONTROLLER = """
 import os, sys, time
 from laila.lab.run import persistent_labs
-from laila.lab import run_registry
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.capabilities import Links
 with persistent_labs.attached(run_registry.load(sys.argv[1])) as driver:
     driver.require(Links).rule("cut", [("node2", "node1")], drop=True)

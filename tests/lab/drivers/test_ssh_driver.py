@@ -25,22 +25,23 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
-from laila import topologies
-from laila.common.line_channel import MAX_LINE, Output
 from laila.errors import BadConfig, DeadlineExceeded, LabError
-from laila.lab import drivers, run_registry
+from laila.lab import drivers
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, Clocks, Disks, Links, Mounts, Packets, ResourceLimits
 from laila.lab.drivers.linux import clock_shift
+from laila.lab.drivers.process_id import ProcessId
 from laila.lab.drivers.ssh import connection
 from laila.lab.drivers.supervised import AGENT_LEASE as LEASE
 from laila.lab.faults import healing
-from laila.lab.process_id import ProcessId
 from laila.lab.run import persistent_labs
 from laila.lab.topology import HostSpec, Topology, VolumeSpec
 from laila.selfcheck.steps import READY
 from laila.selfcheck.system import PACKAGE
 from laila.selfcheck.topologies import replicated
+from laila.system.line_channel import MAX_LINE, Output
+from laila.testing import topologies
 from tests.support import fault_holder, forked
 from tests.support.driver_conformance import DriverConformance
 from tests.support.effort import amount
@@ -52,8 +53,10 @@ from tests.support.waiting import wait_until
 
 CONTROLLER = """
 import json, os, sys
-from laila.lab import drivers, run_registry, topology, topology_file
-from laila.lab.process_id import ProcessId
+from laila.lab import drivers, topology
+from laila.lab.drivers import run_registry
+from laila.lab.run import topology_file
+from laila.lab.drivers.process_id import ProcessId
 shape = topology_file.from_dict(json.loads(sys.argv[1]))
 run = run_registry.Run(run_registry.new_run_id(), "ssh", shape.to_dict(), "check", ProcessId.of(os.getpid()))
 run.save()

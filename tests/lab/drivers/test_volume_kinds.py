@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from laila.errors import BadConfig, LabError
-from laila.lab import drivers, run_registry
-from laila.lab.drivers import launch
+from laila.lab import drivers
+from laila.lab.drivers import launch, run_registry
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.docker.driver import DockerDriver
 from laila.lab.drivers.process.driver import ProcessDriver
-from laila.lab.process_id import ProcessId
+from laila.lab.drivers.process_id import ProcessId
 from laila.lab.topology import NETWORK_KINDS, PLAIN, VOLUME_KINDS, Topology
 from laila.selfcheck.topologies import replicated, shared_volume
 

@@ -10,14 +10,15 @@ from pathlib import Path
 import pytest
 
 from laila.errors import BadConfig, LabError
-from laila.lab import drivers, faults, run_registry
+from laila.lab import drivers, faults
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Disks, Pausing
 from laila.lab.drivers.linux import disks
+from laila.lab.drivers.process_id import ProcessId
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology, VolumeSpec
 from tests.support.fault_conformance import FaultConformance, short_timeout
 from tests.support.fault_holder import is_ready

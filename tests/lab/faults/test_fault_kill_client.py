@@ -13,9 +13,9 @@ from typing import ClassVar
 import pytest
 
 from laila.lab import faults
-from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Pausing
+from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.faults import fault_journal, healing
 from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, Unrecovered
 from laila.lab.faults.kill_client import KillHolder

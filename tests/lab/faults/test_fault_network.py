@@ -13,13 +13,14 @@ from typing import ClassVar
 import pytest
 
 from laila.errors import BadConfig, LabError
-from laila.lab import drivers, faults, run_registry
+from laila.lab import drivers, faults
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import Driver, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, Links, Packets
+from laila.lab.drivers.process_id import ProcessId
 from laila.lab.faults import fault_journal, link_selection
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology
 from tests.support.fault_conformance import FaultConformance, made
 from tests.support.tiny_labs import tiny

@@ -17,14 +17,14 @@ from typing import Any
 
 import pytest
 
-from laila.common.host_port import split_address
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.capabilities import Packets
 from laila.lab.drivers.docker import engine, fault_agents
 from laila.lab.drivers.docker.endpoint import EngineEndpoint
 from laila.lab.faults.base import FaultHadNoEffect
 from laila.lab.faults.probes import PeerProbe
-from laila.lab.image_recipe import TAG
+from laila.lab.topology.image_recipe import TAG
+from laila.system.host_port import split_address
 from laila.testing import ClientResult, Invocation, Lab, Node, ok
 from tests.support.compose_projects import ROOT, need_testcontainers
 from tests.support.tiny_labs import tiny

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from laila.common.concurrency import wait_until
 from laila.errors import BadConfig
 from laila.lab.faults.base import FaultHadNoEffect
+from laila.system.concurrency import wait_until
 from laila.testing import Lab
 from tests.support.compose_projects import need_engine
 from tests.support.effort import amount

@@ -12,19 +12,20 @@ from typing import Any
 
 import pytest
 
-from laila import topologies
-from laila.common import concurrency
-from laila.common.line_channel import Output
 from laila.errors import BadConfig, LabError
-from laila.lab import faults, topology_file
+from laila.lab import faults
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Restarts
 from laila.lab.faults import roles, turns
 from laila.lab.faults.base import FaultContext, NodeFault, Unrecovered
 from laila.lab.faults.schedule import FaultSpec, Timing, schedule
+from laila.lab.run import topology_file
 from laila.lab.run.plan import Plan, plan_check
 from laila.lab.topology import Topology
 from laila.selfcheck.topologies import replicated
+from laila.system import concurrency
+from laila.system.line_channel import Output
+from laila.testing import topologies
 from tests.support.clock import ManualClock
 
 DURATION = 2.0

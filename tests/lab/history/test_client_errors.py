@@ -18,7 +18,7 @@ from laila.errors import LabError
 from laila.lab import workloads
 from laila.lab.checkers.operations import UNKNOWN, Op
 from laila.lab.checkers.verdict import Judgement, Verdict, worst
-from laila.lab.client_connection import RemoteClient
+from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.drivers.clients import LocalPrograms
 from laila.lab.faults.base import FaultContext, Unrecovered
 from laila.lab.history import client_errors

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from laila.lab.checkers.operations import Op
-from laila.lab.client_connection import Outcome
+from laila.lab.drivers.client_connection import Outcome
 from laila.lab.history import record as module
 from laila.lab.history.record import History, HistorySummary, Sample
 from laila.lab.report import run_folder

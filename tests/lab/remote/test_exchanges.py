@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from laila.common.concurrency import wait_until
 from laila.lab.faults.probes import connect_probe
 from laila.lab.remote.exchanges import PORT_PROBE
+from laila.system.concurrency import wait_until
 from tests.lab.remote.proxy import Proxy
 
 

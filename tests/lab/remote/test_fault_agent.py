@@ -20,8 +20,8 @@ from typing import Any
 import pytest
 
 from laila.errors import LabError
-from laila.lab import run_registry
-from laila.lab.client_connection import RemoteClient
+from laila.lab.drivers import run_registry
+from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.drivers.docker import fault_agents
 from laila.lab.faults.link_faults import NEW, OPEN, REJECT
 from laila.lab.remote import supervisor

@@ -15,7 +15,7 @@ import pytest
 
 from laila.errors import BadConfig
 from laila.lab.checkers.operations import Op
-from laila.lab.client_connection import Outcome
+from laila.lab.drivers.client_connection import Outcome
 from laila.lab.history.record import History
 from laila.lab.report import evidence_page
 from laila.lab.report import render as report

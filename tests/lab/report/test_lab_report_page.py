@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from laila.lab.checkers.operations import FAIL, UNKNOWN, Op
-from laila.lab.client_connection import Outcome
+from laila.lab.drivers.client_connection import Outcome
 from laila.lab.history.record import History
 from laila.lab.report import render as report
 from laila.lab.report.result import RunResult, StepResult

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from laila.lab import run_registry
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import NodeState
+from laila.lab.drivers.process_id import ProcessId
 from laila.lab.faults import fault_journal
-from laila.lab.process_id import ProcessId
 from laila.lab.run import persistent_labs
 from tests.support.compose_projects import IMAGE, need_engine, project
 from tests.support.fault_holder import is_ready

@@ -6,9 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from laila import topologies
 from laila.errors import BadConfig, LabError
-from laila.lab import run_registry
+from laila.lab.drivers import run_registry
 from laila.lab.report import run_folder
 from laila.lab.report.result import RunVerdict
 from laila.lab.run import fault_selection
@@ -17,6 +16,7 @@ from laila.lab.run.plan import Plan, RunOptions
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.run.system import System
 from laila.lab.topology import NodeSpec, Topology
+from laila.testing import topologies
 from tests.support.labs import processes_of, states
 from tests.support.tiny_labs import tiny
 

@@ -19,14 +19,15 @@ from typing import Any
 import pytest
 
 from laila.errors import LabError
-from laila.lab import idle_links, workloads
+from laila.lab import workloads
 from laila.lab.checkers.operations import OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Verdict
-from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import NodeState
+from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.drivers.clients import LocalPrograms
 from laila.lab.faults.base import FaultContext, FaultRecord
 from laila.lab.history.record import History
+from laila.lab.report import idle_links
 from laila.lab.run import trial as trials
 from laila.lab.run.client import Client, ClientResult, ObjectClient, ProgramClient, fail, ok, unknown
 from laila.lab.run.exits import Exit, ExitWatch

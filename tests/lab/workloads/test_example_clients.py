@@ -16,7 +16,7 @@ import pytest
 from laila.lab import workloads
 from laila.lab.checkers import bank, dependencies
 from laila.lab.checkers.verdict import Judgement, Verdict, worst
-from laila.lab.client_connection import RemoteClient
+from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.drivers.clients import LocalPrograms
 from laila.lab.history.read import judge_history
 from laila.lab.run.client import Client, ObjectClient, ProgramClient

@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 import laila
-from laila.common import buffers
+from laila.system import buffers
 
 from . import data_values, memory
 from .contender import load

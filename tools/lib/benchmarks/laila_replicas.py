@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import laila
-from laila.pools import ReplicatedPool
+from laila import ReplicatedPool
 
 from .replica_contender import SERVERS, Place, ReplicaContender, Update
 

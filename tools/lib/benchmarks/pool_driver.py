@@ -10,7 +10,7 @@ import time
 
 import laila
 from laila.macros.defaults import DefaultPolicy, DefaultTCPIPProtocol
-from laila.peering.memory_api import MemoryApi
+from laila.peering.verbs.memory_api import MemoryApi
 from laila.pools import FilesystemPool
 
 from .driver import say

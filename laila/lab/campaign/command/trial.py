@@ -15,7 +15,6 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from laila.common.display.formatting import quantity
 from laila.lab.campaign.calls import calls_of
 from laila.lab.campaign.command.baseline import Anomaly, Baseline, Trace
 from laila.lab.campaign.command.learning import Learning
@@ -35,6 +34,7 @@ from laila.lab.run.plan import Plan
 from laila.lab.run.rules.runner import OVERTIME
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.workloads.rule_set import RuleSet, RuleSpec
+from laila.system.display.formatting import quantity
 
 WORKLOAD = "command"
 PATIENCE = 30.0

@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from contextlib import closing
 from typing import Any
 
-from laila.common.concurrency import wait_until
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import DOWN, NodeState, record, require_state
 from laila.lab.drivers.compose import health
@@ -22,6 +21,7 @@ from laila.lab.drivers.docker.engine import NO_OWN_NETWORK, connect, error_summa
 from laila.lab.drivers.docker.nodes import NodeContainers
 from laila.lab.drivers.linux import disks
 from laila.lab.topology import NodeSpec, Topology
+from laila.system.concurrency import wait_until
 
 ADOPTED = "adopted"
 """The driver name of a run with adopted containers."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from laila.common.line_channel import LineChannel, Output
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import Driver, ExitStatus, Files, NodeAddress, NodeState
 from laila.lab.drivers.capabilities import Clients, Clocks, Disks, DiskThrottling, SdkOutput, StateDisks
@@ -28,9 +27,10 @@ from laila.lab.drivers.docker.nodes import ContainerFiles, NodeContainers
 from laila.lab.drivers.docker.run_engine import LAB_MOUNTS, RunEngine
 from laila.lab.drivers.docker.sdk_output import AttachedSdkOutput
 from laila.lab.drivers.linux import disks
+from laila.lab.drivers.run_registry import Run
 from laila.lab.remote import supervisor
-from laila.lab.run_registry import Run
 from laila.lab.topology import Topology
+from laila.system.line_channel import LineChannel, Output
 
 
 def check(topology: Topology) -> None:

@@ -16,10 +16,10 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from laila.common.line_channel import LocalProgram, run_to_end
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.docker.engine import NO_OWN_NETWORK
 from laila.lab.remote import supervisor
+from laila.system.line_channel import LocalProgram, run_to_end
 
 PROJECT_LABEL = "com.docker.compose.project"
 SERVICE_LABEL = "com.docker.compose.service"

@@ -8,7 +8,6 @@ from ipaddress import IPv4Network, ip_network
 from pathlib import Path
 from typing import Any
 
-from laila.common.line_channel import LineChannel
 from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Capabilities, NodeState, require_state, unsupported_reason
 from laila.lab.drivers.capabilities import (
@@ -36,6 +35,7 @@ from laila.lab.drivers.docker.nodes import NodeContainers
 from laila.lab.drivers.docker.run_engine import CLOCKS_DIR
 from laila.lab.drivers.linux import cgroups, clock_shift, disks, local_addresses
 from laila.lab.drivers.linux.cgroups import Usage
+from laila.system.line_channel import LineChannel
 
 
 def container_capabilities(

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from laila.common.line_channel import LineChannel
 from laila.lab.drivers.clients import ClientLauncher
 from laila.lab.drivers.docker import containers
 from laila.lab.drivers.docker.nodes import NodeContainers
+from laila.system.line_channel import LineChannel
 
 CLIENT_DIR = "/tmp/laila-lab"  # noqa: S108  inside a container
 

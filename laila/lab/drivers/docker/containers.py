@@ -21,14 +21,14 @@ from typing import Any
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from laila.common.concurrency import wait_until
-from laila.common.host_port import format_address
-from laila.common.line_channel import LineChannel, Output, Program
 from laila.errors import LabError
 from laila.lab.drivers.capabilities import Interface, PublishedPort
 from laila.lab.drivers.docker.engine import tar_of
 from laila.lab.drivers.linux.cgroups import Usage
 from laila.lab.topology import Topology
+from laila.system.concurrency import wait_until
+from laila.system.host_port import format_address
+from laila.system.line_channel import LineChannel, Output, Program
 
 _HEADER = struct.Struct(">BxxxL")
 _POLL_INTERVAL = 0.05
@@ -324,7 +324,7 @@ def set_limits(api: Any, container: str, memory: int | None, swap: int | None, p
         api._raise_for_status(api._post_json(api._url("/containers/{0}/update", container), data=update))
 
 
-# -- network volumes; the program in the container is laila/images/volumes/laila-volume-node
+# -- network volumes; the program in the container is images/volumes/laila-volume-node
 
 STORAGE_DIR = "/srv/volume"
 """The directory that a node serves. It is a volume of its own, so that its data survives a kill of the node."""

@@ -17,7 +17,6 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from laila.common.line_channel import LineChannel, Output
 from laila.lab.drivers import launch
 from laila.lab.drivers.base import (
     DOWN,
@@ -40,8 +39,9 @@ from laila.lab.drivers.docker.nodes import ContainerFiles, NodeContainers
 from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, FILES_DIR, SDK_DIR, RunEngine, tmpfs_options
 from laila.lab.drivers.docker.sdk_output import SdkVolume
 from laila.lab.drivers.linux import clock_shift, disks
-from laila.lab.run_registry import Run
+from laila.lab.drivers.run_registry import Run
 from laila.lab.topology import VOLUME_KINDS, NodeSpec, Topology, VolumeSpec
+from laila.system.line_channel import LineChannel, Output
 
 
 class DockerDriver(Driver):

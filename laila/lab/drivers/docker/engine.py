@@ -13,10 +13,10 @@ from contextlib import closing
 from functools import cache, partial
 from typing import Any
 
-from laila.common.system.macos import IS_MACOS
 from laila.errors import LabError
 from laila.lab.drivers.docker import job_container, podman
 from laila.lab.drivers.docker.endpoint import DEFAULT_HOST, EngineEndpoint
+from laila.system.macos import IS_MACOS
 
 RUN_LABEL = "laila.lab.run"
 NODE_LABEL = "laila.lab.node"

@@ -19,15 +19,15 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from laila.common.line_channel import LineChannel, LocalProgram
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.docker.containers import ContainerProgram, local_pid
 from laila.lab.drivers.docker.engine import error_summary, tar_of
-from laila.lab.drivers.docker.fault_image.recipe import FAULTS
+from laila.lab.drivers.docker.fault_image import FAULTS
 from laila.lab.drivers.docker.run_engine import RunEngine
 from laila.lab.drivers.scripts import relay_archive, script
 from laila.lab.remote import supervisor
 from laila.lab.remote.fault_agent import RELAY_ARCHIVE
+from laila.system.line_channel import LineChannel, LocalProgram
 
 AGENT = (sys.executable, "-Pm", "laila.lab.remote.fault_agent")
 """The command of an agent on this host."""

@@ -21,9 +21,10 @@ from pathlib import Path
 from typing import Any
 
 from laila.errors import LabError
-from laila.lab import run_registry, terminal
+from laila.lab.drivers import run_registry
 from laila.lab.drivers.docker.engine import find_image
-from laila.lab.image_recipe import ImageRecipe
+from laila.lab.topology.image_recipe import ImageRecipe
+from laila.system.display import terminal
 
 BASE_VARIABLE = "LAILA_BASE_IMAGE"
 DEFAULT_BASE = "python:3.13-slim"

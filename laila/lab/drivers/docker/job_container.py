@@ -17,8 +17,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from laila.common.system import mounts
 from laila.errors import LabError
+from laila.system.files import mounts
 
 _ID = re.compile(r"(?<![0-9a-f])[0-9a-f]{64}(?![0-9a-f])")
 _ENGINE_FILES = ("/etc/hostname", "/etc/hosts", "/etc/resolv.conf")

@@ -11,9 +11,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from laila.common.concurrency import wait_until
-from laila.common.host_port import format_address
-from laila.common.line_channel import Output, Program, run_to_end
 from laila.errors import LabError
 from laila.lab.drivers.base import (
     ALIVE,
@@ -30,6 +27,9 @@ from laila.lab.drivers.docker import containers
 from laila.lab.drivers.docker.engine import archive
 from laila.lab.drivers.docker.run_engine import RunEngine
 from laila.lab.drivers.node_cache import NodeCache
+from laila.system.concurrency import wait_until
+from laila.system.host_port import format_address
+from laila.system.line_channel import Output, Program, run_to_end
 
 _STATES = {
     "running": NodeState.RUNNING,

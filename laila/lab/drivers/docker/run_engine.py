@@ -15,7 +15,6 @@ from dataclasses import asdict
 from functools import cached_property
 from typing import Any, TypeVar
 
-from laila.common.concurrency import in_parallel
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.docker import engine, job_container, podman
@@ -23,8 +22,9 @@ from laila.lab.drivers.docker.endpoint import EngineEndpoint
 from laila.lab.drivers.docker.engine import CONTROLLER_LABEL, JOB_LABEL, MODE_LABEL, RUN_LABEL
 from laila.lab.drivers.docker.images import ImageBuilder
 from laila.lab.drivers.linux import clock_shift, disks
-from laila.lab.image_recipe import ImageRecipe
 from laila.lab.remote import supervisor
+from laila.lab.topology.image_recipe import ImageRecipe
+from laila.system.concurrency import in_parallel
 
 T = TypeVar("T")
 FILES_DIR = "/run/secrets"

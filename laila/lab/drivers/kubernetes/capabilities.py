@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import cached_property
 from typing import Any
 
-from laila.common.line_channel import LineChannel
 from laila.errors import LabError
 from laila.lab.drivers.capabilities import Agents, Packets, Relays
 from laila.lab.drivers.kubernetes import pod_status
@@ -15,6 +14,7 @@ from laila.lab.drivers.kubernetes.machines import POLICY_PERMISSIONS, PROCESS_AG
 from laila.lab.drivers.kubernetes.pods import NodePods
 from laila.lab.drivers.supervised import AGENT_LEASE
 from laila.lab.topology import Topology
+from laila.system.line_channel import LineChannel
 
 _HOST_NETWORK = "{name} uses the network of its machine (hostNetwork), so a fault would affect others"
 

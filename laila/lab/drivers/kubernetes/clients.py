@@ -6,8 +6,6 @@ import secrets
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from laila.common.host_port import format_address
-from laila.common.line_channel import LineChannel
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.capabilities import Clients
@@ -18,6 +16,8 @@ from laila.lab.drivers.kubernetes.helpers import DIRECTORY, HelperPods
 from laila.lab.drivers.kubernetes.pods import NodePods
 from laila.lab.drivers.supervised import with_marks
 from laila.lab.topology import ClientSpec
+from laila.system.host_port import format_address
+from laila.system.line_channel import LineChannel
 
 _ON_NODE = "/tmp/laila-lab"  # noqa: S108  inside a container
 _NOBODY = 65534

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlencode
 
-from laila.common.concurrency import wait_until
-from laila.common.line_channel import STDERR, STDOUT, Program, run_to_end
 from laila.errors import LabError, LailaError
+from laila.system.concurrency import wait_until
+from laila.system.line_channel import STDERR, STDOUT, Program, run_to_end
 
 T = TypeVar("T")
 _REQUEST_TIMEOUT = 30

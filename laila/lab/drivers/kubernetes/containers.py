@@ -11,14 +11,14 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from laila.common.concurrency import wait_until
-from laila.common.system.durable_files import replace_durably
 from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Driver, ExitStatus, NodeState, require_state
 from laila.lab.drivers.capabilities import Killing, Pausing, Restarts
 from laila.lab.drivers.kubernetes import pod_status
 from laila.lab.drivers.kubernetes.machines import PROCESS_AGENT, MachineHelpers
 from laila.lab.drivers.kubernetes.pods import NodePods
+from laila.system.concurrency import wait_until
+from laila.system.files.durable_files import replace_durably
 
 START_TIMEOUT = 180.0
 """Seconds that a pod may take to start: it needs a machine, its images and its volumes."""

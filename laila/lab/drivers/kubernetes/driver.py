@@ -11,8 +11,6 @@ import os
 import re
 from collections.abc import Sequence
 
-from laila.common.host_port import format_address
-from laila.common.line_channel import LineChannel, Output, run_to_end
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import (
     ALIVE,
@@ -57,9 +55,11 @@ from laila.lab.drivers.kubernetes.namespace import RunNamespace, default_name
 from laila.lab.drivers.kubernetes.placement import PodPlacement
 from laila.lab.drivers.kubernetes.pods import NodePods
 from laila.lab.drivers.kubernetes.sdk_output import PodSdkOutput
+from laila.lab.drivers.run_registry import Run
 from laila.lab.remote import supervisor
-from laila.lab.run_registry import Run
 from laila.lab.topology import BESIDE, POD, Topology
+from laila.system.host_port import format_address
+from laila.system.line_channel import LineChannel, Output, run_to_end
 
 CONFIRM_VARIABLE = "LAILA_LAB_CONFIRM_NAMESPACE"
 _OWN_NAMESPACE = tuple((verb, "", "namespaces") for verb in ("create", "get", "delete"))

@@ -13,8 +13,6 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from laila.common.concurrency import in_parallel, wait_until
-from laila.common.line_channel import run_to_end
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.kubernetes import pod_status
@@ -22,6 +20,8 @@ from laila.lab.drivers.kubernetes.cluster import PodProgram, write_file
 from laila.lab.drivers.kubernetes.manifests import Object
 from laila.lab.drivers.kubernetes.namespace import RUN_LABEL, run_labels
 from laila.lab.drivers.kubernetes.pods import NodePods
+from laila.system.concurrency import in_parallel, wait_until
+from laila.system.line_channel import run_to_end
 
 PERMISSIONS = tuple((verb, "batch", "jobs") for verb in ("create", "list", "patch", "delete"))
 CONTAINER = "helper"

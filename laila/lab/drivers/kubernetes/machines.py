@@ -12,7 +12,6 @@ import threading
 from functools import cache, partial
 from typing import Any
 
-from laila.common.concurrency import in_parallel, wait_until
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.capabilities import Unsupported
@@ -23,8 +22,9 @@ from laila.lab.drivers.kubernetes.manifests import ClusterTools, Object
 from laila.lab.drivers.kubernetes.namespace import ENFORCE, RUN_LABEL, run_labels
 from laila.lab.drivers.kubernetes.pods import NodePods
 from laila.lab.drivers.scripts import relay_archive, script
-from laila.lab.image_recipe import TAG
 from laila.lab.remote.fault_agent import PROBE_PORTS, RELAY_ARCHIVE
+from laila.lab.topology.image_recipe import TAG
+from laila.system.concurrency import in_parallel, wait_until
 
 PROCESS_AGENT = ("python3", "-IS", f"{DIRECTORY}/process_agent.py")
 POLICY_PERMISSIONS = tuple((verb, "networking.k8s.io", "networkpolicies") for verb in ("list", "create"))

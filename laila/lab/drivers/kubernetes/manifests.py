@@ -11,12 +11,12 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from laila.common.line_channel import LocalProgram, run_to_end
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.kubernetes.cluster import Cluster
+from laila.lab.drivers.watchdog import Watchdog
 from laila.lab.remote import supervisor
 from laila.lab.topology import KubernetesSpec, NodeSpec, node_name
-from laila.lab.watchdog import Watchdog
+from laila.system.line_channel import LocalProgram, run_to_end
 
 Object = dict[str, Any]
 DEFAULT_CONTAINER = "kubectl.kubernetes.io/default-container"

@@ -12,14 +12,13 @@ import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from laila.common.concurrency import wait_until
 from laila.errors import BadConfig, LabError
-from laila.lab import run_registry
-from laila.lab.drivers import launch
+from laila.lab.drivers import launch, run_registry
 from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.kubernetes import manifests
 from laila.lab.drivers.kubernetes.cluster import Cluster
 from laila.lab.drivers.kubernetes.manifests import ClusterTools, Object
+from laila.system.concurrency import wait_until
 
 RUN_LABEL = "laila.lab/run"
 MODE_LABEL = "laila.lab/mode"

@@ -13,13 +13,13 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from laila.common.concurrency import wait_until
-from laila.common.system.durable_files import replace_durably
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.kubernetes import pod_status
 from laila.lab.drivers.kubernetes.cluster import Cluster, Permission, library
 from laila.lab.drivers.kubernetes.manifests import DEFAULT_CONTAINER
+from laila.system.concurrency import wait_until
+from laila.system.files.durable_files import replace_durably
 
 _WATCH_SECONDS = 60
 _RETRY_DELAY = 0.5

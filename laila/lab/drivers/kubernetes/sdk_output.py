@@ -8,13 +8,13 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping
 
-from laila.common.concurrency import in_parallel
-from laila.common.line_channel import run_to_end
 from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Driver
 from laila.lab.drivers.capabilities import MAX_SDK_OUTPUT, SDK_VARIABLE, SdkOutput
 from laila.lab.drivers.kubernetes.cluster import PodProgram
 from laila.lab.drivers.kubernetes.pods import NodePods
+from laila.system.concurrency import in_parallel
+from laila.system.line_channel import run_to_end
 
 _TIMEOUT = 15.0
 _READ = f"""

@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from laila.common.concurrency import wait_until
 from laila.errors import LabError, LailaError
 from laila.lab.remote.supervisor import PROC, stat_fields
+from laila.system.concurrency import wait_until
 
 MEMORY, PIDS, IO = "memory", "pids", "io"
 _ROOT = Path("/sys/fs/cgroup")

@@ -17,8 +17,8 @@ from importlib.resources import as_file, files
 from pathlib import Path
 
 from laila.errors import LabError
+from laila.lab.drivers.run_registry import Run
 from laila.lab.remote.supervisor import last_line, run_program
-from laila.lab.run_registry import Run
 from laila.lab.topology import Topology
 
 LIBRARY = "clockshift.so"

@@ -21,13 +21,13 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from laila.common.concurrency import wait_until
-from laila.common.system.durable_files import closing
 from laila.errors import BadConfig, DeadlineExceeded, LabError
 from laila.lab.drivers.linux import volume_mounts
+from laila.lab.drivers.run_registry import Run
 from laila.lab.remote.supervisor import mounted, unmount
-from laila.lab.run_registry import Run
 from laila.lab.topology import Topology
+from laila.system.concurrency import wait_until
+from laila.system.files.durable_files import closing
 
 EXT4, TMPFS, DIRECTORY = "ext4", "tmpfs", "directory"
 """Where a node's state is: on a disk, in a size-limited tmpfs that a power failure erases, or in a plain directory."""

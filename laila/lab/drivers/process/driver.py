@@ -15,7 +15,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from laila.common.line_channel import LocalProgram, Program
 from laila.errors import LabError
 from laila.lab.drivers.base import (
     ALIVE,
@@ -49,11 +48,12 @@ from laila.lab.drivers.process.capabilities import (
 )
 from laila.lab.drivers.process.proxy import CONTROL
 from laila.lab.drivers.process.proxy_control import ProxyControlClient, start_proxy
+from laila.lab.drivers.process_id import ProcessId
+from laila.lab.drivers.run_registry import Run
 from laila.lab.drivers.supervised import programs
-from laila.lab.process_id import ProcessId
 from laila.lab.remote import supervisor
-from laila.lab.run_registry import Run
 from laila.lab.topology import Topology, VolumeSpec
+from laila.system.line_channel import LocalProgram, Program
 
 _NO_PACKETS = (
     "nodes that are processes share this machine's network, so no packet belongs to a single node; use --driver "

@@ -27,9 +27,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from laila.common.json_lines import LineServer
 from laila.lab.remote.exchanges import Exchanges, RequestRules
 from laila.lab.remote.relay import Connection, Direction, End
+from laila.system.json_lines import LineServer
 
 CONTROL = "control"
 """The control socket in the proxy's directory."""

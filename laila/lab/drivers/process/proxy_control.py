@@ -23,11 +23,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from laila.common.concurrency import wait_until
-from laila.common.system.durable_files import closing
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.capabilities import CONNECTED, REFUSED, RESET, TIMED_OUT, Dial, Links, Pair
 from laila.lab.drivers.process.proxy import CONTROL, HOST
+from laila.system.concurrency import wait_until
+from laila.system.files.durable_files import closing
 
 LOG = "log"
 """The log file in the proxy's directory."""

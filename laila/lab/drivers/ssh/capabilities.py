@@ -5,12 +5,12 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Callable
 
-from laila.common.line_channel import LineChannel
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver, NodeState, record, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, Mounts, Packets, Unsupported
 from laila.lab.drivers.ssh.host import SshHost, SshHosts
 from laila.lab.topology import Topology
+from laila.system.line_channel import LineChannel
 
 
 class SshAgents(Agents):

@@ -19,11 +19,11 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
-from laila.common.host_port import format_address
-from laila.common.system.home import expanded
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.ssh.known_hosts import KnownKeys, parse
 from laila.lab.topology import HostSpec
+from laila.system.files.home import expanded
+from laila.system.host_port import format_address
 
 CONNECT_TIMEOUT = 10.0
 """The timeout in seconds for each step: the TCP connection, the banner, the login, and opening a channel."""

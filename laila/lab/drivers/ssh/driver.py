@@ -13,8 +13,6 @@ import platform
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from laila.common.host_port import format_address
-from laila.common.line_channel import Program, started
 from laila.errors import LabError
 from laila.lab.drivers.base import NO_RESOURCE_LIMITS, NodeAddress, record
 from laila.lab.drivers.capabilities import (
@@ -28,12 +26,14 @@ from laila.lab.drivers.capabilities import (
 )
 from laila.lab.drivers.hosted import HostedDriver
 from laila.lab.drivers.linux import clock_shift
+from laila.lab.drivers.run_registry import Run
 from laila.lab.drivers.ssh import connection
 from laila.lab.drivers.ssh.capabilities import SshAgents, SshMounts, SshPackets
 from laila.lab.drivers.ssh.host import SshHost, SshHosts, SshVolumes
 from laila.lab.drivers.supervised import programs
-from laila.lab.run_registry import Run
 from laila.lab.topology import Topology, VolumeSpec
+from laila.system.host_port import format_address
+from laila.system.line_channel import Program, started
 
 _NO_DISKS = "the ssh driver does not create disks on remote machines; use --driver docker or process"
 _NO_LIMITS = "the ssh driver does not set limits on remote machines; use --driver docker or process"

@@ -19,12 +19,12 @@ from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any, ClassVar, TypeVar
 
-from laila.common.line_channel import STDERR, STDOUT, Program
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.ssh import connection
 from laila.lab.drivers.supervised import AGENT_LEASE, SupervisorClient, programs, with_marks
 from laila.lab.remote.supervisor import HELPER, RUN, TOKEN, last_line
 from laila.lab.topology import HostSpec, Topology, VolumeSpec
+from laila.system.line_channel import STDERR, STDOUT, Program
 
 T = TypeVar("T")
 OLDEST_PYTHON = (3, 11)

@@ -11,7 +11,6 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, ClassVar
 
-from laila.common.concurrency import wait_until
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver, unsupported_reason
 from laila.lab.drivers.capabilities import Pod, PodAction, Pods, Unsupported
@@ -19,7 +18,8 @@ from laila.lab.faults import fault_journal
 from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, Unrecovered, chosen
 from laila.lab.faults.roles import timeout_of
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.threads import in_threads
+from laila.system.concurrency import wait_until
+from laila.system.threads import in_threads
 
 POLL_INTERVAL = 0.25
 """Seconds between two requests to the API server while a fault waits."""

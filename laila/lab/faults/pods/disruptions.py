@@ -6,13 +6,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from laila.common.concurrency import wait_until
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.capabilities import Pod, Pods, VolumeClaim
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect
 from laila.lab.faults.pods.base import PodFault, wait_for_cluster
 from laila.lab.faults.schedule import FaultSpec
+from laila.system.concurrency import wait_until
 
 _SCHEDULING_TIMEOUT = 10.0
 """Seconds that a drain waits for the scheduler's decision on the new pods."""

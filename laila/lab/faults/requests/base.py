@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar
 from urllib.parse import unquote_to_bytes
 
-from laila.common.concurrency import wait_until
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import ALIVE, Driver, require_state, unsupported_reason
 from laila.lab.drivers.capabilities import Links, Relays
@@ -22,6 +21,7 @@ from laila.lab.drivers.interception import Interception
 from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, Option, named
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.remote.interference import LONGEST_WAIT, Action
+from laila.system.concurrency import wait_until
 
 HIT_TIMEOUT = 10.0
 """Seconds that a fault without `timeout` waits for its request."""

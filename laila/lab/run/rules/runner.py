@@ -15,7 +15,6 @@ from functools import partial
 from typing import Any
 
 from laila.errors import BadConfig
-from laila.lab import user_code
 from laila.lab.checkers.operations import Op
 from laila.lab.checkers.rules import ALWAYS, AT_END, EVENTUALLY, WITHOUT_LOAD, to_json
 from laila.lab.checkers.verdict import SOMETIMES, Judgement
@@ -30,6 +29,7 @@ from laila.lab.run.rules.definition import (
     declarations,
 )
 from laila.lab.run.rules.method_client import SETUP, TEARDOWN, MethodClient
+from laila.lab.workloads import user_code
 from laila.lab.workloads.base import ClientId, Invocation, Script, Workload
 from laila.lab.workloads.rule_set import RuleSet, RuleSpec, reference_to
 

@@ -12,7 +12,7 @@ def nothing(*anything):
     pass
 
 
-@broken.when_imported("laila.pools.sqlite_database")
+@broken.when_imported("laila.pools.backends.sqlite_database")
 def commits_to_memory(module):
     honest = module.Database._connect
 
@@ -24,12 +24,12 @@ def commits_to_memory(module):
     module.Database._connect = _connect
 
 
-@broken.when_imported("laila.pools.filesystem")
+@broken.when_imported("laila.pools.backends.filesystem")
 def writes_to_memory(module):
     module.sync_directory = module.syncfs.sync = nothing
 
 
-@broken.when_imported("laila.pools.unfinished_files")
+@broken.when_imported("laila.pools.backends.unfinished_files")
 def leaves_files_in_memory(module):
     module.os = types.SimpleNamespace(**{**vars(os), "fsync": nothing})
 

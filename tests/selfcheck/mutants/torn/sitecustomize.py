@@ -6,7 +6,7 @@ It is slow, so that most kills meet it in the middle. It replaces a torn file af
 import broken
 
 
-@broken.when_imported("laila.stores.shared.store")
+@broken.when_imported("laila.artifacts.stores.shared.store")
 def writes_in_place(module):
     import time
     from pathlib import Path

@@ -3,7 +3,7 @@
 import broken
 
 
-@broken.when_imported("laila.pooling.base")
+@broken.when_imported("laila.pools.base")
 def is_not_atomic(module):
     def put_if(self, key, record, version):
         if (self.get_versioned(key) or (None, None))[1] != version:

@@ -1,0 +1,290 @@
+"""Which agents are alive: the volume's clock, and the heartbeats that advance it.
+
+The clock counts milliseconds and is stored on the volume, so it does not depend on any machine's wall clock.
+
+File times cannot be used: network file systems take them from different clocks (the server's, or that of the machine
+that writes), and machines' clocks may be hours apart or be set while agents work. A counter per agent would be enough
+for a reader that watches all the time, but not for one that reads for the first time.
+
+The clock is the highest name in a directory of empty files. Each process measures with its own monotonic clock how long
+it has seen the current value. An agent that sends a heartbeat may add exactly that time, by creating the next file. So
+a value is never published too early, whichever agent publishes it and however often, and the clock never runs fast.
+While any agent sends heartbeats the clock runs, and is behind by at most the time between two heartbeats. Two writers
+that create the same name mean the same time, so creation need not be exclusive.
+
+Without heartbeats the clock stands still. So the first reading of it takes the age of the newest file from file times,
+and trusts them when they all come from one kernel (`one_clock`). On other volumes, when file times show a long time
+without heartbeats, or cannot be right, `settle` watches whether the clock moves before any agent counts as dead or
+alive.
+
+A heartbeat is one small line per agent, rewritten in place, with the last time of the volume's clock at which the agent
+was certainly alive. It is not fsynced and not signed. A process that can write to the volume can forge one, and so make
+a dead agent look alive, or vice versa. The keys of agents and their results do not depend on heartbeats.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import tempfile
+import threading
+import time
+import weakref
+import zlib
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from laila.errors import ArtifactNotFound, Denied, LailaError
+from laila.system.clock import Clock
+from laila.system.files.durable_files import (
+    closing,
+    make_directory,
+    open_shared,
+    reported,
+    reported_unless_missing,
+)
+from laila.system.files.revalidation import MISSING, list_current
+from laila.system.forks import unlocked_in_child
+
+RESOLUTION = 50
+"""Milliseconds: a value is published only when it is at least this much later than the current one."""
+_POLL_INTERVAL = 0.1  # seconds between two reads while watching
+_MAX_SKEW = 1000
+"""Milliseconds by which two clocks synchronized by NTP may differ."""
+MAX_TIME = 10**14
+"""A greater value (more than three thousand years) is invalid. Names and heartbeats have room for one more digit."""
+
+
+class VolumeClock:
+    """The clock stored in `directory`, on the volume at `root`. `clock` is this process's own. Thread-safe."""
+
+    def __init__(self, directory: Path, clock: Clock, *, one_clock: bool, root: Path | None = None) -> None:
+        self._directory, self._root = directory, root
+        self._clock = clock
+        self.wall = clock.wall
+        self._one_clock = one_clock
+        self._mutex = unlocked_in_child(threading.Lock())
+        self._first = True
+        self._highest_seen = 0
+        """The highest value that was ever seen on the volume."""
+        self._listed = 0
+        """The highest value on the volume at the last refresh."""
+        self._base, self._since = 0, 0.0
+        """A value of the clock, and the local time at which it was reached or passed."""
+        self._stopped_for = 0
+        """Milliseconds for which the clock stood still, by trusted file times."""
+        self._unconfirmed: int | None = None
+        """The same by file times that may be wrong; below zero when they are certainly wrong. None: it is settled."""
+        self.was_stopped = False
+        """Whether `settle` found that the clock stood still, and moved it forward here by file times."""
+
+    def refresh(self) -> int:
+        """Read the volume and return the current time in milliseconds. Raises StorageError."""
+        with self._mutex:
+            top = self._listed = self._highest()
+            now = self._clock.now()
+            if self._first:
+                self._first, self._highest_seen = False, top
+                self._base, self._since = max(top, self._base), now
+                self._estimate_stopped_time(top)
+            elif top > self._highest_seen:
+                self._highest_seen, self._unconfirmed = top, None
+                if self._stopped_for or top > self._value_at(now):
+                    self._base, self._since, self._stopped_for = top, now, 0
+            return self._value_at(now)
+
+    def now(self) -> int:
+        """The current time in milliseconds, without reading the volume."""
+        with self._mutex:
+            return 0 if self._first else self._value_at(self._clock.now())
+
+    @property
+    def missing(self) -> bool:
+        """Whether the last refresh found no value: there was no heartbeat yet, or the clock's files were removed."""
+        return not self._listed
+
+    def advance_to(self, value: int) -> None:
+        """Advance the clock to a value found in a heartbeat, since the file for that value may have been removed."""
+        with self._mutex:
+            now = self._clock.now()
+            if MAX_TIME >= value > self._value_at(now):
+                self._base, self._since, self._stopped_for = value, now, 0
+
+    def advance(self) -> int:
+        """Read the clock and publish the new time. Return it in milliseconds. Raises StorageError."""
+        now = max(self.refresh(), 1)
+        with self._mutex:
+            if self._listed and now < self._listed + RESOLUTION:
+                return now
+            with reported(f"advance the clock {self._directory}"):
+                make_directory(self._directory, below=self._root)
+                flags = os.O_RDONLY | os.O_NOFOLLOW  # another node may be creating the same value now
+                os.close(open_shared(self._directory / f"{now:015d}", flags))
+            self._sweep(self._highest_seen)
+            self._highest_seen = self._listed = max(now, self._highest_seen)
+        return now
+
+    def settle(self, expiry: float) -> bool:
+        """Wait up to `expiry` seconds to see whether the clock is running, in case file times are unreliable.
+
+        Return whether it had to wait; the result is in `was_stopped`. This happens only after the first refresh, and
+        only on volumes whose file times come from several machines.
+        """
+        with self._mutex:
+            stopped_for = self._unconfirmed
+        if stopped_for is None or 0 <= stopped_for <= expiry * 1000:
+            return False
+        end = time.monotonic() + (expiry / 2 if stopped_for > 0 else expiry)
+        while time.monotonic() < end:
+            time.sleep(_POLL_INTERVAL)
+            self.refresh()
+            with self._mutex:
+                if self._unconfirmed is None:
+                    return True
+        with self._mutex:  # no heartbeats: nothing contradicts the file times
+            if self._unconfirmed is not None:
+                self._stopped_for, self._unconfirmed, self.was_stopped = max(self._unconfirmed, 0), None, True
+        return True
+
+    def _value_at(self, now: float) -> int:
+        return self._base + self._stopped_for + int((now - self._since) * 1000)
+
+    def _estimate_stopped_time(self, top: int) -> None:
+        """At the first refresh, estimate from file times how long the clock has stood still."""
+        if not top:
+            return
+        try:
+            created = (self._directory / f"{top:015d}").stat().st_mtime_ns
+        except OSError as error:
+            if error.errno not in MISSING:
+                raise
+            return  # swept meanwhile, so the clock runs
+        if self._one_clock:
+            self._stopped_for = max(0, (_kernel_time() - created) // 1_000_000)
+            return
+        self._unconfirmed = -1
+        with contextlib.suppress(OSError):  # a read-only volume: its current time cannot be read
+            stopped_for = (self._volume_time() - created) // 1_000_000
+            self._unconfirmed = 0 if -_MAX_SKEW < stopped_for < 0 else stopped_for
+
+    def _highest(self) -> int:
+        try:
+            with reported_unless_missing(f"read the clock {self._directory}"):
+                return max(map(_value_of, list_current(self._directory)), default=0)
+        except FileNotFoundError:
+            return 0
+
+    def _volume_time(self) -> int:
+        with tempfile.NamedTemporaryFile(prefix="probe-", dir=self._directory) as probe:
+            return os.fstat(probe.fileno()).st_mtime_ns
+
+    def _sweep(self, before: int) -> None:
+        """Remove values below `before`. The last value stays for readers that are listing the directory."""
+        with contextlib.suppress(OSError):  # an old value does no harm
+            for path in self._directory.iterdir():
+                if 0 < _value_of(path.name) < before:
+                    path.unlink()
+
+
+def _value_of(name: str) -> int:
+    value = int(name) if len(name) == 15 and name.isascii() and name.isdigit() else 0
+    return value if value <= MAX_TIME else 0
+
+
+def _kernel_time() -> int:
+    """Nanoseconds by the kernel's clock for file times, even when this process sees another wall clock."""
+    reading, writing = os.pipe()
+    with closing(reading), closing(writing):
+        return os.fstat(reading).st_mtime_ns
+
+
+class HeartbeatThread:
+    """A thread that calls the bound method `beat` every `interval` seconds, without keeping its object alive.
+
+    `last_error` is the error of the last heartbeat, or None if it succeeded. The thread exits when the agent is no
+    longer registered under this key. After any other error (a full or missing volume) it retries at the next interval.
+    """
+
+    def __init__(self, beat: Callable[[], None], interval: float, name: str) -> None:
+        self.interval = interval
+        self.last_error: LailaError | None = None
+        self._beat = weakref.WeakMethod(beat)
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._run, name=f"laila-heart-{name}", daemon=True)
+        self._thread.start()
+
+    @property
+    def running(self) -> bool:
+        return self._thread.is_alive() and not self._stop.is_set()
+
+    def stop(self, timeout: float) -> None:
+        """Stop sending heartbeats, and wait up to `timeout` seconds for one that is in progress."""
+        self._stop.set()
+        if self._thread is not threading.current_thread():
+            self._thread.join(timeout)
+
+    def _run(self) -> None:
+        while not self._stop.wait(self.interval):
+            beat = self._beat()
+            if beat is None:
+                return
+            try:
+                beat()
+                self.last_error = None
+            except LailaError as error:
+                self.last_error = error
+                if isinstance(error, Denied | ArtifactNotFound):
+                    return
+            del beat  # otherwise this thread would keep the agent's object alive between heartbeats
+
+
+def write_in_place(path: Path, data: bytes = b"", flags: int = 0) -> None:
+    """Write a small file in place, without atomicity or fsync. Symbolic links are refused. Raises StorageError.
+
+    Pass os.O_TRUNC in `flags` if the data may be shorter than before.
+    """
+    with reported(f"write {path}"), closing(open_shared(path, os.O_WRONLY | os.O_NOFOLLOW | flags)) as file:
+        os.write(file, data)  # other clients of a network file system see it only after the close
+
+
+_LINE = re.compile(rb"laila beat 1 ([0-9a-f]{32}) ([0-9]{15}) ([0-9]{15}) ([0-9a-f]{8})\n")
+_SIZE = 87
+_ATTEMPTS = 4  # a line that is being rewritten is whole a moment later
+
+
+@dataclass(frozen=True, slots=True)
+class Heartbeat:
+    """One heartbeat of an agent.
+
+    `instance` identifies the agent's run (32 hex digits), `count` is the number of heartbeats so far, and `at` is the
+    time in milliseconds by the volume's clock.
+    """
+
+    instance: str
+    count: int
+    at: int
+
+    def encode(self) -> bytes:
+        line = f"laila beat 1 {self.instance} {self.count:015d} {self.at:015d}".encode("ascii")
+        return line + b" %08x\n" % zlib.crc32(line)
+
+    @classmethod
+    def read(cls, path: Path) -> Heartbeat | None:
+        """The last heartbeat; None when there is no valid one. Raises StorageError."""
+        flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOFOLLOW
+        for attempt in range(_ATTEMPTS):
+            if attempt:
+                time.sleep(0.002)
+            try:
+                with reported_unless_missing(f"read {path}"), closing(os.open(path, flags)) as file:
+                    line = os.read(file, _SIZE + 1)
+            except FileNotFoundError:
+                return None
+            match = _LINE.fullmatch(line)
+            if match is None or int(match[3]) > MAX_TIME:
+                continue
+            if int(match[4], 16) == zlib.crc32(line[: match.start(4) - 1]):
+                return cls(match[1].decode(), int(match[2]), int(match[3]))
+        return None

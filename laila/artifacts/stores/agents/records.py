@@ -1,0 +1,155 @@
+"""Registrations, claims and results as JSON: the format of public MAIF programs, with additional keys.
+
+The times `registered_at` and `timestamp` are for people. They are from the writer's wall clock, and no decision depends
+on them.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass, field
+from datetime import UTC, datetime
+from typing import Any
+
+from laila.artifacts.canonical import check_keys, json_bytes
+from laila.errors import BadValue, LimitExceeded, UnsupportedType
+from laila.system.name_rules import check_name
+from laila.system.tables import build
+
+ACTIVE, GONE = "active", "gone"
+REGISTRATION, CLAIM, RESULT = "Agent Registration", "Claim", "Result"
+"""The beginnings of titles; the name follows after a colon."""
+MAX_CAPABILITIES, MAX_METADATA, MAX_RESULT = 256, 64 << 10, 16 << 20
+MAX_FORMER_KEYS = 64
+"""Maximum number of an agent's former keys whose results are still trusted."""
+
+
+@dataclass(frozen=True, slots=True)
+class Registration:
+    """The registration of one agent.
+
+    `expiry` is the number of seconds without a heartbeat after which it counts as dead. `at` is in milliseconds by the
+    volume's clock. `sequence` increases with each registration of the agent. It is 0 in registrations written by public
+    MAIF programs, which send no heartbeats.
+    """
+
+    agent_id: str
+    registered_at: str
+    status: str = ACTIVE
+    capabilities: tuple[str, ...] = ()
+    metadata: Mapping[str, Any] = field(default_factory=dict)
+    expiry: float = 0.0
+    at: int = 0
+    sequence: int = 0
+    instance: str = ""
+    node: str = ""
+    host: str = ""
+    pid: int = 0
+    former_keys: tuple[str, ...] = ()
+
+    def text(self) -> str:
+        return json.dumps(asdict(self), ensure_ascii=False)
+
+    @classmethod
+    def parse(cls, text: str) -> Registration:
+        """Parse a registration. Raises ValueError if the text is not one, or a field has a wrong type."""
+        fields = {"registered_at": "", "status": "", "capabilities": [], **_object(text)}
+        if type(fields["capabilities"]) is list:  # public MAIF programs may list values other than strings
+            fields["capabilities"] = [str(value) for value in fields["capabilities"]]
+        registration = build(cls, fields, "the text", others=True)
+        if registration.status not in (ACTIVE, GONE):
+            raise ValueError(f"its status is {registration.status!r}")
+        if not all(
+            0 <= number < math.inf for number in (registration.expiry, registration.at, registration.sequence)
+        ):
+            raise ValueError("a number is negative or infinite")
+        return registration
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The result that an agent published for a task."""
+
+    task_id: str
+    agent_id: str
+    result: dict[str, Any]
+    timestamp: str
+
+    def text(self) -> str:
+        return json.dumps(asdict(self), ensure_ascii=False)
+
+    @classmethod
+    def parse(cls, text: str) -> Result:
+        """Parse a result. Raises ValueError."""
+        return build(cls, _object(text), "the text", others=True)
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """An agent's claim of a task, or its release. `instance` identifies the agent's run, as in its registration."""
+
+    task_id: str
+    agent_id: str
+    instance: str
+    released: bool = False
+
+    def text(self) -> str:
+        return json.dumps(asdict(self), ensure_ascii=False)
+
+    @classmethod
+    def parse(cls, text: str) -> Claim:
+        """Parse a claim. Raises ValueError."""
+        claim = build(cls, _object(text), "the text", others=True)
+        check_name("agent", claim.agent_id)
+        return claim
+
+
+def _object(text: str) -> dict[str, Any]:
+    try:
+        value = json.loads(text)
+    except RecursionError as error:
+        raise ValueError("it is nested too deeply") from error
+    if type(value) is not dict:
+        raise ValueError("it is not a JSON object")
+    return value
+
+
+def check_capabilities(capabilities: Iterable[str]) -> tuple[str, ...]:
+    """The capabilities, sorted and without duplicates. Raises BadName, BadValue, LimitExceeded."""
+    if isinstance(capabilities, str | bytes):
+        raise BadValue("capabilities must be a list of names; wrap a single name in a list")
+    names = tuple(sorted({check_name("capability", name) for name in capabilities}))
+    if len(names) > MAX_CAPABILITIES:
+        raise _limit_error("an agent's capabilities", "max_capabilities", MAX_CAPABILITIES, len(names))
+    return names
+
+
+def as_json(what: str, value: Mapping[str, Any], limit: str, maximum: int) -> dict[str, Any]:
+    """Return the value after a JSON round trip: tuples become lists, and keys become strings.
+
+    Raises UnsupportedType, BadValue, LimitExceeded.
+    """
+    if not isinstance(value, Mapping):
+        raise UnsupportedType(f"{what} must be a mapping with string keys, not {type(value).__name__}")
+    data = json_bytes(what, dict(value), ensure_ascii=False)
+    if len(data) > maximum:
+        raise _limit_error(f"{what}, {len(data)} bytes as JSON,", limit, maximum, len(data))
+    check_keys(data)
+    decoded: dict[str, Any] = json.loads(data)
+    return decoded
+
+
+def _limit_error(what: str, limit: str, maximum: int, got: int) -> LimitExceeded:
+    return LimitExceeded(
+        f"{what} must not exceed {maximum}; store the rest in an artifact and refer to it by name",
+        limit=limit,
+        allowed=maximum,
+        got=got,
+    )
+
+
+def iso(seconds: float) -> str:
+    """Seconds since the epoch as an ISO 8601 string in UTC."""
+    return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="microseconds")

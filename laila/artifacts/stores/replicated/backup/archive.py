@@ -1,0 +1,248 @@
+"""The file format of a backup. It is written front to back, so it can go to a pipe.
+
+    "laila backup 1\\n"
+    for each name:   size of the name u16, size of the version u64, its digest 32s, the name, the version
+    at the end:      0 u16, size of the summary u64, 32 zero bytes, the summary, its signature 64s
+
+Numbers are little endian. The version of an artifact is its file, and its digest is the one in the footer. An entry is
+named `entry:KEY`, or `entry:#sha256=HASH` if its key is long. Its digest is the SHA-256 of its version, which is:
+
+    "LAILAENT", its revision u64, a time f64, 0 u8, the size of the name u16 and of a field to skip u16, the name, that
+    field, zeros up to a multiple of 64, and the record with its key (pools/record_format.py)
+
+Other names that begin with `entry:#` are skipped. The summary is JSON with the SHA-256 of everything before it, so its
+one signature covers the entries and the list of names too. The signed message begins with the first line, so that
+nothing else that a trusted key has signed, such as an artifact, can pass for a summary.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import struct
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict, dataclass, field, fields
+from typing import IO
+
+from laila.artifacts import Artifact, Signer, TrustSet
+from laila.artifacts.signing import verify_signature
+from laila.artifacts.stores.replicated import rows
+from laila.artifacts.trust import raw_key
+from laila.codec import Buffer, Encoded
+from laila.errors import BadValue, Corrupt, UntrustedSigner
+from laila.pools.backends import record_format
+
+OnProgress = Callable[[int, int | None, int], None]
+"""Called with the number of finished names, their total if it is known, and the bytes so far."""
+
+_MAGIC = b"laila backup "
+_FIRST_LINE = _MAGIC + b"1\n"
+_HEADER = struct.Struct("<HQ32s")
+_ENTRY_HEADER = struct.Struct("<8sQd?HH")
+_ENTRY, _RESERVED, _HASHED = "entry:", "entry:#", "entry:#sha256="
+_MAX_PLAIN_KEY = 500
+_ALIGNMENT = 64
+_PIECE = 2 << 20
+_MAX_SUMMARY_SIZE = 64 << 20
+_SIGNATURE_SIZE = 64
+
+
+def no_progress(done: int, total: int | None, size: int) -> None:
+    """The default `OnProgress`."""
+
+
+@dataclass(slots=True)
+class BackupSummary:
+    """The signed description of a backup."""
+
+    store: str
+    signer: str
+    """The public key that signed the backup, in hex."""
+    revision: int = 0
+    started: float = field(default_factory=time.time)
+    artifacts: int = 0
+    entries: int = 0
+    """The records of the pool, including its indexes."""
+    bytes: int = 0
+    writers: list[list[str]] = field(default_factory=list)
+    """The key and the certificate, in hex, of everyone who signed an artifact. All were trusted at the time."""
+    sha256: str = ""
+    certificate: str = ""
+    """The certificate of `signer` in hex, if it has one."""
+
+
+class BackupWriter:
+    """Writes one backup through `write`."""
+
+    def __init__(self, write: Callable[[Buffer], object], store: str, revision: int, signer: Signer) -> None:
+        self._write, self._signer = write, signer
+        self._hash = hashlib.sha256()
+        self._writers = set[tuple[str, str]]()
+        self.summary = BackupSummary(store, signer.public_key.hex(), revision)
+        self._append(_FIRST_LINE)
+
+    def add_artifact(self, name: str, artifact: Artifact, data: Buffer) -> None:
+        """Append a verified artifact, whose file is `data`."""
+        version = rows.VersionSummary.of(artifact)
+        self._add(name.encode(), bytes.fromhex(version.digest), [data])
+        self._writers.add((version.signer, (version.certificate or b"").hex()))
+        self.summary.artifacts += 1
+
+    def add_entry(self, key: bytes, record: Encoded, revision: int) -> None:
+        name = _ENTRY.encode() + key
+        if len(key) > _MAX_PLAIN_KEY or name.startswith(_RESERVED.encode()):
+            name = (_HASHED + hashlib.sha256(key).hexdigest()).encode()
+        header = _ENTRY_HEADER.pack(b"LAILAENT", revision, self.summary.started, False, len(name), 0) + name
+        pieces = [header + bytes(-len(header) % _ALIGNMENT), *record_format.pack(key, record)]
+        digest = hashlib.sha256()
+        for piece in pieces:
+            digest.update(piece)
+        self._add(name, digest.digest(), pieces)
+        self.summary.entries += 1
+
+    def finish(self) -> BackupSummary:
+        """Append the summary. Without it, every reader refuses the backup."""
+        self.summary.writers = sorted(map(list, self._writers))
+        self.summary.sha256 = self._hash.hexdigest()
+        self.summary.certificate = (self._signer.certificate or b"").hex()
+        data = json.dumps(asdict(self.summary)).encode()
+        self._write(_HEADER.pack(0, len(data), b"") + data + self._signer.sign(_FIRST_LINE + data))
+        return self.summary
+
+    def _add(self, name: bytes, digest: bytes, pieces: Sequence[Buffer]) -> None:
+        views = [memoryview(piece).cast("B") for piece in pieces]
+        size = sum(map(len, views))
+        self._append(_HEADER.pack(len(name), size, digest) + name)
+        for view in views:
+            for at in range(0, len(view), _PIECE):
+                self._append(view[at : at + _PIECE])
+        self.summary.bytes += size
+
+    def _append(self, data: Buffer) -> None:
+        self._hash.update(data)
+        self._write(data)
+
+
+class VerifiedBackup:
+    """A backup in a file. The constructor reads and verifies all of it; `location` is for messages.
+
+    Raises:
+        Corrupt: The file is not a backup, or is truncated or altered.
+        UntrustedSigner: It is intact, but `trust` does not include its signer.
+    """
+
+    def __init__(
+        self, file: IO[bytes], location: str, trust: TrustSet, progress: OnProgress = no_progress
+    ) -> None:
+        self._file, self._location = file, location
+        self._bytes_read = 0
+        self._versions: list[tuple[str, int, int, bytes]] = []
+        """The name, offset, size and SHA-256 of each version."""
+        self.artifact_digests: dict[str, bytes] = {}
+        self._check_format()
+        hash = hashlib.sha256(_FIRST_LINE)
+        while True:
+            header = self._read(_HEADER.size)
+            name_size, size, digest = _HEADER.unpack(header)
+            if not name_size:
+                break
+            encoded = self._read(name_size)
+            hash.update(header + encoded)
+            name, offset, own_hash = (
+                encoded.decode(errors="replace"),
+                len(_FIRST_LINE) + self._bytes_read,
+                hashlib.sha256(),
+            )
+            for _, piece in self._pieces(size):
+                hash.update(piece)
+                own_hash.update(piece)
+            self._versions.append((name, offset, size, own_hash.digest()))
+            if not name.startswith(_ENTRY):
+                self.artifact_digests[name] = digest
+            progress(len(self._versions), None, self._bytes_read)
+        if any(digest) or size > _MAX_SUMMARY_SIZE:
+            raise self._damaged("its summary is missing")
+        self.summary = self._read_summary(size, hash.hexdigest(), trust)
+
+    def artifacts(self) -> Iterator[tuple[str, memoryview]]:
+        """Read a seekable file again, and yield the name and the file of each artifact. Raises Corrupt."""
+        for version in self._versions:
+            if version[0] in self.artifact_digests:
+                yield version[0], self._read_again(*version)
+
+    def entries(self, wanted: Callable[[str], bool]) -> Iterator[tuple[str, Encoded]]:
+        """Like `artifacts`, for the key and the record of each entry whose key is wanted."""
+        for version in self._versions:
+            name = version[0]
+            plain = name.startswith(_ENTRY) and not name.startswith(_RESERVED)
+            if name.startswith(_HASHED) or (plain and wanted(name.removeprefix(_ENTRY))):
+                data = self._read_again(*version)
+                size = _ENTRY_HEADER.size + sum(_ENTRY_HEADER.unpack_from(data)[4:])
+                payload = data[size + -size % _ALIGNMENT :]
+                key = name.removeprefix(_ENTRY).encode() if plain else record_format.packed_key(payload, name)
+                if plain or wanted(key.decode()):
+                    yield key.decode(), record_format.unpack(payload, key, name)
+
+    def _read_again(self, name: str, offset: int, size: int, sha256: bytes) -> memoryview:
+        self._file.seek(offset)
+        data = rows.allocate(size)
+        for at, piece in self._pieces(size):
+            data[at : at + len(piece)] = piece
+        if hashlib.sha256(data).digest() != sha256:
+            raise self._damaged(f"{name!r} has changed since the file was verified")
+        return data
+
+    def _check_format(self) -> None:
+        line = self._file.read(len(_FIRST_LINE))
+        if _FIRST_LINE.startswith(line):  # a truncated one fails at the next read
+            return
+        if line.startswith(_MAGIC):
+            raise Corrupt(
+                f"{self._location} has an unknown format: a newer version of laila wrote it, or a terminal altered "
+                "it; upgrade laila, or use another backup"
+            )
+        raise Corrupt(f"{self._location} is not a backup; name a file that `laila replicas backup` wrote")
+
+    def _read_summary(self, size: int, sha256: str, trust: TrustSet) -> BackupSummary:
+        data, signature = self._read(size), self._read(_SIGNATURE_SIZE)
+        try:
+            stated = json.loads(data)
+            summary = BackupSummary(
+                **{field.name: stated[field.name] for field in fields(BackupSummary) if field.name in stated}
+            )
+            key, certificate = raw_key(summary.signer), bytes.fromhex(summary.certificate)
+        except (BadValue, ValueError, TypeError, RecursionError) as error:
+            raise self._damaged("its summary cannot be read") from error
+        if not verify_signature(key, signature, _FIRST_LINE + data):
+            raise self._damaged("its summary is not validly signed")
+        if summary.sha256 != sha256 or self._file.read(1):
+            raise self._damaged("its content does not match its signature")
+        if len(certificate) not in (0, _SIGNATURE_SIZE):
+            raise self._damaged("its signer's certificate is invalid")
+        if trust.trusts(key, certificate or None) is None:
+            signer = key.hex()
+            raise UntrustedSigner(
+                f"{self._location} was not signed under the current secret. Pass --trust {signer}, if `laila replicas "
+                "backup` printed this signer. Otherwise confirm it first, on the machine that has the old secret, with "
+                "`laila replicas restore BACKUP --verify-only --also-accept OLD_SECRET_FILE`",
+                path=self._location,
+                signer=signer,
+            )
+        return summary
+
+    def _pieces(self, size: int) -> Iterator[tuple[int, bytes]]:
+        for at in range(0, size, _PIECE):
+            yield at, self._read(min(_PIECE, size - at))
+
+    def _read(self, size: int) -> bytes:
+        data = self._file.read(size)
+        self._bytes_read += len(data)
+        if len(data) < size:
+            raise self._damaged("it ends before its signature")
+        return data
+
+    def _damaged(self, reason: str) -> Corrupt:
+        return Corrupt(
+            f"{self._location} is truncated or altered: {reason}; copy it again, or use another backup"
+        )

@@ -1,0 +1,492 @@
+"""The replicated store: signed artifacts, stored by name on several replicas.
+
+`save`, `load` and `verify_replicas` have the interface of the program in tests/seeds/replication.py.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from functools import partial, wraps
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from weakref import WeakKeyDictionary
+
+from laila.artifacts import Artifact, Signer, TrustSet, Version, create_maif, default_identity
+from laila.artifacts.artifact import require_artifact
+from laila.artifacts.signing import agent_id_of
+from laila.artifacts.stores.replicated import rows
+from laila.artifacts.stores.replicated.lease import Lease, await_free
+from laila.artifacts.stores.replicated.rows import VersionSummary, key_of
+from laila.errors import (
+    AlreadyPublished,
+    ArtifactError,
+    ArtifactNotFound,
+    BadValue,
+    LailaError,
+    OutcomeUnknown,
+    QuorumLost,
+    UntrustedSigner,
+)
+from laila.locks.callers import in_thread
+from laila.pools.subscriptions import Subscriptions
+from laila.replication.addresses import Location, address_of, is_node
+from laila.replication.admin import Admin
+from laila.replication.client import Batch, Client, Value
+from laila.replication.commands import ABSENT, FILE, Row
+from laila.replication.opening import Connection
+from laila.system.closable import Closable
+from laila.system.keyring import Secret, cluster_keyring
+from laila.system.name_rules import check_name, refuse_case_clash
+
+if TYPE_CHECKING:
+    from laila.peering.policy import Policy
+    from laila.peering.transport.identity import Identity
+
+P = ParamSpec("P")
+T = TypeVar("T")
+log = logging.getLogger("laila.artifacts.stores.replicated")
+
+_EDIT, _TURN = b"l", b"t"
+"""Begin the keys of an artifact's leases: that of an edit, and that of a save which others have overtaken."""
+_ADOPTED = b"a"
+_origins = WeakKeyDictionary[Artifact, tuple[str, str]]()
+"""For artifacts that were loaded from a store or saved to it: the store's id, and the digest that they had there."""
+
+
+def _for_coroutines(method: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
+    """Return an async version of a method. It runs in its own thread and never blocks the event loop.
+
+    Cancellation ends only the wait. A save that has started continues, so the caller does not learn its outcome.
+    """
+
+    @wraps(method)
+    async def call(*values: P.args, **named: P.kwargs) -> T:
+        return await in_thread(partial(method, *values, **named))
+
+    return call
+
+
+class ReplicatedStore(Closable):
+    """Stores signed artifacts by name on several replicas, and keeps working while a minority of them is down.
+
+    While a majority of the replicas answers, `load` returns the version that the last `save` acknowledged, in every
+    process. A replica that was offline, lost its disk or was damaged is brought up to date. The store is thread-safe,
+    and a forked child opens its own connections on first use.
+
+    Example:
+        Save an artifact to three directories, and load it again::
+
+            from laila import ReplicatedStore
+            from laila.maif import create_maif
+
+            with ReplicatedStore(["data/primary", "data/backup1", "data/backup2"]) as store:
+                artifact = create_maif("planner")
+                artifact.add_text("Ship on Friday")
+                store.save("plan", artifact)
+                assert store.load("plan").sequence == 1
+
+    Args:
+        replicas: Directories, or addresses like `laila://node1:7400/store`. If all are blank, they become the members
+            of a new store, which adopts the trusted `.maif` files in the directories. Otherwise one member is enough to
+            find the others.
+        identity: The identity that signs saved versions. Defaults to that of this node or user.
+        trust: The signers whose versions are accepted. Defaults to `identity` and the cluster's writers.
+        secret: The cluster's secret, or a credential. It authenticates connections to nodes, and makes the processes
+            that share it trust each other's signatures. Defaults to the content of `LAILA_SECRET_FILE`.
+        policy: The policy whose links are used. Defaults to the active one.
+        timeout: The seconds without progress after which a call fails. The default is 30.
+
+    Raises:
+        BadConfig: An argument is invalid, or the list mixes directories and nodes.
+        QuorumLost: Too few replicas answer to find or create the store. Every method can raise this.
+        MixedReplicas: A listed replica belongs to another store, or is a copy of a member.
+    """
+
+    def __init__(
+        self,
+        replicas: Sequence[Location] | Client,
+        *,
+        identity: Identity | None = None,
+        trust: TrustSet | None = None,
+        secret: Secret | None = None,
+        policy: Policy | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        identity, secret = identity or default_identity(), cluster_keyring(secret)
+        self._signer = Signer.of(identity, secret)
+        self._client = Connection(replicas, secret, policy, timeout)
+        trust = trust or TrustSet.default(identity, secret)
+        self._trust = trust.with_certificate_source(lambda: rows.certificates(self._client()))
+        self._subscriptions = Subscriptions()
+        listed = () if isinstance(replicas, Client) else replicas
+        self._labels = {address_of(location): os.fspath(location) for location in listed}
+        try:
+            self._adopt_files([Path(address) for address in self._labels if not is_node(address)])
+        except BaseException:
+            self.close()
+            raise
+
+    @property
+    def admin(self) -> Admin:
+        """The status of the replicas, and changes of their membership."""
+        return Admin(self._client())
+
+    def save(self, name: str, artifact: Artifact) -> Version:
+        """Save an artifact as the next version of `name`, durably on a majority.
+
+        Saving a loaded artifact is a compare-and-swap: it succeeds only if the loaded version is still the current one,
+        so of two overlapping saves one raises `AlreadyPublished`. Load it again and repeat the addition, or use `edit`.
+        A new artifact replaces whatever version is current.
+
+        Args:
+            name: The name of the artifact in the store.
+            artifact: A new artifact, or one that was loaded under this name.
+
+        Returns:
+            The version that was saved.
+
+        Raises:
+            QuorumLost: No majority answered. Save the same artifact again when it is back; it is stored only once.
+            AlreadyPublished: A newer version was saved after the artifact was loaded. Nothing was saved.
+            BadName: The name is invalid.
+            BadValue: `artifact` is not an artifact, or is a version of another name.
+            UntrustedSigner: The store's trust set does not include its own identity.
+            ArtifactCorrupt: The artifact is damaged.
+            StorageError: The replicas are full, or the temporary file of a large artifact cannot be written.
+        """
+        return self._save(check_name("artifact", name), artifact, if_absent=False)
+
+    @contextlib.contextmanager
+    def edit(self, name: str, *, create: bool = False) -> Iterator[Artifact]:
+        """Lock an artifact against other edits, yield its latest version, and save your additions when the block ends.
+
+        Nothing is saved if the block raises or adds nothing. The lock of a dead process expires after ten seconds.
+        `save` and `forget` do not wait for the lock.
+
+        Example:
+            Add to an artifact that other processes add to as well::
+
+                with store.edit("notes", create=True) as notes:
+                    notes.add_text("Ship on Friday")
+
+        Args:
+            name: The name of the artifact in the store.
+            create: If true, start with an empty artifact instead of raising `ArtifactNotFound`.
+
+        Raises:
+            LockTimeout: One other edit held the lock for the store's whole `timeout`.
+            AlreadyPublished: Another version was saved during the block, by `save` or by an edit that took the lock
+                over. Nothing was saved. The other errors are those of `load` and `save`.
+        """
+        with Lease(self._client(), _EDIT + check_name("artifact", name).encode()):
+            try:
+                artifact, new = self.load(name), False
+            except ArtifactNotFound:
+                if not create:
+                    raise
+                artifact, new = create_maif(agent_id_of(name)), True
+            before = artifact.root
+            yield artifact
+            if artifact.changed or artifact.root != before:
+                self._save(name, artifact, if_absent=new)
+
+    def load(self, name: str) -> Artifact:
+        """Return the newest version of an artifact, verified.
+
+        Args:
+            name: The name of the artifact in the store.
+
+        Raises:
+            ArtifactNotFound: The name was never saved, or was forgotten. This is a `FileNotFoundError`.
+            UntrustedSigner: The store's trust set does not include the version's signer.
+            RolledBack: This process has already seen a later state of the store.
+            BadName: The name is invalid.
+        """
+        (row,) = self._client().get([key_of(check_name("artifact", name))], allocate=rows.allocate)
+        if row is None:
+            raise ArtifactNotFound(f"Artifact {name} not found in any replica")
+        return self._artifact_in(row)
+
+    def verify_replicas(self, name: str) -> dict[str, dict[str, Any]]:
+        """Have each replica read and verify every byte of an artifact. `admin.scrub` repairs what this finds.
+
+        Args:
+            name: The name of the artifact in the store.
+
+        Returns:
+            A result for each replica, keyed as the replica was listed. It has the keys `exists`, `valid` (complete,
+            with a trusted signature), `version`, `digest` (SHA-256 in hex), `lag` (the number of versions behind the
+            newest, or None if unknown) and `error` (empty if the replica has the newest version). The failure of a
+            replica is reported there instead of being raised.
+        """
+        answers = self.admin.check(key_of(check_name("artifact", name)))
+        stored = [
+            answer[0] for answer in answers.values() if not isinstance(answer, LailaError) and answer[0]
+        ]
+        newest = max(stored, key=lambda row: row.revision, default=None)
+        label = self._client().transport.listed_as
+        return {
+            self._labels.get(label(address), address): self._verdict(answer, newest)
+            for address, answer in answers.items()
+        }
+
+    def forget(self, name: str, *, missing_ok: bool = False) -> None:
+        """Delete an artifact. It does not reappear when a replica that is offline now comes back.
+
+        Args:
+            name: The name of the artifact in the store.
+            missing_ok: Do nothing if the artifact does not exist.
+
+        Raises:
+            ArtifactNotFound: The artifact does not exist, and `missing_ok` is false.
+        """
+        batch = Batch()
+        batch.delete(key_of(check_name("artifact", name)))
+        result = self._client().commit(batch, frees_space=True)
+        if not (missing_ok or (result and result.deleted)):
+            raise ArtifactNotFound(f"Artifact {name} not found in any replica, so it cannot be forgotten")
+
+    def names(self) -> list[str]:
+        """Return the names of all artifacts, sorted."""
+        return sorted(self._client().scan(FILE, lambda row: rows.name_of(row.key)))
+
+    def exists(self, name: str) -> bool:
+        """Return whether `load` would find an artifact. Raises BadName."""
+        return self._client().get([key_of(check_name("artifact", name))], values=False) != [None]
+
+    def version(self, name: str) -> Version | None:
+        """Return the newest version's number, root and time; None if it has no lineage. Raises like `load`."""
+        return self.load(name).version
+
+    def history(self, name: str) -> tuple[Version, ...]:
+        """Return the versions in the lineage of the newest one, oldest first. Raises like `load`."""
+        return self.load(name).history
+
+    def watch(self, name: str, *, timeout: float | None = None) -> Iterator[Artifact]:
+        """Yield the current version of an artifact, and then every later one, in order.
+
+        The iterator keeps waiting while there is no version or no quorum. It raises HistoryCompacted if it falls so far
+        behind that a version is no longer kept.
+
+        Args:
+            name: The name of the artifact in the store.
+            timeout: Stop after this many seconds without a new version. By default the iterator never stops.
+        """
+        self._client()
+        return self._watch(key_of(check_name("artifact", name)), math.inf if timeout is None else timeout)
+
+    async def watch_async(self, name: str, *, timeout: float | None = None) -> AsyncIterator[Artifact]:
+        """Yield the current version and then every later one, like `watch`."""
+        watching = self.watch(name, timeout=timeout)
+        while (artifact := await in_thread(partial(next, watching, None))) is not None:
+            yield artifact
+
+    save_async = _for_coroutines(save)
+    load_async = _for_coroutines(load)
+    forget_async = _for_coroutines(forget)
+    exists_async = _for_coroutines(exists)
+    names_async = _for_coroutines(names)
+    history_async = _for_coroutines(history)
+    verify_replicas_async = _for_coroutines(verify_replicas)
+
+    def close(self) -> None:
+        """Release all resources. Idempotent. Loaded artifacts remain usable."""
+        self._client.close()
+        self._subscriptions.close()
+
+    def __repr__(self) -> str:
+        return f"<ReplicatedStore {self._client.store[:8]}…{' closed' * self._client.closed}>"
+
+    # -- saving --
+
+    def _save(self, name: str, artifact: Artifact, *, if_absent: bool) -> Version:
+        require_artifact("save", artifact)
+        self._require_savable(name, artifact)
+        client, before, turn = self._client(), artifact.snapshot(), _TURN + name.encode()
+        origin = _origins.get(artifact, ("", ""))
+        loaded = origin[1] if origin[0] == client.transport.store else ""
+        with contextlib.ExitStack() as stack:
+            has_turn = False
+            while True:
+                row, waiting = client.get([key_of(name), turn], values=False)
+                if waiting is not None and not has_turn:
+                    await_free(client, turn)
+                    continue
+                if row is None:
+                    self._refuse_case_clash(name)
+                if if_absent and row is not None:
+                    raise AlreadyPublished(f"another process has created {name!r} meanwhile: edit it again")
+                version = self._successor(name, before.snapshot(), row and VersionSummary.in_row(row), loaded)
+                if version is None or self._commit(name, version, row, artifact, before):
+                    break
+                if (
+                    before.version is None and not has_turn
+                ):  # or small saves could overtake a large one for ever
+                    has_turn = stack.enter_context(Lease(client, turn)) is None
+        _origins[artifact] = client.transport.store, artifact.digest
+        assert artifact.version is not None
+        return artifact.version
+
+    def _require_savable(self, name: str, artifact: Artifact) -> None:
+        version, key = artifact.version, self._signer.public_key
+        if version is not None and version.name != name:
+            raise BadValue(
+                f"this artifact is version {version.sequence} of {version.name!r}, and cannot be saved as {name!r}: "
+                "save a copy() of it"
+            )
+        if version is not None and version.tombstone:
+            raise BadValue(f"this is the tombstone of {name!r}; create a new artifact, or use forget()")
+        if self._trust.trusts(key, self._signer.certificate) is None:
+            raise UntrustedSigner(
+                f"this process signs with key {key.hex()[:16]}…, which is not in its own trust set, so it would not "
+                "trust its own versions: add the key to the trust set, or pass `identity`",
+                path=name,
+                signer=key.hex(),
+            )
+
+    def _refuse_case_clash(self, name: str) -> None:
+        for path in (Path(address, f"{name}.maif") for address in self._labels if not is_node(address)):
+            for other in self.names() if path.exists() else ():
+                refuse_case_clash(path, name, other)
+
+    def _successor(
+        self, name: str, artifact: Artifact, current: VersionSummary | None, loaded: str
+    ) -> Artifact | None:
+        """Name an artifact as the version after `current`, or return None if it has been saved already."""
+        version = artifact.version
+        changes = artifact.changed or artifact.signer != self._signer.public_key.hex()
+        if current is None:
+            overtaken = bool(loaded)
+        else:
+            overtaken = (
+                bool(version or loaded) and current.digest != loaded and not _descends_from(artifact, current)
+            )
+        if overtaken:
+            if current and not changes and loaded != artifact.digest and self._has_in_history(name, artifact):
+                return None  # an earlier save ended without an answer, but took effect
+            what = "it was forgotten" if current is None else f"version {current.sequence} was saved"
+            raise AlreadyPublished(
+                f"this artifact is version {artifact.sequence} of {name!r}, and {what} since: load it again and add to "
+                "that, or save a copy() of this one in its place"
+            )
+        if version is None:
+            sequence, parent = (0, "") if current is None else current[:2]
+            artifact.name_as(name, sequence=sequence + 1, parent=parent)
+        elif changes:
+            artifact.name_as(name, sequence=version.sequence + 1, parent=version.root, fence=version.fence)
+        elif current is not None and current.digest == artifact.digest:
+            return None
+        return artifact
+
+    def _has_in_history(self, name: str, artifact: Artifact) -> bool:
+        return any(artifact.root in (version.root, version.parent) for version in self.history(name))
+
+    def _commit(
+        self, name: str, version: Artifact, row: Row | None, artifact: Artifact, before: Artifact
+    ) -> bool:
+        """Replace `row` with a version. Unless that certainly fails, the caller's artifact becomes that version."""
+        batch = Batch()
+        batch.require(key_of(name), ABSENT if row is None else row.revision)
+        rows.put_artifact(batch, name, version, rows.signed(version, self._signer))
+        try:
+            committed = self._client().commit(batch) is not None
+        except (QuorumLost, OutcomeUnknown) as error:
+            if getattr(error, "executed", "maybe") != "no":
+                artifact.continue_from(version, before)
+            raise
+        if committed:
+            artifact.continue_from(version, before)
+        return committed
+
+    def _adopt_files(self, directories: list[Path]) -> None:
+        """Once for a store of directories: store the newest trusted version of each file that was there before."""
+        client = self._client()
+        if not directories or client.get([_ADOPTED], values=False) != [None]:
+            return
+        paths: dict[str, list[Path]] = {}
+        for path in (path for directory in directories for path in directory.glob("*.maif")):
+            paths.setdefault(path.stem, []).append(path)
+        for name in paths.keys() - set(self.names()):
+            if versions := list(filter(None, (self._adoptable(name, path) for path in paths[name]))):
+                batch = Batch()
+                rows.put_artifact(
+                    batch, name, *max(versions, key=lambda pair: pair[0].sequence), replace=False
+                )
+                client.commit(batch)
+        batch = Batch()
+        batch.put(_ADOPTED, Value([]))
+        client.commit(batch, frees_space=True)
+
+    def _adoptable(self, name: str, path: Path) -> tuple[Artifact, bytes] | None:
+        try:
+            data = path.read_bytes()
+            artifact = rows.verified(check_name("artifact", name), data, self._trust)
+        except (ArtifactError, BadValue, OSError) as error:
+            log.warning("%s stays as it is, and is not part of the store: %s", path, error)
+            return None
+        return None if artifact.version and artifact.version.tombstone else (artifact, data)
+
+    # -- reading --
+
+    def _artifact_in(self, row: Row) -> Artifact:
+        assert row.value is not None
+        artifact = rows.verified(rows.name_of(row.key), row.value, self._trust)
+        _origins[artifact] = self._client.store, artifact.digest
+        return artifact
+
+    def _verdict(self, answer: tuple[Row | None, str] | LailaError, newest: Row | None) -> dict[str, Any]:
+        verdict: dict[str, Any] = {
+            "exists": False,
+            "valid": False,
+            "version": None,
+            "digest": None,
+            "lag": None,
+        }
+        if isinstance(answer, LailaError):
+            return verdict | {"error": str(answer)}
+        row, error = answer
+        if row is None or newest is None:
+            return verdict | {"error": "it does not have the artifact"}
+        summary = VersionSummary.in_row(row)
+        if not error and self._trust.trusts(bytes.fromhex(summary.signer), summary.certificate) is None:
+            error = f"its signer is not trusted: {self._trust.advice(summary.certificate)}"
+        lag = max(0, VersionSummary.in_row(newest).sequence - summary.sequence)
+        verdict = {"exists": "missing" not in error, "valid": not error, "version": summary.sequence}
+        behind = "it has an earlier version" if row.revision < newest.revision else ""
+        return verdict | {"digest": summary.digest, "lag": lag, "error": error or behind}
+
+    def _watch(self, key: bytes, timeout: float) -> Iterator[Artifact]:
+        name, written, after = key.removeprefix(FILE).decode(), threading.Event(), None
+        deadline = time.monotonic() + timeout
+        self._subscriptions.add(name, written.set, lambda names: self._client().follow(FILE, names))
+        try:
+            while True:
+                written.clear()
+                change = None
+                with contextlib.suppress(QuorumLost):
+                    revision, change = self._client().next_change([key], after, rows.allocate)
+                    after = revision if change is None else change.revision
+                if change is not None and change.row is not None:
+                    yield self._artifact_in(change.row)
+                    deadline = time.monotonic() + timeout
+                elif change is None:
+                    if (left := deadline - time.monotonic()) <= 0:
+                        return
+                    written.wait(min(left, self._client().timeout))
+        finally:
+            self._subscriptions.remove(name, written.set)
+
+
+def _descends_from(artifact: Artifact, current: VersionSummary) -> bool:
+    """Return whether the current version is this artifact's own, in its history, or its predecessor."""
+    if (artifact.sequence, artifact.root) == (current.sequence, current.root):
+        return artifact.digest == current.digest
+    if current.sequence >= artifact.sequence:
+        return False
+    return any(current.root in (version.root, version.parent) for version in artifact.history)

@@ -1,0 +1,280 @@
+"""Verified private copies of shared artifacts.
+
+A copy is named after the SHA-256 in its version's footer, so a name has only one content and no copy goes stale. The
+current version is always read from the shared volume (its head: header, lineage and footer, a few small reads). A copy
+counts as unchanged by its fingerprint. It is hashed again when the fingerprint proves nothing: after a change, soon
+after a change, and in each new process.
+
+    artifacts/<digest>.maif    a verified copy, mode 0400
+    used/<digest>              an empty file; its mtime says when the copy was last used
+    new/…                      copies that are being written; locked while their creator is alive
+
+Rules
+- A copy gets its name by rename, when it has that hash, and each process that uses it verifies it under that name: the
+  bytes that were checked are the bytes that are served.
+- When the copies exceed `capacity` bytes, the least recently used are removed. Copies that this process has
+  open stay, and so do copies that another process has created and not yet read: they are locked until then.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import logging
+import os
+import threading
+import time
+import weakref
+from collections import Counter, OrderedDict
+from collections.abc import Callable
+from pathlib import Path
+
+from laila.artifacts import Artifact, Head, TrustSet, read_head
+from laila.artifacts.layout import FOOTER
+from laila.artifacts.stores.shared.store_directory import SETTLE_TIME, Fingerprint
+from laila.errors import ArtifactCorrupt, ArtifactError, StorageError
+from laila.system.files.durable_files import (
+    AtomicWrite,
+    remove_unlocked,
+    reported,
+    reported_unless_missing,
+    sweep,
+)
+from laila.system.forks import unlocked_in_child
+
+_CHUNK = 16 << 20
+
+
+def _copy(source: int, directory: Path, stack: contextlib.ExitStack) -> tuple[Path, str]:
+    """Copy an open file to a temporary one that `stack` removes. Return its path, and its hash without the footer."""
+    at, end, digest = 0, os.fstat(source).st_size - FOOTER, hashlib.sha256()
+    action = f"copy into the cache {directory.parent} (if it is short of space, choose another local_cache)"
+    with reported(action):
+        copy = stack.enter_context(AtomicWrite(directory, private=True))
+    while piece := os.pread(source, _CHUNK, at):
+        digest.update(memoryview(piece)[: max(0, end - at)])
+        at += len(piece)
+        with reported(action):
+            copy.write(piece)
+    return copy.path, digest.hexdigest()
+
+
+log = logging.getLogger("laila.artifacts.stores.shared")
+
+_MAX_FINGERPRINTS = 4096  # copies whose fingerprints are kept in memory
+_FILL_ATTEMPTS = 3  # attempts to copy a version when the copy is evicted before it is read
+_RECOUNT_INTERVAL = 256  # fills after which the directory is measured again: other processes fill it too
+_TOUCH_INTERVAL = 60.0  # seconds between two updates of a copy's last use
+_MIN_FILE_SIZE = 4096  # bytes that a small file takes
+_READ_UP_TO = 1 << 20  # larger copies are mapped: other users cannot truncate them here
+
+_SETTLE_THRESHOLD = 4 << 20  # bytes; hashing more takes longer than a step of the clock of file times
+
+
+class Cache:
+    """Copies in one private directory, of at most `capacity` bytes (plus those that are in use).
+
+    Safe to use from several threads and processes.
+    """
+
+    def __init__(self, directory: Path, capacity: int) -> None:
+        self.directory = directory
+        self.capacity = capacity
+        self.counts: Counter[str] = Counter()
+        """In this process: `hits` (served by fingerprint, without hashing), `checks` (verified in full), `fills`,
+        `damaged` (changed copies that were found and removed), `evicted`.
+        """
+        self._copies, self._used, self._new = (directory / part for part in ("artifacts", "used", "new"))
+        self._mutex = unlocked_in_child(threading.Lock())
+        self._verified: OrderedDict[str, tuple[Head, Fingerprint]] = OrderedDict()
+        self._in_use: weakref.WeakKeyDictionary[Artifact, str] = weakref.WeakKeyDictionary()
+        self._touched: dict[str, float] = {}
+        self._total = self._until_recount = 0
+        with reported_unless_missing(f"make the cache {directory}"):
+            for part in (self._copies, self._used, self._new):
+                part.mkdir(mode=0o700, exist_ok=True)
+
+    def get(self, head: Head, trust: TrustSet, *, rehash: bool = False) -> Artifact | None:
+        """Load this version from its copy, or return None if there is no valid copy. `rehash` forces a full check.
+
+        The caller must have verified the head, because the trusted keys may have changed since the copy was made.
+        Raises StorageError.
+        """
+        path = self._path(head.digest)
+        with self._mutex:
+            known = self._verified.get(head.digest)
+        try:
+            with reported_unless_missing(f"read the cached copy {path}"):
+                if known is not None and known[0] == head and not rehash:
+                    artifact = self._load_unchanged(path, known[1])
+                    if artifact is not None:
+                        return self._mark_used(head.digest, artifact, "hits")
+                artifact = self._load_verified(path, head, trust)
+                return None if artifact is None else self._mark_used(head.digest, artifact, "checks")
+        except FileNotFoundError:
+            return None
+        except ArtifactError as error:
+            self._discard(head.digest, str(error))
+            return None
+
+    def fill(self, source: Path, check_version: Callable[[Head], None], trust: TrustSet) -> Artifact:
+        """Copy `source` into the cache, verify the copy, and load it. `check_version` may reject the copied version.
+
+        Raises the errors of `check_version` and `Artifact.load`, OSError if `source` cannot be read, and StorageError
+        if the copy cannot be written or keeps being removed. A FileNotFoundError always refers to `source`, never to
+        the copy.
+        """
+        for _ in range(_FILL_ATTEMPTS):
+            artifact = self._fill(source, check_version, trust)
+            if artifact is not None:
+                return artifact
+        raise StorageError(
+            f"copies in {self.directory} vanish as fast as they are made: its disk is full, or another program clears "
+            "it; free space there, or use a dedicated local_cache"
+        )
+
+    def _fill(self, source: Path, check_version: Callable[[Head], None], trust: TrustSet) -> Artifact | None:
+        """One attempt of `fill`. None when another process evicted the copy before it could be read."""
+        # O_NONBLOCK: opening a named pipe that another user put there would block forever.
+        with (
+            os.fdopen(os.open(source, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK), "rb") as original,
+            contextlib.ExitStack() as stack,
+        ):
+            try:
+                copy, digest = _copy(original.fileno(), self._new, stack)
+            except StorageError as error:
+                if error.reason not in ("ENOSPC", "EDQUOT"):
+                    raise
+                stack.close()
+                self._evict(0)
+                copy, digest = _copy(original.fileno(), self._new, stack)
+            head = read_head(copy)
+            check_version(head)
+            if digest != head.digest:  # before the rename, which could replace a valid copy
+                Artifact.load(copy, trust=trust)
+                raise ArtifactCorrupt(
+                    f"{source} was changed while being copied; load it again", path=str(source)
+                )
+            path = self._path(head.digest)
+            try:
+                with reported_unless_missing(f"keep a copy in {self.directory}"):
+                    copy.chmod(0o400)
+                    copy.replace(path)
+                    if head.size >= _SETTLE_THRESHOLD:
+                        # A settled fingerprint saves the next call from hashing the copy again.
+                        time.sleep(min(Fingerprint.of(path.lstat()).unsettled, SETTLE_TIME) * 1.1)
+                # The lock keeps other processes from evicting it.
+                artifact = self._load_verified(path, head, trust)
+            except FileNotFoundError:
+                return None
+            except ArtifactError:
+                path.unlink(missing_ok=True)
+                raise
+        if artifact is None:  # the copy had this head, so it was changed since
+            raise StorageError(
+                f"another program is changing {path}; use a local_cache that no other program uses"
+            )
+        self._account_for(head)
+        return self._mark_used(head.digest, artifact, "fills")
+
+    # -- serving -----------------------------------------------------------------------------------------
+
+    def _load_unchanged(self, path: Path, known: Fingerprint) -> Artifact | None:
+        """The copy, if its fingerprint is unchanged both before and after it is opened; else None."""
+        if not known.matches(path.lstat()):
+            return None
+        artifact = Artifact.load(path, read_up_to=_READ_UP_TO)
+        return artifact if known.matches(path.lstat()) else None
+
+    def _load_verified(self, path: Path, head: Head, trust: TrustSet) -> Artifact | None:
+        """The copy, verified in full; None when it is valid, but its head differs from `head`.
+
+        Raises ArtifactError when its content does not match its name.
+        """
+        before = Fingerprint.of(path.lstat())
+        artifact = Artifact.load(path, trust=trust)
+        if artifact.digest != head.digest:
+            raise ArtifactCorrupt(f"{path} does not match the digest in its name", path=str(path))
+        if read_head(path) != head:
+            return None
+        if before.matches(path.lstat()):
+            with self._mutex:
+                self._verified[head.digest] = head, before
+                self._verified.move_to_end(head.digest)
+                if len(self._verified) > _MAX_FINGERPRINTS:
+                    self._verified.popitem(last=False)
+        return artifact
+
+    def _discard(self, digest: str, why: str) -> None:
+        path = self._path(digest)
+        log.warning("the cached copy %s was changed and will be fetched again: %s", path, why)
+        with self._mutex:
+            self._verified.pop(digest, None)
+            self.counts["damaged"] += 1
+        with reported_unless_missing(f"remove the damaged copy {path}"):
+            path.unlink(missing_ok=True)
+
+    def _mark_used(self, digest: str, artifact: Artifact, counter: str) -> Artifact:
+        now = time.monotonic()
+        with self._mutex:
+            self._in_use[artifact] = digest
+            self.counts[counter] += 1
+            touch = now - self._touched.get(digest, -_TOUCH_INTERVAL) >= _TOUCH_INTERVAL
+            if touch:
+                self._touched[digest] = now
+        if touch:
+            with contextlib.suppress(FileNotFoundError):  # the directory was removed
+                (self._used / digest).touch(mode=0o600)
+        return artifact
+
+    def _path(self, digest: str) -> Path:
+        return self._copies / f"{digest}.maif"
+
+    def _account_for(self, head: Head) -> None:
+        with self._mutex:
+            self._total += max(head.size, _MIN_FILE_SIZE)
+            self._until_recount -= 1
+            needs_eviction = self._total > self.capacity or self._until_recount < 0
+        if needs_eviction:
+            self._evict(self.capacity, keep=head.digest)
+
+    # -- making room -------------------------------------------------------------------------------------
+
+    def _evict(self, max_bytes: int, keep: str = "") -> None:
+        """Evict copies until at most `max_bytes` bytes are left, and remove unfinished copies of killed processes."""
+        with reported_unless_missing(f"make room in the cache {self.directory}"):
+            sweep(self._new, suffix="")
+            copies = sorted(self._list_copies())
+            total = sum(size for _, size, _ in copies)
+            with self._mutex:
+                in_use = {keep, *self._in_use.values()}
+            for _, size, digest in copies:
+                if total <= max_bytes:
+                    break
+                if digest in in_use:
+                    continue
+                try:
+                    if not remove_unlocked(self._path(digest), os.O_RDONLY):
+                        continue  # its creator has not read it yet
+                except OSError:  # it is gone, or a symbolic link
+                    self._path(digest).unlink(missing_ok=True)
+                (self._used / digest).unlink(missing_ok=True)
+                total -= size
+                with self._mutex:
+                    self._verified.pop(digest, None)
+                    self._touched.pop(digest, None)
+                    self.counts["evicted"] += 1
+        with self._mutex:
+            self._total, self._until_recount = total, _RECOUNT_INTERVAL
+
+    def _list_copies(self) -> list[tuple[float, int, str]]:
+        """(last use, bytes, digest) of every copy."""
+        copies = []
+        for path in self._copies.iterdir():
+            with contextlib.suppress(FileNotFoundError):  # evicted by another process meanwhile
+                status, digest = path.stat(), path.stem
+                used = status.st_mtime
+                with contextlib.suppress(FileNotFoundError):
+                    used = (self._used / digest).stat().st_mtime
+                copies.append((used, max(status.st_size, _MIN_FILE_SIZE), digest))
+        return copies

@@ -1,0 +1,328 @@
+"""Publishing a version: atomically, only by the lock's holder, and only on top of the version that it started from.
+
+Protocol, under the exclusive lock and its fencing token:
+
+1. revoke all earlier holders (staging.py), and read the current head: the base. A trusted key must have signed it, and
+   it must not be older than a version seen.
+2. the new version is base.sequence + 1, its parent is the base's Merkle root, and it carries the token.
+3. write it to a temporary file in the same directory, fsync (a crash up to here leaves the old version).
+4. check that the volume is mounted, the hold is valid, and no program without the lock has replaced the base.
+5. rename it through the staging directory, fsync of the directory.
+
+A holder that was overtaken fails at 4 or 5 with LockLost, and the current version stays. Tokens increase in each
+lineage: a holder whose token is not greater than the base's was overtaken, too. Removing an artifact leaves a signed
+version, so that the numbers continue when the name is used again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from laila.artifacts import Artifact, Head, Signer, TrustSet, create_maif, read_head
+from laila.artifacts.signing import agent_id_of
+from laila.artifacts.stores.shared.rollback_guard import HighWaterMark, RollbackGuard
+from laila.artifacts.stores.shared.store_directory import Fingerprint, StoreDirectory
+from laila.artifacts.stores.shared.store_locks import StoreLocks, WriterHold
+from laila.artifacts.stores.shared.version_reader import RESTORED, VersionReader, head_of
+from laila.errors import (
+    AlreadyPublished,
+    ArtifactError,
+    BadValue,
+    LailaError,
+    LockLost,
+    LockUnavailable,
+    RolledBack,
+    StorageError,
+)
+from laila.system.files.durable_files import (
+    make_directory,
+    reported_unless_missing,
+    share,
+    storage_error,
+    sync_directory,
+    sync_file,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class BaseVersion:
+    """The version that a new one follows.
+
+    `current` is the head of the current file, its fingerprint if the file is invalid, or None if there is no file.
+    """
+
+    current: Head | Fingerprint | None
+    sequence: int = 0
+    root: str = ""
+    fence: int = 0
+    next_fence: int = 0
+    """The fencing token of the next version: greater than `fence`, from `StoreLocks.claim`."""
+
+
+class Publisher:
+    """Publishes new versions, signed by `signer`. It reads the current version through `reader`."""
+
+    def __init__(
+        self,
+        directory: StoreDirectory,
+        locks: StoreLocks,
+        reader: VersionReader,
+        guard: RollbackGuard,
+        trust: TrustSet,
+        signer: Signer,
+    ) -> None:
+        self._directory = directory
+        self._locks = locks
+        self._reader = reader
+        self._guard = guard
+        self._trust = trust
+        self._signer = signer
+        self._prepared = False
+
+    def prepare(self) -> None:
+        """Before the first write, record the directory's format and remove the temporary files of dead writers."""
+        if self._prepared:
+            return
+        self._directory.require()
+        self._directory.format.write()
+        self._prepared = True
+        with contextlib.suppress(OSError, LockUnavailable):  # the write that follows reports the same error
+            for name, paths in self._directory.unfinished().items():
+                hold = self._locks.lock(name).try_acquire(purpose="sweeping")
+                if hold is not None:
+                    with hold:  # the lock was free, so these writers are dead or have been overtaken
+                        for path in paths:
+                            path.unlink(missing_ok=True)
+
+    @contextlib.contextmanager
+    def exclusive(
+        self, name: str, purpose: str, *, accept_invalid: bool = False
+    ) -> Iterator[tuple[WriterHold, BaseVersion]]:
+        """Hold the exclusive lock, and yield the hold and the base of the next version.
+
+        Raises ArtifactError if the current file is damaged or untrusted, unless `accept_invalid` is true. Also raises
+        StorageError and the lock's errors.
+        """
+        bases: list[BaseVersion] = []
+
+        def current_fence() -> int:
+            try:
+                bases.append(self._read_base(name))
+            except ArtifactError:
+                if not accept_invalid:
+                    raise
+                bases.append(self._base_without_file(name, self._read_current(name)))
+            return bases[-1].fence
+
+        hold = self._locks.claim(name, self._directory.artifact(name), purpose, current_fence)
+        assert hold is not None
+        with hold:
+            yield hold, replace(bases[-1], next_fence=hold.fence)
+
+    def _read_base(self, name: str) -> BaseVersion:
+        self._directory.require()
+        with (
+            contextlib.suppress(FileNotFoundError),
+            reported_unless_missing(f"read {self._directory.artifact(name)}"),
+        ):
+            path = self._directory.artifact(name)
+            head = self._directory.read_current(path, lambda: self._reader.head_once(name))
+            return BaseVersion(head, head.sequence, head.root, head.fence)
+        return self._base_without_file(name, None)
+
+    def load_base(self, name: str, base: BaseVersion) -> Artifact:
+        """Load and verify the base version. Raises like `exclusive`, or LockLost if it has been replaced since."""
+        with reported_unless_missing(f"read {self._directory.artifact(name)}"):
+            artifact = self._reader.load_once(name)
+        if artifact.root != base.root:
+            raise LockLost(
+                f"{name!r} was replaced while its lock was held: a process is writing without the lock"
+            )
+        return artifact
+
+    def publish(self, name: str, artifact: Artifact, base: BaseVersion, hold: WriterHold) -> None:
+        """Make `artifact` the version after `base`, durably.
+
+        Raises LockLost when another holder published in between, AlreadyPublished when the artifact was loaded before
+        `base` was published, BadValue when it is another artifact's version, StorageError. In those cases the old
+        version is kept.
+        """
+        hold.check()
+        self._save(name, artifact, self._base_for(name, artifact, base, hold), hold)
+
+    @contextlib.contextmanager
+    def publishing_in_place(self, name: str, base: BaseVersion, hold: WriterHold) -> Iterator[None]:
+        """Publish the file that the block leaves at the artifact's path as its next version, even if the block raises.
+
+        Raises ArtifactError if readers would reject the file, and the errors of `publish`.
+        """
+        path = self._directory.artifact(name)
+        before = _fingerprint(path)
+        try:
+            with hold.staging.guarding(path):
+                yield
+        except BaseException as error:
+            if _fingerprint(path) != before:
+                try:
+                    self._publish_in_place(name, base, hold)
+                except LailaError as publish_error:
+                    error.add_note(
+                        f"in addition, the file left at {path} is not a valid version: {publish_error}"
+                    )
+            raise
+        if _fingerprint(path) != before:
+            self._publish_in_place(name, base, hold)
+
+    def _publish_in_place(self, name: str, base: BaseVersion, hold: WriterHold) -> None:
+        path = self._directory.artifact(name)
+        current = self._read_current(name)
+        if current is None:
+            if base.current is not None:
+                self.write_tombstone(name, replace(base, current=None), hold)
+            return
+        with reported_unless_missing(f"read {path}"):
+            artifact = Artifact.load(path, trust=self._trust)
+        version = artifact.version
+        if version is not None and version.name == name and version.sequence > base.sequence:
+            _require_descent(artifact, base)
+            hold.check()
+            with reported_unless_missing(
+                f"make {path} durable"
+            ):  # another program may have written it without fsync
+                sync_file(path)
+                sync_directory(self._directory.root)
+            self._guard.record(name, HighWaterMark(version.sequence, version.root))
+            return
+        self.publish(name, artifact, replace(base, current=current), hold)
+
+    def write_tombstone(self, name: str, base: BaseVersion, hold: WriterHold) -> None:
+        """Remove the artifact, leaving a signed version that records the removal."""
+        tombstone = create_maif(agent_id_of(name))
+        tombstone.add_text(f"{name} was removed", title="Removed")
+        with reported_unless_missing(f"remove {self._directory.artifact(name)}"):
+            self._directory.make_tombstone_directory()
+            self._directory.revalidate(self._directory.removed(name))
+            self._save(name, tombstone, base, hold, tombstone=True)
+
+    def write_restore_record(self) -> None:
+        """Write the signed record that a backup was restored, and apply it. Raises StorageError."""
+        before, known = self._reader.restore_record(), self._guard.highest(RESTORED)
+        sequence = max(0 if before is None else before.sequence, 0 if known is None else known.sequence)
+        record = create_maif(RESTORED)
+        record.add_text("older versions were put back on purpose", title="Restored")
+        record.name_as(RESTORED, sequence=sequence + 1)
+        with reported_unless_missing(f"write {self._directory.restored}"):
+            make_directory(self._directory.restored.parent, below=self._directory.root)
+            record.save(self._directory.restored, key=self._signer)
+        self._reader.apply_restore_record()
+
+    # -- steps -------------------------------------------------------------------------------------------
+
+    def _save(
+        self, name: str, artifact: Artifact, base: BaseVersion, hold: WriterHold, *, tombstone: bool = False
+    ) -> None:
+        """Write the version after `base` and rename it, with the last check in between."""
+        artifact.name_as(name, sequence=base.sequence + 1, parent=base.root, fence=base.next_fence)
+        path = self._directory.removed(name) if tombstone else self._directory.artifact(name)
+        try:
+            with hold.staging.guarding(path):
+                saved = artifact.save(
+                    path, key=self._signer, before_publish=lambda: self._check_before_rename(name, base, hold)
+                )
+        except StorageError as error:
+            raise self._save_error(name, base, error) from error
+        share(path, path.parent)
+        if tombstone:
+            hold.staging.remove(self._directory.artifact(name))
+            sync_directory(self._directory.root)
+        self._guard.record(name, HighWaterMark(saved.sequence, saved.root))
+
+    def _save_error(self, name: str, base: BaseVersion, error: StorageError) -> StorageError:
+        """The error of a failed save, with advice, and a note if the new version is in place regardless."""
+        if not isinstance(error.__cause__, OSError):
+            return error
+        publish_error = storage_error(f"publish {self._directory.artifact(name)}", error.__cause__)
+        with contextlib.suppress(OSError, LailaError):  # if reading fails too, the first error says why
+            if self._read_current(name) != base.current:
+                risk = "the new version is already in place, but may not survive a power failure"
+                return StorageError(f"{publish_error}; {risk}", reason=publish_error.reason)
+        return publish_error
+
+    def _read_current(self, name: str) -> Head | Fingerprint | None:
+        path = self._directory.artifact(name)
+        try:
+            with reported_unless_missing(f"read {path}"):
+                return self._directory.read_current(path, lambda: read_head(path))
+        except FileNotFoundError:
+            return None
+        except ArtifactError:
+            return Fingerprint.of(path.lstat())
+
+    def _base_without_file(self, name: str, current: Head | Fingerprint | None) -> BaseVersion:
+        """The base when there is no valid current file: from the versions seen and the version that a removal left."""
+        floor = self._guard.highest(name)
+        known = BaseVersion(current) if floor is None else BaseVersion(current, floor.sequence, floor.root)
+        head = head_of(self._directory, self._directory.removed(name), self._trust)
+        if head is None or head.name != name or head.sequence <= known.sequence:
+            return known
+        return BaseVersion(current, head.sequence, head.root, head.fence)
+
+    def _base_for(self, name: str, artifact: Artifact, base: BaseVersion, hold: WriterHold) -> BaseVersion:
+        """The base, or the artifact's own version when the name is new here and the artifact is from another store."""
+        version = artifact.version
+        if version is None:
+            return base
+        if version.name != name:
+            raise BadValue(
+                f"this artifact is version {version.sequence} of {version.name!r}, and cannot be one of {name!r}: "
+                "add its content to a new artifact"
+            )
+        if base.current is None and version.sequence >= base.sequence:
+            fence = base.next_fence
+            if fence <= version.fence:  # another lock service issued that token
+                fence = self._locks.raise_offset(version.fence, hold.token)
+            return BaseVersion(None, version.sequence, version.root, version.fence, fence)
+        if (version.sequence, version.root) != (base.sequence, base.root):
+            raise AlreadyPublished(
+                f"this artifact was loaded at version {version.sequence} of {name!r}, which is now at version "
+                f"{base.sequence}: load it again and add to that, or use edit()"
+            )
+        return base
+
+    def _check_before_rename(self, name: str, base: BaseVersion, hold: WriterHold) -> None:
+        self._directory.require()
+        hold.check()
+        now = self._read_current(name)
+        if now == base.current:
+            return
+        what = "nothing" if now is None else "another file"
+        if isinstance(now, Head) and now.sequence:
+            what = f"version {now.sequence}"
+        raise LockLost(
+            f"{what} is at {self._directory.artifact(name)}, where version {base.sequence} was when this holder "
+            "started: another holder overtook it, or a process is writing without the lock; load it again and redo "
+            "the work"
+        )
+
+
+def _require_descent(artifact: Artifact, base: BaseVersion) -> None:
+    """Raise RolledBack when the artifact's own lineage does not contain the base or follow it directly."""
+    history = artifact.history
+    first = history[0]
+    known = any((version.sequence, version.root) == (base.sequence, base.root) for version in history)
+    follows = first.sequence == base.sequence + 1 and first.parent == base.root
+    if base.sequence and not (known or follows):
+        raise RolledBack(
+            f"the file put at {artifact.path} is version {artifact.sequence} of {first.name!r}, but does not follow "
+            f"version {base.sequence}, which was there: load that and add to it",
+            path=artifact.path or "",
+        )
+
+
+def _fingerprint(path: Path) -> Fingerprint | None:
+    with contextlib.suppress(FileNotFoundError), reported_unless_missing(f"stat {path}"):
+        return Fingerprint.of(path.lstat())
+    return None

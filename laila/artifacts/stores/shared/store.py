@@ -1,0 +1,324 @@
+"""Signed artifacts on a volume that several nodes share.
+
+The store has the interface of the public MAIF library's store (`locked_artifact`, `create`, `load`, `load_cached`) and
+a few more methods. It checks their arguments, and delegates to a `VersionReader` and a `Publisher`. Those two share the
+store's directory (store_directory.py), locks (store_locks.py) and rollback guard (rollback_guard.py).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from laila.artifacts import Artifact, Signer, TrustSet, Version, create_maif, default_identity
+from laila.artifacts.artifact import require_artifact
+from laila.artifacts.signing import agent_id_of
+from laila.artifacts.stores.shared.cache import Cache
+from laila.artifacts.stores.shared.certificate_file import CertificateFile
+from laila.artifacts.stores.shared.publisher import Publisher
+from laila.artifacts.stores.shared.rollback_guard import RollbackGuard
+from laila.artifacts.stores.shared.store_directory import SUFFIX, StoreDirectory, names_in
+from laila.artifacts.stores.shared.store_locks import StoreLocks
+from laila.artifacts.stores.shared.version_reader import VersionReader
+from laila.errors import AlreadyPublished, ArtifactNotFound, BadValue, Closed
+from laila.peering.limits import GIB
+from laila.system.closable import Closable
+from laila.system.files.durable_files import cache_home, private_directory, reported
+from laila.system.files.revalidation import SMB, await_current
+from laila.system.files.volume_verdict import check_volume
+from laila.system.keyring import Secret, cluster_keyring
+
+if TYPE_CHECKING:
+    from laila.locks import Holder, LockService
+    from laila.peering.transport.identity import Identity
+
+CACHE_BYTES = 4 * GIB
+
+
+class SharedArtifactStore(Closable):
+    """A directory of named, versioned artifacts that any number of threads, processes and nodes can share.
+
+    Writers exclude each other. A reader gets the latest version, complete, under its own name and signed by a trusted
+    key, or else an error. A writer that is killed leaves either the old version or the new one. These guarantees need
+    a volume on which locks work: run `laila volume check`. An unchecked network volume causes an UnprobedVolume
+    warning.
+
+    Example:
+        >>> import tempfile
+        >>> from laila.artifacts.stores.shared import SharedArtifactStore
+        >>> with SharedArtifactStore(tempfile.mkdtemp(), tempfile.mkdtemp()) as store:
+        ...     path = store.create("notes", "first")
+        ...     with store.edit("notes") as artifact:
+        ...         item_id = artifact.add_text("second")
+        ...     store.load("notes").texts
+        ['first', 'second']
+
+    Args:
+        shared_path: The shared directory. It is created if it is missing.
+        local_cache: A private directory for cached copies and for the record of versions seen. Each store uses its own
+            subdirectory. Defaults to a directory in LAILA_STATE_DIR, or else in the user's cache directory.
+        identity: The identity that signs new versions. Defaults to that of this node or user.
+        trust: The keys to trust. Defaults to `identity` and every node that has the cluster's secret.
+        secret: The cluster's secret. Defaults to the content of the file named by LAILA_SECRET_FILE.
+        locks: A lock service, or a URL for `laila.locks.connect`. Defaults to flock on the volume.
+        timeout: Seconds to wait for a lock, or None for no limit.
+        node: This node's name in messages about locks.
+        cache_bytes: The maximum total size of the cached copies, in bytes.
+
+    Raises:
+        UnsafeVolume: Nodes are known to read stale files on the volume, or its locks are known not to work and `locks`
+            was not given.
+        StorageError: A directory cannot be used.
+        BadConfig: The secret cannot be read, or the URL in `locks` is not valid.
+    """
+
+    def __init__(
+        self,
+        shared_path: str | os.PathLike[str],
+        local_cache: str | os.PathLike[str] | None = None,
+        *,
+        identity: Identity | None = None,
+        trust: TrustSet | None = None,
+        secret: Secret | None = None,
+        locks: LockService | str | None = None,
+        timeout: float | None = 30.0,
+        node: str = "",
+        cache_bytes: int = CACHE_BYTES,
+    ) -> None:
+        if not isinstance(cache_bytes, int) or cache_bytes < 0:
+            raise BadValue(f"cache_bytes must be a non-negative integer, not {cache_bytes!r}")
+        home = Path(local_cache).absolute() if local_cache is not None else cache_home()
+        self._directory = directory = StoreDirectory(shared_path, home)
+        self.shared_path = str(directory.root)
+        example = 'SharedArtifactStore(path, locks="redis://HOST")'
+        check_volume(directory.root, has_lock_service=locks is not None, example=example)
+        private = private_directory(home, directory.cache_name)
+        self.local_cache = str(private)
+        self._cache = Cache(private, cache_bytes)
+        self._guard = RollbackGuard(private_directory(private, "seen"))
+        identity = identity or default_identity()
+        secret = cluster_keyring(secret)
+        trust = trust or TrustSet.default(identity, secret)
+        trust = trust.with_certificate_source(CertificateFile(directory.root).read)
+        self._locks = StoreLocks(directory, locks, timeout=timeout, node=node)
+        self._reader = VersionReader(directory, self._locks, self._cache, self._guard, trust)
+        self._reader.apply_restore_record()
+        signer = Signer.of(identity, secret)
+        self._publisher = Publisher(directory, self._locks, self._reader, self._guard, trust, signer)
+        self._closed = False
+
+    # -- the interface of the public MAIF library --------------------------------------------------------
+
+    @contextlib.contextmanager
+    def locked_artifact(self, name: str, mode: str = "r") -> Iterator[str]:
+        """Lock an artifact, and yield the path of its file.
+
+        A file written in a "w" block becomes the next version when the block ends, even if it ends with an exception,
+        because the path is the real one. Use `edit` for an all-or-nothing change. If the lock was lost, `Artifact.save`
+        to that path raises LockLost and changes nothing. Nothing can stop a write to it by other means.
+
+        Args:
+            name: The artifact's name.
+            mode: "w" for an exclusive lock, or "r" for one shared with other readers. On a read-only volume "r" takes
+                no lock, which is safe because an open file never changes its version.
+
+        Raises:
+            LockTimeout: The lock was not free in time. The message names the holder.
+            LockReentered: This thread already holds the lock.
+            LockLost: The lock was lost before the version was published.
+            ArtifactError: The block left a file that readers would reject.
+            BadName: `name` is not a valid name.
+        """
+        path = self._path(name)
+        if mode == "r":
+            if self._directory.mount.fstype in SMB:
+                self._reader.exists(name)  # puts back a file that a dead writer has displaced
+            with self._locks.shared(name, "reading"):
+                self._directory.revalidate(path)
+                with reported(f"read {path}"):
+                    await_current(path, self._directory.mount.fstype)
+                yield str(path)
+        elif mode == "w":
+            self._publisher.prepare()
+            with (
+                self._publisher.exclusive(name, "writing", accept_invalid=True) as (hold, base),
+                self._publisher.publishing_in_place(name, base, hold),
+            ):
+                yield str(path)
+        else:
+            raise BadValue(f"the mode of a locked artifact must be 'r' or 'w', not {mode!r}")
+
+    def create(self, name: str, content: str, *, title: str | None = None, exclusive: bool = False) -> str:
+        """Publish an artifact that contains one text item, and return its path.
+
+        Args:
+            name: The artifact's name. If it already exists, the new artifact replaces it as its next version.
+            content: The text.
+            title: The title of the text.
+            exclusive: If True, fail instead of replacing an existing artifact.
+
+        Raises:
+            AlreadyPublished: `exclusive` is true and the name exists.
+            LockTimeout: The lock was not free in time.
+            LockLost: The lock was lost before the version was published.
+            ArtifactError: The current version is damaged or untrusted.
+            StorageError: The file could not be written. The old version is unchanged.
+            BadName: `name` is not a valid name.
+        """
+        self._path(name)
+        artifact = create_maif(agent_id_of(name))
+        artifact.add_text(content, title=title)
+        return self.put(name, artifact, exclusive=exclusive)
+
+    def load(self, name: str) -> Artifact:
+        """Return the latest version of an artifact, fully verified.
+
+        Raises:
+            ArtifactNotFound: There is no artifact with this name.
+            ArtifactError: The file is damaged (ArtifactCorrupt), signed by an untrusted key (UntrustedSigner), or
+                older than a version seen before (RolledBack).
+            StorageError: The volume cannot be read.
+            BadName: `name` is not a valid name.
+        """
+        self._path(name)
+        return self._reader.load(name)
+
+    def load_cached(self, name: str) -> Artifact:
+        """Like `load`, but use the verified copy in the local cache if there is one.
+
+        The result is never stale, because the number of the latest version is always read from the volume.
+        """
+        self._path(name)
+        return self._reader.load_cached(name)
+
+    # -- other methods -----------------------------------------------------------------------------------
+
+    def put(self, name: str, artifact: Artifact, *, exclusive: bool = False) -> str:
+        """Publish `artifact` as the next version of `name`, and return its path. Otherwise like `create`.
+
+        Raises:
+            AlreadyPublished: The artifact was loaded from a version that is no longer the latest.
+            BadValue: It is a version of another name, or not an artifact at all.
+        """
+        path = self._path(name)
+        require_artifact("put", artifact)
+        self._publisher.prepare()
+        with self._publisher.exclusive(name, "publishing") as (hold, base):
+            if exclusive and base.current is not None:
+                raise AlreadyPublished(f"the artifact {name!r} already exists in {self.shared_path}")
+            self._publisher.publish(name, artifact, base, hold)
+        return str(path)
+
+    @contextlib.contextmanager
+    def edit(self, name: str, *, create: bool = False) -> Iterator[Artifact]:
+        """Lock an artifact exclusively, yield its latest version, and publish your additions when the block ends.
+
+        Nothing is published if the block raises or adds nothing. Raises the same errors as `create` and `load`.
+
+        Args:
+            name: The artifact's name.
+            create: If True, start with an empty artifact instead of raising ArtifactNotFound.
+        """
+        self._path(name)
+        self._publisher.prepare()
+        with self._publisher.exclusive(name, "editing") as (hold, base):
+            if base.current is not None:
+                artifact = self._publisher.load_base(name, base)
+            elif create:
+                artifact = create_maif(agent_id_of(name))
+            else:
+                raise ArtifactNotFound(
+                    f"there is no artifact {name!r} in {self.shared_path} to edit; create() it first"
+                )
+            before = artifact.root
+            yield artifact
+            if artifact.changed or artifact.root != before:
+                self._publisher.publish(name, artifact, base, hold)
+
+    def add(
+        self, name: str, text: str, title: str | None = None, metadata: Mapping[str, Any] | None = None
+    ) -> str:
+        """Publish a new version with one more text item, and return that item's id.
+
+        Raises the same errors as `edit`.
+        """
+        with self.edit(name) as artifact:
+            block = artifact.add_text(text, title=title, metadata=metadata)
+        return block
+
+    def version(self, name: str) -> Version | None:
+        """Return the number, root, fencing token and time of the latest version, without reading its content.
+
+        Returns None for a file without a lineage, as other MAIF programs write. Raises the same errors as `load`.
+        """
+        self._path(name)
+        return self._reader.head(name).version
+
+    def history(self, name: str) -> tuple[Version, ...]:
+        """Return the versions in the artifact's lineage, oldest first. Raises the same errors as `load`."""
+        return self.load_cached(name).history
+
+    def exists(self, name: str) -> bool:
+        """Return whether a file with this name exists, without verifying it. Raises StorageError or BadName."""
+        self._path(name)
+        return self._reader.exists(name)
+
+    def names(self) -> list[str]:
+        """Return the sorted names of all artifacts, without verifying their files. Raises StorageError."""
+        self._require_open()
+        self._directory.require()
+        return names_in(self._directory.root, SUFFIX)
+
+    def holder(self, name: str) -> Holder | None:
+        """Return the exclusive holder of the artifact's lock, or None if none is known. Raises LockUnavailable."""
+        self._path(name)
+        return self._locks.lock(name).holder()
+
+    def remove(self, name: str) -> None:
+        """Durably remove an artifact, even a damaged one. If the name is used again, its version numbers continue.
+
+        Raises ArtifactNotFound, LockTimeout, LockLost or StorageError.
+        """
+        self._path(name)
+        with self._publisher.exclusive(name, "removing", accept_invalid=True) as (hold, base):
+            if base.current is None:
+                raise ArtifactNotFound(f"there is no artifact {name!r} in {self.shared_path} to remove")
+            self._publisher.write_tombstone(name, base, hold)
+
+    def forget_seen(self, name: str) -> None:
+        """Forget which versions of `name` this user has seen, so that a deliberately restored older one is accepted."""
+        self._path(name)
+        self._guard.forget(name)
+
+    def restored(self) -> None:
+        """Record that the volume was restored from a backup, so that every reader accepts the older versions.
+
+        This affects only readers that trust this store's identity. Raises StorageError.
+        """
+        self._require_open()
+        self._publisher.write_restore_record()
+
+    def close(self) -> None:
+        """Release all locks and file descriptors. Loaded artifacts remain usable. Calling this again does nothing."""
+        if not self._closed:
+            self._closed = True
+            self._locks.close()
+
+    def __repr__(self) -> str:
+        return f"<SharedArtifactStore {self.shared_path!r}{' closed' if self._closed else ''}>"
+
+    # -- checks ------------------------------------------------------------------------------------------
+
+    def _path(self, name: str) -> Path:
+        """Check the name and the store, and return the artifact's path. Raises BadName, Closed or StorageError."""
+        path = self._directory.artifact(name)
+        self._require_open()
+        self._directory.format.check()
+        return path
+
+    def _require_open(self) -> None:
+        if self._closed:
+            raise Closed(f"the store {self._directory.root} was closed; open it again")

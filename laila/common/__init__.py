@@ -1,1 +1,0 @@
-"""Helpers for all parts of the library: names, ids, limits, clocks, mounts."""

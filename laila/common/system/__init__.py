@@ -1,1 +1,0 @@
-"""The operating system: durable files, mounts, the home directory, forks and macOS."""

@@ -1,1 +1,0 @@
-"""The Dockerfiles of laila's nodes, and the recipes by which an installed package builds them."""

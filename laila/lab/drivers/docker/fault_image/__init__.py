@@ -1,1 +1,0 @@
-"""The image of the containers in which fault agents run."""

@@ -1,0 +1,315 @@
+"""The future of a call. It parses the answer, and logs a failure that the program never observed."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import math
+import os
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from laila.codec import Buffer, Encoded
+from laila.errors import EntryNotFound, LailaError, ProtocolError
+from laila.peering.futures import Future
+from laila.peering.wire.messages import (
+    EXISTS,
+    FORGET,
+    INVOKE,
+    KEYS,
+    MEMORIZE,
+    REMEMBER,
+    Opcode,
+    ServiceAnswer,
+    join_records,
+    new_tuple,
+    unpack,
+)
+from laila.pools.entries import Entry, entry_without_payload, payload, require_content
+from laila.pools.ids import split_reference
+from laila.pools.listing import is_row, listing
+from laila.system import buffers
+
+_last_logged = ""
+_quiet = False
+
+
+def _log_failure(what: str, error: BaseException, others: int = 0) -> None:
+    """Log the failure of a call whose future was never read, and how many `others` failed the same way.
+
+    The same failure is not logged twice in a row.
+    """
+    global _last_logged
+    text = f"{type(error).__name__}: {error}"
+    if text != _last_logged and not _quiet and not sys.is_finalizing():
+        import logging  # imported only after a failure
+
+        _last_logged = text
+        more = f" ({others} more calls failed like it)" if others else ""
+        logging.getLogger("laila").error("%s failed, and its result was never read: %s%s", what, text, more)
+
+
+_unread: set[weakref.ref[CallFuture]] = set()
+"""The failed futures that still exist."""
+_exit_hook_pid = 0
+"""The process that logs them at its end."""
+
+
+def log_unread_failures() -> None:
+    """Log the failures that were never read, one line per kind of error.
+
+    It runs at exit, because futures that are still referenced then are finalized too late to log anything.
+    """
+    by_type: dict[type, list[CallFuture]] = {}
+    for reference in list(_unread):
+        future = reference()
+        if future is not None and future._error is not None and not future._observed:
+            future._observed = True
+            by_type.setdefault(type(future._error), []).append(future)
+    for first, *others in by_type.values():
+        assert first._error is not None
+        _log_failure(first.what, first._error, len(others))
+
+
+@contextlib.contextmanager
+def left_to_parent() -> Iterator[None]:
+    """In a forked child, suppress the logging of earlier calls, including those that fail inside the block."""
+    global _quiet
+    _quiet = True
+    yield
+    _quiet = False
+    for reference in list(_unread):
+        if (future := reference()) is not None:
+            future._observed = True
+    _unread.clear()
+
+
+class CallFuture(Future):
+    """The future of one call."""
+
+    _unlisted = (
+        "abandon answered answered_in_batch entries failed ids keep named op persist plural progressed progressed_at "
+        "long_poll read service stored"
+    )
+    __slots__ = (
+        "_progressed_at",
+        "_retained",
+        "entries",
+        "ids",
+        "keep",
+        "long_poll",
+        "named",
+        "op",
+        "persist",
+        "plural",
+        "service",
+    )
+
+    long_poll: bool
+    """Set on a call that only waits for a write. A link that is closing or full does not wait for its answer."""
+    service: str
+    """Set on a call of a service: its name."""
+    _retained: list[Encoded | bytes]
+    """After `data` has handed out the answer's memory: each small record, and the head of each large one."""
+
+    def __init__(self, op: Opcode, ids: Sequence[str], plural: bool, persist: bool = False) -> None:
+        Future.__init__(self, "", len(ids) if plural else 1)
+        self.op = op
+        self.ids = self.named = ids
+        """`named` has the caller's names for the entries: nicknames; for memorize, the ids without the versions."""
+        self.entries: list[Entry] | None = None
+        """The remembered entries, which own the answer's memory; empty if they will be asked for."""
+        self.plural = plural
+        self.persist = persist
+        self.keep: Callable[[CallFuture, list[Encoded]], None] | None = None
+        """Stores what a peer answered in this node's default pool, and then completes the future."""
+
+    def __bool__(self) -> bool:
+        if self.op is EXISTS:  # `if laila.exists(…):` would always be true
+            raise TypeError("the future of exists is neither true nor false: its `.data` has the answer")
+        return True
+
+    def __del__(self) -> None:
+        if self._error is not None and not self._observed:
+            _log_failure(self.what, self._error)
+
+    def reject(self, error: BaseException, callbacks: bool = True) -> None:
+        global _exit_hook_pid
+        _unread.add(weakref.ref(self, _unread.discard))
+        if _exit_hook_pid != os.getpid():
+            _exit_hook_pid = os.getpid()
+            at_exit(log_unread_failures)
+        if type(error) is EntryNotFound and self.op is not MEMORIZE and self.named is not self.ids:
+            nicknames = dict(zip(self.ids, self.named, strict=True))
+            for key in (key for key in error.missing if type(key) is str and key in nicknames):
+                version = split_reference(key)[1].replace("@evolution=", " in the version ")
+                error.message = error.message.replace(
+                    key, f"with the nickname {nicknames[key]!r}{version} ({key})", 1
+                )
+            error.args = (error.message,)
+        super().reject(error, callbacks)
+
+    @property
+    def what(self) -> str:
+        """The name of the call for messages."""
+        verb = self.op.name.lower()
+        return f"{verb} {self.ids[0]}" if len(self.ids) == 1 else verb
+
+    def answered(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> None:
+        """Complete the future with a peer's reply."""
+        try:
+            value = self.read(envelope, buffers)
+        except LailaError as error:
+            self.reject(error)
+        else:
+            (self.keep or CallFuture.resolve)(self, value)
+
+    def answered_in_batch(self, value: Any) -> None:
+        """Complete the future from a batch reply. The value is a head, or 1 for a memorize."""
+        if self.op is REMEMBER and type(value) is bytes and len(self.ids) == 1:
+            records = [new_tuple(Encoded, (value, ()))]
+            if self.keep is None:
+                self.resolve(records)
+            else:
+                self.keep(self, records)
+        elif len(self.ids) == 1 and self.op is MEMORIZE and type(value) is int and value == 1:
+            self.resolve(1)
+        else:
+            self.reject(ProtocolError(f"the other side's answer to {self.op.name.lower()} is invalid"))
+
+    def stored(self, error: Exception | None) -> Callable[[], None] | None:
+        """Complete a memorize after its group commit. Return the function that runs its callbacks, if it has any."""
+        if error is None:
+            self.resolve(1, False)
+        else:
+            self.reject(error, False)
+        return self._run_callbacks if self._callbacks else None
+
+    def failed(self, error: LailaError) -> None:
+        retry = getattr(self.driver, "retry", None)  # see failover.py
+        if retry is None or not retry(self, error):
+            self.reject(error)
+
+    def progressed(self, now: float) -> None:
+        self._progressed_at = now
+
+    @property
+    def progressed_at(self) -> float:
+        """The monotonic time at which its link last saw this call make progress; minus infinity if it never did."""
+        return getattr(self, "_progressed_at", -math.inf)
+
+    def abandon(self) -> None:
+        """Cancel the call if it is still in progress, so that the other node stops working on it.
+
+        The call may have taken effect anyway.
+        """
+        if (cancel := getattr(self.driver, "cancel", None)) is not None:
+            self._observed = True
+            cancel(self)
+
+    def read(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> Any:
+        """The value in the reply, still encoded. Raises ProtocolError."""
+        value = unpack(envelope)
+        if self.op is REMEMBER:
+            if type(value) is not list or len(value) != 2:
+                raise ProtocolError("the other side's answer to remember cannot be read")
+            records = join_records(value[0], value[1], buffers)
+            if len(records) != len(self.ids):
+                raise ProtocolError(
+                    "the other side answered with a different number of entries than was requested"
+                )
+            return records
+        if not _is_valid_answer(self.op, value, len(self.ids)):
+            raise ProtocolError(f"the other side's answer to {self.op.name.lower()} is invalid")
+        return ServiceAnswer(value, buffers) if self.op is INVOKE else value
+
+    def _to_data(self, value: Any) -> Any:
+        if self.op is REMEMBER:
+            if (self.plural or "@" in self.ids[0]) and not self.entries:
+                for reference, record in zip(self.ids, value, strict=True):
+                    if "@" in reference:
+                        require_content(reference, record)
+            if any(record.buffers for record in value) if self.plural else value[0].buffers:
+                # The caller may change the memory of a payload, but an entry must not change.
+                if self.entries is not None:
+                    value = list(map(buffers.private, value))
+                else:
+                    self._value = None
+                    self._retained = [record.head if record.buffers else record for record in value]
+            try:
+                return list(map(payload, value)) if self.plural else payload(value[0])
+            except BaseException:
+                self._value = value  # nothing was handed out
+                raise
+        if self.op is MEMORIZE:
+            return list(self.named) if self.plural else self.named[0]
+        if self.op is EXISTS:
+            return value if self.plural else value[0]
+        return value
+
+    def _to_result(self, value: Any) -> Any:
+        if self.op is not REMEMBER:
+            return self.data
+        if not self.entries and value is None:
+            self.entries = [
+                Entry.from_record(id, left) if isinstance(left, Encoded) else entry_without_payload(id, left)
+                for id, left in zip(self.ids, self._retained, strict=True)
+            ]
+        elif not self.entries:
+            self.entries = [Entry.from_record(*pair) for pair in zip(self.ids, value, strict=True)]
+        return list(self.entries) if self.plural else self.entries[0]
+
+
+class CopyFuture(CallFuture):
+    """The future of a copy from one pool to another. Iteration gives the ids, as in the public library."""
+
+    __slots__ = ()
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.data if self.plural else [self.data])
+
+
+class ListingFuture(CallFuture):
+    """The future of `keys` with a prefix."""
+
+    __slots__ = ()
+
+    def read(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> Any:
+        return unpack(envelope)  # checked in the caller's thread, because a long listing takes a while
+
+    def _to_data(self, value: Any) -> Any:
+        if type(value) is not list or not all(map(is_row, value)):
+            raise ProtocolError(
+                "the other side's answer to keys has no valid details; if it runs an older laila, upgrade it, or list "
+                "only the ids: keys() without a prefix, or `laila ls --ids`"
+            )
+        return listing(value)
+
+
+def _is_valid_answer(op: Opcode, value: Any, count: int) -> bool:
+    """Whether a peer's answer has the expected type and length."""
+    if op is MEMORIZE:
+        return type(value) is int and value == count
+    if op is FORGET:
+        return type(value) is int and 0 <= value <= count
+    if op is EXISTS:
+        return type(value) is list and len(value) == count and all(type(element) is bool for element in value)
+    if op is INVOKE:
+        return type(value) is dict
+    kind = str if op is KEYS else dict
+    return type(value) is list and all(type(element) is kind for element in value)
+
+
+def at_exit(call: Callable[[], object]) -> None:
+    """Run `call` once this process's threads have finished, even in a child of multiprocessing. It may run twice."""
+    atexit.register(call)
+    process = sys.modules.get("multiprocessing.process")
+    if process is not None and process.parent_process() is not None:
+        # Such a process ends by os._exit, which runs no function of atexit.
+        from multiprocessing.util import Finalize
+
+        # It also runs its finalizers before it waits for threads. `_shutdown` waits for them, and may be called twice.
+        Finalize(None, lambda: (threading._shutdown(), call()), exitpriority=-1)  # type: ignore[attr-defined]

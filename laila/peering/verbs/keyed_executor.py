@@ -1,0 +1,474 @@
+"""Calls on one entry keep their order: those that this node sends, and those that its worker threads run.
+
+`EntryOrder` is for a link. Small requests overtake bodies that wait for credit. So a call waits here until every
+earlier call on one of its entries was sent, and until the answer of every earlier one with a large body has arrived.
+
+`KeyedExecutor` has the worker threads for pools that block on disks and networks. Calls of one source on the same key
+run in the order in which they arrived; all others run in parallel. When no further thread can be started, the existing
+workers run all calls. A call that has to wait for anything but its pool raises Postponed: it is run again in a
+thread that may wait, keeps its place in the order, and blocks no worker.
+
+Group commit: puts that would wait for a worker anyway queue for their pool, and one worker stores them together. Each
+is answered when its group is on disk. A put that the group could not store is run alone, and so gets its own error.
+
+A thread that makes one call after the other runs them itself, because two thread switches cost as much as a round trip:
+its call is *deferred* until it waits. If it does anything else, a worker takes the call within `_PATROL_INTERVAL`.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import weakref
+from collections import deque
+from collections.abc import Callable, Hashable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+
+from laila.codec import Buffer
+from laila.errors import Busy, Closed, LailaError, PeerLost
+from laila.peering.verbs.call_future import at_exit
+from laila.system.mutex import new_mutex
+from laila.system.timers import call_later
+
+if TYPE_CHECKING:
+    from laila.peering.verbs.pool_operations import Put
+    from laila.pools.base import Pool
+
+MAX_GROUP = 2048
+"""The maximum number of puts in one group commit."""
+MAX_GROUPED_BYTES = 65_536
+"""Largest record that joins a group; a larger one would delay the others."""
+_PATROL_INTERVAL = 0.02
+_NO_THREAD = "can't start new thread"
+"""The text of Python's error. When it is raised, the executor has already queued the call."""
+_thread = threading.local()
+
+
+class Postponed(BaseException):
+    """Raised by a call that must wait and has had no effect yet. A pool's error handling must not catch it."""
+
+
+def may_wait() -> bool:
+    """Return whether a call in this thread may block on anything but its pool. If not, it raises Postponed."""
+    return getattr(_thread, "may_wait", True)
+
+
+class _Threads:
+    """A bounded pool of threads that run submitted calls."""
+
+    def __init__(self, count: int, name: str, *, may_wait: bool) -> None:
+        self._executor = ThreadPoolExecutor(
+            count, name, initializer=lambda: setattr(_thread, "may_wait", may_wait)
+        )
+        self._working = False
+        """Whether at least one thread was started; threads stay until `close`."""
+
+    def submit(self, call: Callable[[], object]) -> None:
+        """Run a call. Raises RuntimeError when there is no thread and none can be started, or when the program ends."""
+        try:
+            self._executor.submit(call)
+        except RuntimeError as error:
+            if not self._working or _NO_THREAD not in str(error):
+                raise
+        self._working = True
+
+    def close(self, done: bool) -> None:
+        self._executor.shutdown(wait=done, cancel_futures=not done)
+
+
+@dataclass(slots=True, eq=False)
+class _Ordered:
+    """A call on some keys. `behind`: the number of earlier calls that it waits for."""
+
+    keys: Sequence[Hashable]
+    behind: int = field(default=0, kw_only=True)
+    followers: list[_Ordered] = field(default_factory=list, kw_only=True)
+
+
+Call = TypeVar("Call", bound=_Ordered)
+
+
+class _KeyOrder(Generic[Call]):
+    """The last call on each key, for which later calls on it wait. Its owner has a lock."""
+
+    def __init__(self) -> None:
+        self.last: dict[Hashable, Call] = {}
+
+    def enter(self, call: Call) -> bool:
+        """Add a call; return whether it has to wait."""
+        for key in call.keys:
+            before = self.last.get(key)
+            if before is not None and before is not call:
+                followers = before.followers
+                if not (followers and followers[-1] is call):  # an earlier call counts once, for all its keys
+                    followers.append(call)
+                    call.behind += 1
+            self.last[key] = call
+        return call.behind > 0
+
+    def leave(self, call: Call) -> list[Call]:
+        """Remove a call, and return the calls that are no longer blocked. Idempotent."""
+        for key in call.keys:
+            if self.last.get(key) is call:
+                del self.last[key]
+        followers, call.followers, call.keys = call.followers, [], ()
+        for follower in followers:
+            follower.behind -= 1
+        return [follower for follower in followers if not follower.behind]  # type: ignore[misc]  # calls of one kind
+
+
+@dataclass(slots=True, eq=False)
+class _Task(_Ordered):
+    call: Callable[[], object]
+    dropped: bool = False
+
+    def drop(self) -> None:
+        """Make the task do nothing: it stays in the executor's queue, where a worker may still take it."""
+        self.dropped, self.call = True, lambda: None
+
+
+class KeyedExecutor:
+    """Runs calls in worker threads, in order for each key. `close` waits for the submitted calls."""
+
+    def __init__(self, workers: int, name: str) -> None:
+        self._workers = _Threads(workers, f"laila-worker-{name}", may_wait=False)
+        self._waiting = _Threads(workers, f"laila-waiting-{name}", may_wait=True)
+        self._idle = threading.Condition()
+        self._running = 0
+        self._order: _KeyOrder[_Task] = _KeyOrder()
+        self._count = workers
+        self._groups: dict[Pool, deque[tuple[_Task, Put]]] = {}
+        """The puts that wait for a group commit, for each pool that has one running or due."""
+        self._closed = self._draining = False
+        self._deferred: _Task | None = None
+        self._waiter = 0
+        """The thread that last waited for a call without a timeout. Only its calls are deferred."""
+        self._patrolled = False
+        self._pid = os.getpid()
+        at_exit(partial(_run_deferred_at_exit, weakref.ref(self)))
+
+    def submit(
+        self,
+        call: Callable[[], object],
+        keys: Sequence[Hashable] = (),
+        put: Put | None = None,
+        *,
+        defer: bool = False,
+    ) -> None:
+        """Run `call` in a worker, or commit `put` in a group instead. `call` must not raise.
+
+        With `defer`, the calling thread may run it instead, in `run_deferred`.
+
+        Raises Closed, and Busy when there is no worker and none can be started; then `call` is not run.
+        """
+        task = _Task(keys, call)
+        if self._deferred is not None:
+            self.release_deferred()
+        with self._idle:
+            if self._draining:
+                raise PeerLost("this node is stopping; the call was not run", executed="no")
+            if self._closed:
+                raise Closed("this node is closing; it accepts no more calls")
+            self._running += 1
+            if self._order.enter(task) or (put is not None and self._join_group(task, put)):
+                return
+            if (
+                defer
+                and self._running == 1
+                and self._waiter == threading.get_ident()
+                and self._start_patrol()
+            ):
+                self._deferred = task
+                return
+            try:
+                self._workers.submit(partial(self._run, task))
+            except RuntimeError as error:
+                task.drop()
+                self._forget(task)
+                if _NO_THREAD not in str(error):
+                    raise Closed(f"this program is exiting; it accepts no more calls ({error})") from error
+                raise Busy(f"this node {error}; try again in a moment") from error
+
+    def run_deferred(self) -> None:
+        """Run the deferred call if it is this thread's, which is about to wait without a timeout."""
+        if self._waiter != threading.get_ident():
+            self.release_deferred()
+            self._waiter = threading.get_ident()
+        elif (task := self._take_deferred()) is not None:
+            self._run(task)
+
+    def release_deferred(self) -> None:
+        """Let a worker run the deferred call, if there is one."""
+        if (task := self._take_deferred()) is not None:
+            self._waiter = 0
+            if not self._try_submit(partial(self._run, task)):
+                self._run(task)
+
+    def _take_deferred(self) -> _Task | None:
+        with self._idle:
+            task, self._deferred = self._deferred, None
+        return task
+
+    def _start_patrol(self) -> bool:
+        """Return whether a patrol is scheduled. Call it with the lock."""
+        with suppress(Busy):
+            if not self._patrolled:
+                call_later(_PATROL_INTERVAL, self._patrol)
+                self._patrolled = True
+        return self._patrolled
+
+    def _patrol(self) -> None:
+        with self._idle:
+            self._patrolled = False
+        self.release_deferred()
+
+    def _join_group(self, task: _Task, put: Put) -> bool:
+        """Queue a put for a group commit, if it is small and would have to wait. Call it with the lock."""
+        queue = self._groups.get(put.pool)
+        if queue is None and self._running <= self._count:
+            return False
+        if put.record.nbytes > MAX_GROUPED_BYTES:
+            return False
+        if queue is not None:
+            queue.append((task, put))
+            return True
+        queue = deque([(task, put)])  # in this order, Ctrl-C leaves no registered queue without a worker
+        if not self._try_submit(partial(self._commit, put.pool, queue)):
+            queue.clear()
+            return False
+        self._groups[put.pool] = queue
+        return True
+
+    def _commit(self, pool: Pool, queue: deque[tuple[_Task, Put]]) -> None:
+        """Store the next group of a queue, and answer its calls."""
+        while True:
+            with self._idle:
+                group = [queue.popleft() for _ in range(min(len(queue), MAX_GROUP))]
+            if not group:
+                return
+            stored, failure = set(), None
+            try:
+                stored = pool.put_group([(put.key, put.record) for _, put in group])
+            except Exception as error:  # the waiting callers get the error
+                failure = error
+            with self._idle:
+                if not queue and self._groups.get(pool) is queue:
+                    del self._groups[pool]
+                # The next group waits behind the other calls, so that a stream of puts does not keep a worker.
+                last = not queue or self._try_submit(partial(self._commit, pool, queue))
+            self._answer(group, stored, failure)
+            if last:
+                return
+
+    def _answer(self, group: list[tuple[_Task, Put]], stored: set[str], failure: Exception | None) -> None:
+        """Answer the calls of a group. Their callbacks run after that, because one may wait for another call."""
+        ready: list[_Task] = []
+        with_callbacks: list[_Task] = []
+        for task, put in group:
+            ended = failure is not None or put.key in stored
+            if not ended:
+                ready.append(task)
+                continue
+            callbacks = None
+            try:
+                callbacks = put.ended(failure)
+            except Exception as error:  # the other calls still get their answers
+                sys.excepthook(type(error), error, error.__traceback__)
+            if callbacks is None:
+                ready += self._finished(task)
+            else:
+                task.call = callbacks  # later calls on the entry wait for them
+                with_callbacks.append(task)
+        left = [task for task in ready + with_callbacks if not self._try_submit(partial(self._run, task))]
+        with ExitStack() as stack:  # runs every task, even after a callback raised
+            for task in reversed(left):
+                stack.callback(self._run, task)
+
+    def _try_submit(self, call: Callable[[], object]) -> bool:
+        """Hand a call to the workers. Returns False if the program is exiting or there is no worker."""
+        try:
+            self._workers.submit(call)
+        except RuntimeError:
+            return False
+        return True
+
+    def _run(self, task: _Task) -> None:
+        ready = [task]
+        while ready:
+            task = ready.pop(0)
+            if task.dropped:
+                continue
+            postponed = False
+            try:
+                postponed = self._run_or_postpone(task)
+            finally:
+                if not postponed:
+                    ready += self._finished(task)
+
+    def _run_or_postpone(self, task: _Task) -> bool:
+        """Run the call. Return whether it has to wait, so that another thread runs it again."""
+        try:
+            task.call()
+        except Postponed:
+            again = _Task((), partial(self._run, task))
+            try:
+                self._waiting.submit(lambda: again.call())
+            except RuntimeError:  # there is no such thread: the call waits in this one
+                again.drop()
+                _thread.may_wait = True
+                try:
+                    task.call()
+                finally:
+                    _thread.may_wait = False
+            else:
+                return True
+        return False
+
+    def _finished(self, task: _Task) -> list[_Task]:
+        """Submit the calls that waited for this one. Return those that the workers do not take."""
+        with self._idle:
+            free = self._forget(task)
+        return [follower for follower in free if not self._try_submit(partial(self._run, follower))]
+
+    def _forget(self, task: _Task) -> list[_Task]:
+        self._running -= 1
+        self._idle.notify_all()
+        return self._order.leave(task)
+
+    def drain(self, timeout: float) -> None:
+        """Refuse new calls as if their link had ended, and wait up to `timeout` seconds for the submitted ones."""
+        self.release_deferred()
+        with self._idle:
+            self._draining = True
+            self._idle.wait_for(lambda: self._running == 0, timeout)
+
+    def close(self, timeout: float | None = None) -> None:
+        """Refuse new calls, and wait for the submitted ones, at most `timeout` seconds."""
+        self.release_deferred()
+        with self._idle:
+            self._closed = True
+            done = self._idle.wait_for(lambda: self._running == 0, timeout)
+        self._workers.close(done)
+        self._waiting.close(done)
+
+
+def _run_deferred_at_exit(reference: weakref.ref[KeyedExecutor]) -> None:
+    if (executor := reference()) is not None and executor._pid == os.getpid():
+        executor.release_deferred()
+
+
+class PendingCall(Protocol):
+    """The receiver of an answer: a future, or the relay of a peer's request."""
+
+    @property
+    def what(self) -> str:
+        """The name of the call for messages, built on demand."""
+
+    def answered(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> None: ...
+    def failed(self, error: LailaError) -> None: ...
+    def progressed(self, now: float) -> None: ...
+
+
+class EntryOrder:
+    """The last call of each entry that later calls on it must wait for."""
+
+    def __init__(self) -> None:
+        self._lock = new_mutex()
+        self.waiting = 0
+        """Number of calls that are not sent yet."""
+        self._order: _KeyOrder[_OrderedCall] = _KeyOrder()
+        self.last = self._order.last
+        """Empty when no call has to wait."""
+
+    def submit(
+        self, ids: Sequence[str], answer: PendingCall, send: Callable[[PendingCall], None], *, large: bool
+    ) -> None:
+        """Call `send` with the receiver of the answer, now or when the earlier calls on these entries allow it.
+
+        If `large` is true, later calls on these entries wait for the answer. Errors from `send` are raised, or passed
+        to `answer` if the call was deferred.
+        """
+        call = _OrderedCall(ids, self, answer, send, large)
+        with self._lock:
+            waits = self._order.enter(call)
+            self.waiting += waits
+        if waits:
+            return
+        try:
+            call.start()
+        except BaseException:
+            self.release(call)  # it was not sent, so the calls behind it must not wait for an answer
+            raise
+        if not large:
+            self.release(call)
+
+    def release(self, call: _OrderedCall) -> None:
+        """Send the calls that were waiting only for this one, and their successors up to the next large bodies."""
+        self._send(deque(self._leave(call)))
+
+    def _send(self, ready: deque[_OrderedCall]) -> None:
+        while ready:
+            call = ready.popleft()
+            try:
+                call.start()
+            except LailaError as error:
+                call.answer.failed(error)
+            except BaseException:
+                ready.extend(self._leave(call))
+                self._send(ready)  # a signal must not keep the other calls waiting forever
+                raise
+            else:
+                if call.large:
+                    continue
+            ready.extend(self._leave(call))
+
+    def _leave(self, call: _OrderedCall) -> list[_OrderedCall]:
+        with self._lock:
+            ready = self._order.leave(call)
+            self.waiting -= len(ready)
+            return ready
+
+    def abandon(self) -> None:
+        """Reset the lock in a forked child, since another thread of the parent may have held it."""
+        self._lock = new_mutex()
+
+
+@dataclass(slots=True, eq=False)
+class _OrderedCall(_Ordered):
+    """A call in the ordering. It receives the answer to a call with a large body, and then releases its successors."""
+
+    order: EntryOrder
+    answer: PendingCall
+    send: Callable[[PendingCall], None]
+    large: bool
+
+    @property
+    def what(self) -> str:
+        return self.answer.what
+
+    @property
+    def done(self) -> bool:
+        return getattr(self.answer, "done", False)
+
+    def progressed(self, now: float) -> None:
+        self.answer.progressed(now)
+
+    def start(self) -> None:
+        self.send(self if self.large else self.answer)
+
+    def answered(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> None:
+        try:
+            self.answer.answered(envelope, buffers)
+        finally:  # a signal must not keep the other calls waiting forever
+            self.order.release(self)
+
+    def failed(self, error: LailaError) -> None:
+        try:
+            self.answer.failed(error)
+        finally:  # as above
+            self.order.release(self)

@@ -1,0 +1,333 @@
+"""The operations on a pool that involve an entry's version: read it, write on a condition, and wait for another one.
+
+On a link they are calls of the built-in service `SERVICE`. A node that does not have it answers with an error, and so
+cannot ignore a condition. A relay need not know it.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from laila.codec import Buffer, Encoded
+from laila.errors import (
+    BadValue,
+    Closed,
+    ConditionFailed,
+    LailaError,
+    OutcomeUnknown,
+    PoolClosed,
+    ProtocolError,
+    StorageError,
+)
+from laila.peering.verbs.long_poll import MAX_HOLD, LongPoll
+from laila.peering.verbs.pool_operations import may_block, require_found
+from laila.peering.wire.messages import MEMORIZE, ServiceAnswer, arguments_of, split_records
+from laila.pools import manifest_index
+from laila.pools.entries import Entry
+from laila.pools.ids import MEMBERS, resolve_global_id, split_reference
+from laila.system.mutex import new_mutex
+from laila.system.timers import call_later
+
+if TYPE_CHECKING:
+    from laila.peering.verbs.keyed_executor import KeyedExecutor
+    from laila.pools.base import Pool
+
+SERVICE = "laila/versions"
+READ, WRITE, WAIT, NEXT = "read", "write", "wait", "next"
+"""`NEXT` waits like `WAIT`, but for the very next change if the pool keeps them all."""
+WAITS = (WAIT, NEXT)
+MAX_VERSION_LENGTH = 1024
+_REFUSALS = ("EACCES", "ECONNREFUSED", "ENOTSUP", "EROFS")
+"""The reasons of a StorageError with which a backend refuses a write before it begins."""
+_IDLE_FACTOR = 20
+"""The pause between two periodic reads is at least this many times as long as a read."""
+
+
+class VersionedRequest(NamedTuple):
+    """A call on an entry. `version` is the one that a wait ignores; None means absent.
+
+    A write stores `items` if each key in `conditions` has its version. `key` is then the first of those.
+    """
+
+    do: str
+    key: str
+    version: str | None = None
+    seconds: float = 0.0
+    conditions: Mapping[str, str | None] = {}
+    items: Sequence[tuple[str, Encoded]] = ()
+
+    @classmethod
+    def write(
+        cls, conditions: Mapping[str, str | None], items: Sequence[tuple[str, Encoded]]
+    ) -> VersionedRequest:
+        return cls(WRITE, next(iter(conditions)), conditions=conditions, items=items)
+
+    def to_wire(self, pool: str | None) -> tuple[dict[str, Any], Sequence[Buffer]]:
+        if self.do != WRITE:
+            fields = {"do": self.do, "pool": pool, "key": self.key, "version": self.version}
+            return {**fields, "seconds": float(self.seconds)}, ()
+        heads, counts, buffers = split_records([record for _, record in self.items])
+        items = [[key for key, _ in self.items], heads, counts]
+        return {"do": WRITE, "pool": pool, "conditions": dict(self.conditions), "items": items}, buffers
+
+    @classmethod
+    def from_wire(cls, fields: Any, buffers: Sequence[Buffer]) -> tuple[VersionedRequest, str | None]:
+        """Return a peer's request and the name of its pool. Raises BadValue."""
+        match fields:
+            case {
+                "do": "read" | "wait" | "next" as do,
+                "pool": None | str() as pool,
+                "key": str(key),
+                "version": None | str() as version,
+                "seconds": float(seconds),
+            } if seconds >= 0 and not buffers:
+                return cls(do, key, version, min(seconds, MAX_HOLD)).checked(), pool
+            case {
+                "do": "write",
+                "pool": None | str() as pool,
+                "conditions": dict(conditions),
+                "items": items,
+            }:
+                with suppress(ProtocolError):
+                    keys, records = arguments_of(MEMORIZE, items, buffers)
+                    if conditions and conditions.keys() <= set(keys):
+                        return cls.write(conditions, list(zip(keys, records, strict=True))).checked(), pool
+        raise BadValue(f"this is not a valid request to the service {SERVICE}; see docs/reference/wire.md")
+
+    def checked(self) -> VersionedRequest:
+        """Return this request. Raises BadValue if its key or version cannot be used."""
+        for key, version in (self.conditions or {self.key: self.version}).items():
+            if selector := split_reference(key)[1]:
+                raise BadValue(f"this call works on the latest version of an entry; leave out {selector[1:]}")
+            if version is not None:
+                check_version(version)
+        return self
+
+
+class VersionedAnswer(NamedTuple):
+    """The key and version of an entry, and after a read its record.
+
+    A wait that has run out has no record. Its version, if it has one, is the point from which to continue.
+    """
+
+    key: str
+    version: str | None = None
+    record: Encoded | None = None
+    removed: bool = False
+
+    def to_wire(self) -> ServiceAnswer:
+        head, buffers = self.record or (None, ())
+        return ServiceAnswer(
+            {"key": self.key, "version": self.version, "head": head, "removed": self.removed}, buffers
+        )
+
+    @classmethod
+    def from_wire(cls, do: str, fields: Any, buffers: Sequence[Buffer]) -> VersionedAnswer:
+        """Return a peer's answer to this kind of request. Raises ProtocolError."""
+        match do, fields:
+            case "read" | "wait" | "next", {"key": str(key), "version": str(version), "head": bytes(head)}:
+                return cls(key, version, Encoded(head, tuple(buffers)))
+            case "write", {"key": str(key), "version": str(version)}:
+                return cls(key, version)
+            case "wait" | "next", {"key": str(key), "version": None}:
+                return cls(key)
+            case "next", {"key": str(key), "version": str(version), "removed": bool(removed)}:
+                return cls(key, version, None, removed)
+        raise ProtocolError(f"the other side's answer to a {do} of a version is invalid")
+
+
+def check_version(version: object) -> None:
+    if not isinstance(version, str) or not 0 < len(version) <= MAX_VERSION_LENGTH:
+        raise BadValue(
+            f"{version!r:.80} is not a version; take the `.version` of an entry that "
+            "laila.remember(…, versioned=True).result gives"
+        )
+
+
+def outcome_unknown(key: str, cause: BaseException) -> OutcomeUnknown:
+    error = OutcomeUnknown(
+        f"the conditional write of {key} may or may not have taken effect; read the entry before you repeat it. "
+        f"The cause: {cause}"
+    )
+    error.__cause__ = cause
+    return error
+
+
+class VersionedOperation(LongPoll):
+    """One request on a pool. Its value is a `VersionedAnswer`.
+
+    A wait that finds nothing new gives its thread back, and reads again whenever the entry may have changed.
+    Reads happen in the context `reading`.
+    """
+
+    def __init__(
+        self,
+        request: VersionedRequest,
+        pool: Pool,
+        nickname: str,
+        executor: Callable[[], KeyedExecutor],
+        reading: Callable[[], AbstractContextManager[object]] = nullcontext,
+    ) -> None:
+        super().__init__(request.seconds)
+        self._request, self._nickname = request, nickname
+        self._executor = executor() if may_block(pool) else None
+        self._reading = reading
+        self._pools = list(_chain(pool))
+        self._keys = list(dict.fromkeys((request.key, resolve_global_id(request.key))))
+        self._follows = request.do == NEXT and pool._is_log and pool.upstream is None
+        self._after = request.version
+        self._deadline = time.monotonic() + request.seconds
+        self._lock = new_mutex()
+        self._running, self._woken = True, False
+        self._cancel_timer: Callable[[], None] = lambda: None
+        if request.do in WAITS:  # before the first read, so that no write falls between the two
+            for watched in self._pools:
+                for key in self._keys:
+                    watched._subscriptions.add(key, self._wake, watched._feed())
+            self.add_done_callback(self._unsubscribe)
+
+    def start(self, source: str, *, defer: bool = False) -> None:
+        """Begin, after the earlier calls of this source on the entry."""
+        keys = {*self._keys, *self._request.conditions}
+        self._submit([(source, self._pools[0].global_id, key) for key in keys], defer)
+
+    def _submit(self, order: Sequence[Hashable] = (), defer: bool = False) -> None:
+        if self._executor is None:
+            self._run()
+            return
+        try:
+            self._executor.submit(self._run, order, defer=defer)
+        except LailaError as error:
+            self.end(error)
+
+    def _run(self) -> None:
+        try:
+            if self._request.do == WRITE:
+                self.end(_write(self._pools[0], self._nickname, self._request))
+            elif self._request.do == READ:
+                current = self._read()
+                require_found([self._request.key], [current], self._nickname)
+                self.end(current)
+            elif not self.done:
+                self._check()
+        except Exception as error:  # the waiting caller gets the error
+            self.end(error)
+        except KeyboardInterrupt:  # the caller ran it
+            self.end(outcome_unknown(self._request.key, Closed("it was interrupted")))
+            raise
+
+    def _read(self) -> VersionedAnswer | None:
+        """Return what `remember` would find, unless it has the request's version. Fills no cache."""
+        if self._follows:
+            with self._reading():
+                change = self._pools[0]._next_change(self._keys, self._after)
+            self._after = change.version
+            return VersionedAnswer(*change) if change.record or change.removed else None
+        for key in self._keys:
+            for pool in self._pools:
+                with self._reading():
+                    current = pool._get_unless(key, self._request.version)
+                if current is not None:
+                    record, version = current
+                    return None if record is None else VersionedAnswer(key, version, record)
+        return None
+
+    def _check(self) -> None:
+        self._cancel_timer()
+        self._woken = False
+        started = time.monotonic()
+        current = self._read()
+        now = time.monotonic()
+        if current is not None or now >= self._deadline:
+            self.end(current or VersionedAnswer(self._request.key, self._after if self._follows else None))
+            return
+        interval = max(min(pool._recheck_interval for pool in self._pools), _IDLE_FACTOR * (now - started))
+        with self._lock:
+            self._running = False
+            if not self.done:
+                pause = 0.0 if self._woken else min(interval, self._deadline - now)
+                self._cancel_timer = call_later(pause, self._wake)
+
+    def _wake(self) -> None:
+        """Read again, but never twice at once."""
+        with self._lock:
+            was_running, self._running, self._woken = self._running, True, True
+        if not was_running:
+            self._submit()
+
+    def _unsubscribe(self, _: object) -> None:
+        with self._lock:
+            self._cancel_timer()
+        for pool in self._pools:
+            for key in self._keys:
+                pool._subscriptions.remove(key, self._wake)
+
+
+def _chain(pool: Pool | None) -> Iterator[Pool]:
+    while pool is not None:
+        yield pool
+        pool = pool.upstream
+
+
+def _write(pool: Pool, nickname: str, request: VersionedRequest) -> VersionedAnswer:
+    """Store entries on the request's conditions."""
+    if pool.upstream is not None:
+        raise BadValue(
+            f"pool {nickname!r} reads through to another pool, and no condition holds for both at once; "
+            "make the conditional write in the last pool of the chain"
+        )
+    key, conditions, items = request.key, request.conditions, request.items
+    if len(items) == 1 and pool._is_log:
+        version = pool.put_if(key, items[0][1], conditions[key])
+    elif (
+        pool._is_log
+        or len(conditions) > 1
+        or any(split_reference(reference)[1].startswith(MEMBERS) for reference, _ in items)
+    ):
+        keys, records = zip(*items, strict=True)
+        version = pool._commit_if(conditions, lambda view: manifest_index.store(view, keys, records))
+    else:
+        version = _write_one(pool, key, dict(items)[key], conditions[key])
+    if version is None:
+        subject = f"the entry {key}" if len(conditions) == 1 else f"one of the {len(conditions)} entries"
+        problem = (
+            "was changed or removed after it was read; read it again, or use laila.update"
+            if any(conditions.values())
+            else "exists already; remember it, or leave out if_absent= to replace it"
+        )
+        raise ConditionFailed(f"nothing was stored: {subject} in pool {nickname!r} {problem}")
+    return VersionedAnswer(key, version)
+
+
+def _write_one(pool: Pool, key: str, record: Encoded, required: str | None) -> str | None:
+    """Store an entry without a transaction. Only the winner adds its version to a variable's history."""
+    pool._require_atomic_swap()
+    selector = split_reference(Entry.from_record(key, record).reference)[1]
+    if selector:
+        manifest_index.check_storable(pool, key + selector, record)
+    version = _put_if(pool, key, record, required)
+    if selector and version is not None:
+        try:
+            manifest_index.store(pool, [key + selector], [record])
+        except LailaError as error:  # as it is, it would invite the caller to try again
+            raise OutcomeUnknown(
+                f"the entry {key} was stored, but its history may lack this version; do not repeat the write. "
+                f"The cause: {error}"
+            ) from error
+    return version
+
+
+def _put_if(pool: Pool, key: str, record: Encoded, version: str | None) -> str | None:
+    try:
+        return pool.put_if(key, record, version)
+    except StorageError as error:
+        from laila.pools.base import MAYBE_CHANGED  # `import laila` needs no pools
+
+        if isinstance(error, PoolClosed) or (
+            error.reason in _REFUSALS and MAYBE_CHANGED not in error.message
+        ):
+            raise
+        raise outcome_unknown(key, error) from error

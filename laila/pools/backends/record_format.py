@@ -1,0 +1,204 @@
+"""One entry as one file: its bytes and its name. For the filesystem pool, and for pools in a server.
+
+A file, little endian:   magic 8s "LAILAREC", format u16, zero u16, crc32 u32 of everything after it,
+                         key length u32, number of buffers u32, head length u64, a u64 length per buffer,
+                         key, head, then each buffer at a multiple of 64 (so that mapped arrays are aligned)
+
+The file name is a reversible encoding of the key. It survives file systems that ignore case or normalize names: bytes
+other than a-z 0-9 - _ become =xx. A key that is too long for that gets its hash as the name. The file always contains
+the key.
+
+The checksum detects accidents (a bad block, half a copy), not forgery: a user who can write to the directory can write
+entries.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import struct
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import BinaryIO
+
+from laila.codec import Buffer, Encoded
+from laila.errors import Corrupt
+from laila.pools.listing import PEEK, Peek
+from laila.system import buffers
+from laila.system.files.durable_files import open_directory
+
+MAX_STEM = 128
+"""Longest encoded file name; for longer keys the name is a hash."""
+RECORD_SUFFIX, HASHED_SUFFIX = ".rec", ".long"
+
+_MAGIC = b"LAILAREC"
+_FORMAT = 1
+_FIXED = struct.Struct("<8sHHIIIQ")
+_CHECKED_FROM = 16  # the checksum covers what follows it
+PREFIX_BYTES = _FIXED.size
+"""The first bytes of a file, which have its checksum and so change with its content."""
+_ALIGNMENT = 64
+_PLAIN = b"abcdefghijklmnopqrstuvwxyz0123456789-_"
+_BYTE_ESCAPES = [chr(byte) if byte in _PLAIN else f"={byte:02x}" for byte in range(256)]
+
+
+def pack(key: bytes, record: Encoded) -> Iterator[bytes | memoryview]:
+    """Yield the parts of a record's file."""
+    views = [memoryview(buffer) for buffer in record.buffers]
+    lengths = struct.pack(f"<{len(views)}Q", *(view.nbytes for view in views))
+    front = struct.pack("<IIQ", len(key), len(views), len(record.head)) + lengths + key + record.head
+    position = _CHECKED_FROM + len(front)
+    pieces: list[bytes | memoryview] = [front]
+    for view in views:
+        padding = -position % _ALIGNMENT
+        pieces += [bytes(padding), view] if view.nbytes else [bytes(padding)]
+        position += padding + view.nbytes
+    checksum = 0
+    for piece in pieces:
+        checksum = zlib.crc32(piece, checksum)
+    yield struct.pack("<8sHHI", _MAGIC, _FORMAT, 0, checksum)
+    yield from pieces
+
+
+def unpack(data: Buffer, key: bytes, path: Path | str) -> Encoded:
+    """Return the record in a file's content, without copying buffers. Raises Corrupt, which names `path`."""
+    view = memoryview(data).toreadonly()
+    buffers.count_small(len(view))
+    if len(view) < _FIXED.size:
+        raise Corrupt(f"{path} is damaged: {len(view)} bytes are too few for an entry")
+    magic, version, zero, checksum, key_length, count, head_length = _FIXED.unpack_from(view)
+    if magic != _MAGIC:
+        raise Corrupt(f"{path} is damaged, or is not a laila entry: it does not begin with {_MAGIC!r}")
+    if version != _FORMAT or zero:
+        raise Corrupt(f"{path} has format {version}.{zero}; this version of laila reads format {_FORMAT}.0")
+    if zlib.crc32(view[_CHECKED_FROM:]) != checksum:
+        raise Corrupt(
+            f"{path} is damaged: its checksum is wrong; restore it from a replica and delete this file"
+        )
+    position = _FIXED.size + 8 * count
+    if position > len(view):
+        raise Corrupt(f"{path} is damaged: it announces {count} buffers")
+    if view[position : position + key_length] != key:
+        raise Corrupt(f"{path} holds a key that does not match its name; was it renamed by hand?")
+    position += key_length
+    head = bytes(view[position : position + head_length])
+    position += head_length
+    parts = []
+    for length in struct.unpack_from(f"<{count}Q", view, _FIXED.size):
+        position += -position % _ALIGNMENT
+        parts.append(view[position : position + length])
+        position += length
+    if position != len(view):
+        raise Corrupt(f"{path} has {len(view)} bytes where its header says {position}")
+    return Encoded(head, tuple(parts))
+
+
+def packed_key(data: Buffer, path: Path | str) -> bytes:
+    """Return the key in a file's content. Raises Corrupt, which names `path`."""
+    view = memoryview(data)
+    key_length, count = _FIXED.unpack_from(view)[4:6] if len(view) >= _FIXED.size else (0, 0)
+    key = bytes(view[_FIXED.size + 8 * count :][:key_length])
+    unpack(view, key, path)
+    return key
+
+
+def _peek(beginning: bytes) -> Peek:
+    """Return as much of the head as a file's beginning contains, and the record's size. The head may be empty."""
+    if len(beginning) < _FIXED.size:
+        return b"", 0
+    magic, version, _, _, key_length, count, head_length = _FIXED.unpack_from(beginning)
+    start = _FIXED.size + 8 * count + key_length
+    if magic != _MAGIC or version != _FORMAT or start > len(beginning):
+        return b"", 0
+    size = head_length + sum(struct.unpack_from(f"<{count}Q", beginning, _FIXED.size))
+    return (beginning[start : start + head_length], size) if size < 1 << 63 else (b"", 0)
+
+
+def peek_many(read: Callable[[list[bytes], int], list[bytes | None]], keys: list[bytes]) -> list[Peek | None]:
+    """Return the beginning and the size of records. `read(keys, size)` returns the first bytes of their files."""
+    peeks: list[Peek | None] = []
+    for key, beginning in zip(keys, read(keys, PEEK), strict=True):
+        if beginning is not None and len(beginning) == PEEK:
+            # The key and the lengths of the buffers come first, and a model's weights are hundreds of buffers.
+            front = 8 * _FIXED.unpack_from(beginning)[5] + len(key)
+            if PEEK // 2 < front < buffers.MAP_FROM:
+                [beginning] = read([key], front + PEEK)
+        peeks.append(None if beginning is None else _peek(beginning))
+    return peeks
+
+
+def content(path: Path) -> tuple[bytes | memoryview, int]:
+    """Return a file's bytes and its ctime in nanoseconds. Raises OSError, including for a symbolic link."""
+    parent, _, name = str(path).rpartition("/")  # much faster than path.parent
+    directory = open_directory(parent)
+    try:
+        descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
+    finally:
+        os.close(directory)
+    try:
+        status = os.fstat(descriptor)
+        size = status.st_size
+        data = os.read(descriptor, size) if size < buffers.MAP_FROM else buffers.read(descriptor, size)
+        return data, status.st_ctime_ns
+    finally:
+        os.close(descriptor)
+
+
+def chunks(pieces: Iterable[Buffer], size: int) -> Iterator[bytes | memoryview]:
+    """Yield the bytes of `pieces` one after the other, in chunks of `size` bytes and a last one, which may be empty."""
+    pending: list[memoryview] = []
+    room = size
+    for piece in pieces:
+        rest = memoryview(piece).cast("B")
+        while rest.nbytes >= room:
+            yield b"".join([*pending, rest[:room]]) if pending else rest[:room]
+            rest, pending, room = rest[room:], [], size
+        pending.append(rest)
+        room -= rest.nbytes
+    yield pending[0] if len(pending) == 1 else b"".join(pending)
+
+
+def file_name(key: bytes, longest: int = MAX_STEM) -> str:
+    plain = not key.translate(None, _PLAIN)
+    stem = key.decode() if plain else "".join(map(_BYTE_ESCAPES.__getitem__, key))
+    if not stem:
+        return "=" + RECORD_SUFFIX
+    if len(stem) <= longest:
+        return stem + RECORD_SUFFIX
+    return hashlib.blake2b(key, digest_size=32).hexdigest() + HASHED_SUFFIX
+
+
+def key_of(path: Path) -> str | None:
+    """Return the key of an entry's file; None if the file is not an entry, or was removed."""
+    if path.suffix != HASHED_SUFFIX:
+        return decode_file_name(path.name)
+    try:
+        with path.open("rb") as file:
+            return key_in(file, path.name, path)
+    except FileNotFoundError:
+        return None
+
+
+def decode_file_name(name: str, longest: int = MAX_STEM) -> str | None:
+    """Return the key that a file name encodes, or None if it is not an encoded key."""
+    first, *escaped = name.removesuffix(RECORD_SUFFIX).split("=")
+    if name == "=" + RECORD_SUFFIX:
+        return ""
+    try:
+        raw = first.encode() + b"".join(bytes.fromhex(part[:2]) + part[2:].encode() for part in escaped)
+        return raw.decode() if file_name(raw, longest) == name else None
+    except ValueError:
+        return None
+
+
+def key_in(file: BinaryIO, name: str, path: Path | str, longest: int = MAX_STEM) -> str:
+    """Return the key in a file whose name is the key's hash, and so verifies it. Raises Corrupt, which names `path`."""
+    fixed = file.read(_FIXED.size)
+    if len(fixed) == _FIXED.size:
+        key_length, count = _FIXED.unpack(fixed)[4:6]
+        file.seek(8 * count, os.SEEK_CUR)
+        key = file.read(key_length)
+        if file_name(key, longest) == name:
+            return key.decode()
+    raise Corrupt(f"{path} is damaged: the key in it is not the one it is named for")

@@ -1,0 +1,307 @@
+"""Entries in a Redis or Valkey server, through redis-py.
+
+Strategy: a pool is one hash, `laila/pool/<name>`: a field per key, whose value is the bytes of an entry's file
+(record_format.py), with their checksum. One command reads or writes a whole batch; `swap` is a script.
+
+Rules
+- An idempotent command is sent again once, when the connection had ended; a swap never is.
+- A server that may evict keys without an expiry time would drop the whole hash. There, writes are refused, and a
+  missing entry is an error. Entries that are still there can be read and deleted.
+- Each write publishes its keys, separated by NUL, on the channel with the name of the hash.
+- A value in Redis is limited to 512 MiB: a larger entry is refused with LimitExceeded.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import closing
+from typing import Any, ClassVar
+
+from laila.codec import Buffer, Encoded
+from laila.errors import LimitExceeded
+from laila.pools.backends.record_format import PREFIX_BYTES, pack, peek_many, unpack
+from laila.pools.backends.server import ServerNamespace, ServerOptions, system_reason
+from laila.pools.base import PoolCapabilities, StoredPool
+from laila.pools.listing import Peek
+from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
+from laila.system import buffers
+from laila.system.servers.redis_client import Command, RedisClient, RedisReply
+from laila.system.servers.server_address import UnsuitableServerError, client_library
+
+MAX_VALUE = 512 << 20
+"""Maximum bytes of one value, by the server's default setting."""
+_GROUP = 1000  # fields per command
+_GROUP_BYTES = 64 << 20  # about the maximum bytes per command
+_SWAP = """
+local found = redis.call('HGET', KEYS[1], ARGV[1])
+if (found or '') ~= ARGV[2] then return 0 end
+redis.call('HSET', KEYS[1], ARGV[1], ARGV[3])
+return 1
+"""
+_REMOVE_IF = """
+if redis.call('HGET', KEYS[1], ARGV[1]) ~= ARGV[2] then return 0 end
+return redis.call('HDEL', KEYS[1], ARGV[1])
+"""
+_BEGINNING = """
+local found = redis.call('HGET', KEYS[1], ARGV[1])
+return found and string.sub(found, 1, ARGV[2])
+"""
+_REASONS = {
+    "OOM": "ENOSPC", "MISCONF": "EIO", "LOADING": "EBUSY", "BUSY": "EBUSY", "NOPERM": "EACCES", "NOAUTH": "EACCES",
+    "WRONGPASS": "EACCES", "NOREPLICAS": "EROFS", "WRONGTYPE": "EEXIST",
+    # redis-py has classes for these errors, and removes the server's error code from their text
+    "OutOfMemoryError": "ENOSPC", "BusyLoadingError": "EBUSY", "NoPermissionError": "EACCES",
+}  # fmt: skip
+
+
+class RedisPool(StoredPool):
+    """A pool in a Redis (6 or later) or Valkey server. It needs `pip install 'laila-kit[redis]'`.
+
+    It connects on first use, and reconnects after a lost connection. Any number of processes and machines may share it.
+    It is not durable unless the server is configured with `appendonly yes` and `appendfsync always`. `put_many` is
+    atomic for up to 64 MiB; larger batches are sent in parts of that size.
+
+    Every request checks the server. A replica is refused with StorageError (EROFS), and so is a server with `maxmemory`
+    and an `allkeys-*` eviction policy (ENOTSUP). See docs/operate/servers.md.
+
+    Example:
+        >>> from laila.pools import RedisPool
+        >>> with RedisPool("redis://cache:6379/0", pool="models") as pool:  # doctest: +SKIP
+        ...     pool["answer"] = 42
+
+    Args:
+        url: `redis://[user:password@]host[:port][/db]`, `rediss://…` for TLS, or `unix:///path`. Its query may contain
+            `pool`, `timeout`, and options of redis-py such as `ssl_ca_certs`; arguments take precedence. If only a
+            nickname is given, the default is `REDIS_URL`, or else port 6379 of this machine.
+        nickname: The name under which `laila.memory.extend` registers the pool by default.
+        login: The user and the password, if the address has none.
+        pool: The pool's name in the server. Pools with different names do not see each other's entries. The default is
+            "laila", or the nickname if there is no `url`.
+        timeout: How long a request may go without an answer or progress, in seconds. The default is 10.
+
+    Raises:
+        BadConfig: The address or an option is invalid, or redis-py is not installed.
+    """
+
+    capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=True, shared=True)
+    kind: ClassVar[str] = "redis"
+    _not_durable = "depends on the server"
+
+    def __init__(
+        self,
+        url: str | None = None,
+        *,
+        nickname: str | None = None,
+        login: tuple[str, str] | None = None,
+        pool: str | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        super().__init__(nickname)
+        if url is None and nickname is not None:
+            url, pool = os.environ.get("REDIS_URL") or "redis://127.0.0.1:6379", pool or nickname
+        client_library("a redis pool", "redis", "redis")
+        options = ServerOptions.parse(url, login, pool, timeout)
+        self.name, self.timeout = options.name, options.timeout
+        self._hash = f"laila/pool/{self.name}"
+        self._client = RedisClient(options.url, self.timeout)
+        self._eviction_checked = False
+        """Whether the last reply showed a server that does not evict the hash."""
+        self.server = self._client.server
+        self._namespace = ServerNamespace(self.server, self.name)
+        self._where = self._namespace.where
+        self._expiry.use_server_clock(self._server_time)
+
+    def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
+        for part in _parts({key: _packed(key, record) for key, record in batch.items()}):
+            if replace:
+                self._change(
+                    "write",
+                    ("HSET", self._hash, *(each for pair in part.items() for each in pair)),
+                    keys=part,
+                )
+            else:
+                self._change("write", *(("HSETNX", self._hash, *pair) for pair in part.items()), keys=part)
+
+    def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
+        expected = b"" if before is None else _packed(key, before)
+        swap = ("EVAL", _SWAP, 1, self._hash, key, expected, _packed(key, after))
+        return bool(self._change("swap", swap, keys=[key], repeatable=False)[0])
+
+    def _remove_if(self, key: bytes, record: Encoded) -> bool:
+        remove = ("EVAL", _REMOVE_IF, 1, self._hash, key, _packed(key, record))
+        return bool(self._execute("delete", remove, repeatable=False).results[0])
+
+    def _remove(self, keys: list[bytes]) -> int:
+        return sum(
+            self._execute("delete", ("HDEL", self._hash, *group), repeatable=False).results[0]
+            for group in _groups(keys)
+        )
+
+    def empty(self) -> None:
+        self._execute("delete", ("UNLINK", self._hash))
+
+    def _all_keys(self) -> Iterator[str]:
+        return self._decoded(self._summary("list", "HKEYS"))
+
+    def count(self) -> int:
+        return int(self._summary("count", "HLEN"))
+
+    def nbytes(self) -> int:
+        return sum(self._each("count", "HSTRLEN", self._summary("count", "HKEYS")))
+
+    # -- reading -----------------------------------------------------------------------------------------
+
+    def _read(self, keys: list[bytes]) -> list[Encoded | None]:
+        values = [value for group in _groups(keys) for value in self._values(group)]
+        return [
+            None if value is None else unpack(value, key, self._namespace.describe_entry(key))
+            for key, value in zip(keys, values, strict=True)
+        ]
+
+    def _values(self, keys: list[bytes]) -> list[Buffer | None]:
+        """Read one group. If large buffers are counted, memory for its large values is allocated in advance."""
+        memory: dict[int, memoryview] = {}
+        if buffers.counting():
+            sizes = enumerate(self._each("read", "HSTRLEN", keys))
+            memory = {at: buffers.allocate(size) for at, size in sizes if size >= buffers.MAP_FROM}
+        reply = self._execute("read", ("HMGET", self._hash, *keys))
+        values: list[Buffer | None] = reply.results[0]
+        if None in values:
+            self._refuse_eviction("read", reply)
+        for at, buffer in memory.items():
+            value = memoryview(values[at] or b"")
+            if len(value) == len(buffer):  # otherwise another program has just replaced it
+                buffers.fill(buffer, value)
+                values[at] = buffer
+        return values
+
+    def _peek(self, keys: list[bytes]) -> list[Peek | None]:
+        return peek_many(self._beginnings, keys)
+
+    def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
+        # One script for each key, because the server serves nobody else during a script.
+        reply = self._execute("read", *(("EVAL", _BEGINNING, 1, self._hash, key, size) for key in keys))
+        if None in reply.results:
+            self._refuse_eviction("read", reply)
+        return reply.results
+
+    def _find(self, keys: list[bytes]) -> list[bool]:
+        return list(map(bool, self._each("read", "HEXISTS", keys)))
+
+    def _each(self, doing: str, command: str, keys: list[bytes]) -> list[int]:
+        """Return the answer to a command for each field; 0 for a field that is absent."""
+        answers: list[int] = []
+        for group in _groups(keys):
+            reply = self._execute(doing, *((command, self._hash, key) for key in group))
+            if not all(reply.results):
+                self._refuse_eviction(doing, reply)
+            answers += reply.results
+        return answers
+
+    def _summary(self, doing: str, command: str) -> Any:
+        """Return the answer to a command about the whole hash."""
+        reply = self._execute(doing, (command, self._hash))
+        self._refuse_eviction(doing, reply)
+        return reply.results[0]
+
+    # -- waiting for writes ------------------------------------------------------------------------------
+
+    def _fingerprint(self, key: str) -> object:
+        return self._beginnings([key.encode()], PREFIX_BYTES)[0]
+
+    def _feed(self) -> Feed:
+        return self._notifications
+
+    def _notifications(self, keys: Collection[str]) -> Notifications:
+        with closing(self._client.subscribe(self._hash, FEED_TURN)) as messages:
+            for message in messages:
+                yield keys if message is None else message.decode(errors="replace").split("\0")
+
+    # -- the server --------------------------------------------------------------------------------------
+
+    def _server_time(self) -> float:
+        seconds, microseconds = self._execute("read the time for", ("TIME",)).results[0]
+        return int(seconds) + int(microseconds) / 1e6
+
+    def _change(
+        self, doing: str, *commands: Command, keys: Iterable[bytes], repeatable: bool = True
+    ) -> list[Any]:
+        """Run commands that store entries. They succeed only in a server that keeps them."""
+        if not self._eviction_checked:
+            self._refuse_eviction(doing, self._execute(doing))
+        publish = ("PUBLISH", self._hash, b"\0".join(keys))
+        reply = self._execute(doing, *commands, publish, repeatable=repeatable)
+        self._refuse_eviction(doing, reply, unknown=True)  # the policy was set since the last request
+        return reply.results
+
+    def _refuse_eviction(self, doing: str, reply: RedisReply, *, unknown: bool = False) -> None:
+        if _evicts_hash(reply):
+            problem = (
+                f"with maxmemory-policy {reply.eviction} it drops the whole pool when its memory is full"
+            )
+            advice = "set maxmemory-policy to noeviction, or keep the pool in another server"
+            raise self._namespace.error(doing, problem, "ENOTSUP", advice, unknown=unknown)
+
+    def _execute(self, doing: str, *commands: Command, repeatable: bool = True) -> RedisReply:
+        """Run the commands and translate their errors. Pass `repeatable=False` for a change that is not idempotent."""
+        import redis
+
+        self._check_open()
+        try:
+            reply = self._client.execute(*commands, repeatable=repeatable)
+        except UnsuitableServerError as error:
+            unknown = error.executed and not repeatable
+            failure = self._namespace.error(doing, error, error.reason, error.advice, unknown=unknown)
+        except redis.AuthenticationError as error:
+            failure = self._namespace.error(doing, error, "EACCES")
+        except redis.TimeoutError as error:
+            failure = self._namespace.error(
+                doing, error, "ETIMEDOUT", "check that it is running", unknown=not repeatable
+            )
+        except (redis.ResponseError, redis.BusyLoadingError) as error:
+            code = str(error).partition(" ")[0]
+            reason = _REASONS.get(code) or _REASONS.get(type(error).__name__) or code or "EIO"
+            failure = self._namespace.error(doing, error, reason, "see its log")
+        except redis.RedisError as error:
+            failure = self._namespace.error(doing, error, system_reason(error), unknown=not repeatable)
+        else:
+            self._eviction_checked = not _evicts_hash(reply)
+            return reply
+        raise failure
+
+    def _close(self) -> None:
+        self._client.close()
+
+
+def _evicts_hash(reply: RedisReply) -> bool:
+    """The `volatile-*` policies evict only keys with an expiry time, and the pool's hash has none."""
+    return bool(reply.eviction) and not reply.eviction.startswith("volatile-")
+
+
+def _groups(keys: list[bytes]) -> Iterator[list[bytes]]:
+    for start in range(0, len(keys), _GROUP):
+        yield keys[start : start + _GROUP]
+
+
+def _packed(key: bytes, record: Encoded) -> bytes:
+    value = b"".join(pack(key, record))
+    if len(value) > MAX_VALUE:
+        raise LimitExceeded(
+            f"an entry of {len(value)} bytes exceeds Redis's limit of {MAX_VALUE}; store it in another kind of pool",
+            limit="redis_value", allowed=MAX_VALUE, got=len(value),
+        )  # fmt: skip
+    return value
+
+
+def _parts(values: dict[bytes, bytes]) -> Iterator[dict[bytes, bytes]]:
+    part: dict[bytes, bytes] = {}
+    size = 0
+    for key, value in values.items():
+        if part and size + len(value) > _GROUP_BYTES:
+            yield part
+            part, size = {}, 0
+        part[key] = value
+        size += len(value)
+    if part:
+        yield part

@@ -1,0 +1,629 @@
+"""Entries in an S3 bucket or a compatible server, through boto3, with one object per entry.
+
+Strategy: an object contains the bytes of an entry's file (record_format.py) under that file's name, and a digest in its
+metadata. S3 replaces whole objects. `swap` compares the digest, and then puts on the condition that the ETag is still
+the same (`If-Match`), or that there is no object (`If-None-Match: *`). Large objects are uploaded in parts, on the same
+condition. Batches are several requests at once.
+
+Rules
+- An idempotent request is sent again after a failure. A swap never is: the answer to a repeated one would not show
+  whether the first one had succeeded.
+- A new object's name has at most 255 bytes after the pool's prefix; a longer key is named by its hash. Objects that
+  were stored under a longer name keep it, so an entry has one object, on which a swap is atomic.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import hashlib
+import io
+import secrets
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, ClassVar, TypeVar
+from urllib.parse import unquote, urlencode, urlsplit
+
+from laila.codec import Encoded
+from laila.errors import BadConfig, Corrupt, StorageError
+from laila.pools.backends.record_format import (
+    HASHED_SUFFIX,
+    RECORD_SUFFIX,
+    chunks,
+    decode_file_name,
+    file_name,
+    key_in,
+    pack,
+    peek_many,
+    unpack,
+)
+from laila.pools.backends.server import ServerNamespace, ServerOptions, system_reason
+from laila.pools.base import MAX_KEY_BYTES, PoolCapabilities, StoredPool
+from laila.pools.listing import Peek
+from laila.system import buffers, forks
+from laila.system.concurrency import in_parallel
+from laila.system.servers.server_address import ServerAddress, client_library
+
+PART = 64 << 20
+"""Bytes of a part; objects up to this size are uploaded in one request."""
+MAX_NAME = 255 - len(RECORD_SUFFIX)
+"""Longest encoded key in the name of a new object. AWS allows names of 1024 bytes, but MinIO and SeaweedFS allow 255
+between two slashes, and Garage allows 479 in all (docs/operate/servers.md).
+"""
+MAX_STORED_NAME = 800
+"""Longest encoded key in the name of an object that exists already."""
+MAX_PARALLEL = 8
+"""Maximum number of parallel requests of a batch."""
+EXAMPLE = "s3://bucket/prefix?endpoint=https://s3.example.org&region=us-east-1"
+OPTIONS = ("endpoint", "region", "profile")
+TRIES = 3
+
+_ACCESS_ADVICE = "check the bucket, the credentials and their permissions"
+_DIGEST = "laila-digest"
+_CHANGED = ("PreconditionFailed", "ConditionalRequestConflict", "412", "409")
+_UNKNOWN = ("NotImplemented", "501")
+_ABSENT = ("NoSuchKey", "NotFound", "404")
+_REASONS = {
+    "AccessDenied": "EACCES", "InvalidAccessKeyId": "EACCES", "SignatureDoesNotMatch": "EACCES", "403": "EACCES",
+    "ExpiredToken": "EACCES", "NoSuchBucket": "ENOENT", "SlowDown": "EBUSY", "503": "EBUSY", "QuotaExceeded": "EDQUOT",
+    "XMinioStorageFull": "ENOSPC", "EntityTooLarge": "EFBIG", "InternalError": "EIO", "500": "EIO",
+}  # fmt: skip
+
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
+
+
+@dataclass(frozen=True, slots=True)
+class _Conditions:
+    """The conditions that a server supports.
+
+    `creates`: it supports `If-None-Match`; `form`: its ETag format in `If-Match`, "" when it ignores that.
+    """
+
+    creates: bool = False
+    form: str = ""
+
+
+class S3Pool(StoredPool):
+    """A pool in an existing bucket of S3 or a compatible server. It needs `pip install 'laila-kit[s3]'`.
+
+    It connects on first use. Any number of processes and machines may share it. `put_many` is not atomic. `delete`
+    counts the entries that existed just before the deletion. `count`, `nbytes` and `keys` list the bucket.
+
+    The server must support `If-Match` and `If-None-Match`, because ignoring them would lose updates. The pool tests
+    this before it relies on them, for both small and large objects, and raises StorageError (ENOTSUP) if they are
+    ignored.
+
+    The pool is as durable as the server. AWS answers only after it has stored an object, but Garage, SeaweedFS and
+    MinIO lose acknowledged objects in a power failure unless they are configured as in docs/operate/servers.md. The S3
+    API does not reveal those settings, so `capabilities.durable` is false.
+
+    Example:
+        >>> from laila.pools import S3Pool
+        >>> with S3Pool("s3://my-bucket/models?region=eu-west-1") as pool:  # doctest: +SKIP
+        ...     pool["answer"] = 42
+
+    Args:
+        url: `s3://[key:secret@]bucket[/prefix]`. Its query may contain `endpoint` (for servers other than AWS),
+            `region`, `profile`, `pool` and `timeout`; arguments take precedence over the last two. Without a key, boto3
+            looks for one as usual: in the environment, in `~/.aws`, and in the machine's role.
+        nickname: The name under which `laila.memory.extend` registers the pool by default.
+        login: The access key and its secret, if the address has none.
+        pool: The pool's name, which is part of its object names. The default is "laila".
+        timeout: How long a request may go without an answer or progress, in seconds. The default is 10.
+        bucket_name: The bucket, as an alternative to `url`.
+        access_key_id: The access key, as an alternative to `login`.
+        secret_access_key: The secret for `access_key_id`.
+        region_name: The region, together with `bucket_name`.
+        endpoint_url: The address of a server other than AWS, together with `bucket_name`.
+
+    Raises:
+        BadConfig: The address or an option is invalid, or boto3 is not installed.
+    """
+
+    capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=True, shared=True)
+    kind: ClassVar[str] = "s3"
+    _not_durable = "depends on the server"
+    _peeks_cheaply = True
+
+    def __init__(
+        self,
+        url: str | None = None,
+        *,
+        nickname: str | None = None,
+        login: tuple[str, str] | None = None,
+        pool: str | None = None,
+        timeout: float | None = None,
+        bucket_name: str | None = None,
+        access_key_id: str | None = None,
+        secret_access_key: str | None = None,
+        region_name: str | None = None,
+        endpoint_url: str | None = None,
+    ) -> None:
+        query = {
+            name: value for name, value in (("region", region_name), ("endpoint", endpoint_url)) if value
+        }
+        if (url is None) == (bucket_name is None) or (url is not None and query):
+            raise BadConfig(
+                f"give an S3 pool either an address, such as {EXAMPLE}, or bucket_name= and its options"
+            )
+        if access_key_id or secret_access_key:
+            if login or not (access_key_id and secret_access_key):
+                raise BadConfig(
+                    "give an S3 pool both access_key_id= and secret_access_key=, and no other login"
+                )
+            login = (access_key_id, secret_access_key)
+        if url is None:
+            url = f"s3://{bucket_name}?{urlencode(query)}"
+        super().__init__(nickname)
+        client_library("an s3 pool", "boto3", "s3")
+        options = ServerOptions.parse(url, login, pool, timeout, OPTIONS)
+        self.name, self.timeout, self._options = options.name, options.timeout, options.extra
+        self._login, self.bucket, path = parse_address(options.url)
+        prefix = path.rstrip("/")
+        if len(prefix.encode()) > 128:
+            raise BadConfig("the prefix in an S3 address may have at most 128 bytes; shorten it")
+        self._prefix = f"{prefix}/{self.name}/".lstrip("/")
+        self._client_lock = threading.Lock()
+        self._clients: dict[bool, Any] = {}
+        self._probing = threading.Lock()
+        self._supported: dict[bool, _Conditions] = {}
+        """By whether objects are uploaded in parts."""
+        self._conditional_deletes: bool | None = None
+        self.server = server_of(self._options, self._login, self.bucket)
+        forks.connected.add(self)
+        self._namespace = ServerNamespace(self.server, self.name)
+        self._where = self._namespace.where
+        self._expiry.use_server_clock(self._server_time, resolution=1.0)
+
+    def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
+        def put(item: tuple[bytes, Encoded]) -> None:
+            pieces = list(pack(*item))
+            if not replace:
+                self._require(self._conditions(pieces).creates, pieces)
+            self._put(self._locate(item[0]), pieces, {} if replace else {"IfNoneMatch": "*"})
+
+        self._each(put, list(batch.items()))
+
+    def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
+        pieces = list(pack(key, after))
+        supported = self._conditions(pieces)
+        self._require(supported.creates if before is None else bool(supported.form), pieces)
+        name = self._locate(key)
+        head = self._head(name)
+        if before is None:
+            return head is None and self._put(name, pieces, {"IfNoneMatch": "*"}, once=True)
+        if head is None or head["Metadata"].get(_DIGEST) != _digest(pack(key, before)):
+            return False
+        return self._put(name, pieces, {"IfMatch": supported.form.format(head["ETag"].strip('"'))}, once=True)
+
+    def _remove_if(self, key: bytes, record: Encoded) -> bool:
+        form = self._conditions([]).form
+        self._require(bool(form) and self._deletes_conditionally(form), [])
+        name = self._locate(key)
+        head = self._head(name)
+        if head is None or head["Metadata"].get(_DIGEST) != _digest(pack(key, record)):
+            return False
+        return self._delete_if_match(name, form.format(head["ETag"].strip('"')))
+
+    def _delete_if_match(self, name: str, tag: str) -> bool:
+        with self._translate_errors("delete", changed_is_none=True):
+            self._client().delete_object(Bucket=self.bucket, Key=name, IfMatch=tag)
+            return True
+        return False
+
+    def _remove(self, keys: list[bytes]) -> int:
+        def remove(key: bytes) -> bool:
+            # A put that raced with a delete can leave both names. The hidden one goes first, so it never shows.
+            names = [name for name in dict.fromkeys((self._name(key), self._locate(key))) if self._head(name)]
+            with self._translate_errors("delete"):
+                for name in names:
+                    self._client().delete_object(Bucket=self.bucket, Key=name)
+            return bool(names)
+
+        return sum(self._each(remove, keys))
+
+    def empty(self) -> None:
+        names = [listed["Key"] for listed in self._list()]
+        with self._translate_errors("delete"):
+            for start in range(0, len(names), 1000):
+                group = [{"Key": name} for name in names[start : start + 1000]]
+                answer = self._client().delete_objects(
+                    Bucket=self.bucket, Delete={"Objects": group, "Quiet": True}
+                )
+                if errors := answer.get("Errors"):  # they come with status 200
+                    code = errors[0].get("Code", "EIO")
+                    problem = f"{len(errors)} objects were not deleted, such as {errors[0].get('Key')}"
+                    raise self._namespace.error("delete", problem, _REASONS.get(code, code), _ACCESS_ADVICE)
+
+    def _all_keys(self) -> Iterator[str]:
+        names = [listed["Key"].removeprefix(self._prefix) for listed in self._list()]
+        hashed = [name for name in names if name.endswith(HASHED_SUFFIX)]
+        plain = (
+            decode_file_name(name, MAX_STORED_NAME) for name in names if not name.endswith(HASHED_SUFFIX)
+        )
+        keys = [*plain, *self._each(self._key_inside, hashed)]
+        return iter([key for key in dict.fromkeys(keys) if key is not None])
+
+    def count(self) -> int:
+        return sum(1 for _ in self._list())
+
+    def nbytes(self) -> int:
+        return sum(listed["Size"] for listed in self._list())
+
+    def probe(self) -> None:
+        with self._translate_errors("read"):
+            self._client().list_objects_v2(Bucket=self.bucket, Prefix=self._prefix, MaxKeys=1)
+
+    # -- reading -----------------------------------------------------------------------------------------
+
+    def _read(self, keys: list[bytes]) -> list[Encoded | None]:
+        return self._each(self._entry, keys)
+
+    def _peek(self, keys: list[bytes]) -> list[Peek | None]:
+        return peek_many(self._beginnings, keys)
+
+    def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
+        prefixes = self._each(lambda key: self._read_prefix(self._locate(key), size), keys)
+        return [None if prefix is None else prefix[1] for prefix in prefixes]
+
+    def _find(self, keys: list[bytes]) -> list[bool]:
+        return self._each(lambda key: self._head(self._locate(key)) is not None, keys)
+
+    def _entry(self, key: bytes) -> Encoded | None:
+        """Return an object's record; read it again when the connection ended in the middle."""
+        from botocore.exceptions import BotoCoreError, HTTPClientError
+
+        name, whole = self._locate(key), memoryview(b"")
+        with self._translate_errors("read", absent_is_none=True):
+            for again in range(TRIES - 1, -1, -1):
+                response = self._client().get_object(Bucket=self.bucket, Key=name)
+                with contextlib.closing(response["Body"]) as body:
+                    if _is_directory(response):
+                        return None
+                    if len(whole) != response["ContentLength"]:
+                        whole = buffers.allocate(response["ContentLength"])
+                    at = 0
+                    try:
+                        while at < len(whole) and (count := body.readinto(whole[at : at + (1 << 20)])):
+                            at += count
+                    except (BotoCoreError, HTTPClientError, OSError):
+                        if not again:
+                            raise
+                if at == len(whole):
+                    return unpack(whole, key, self._namespace.describe_entry(key))
+            raise Corrupt(
+                f"{self._namespace.describe_entry(key)} ended after {at} of {len(whole)} bytes; try again"
+            )
+        return None
+
+    def _fingerprint(self, key: str) -> object:
+        self._check_open()
+        head = self._head(self._locate(key.encode()))
+        return head and head["Metadata"].get(_DIGEST)
+
+    def _head(self, name: str) -> Mapping[str, Any] | None:
+        """Return an object's metadata, None for no object. HEAD would not report a missing bucket."""
+        return (self._read_prefix(name, 1) or (None,))[0]
+
+    def _read_prefix(self, name: str, size: int) -> tuple[Mapping[str, Any], bytes] | None:
+        """Return an object's metadata and its first bytes; None for no object."""
+        try:
+            with self._translate_errors("read", absent_is_none=True):
+                response = self._client().get_object(
+                    Bucket=self.bucket, Key=name, Range=f"bytes=0-{size - 1}"
+                )
+                with contextlib.closing(response["Body"]) as body:
+                    return response, body.read()
+        except StorageError as error:
+            if error.reason != "InvalidRange":
+                raise
+            return {"Metadata": {}}, b""  # an empty object is damaged, but it exists and can be deleted
+        return None
+
+    def _list(self, start: str = "") -> Iterator[Mapping[str, Any]]:
+        """Yield the listing of every entry's object whose name, after the pool's prefix, begins with `start`."""
+        with self._translate_errors("list"):
+            pages = self._client().get_paginator("list_objects_v2")
+            # Without the delimiter, the objects of a pool whose prefix lies below this one would be listed too.
+            for page in pages.paginate(Bucket=self.bucket, Prefix=self._prefix + start, Delimiter="/"):
+                yield from (
+                    listed
+                    for listed in page.get("Contents", ())
+                    if listed["Key"].endswith((RECORD_SUFFIX, HASHED_SUFFIX))
+                )
+
+    def _key_inside(self, name: str) -> str | None:
+        """Return the key of an object whose name is a hash."""
+        beginning = self._read_prefix(self._prefix + name, MAX_KEY_BYTES * 4)
+        if beginning is None:
+            return None
+        return key_in(io.BytesIO(beginning[1]), name, f"{name} in {self.server}", MAX_NAME)
+
+    # -- writing -----------------------------------------------------------------------------------------
+
+    def _put(
+        self, name: str, pieces: list[bytes | memoryview], condition: dict[str, str], *, once: bool = False
+    ) -> bool:
+        """Store an object; return whether the condition was true."""
+        with self._translate_errors("write", once=once, changed_is_none=bool(condition)):
+            self._upload(name, pieces, condition, once=once, large=_size(pieces) > PART)
+            return True
+        return False
+
+    def _upload(
+        self,
+        name: str,
+        pieces: list[bytes | memoryview],
+        condition: dict[str, str],
+        *,
+        once: bool,
+        large: bool,
+    ) -> None:
+        """Upload an object, a `large` one in parts. With `once`, the request with the condition is never repeated."""
+        place = {"Bucket": self.bucket, "Key": name}
+        metadata = {"Metadata": {_DIGEST: _digest(pieces)}}
+        client = self._client(once=once)
+        if not large:
+            client.put_object(**place, **metadata, **condition, Body=b"".join(pieces))
+            return
+        again = self._client()
+        upload = {**place, "UploadId": again.create_multipart_upload(**place, **metadata)["UploadId"]}
+        try:
+            parts = [
+                {
+                    "PartNumber": number,
+                    "ETag": again.upload_part(**upload, PartNumber=number, Body=bytes(body))["ETag"],
+                }
+                for number, body in enumerate(chunks(pieces, PART), 1)
+                if body
+            ]
+            client.complete_multipart_upload(**upload, **condition, MultipartUpload={"Parts": parts})
+        except BaseException:
+            with contextlib.suppress(Exception):  # the bucket's own rules remove incomplete uploads
+                again.abort_multipart_upload(**upload)
+            raise
+
+    def _conditions(self, pieces: Sequence[bytes | memoryview]) -> _Conditions:
+        """Return the conditions that this server supports for objects of this size.
+
+        Tested once, with a temporary object.
+        """
+        large = _size(pieces) > PART
+        with self._probing:
+            for parts in (False, True)[: 1 + large]:
+                if parts in self._supported:
+                    continue
+                try:
+                    supported = self._probe_conditions(parts)
+                except StorageError as error:
+                    if error.reason not in _UNKNOWN:
+                        raise
+                    supported = _Conditions()
+                if parts and not self._supported[False].creates:
+                    supported = (
+                        _Conditions()
+                    )  # Swift refuses the second upload, but not one at the same moment
+                self._supported[parts] = supported
+            return self._supported[large]
+
+    def _probe_conditions(self, large: bool) -> _Conditions:
+        place = {"Bucket": self.bucket, "Key": f"{self._prefix}{secrets.token_hex(8)}.probe"}
+
+        def put(**condition: str) -> bool:
+            with self._translate_errors("swap", changed_is_none=True):
+                # A repeated request would be refused, even by a correct server.
+                self._upload(place["Key"], [b"probe"], condition, once=True, large=large)
+                return True
+            return False
+
+        creates = put(IfNoneMatch="*") and not put(IfNoneMatch="*")
+        with self._translate_errors("swap", absent_is_none=True):
+            tag = self._client().get_object(**place)["ETag"].strip('"')
+            forms = [form for form in ('"{}"', "{}") if put(IfMatch=form.format(tag))]
+            enforced = bool(forms) and not put(IfMatch=forms[0].format("0" * 32))
+            self._client().delete_object(**place)
+            return _Conditions(creates, forms[0] if enforced else "")
+        return _Conditions()
+
+    def _deletes_conditionally(self, form: str) -> bool:
+        """Whether the server honours `If-Match` in a DELETE. Tested once, with a temporary object."""
+        with self._probing:
+            if self._conditional_deletes is None:
+                name = f"{self._prefix}{secrets.token_hex(8)}.probe"
+                with self._translate_errors("delete"):
+                    tag = (
+                        self._client()
+                        .put_object(Bucket=self.bucket, Key=name, Body=b"probe")["ETag"]
+                        .strip('"')
+                    )
+                    try:
+                        refused = not self._delete_if_match(name, form.format("0" * 32))
+                        self._conditional_deletes = refused and self._delete_if_match(name, form.format(tag))
+                    except StorageError:  # the server, or an old boto3, does not know the header
+                        self._conditional_deletes = False
+                    self._client().delete_object(Bucket=self.bucket, Key=name)
+            return self._conditional_deletes
+
+    def _require(self, supported: bool, pieces: Sequence[bytes | memoryview]) -> None:
+        if not supported:
+            large = f" for objects over {PART >> 20} MiB, which go in parts" if _size(pieces) > PART else ""
+            raise StorageError(
+                f"{self.server} ignores If-Match or If-None-Match{large}, so compare-and-swap is not safe there; "
+                "docs/operate/servers.md says which servers honour them (ENOTSUP)",
+                reason="ENOTSUP",
+            )
+
+    # -- the server --------------------------------------------------------------------------------------
+
+    def _server_time(self) -> float:
+        from email.utils import mktime_tz, parsedate_tz  # boto3 has loaded it by now
+
+        with self._translate_errors("read"):
+            answer = self._client().list_objects_v2(Bucket=self.bucket, Prefix=self._prefix, MaxKeys=1)
+        date = parsedate_tz(answer["ResponseMetadata"]["HTTPHeaders"].get("date"))
+        if date is None:
+            problem, advice = "its answer has no Date header", "store entries with a ttl in another server"
+            raise self._namespace.error("read the time for", problem, "EPROTO", advice)
+        return mktime_tz(date)
+
+    def _each(self, operation: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
+        """Run `operation` on the items in parallel. The first error is raised once running calls have finished."""
+        if len(items) < 2:
+            return [operation(item) for item in items]
+        results = in_parallel(
+            lambda index: operation(items[index]),
+            range(len(items)),
+            max_threads=MAX_PARALLEL,
+            name="laila-s3",
+            fail_fast=True,
+        )
+        return list(results.values())
+
+    def _client(self, *, once: bool = False) -> Any:
+        """Return a boto3 client; with `once`, one that never repeats a request."""
+        with self._client_lock:
+            self._check_open()
+            if once not in self._clients:
+                self._clients[once] = self._new_client(1 if once else TRIES)
+            return self._clients[once]
+
+    def _new_client(self, tries: int) -> Any:
+        from botocore.exceptions import BotoCoreError
+
+        try:
+            return new_client(self._options, self._login, self.timeout, tries)
+        except (BotoCoreError, ValueError) as error:
+            raise self._namespace.error("use", error, "EINVAL", f"write {EXAMPLE}") from None
+
+    @contextlib.contextmanager
+    def _translate_errors(
+        self, doing: str, *, once: bool = False, absent_is_none: bool = False, changed_is_none: bool = False
+    ) -> Iterator[None]:
+        """Translate boto's errors. With `absent_is_none` or `changed_is_none`, that error only ends the block."""
+        from botocore.exceptions import BotoCoreError, ClientError, HTTPClientError
+
+        try:
+            yield
+        except ClientError as error:
+            code = str(error.response.get("Error", {}).get("Code", ""))
+            if (absent_is_none and code in _ABSENT) or (changed_is_none and code in _CHANGED + _ABSENT):
+                return
+            reason, advice = _REASONS.get(code) or code or "EIO", _ACCESS_ADVICE
+            failure = self._namespace.error(doing, error, reason, advice, unknown=once)
+        except (BotoCoreError, HTTPClientError, OSError) as error:
+            if isinstance(error, StorageError):
+                raise
+            timed_out = "timed out" in str(error).lower() or "Timeout" in type(error).__name__
+            reason = "ETIMEDOUT" if timed_out else system_reason(error)
+            failure = self._namespace.error(
+                doing, error, reason, "check that it is running and reachable", unknown=once
+            )
+        else:
+            return
+        raise failure
+
+    def _name(self, key: bytes) -> str:
+        """Return the name for a new object."""
+        return self._prefix + file_name(key, MAX_NAME)
+
+    def _locate(self, key: bytes) -> str:
+        """Return the name of the entry's object: a long one if such an object exists, else that for a new object."""
+        name, long_name = self._name(key), file_name(key, MAX_STORED_NAME)
+        # A listing works on every server, whereas MinIO answers a GET of a long name with an error.
+        if name != self._prefix + long_name:
+            for listed in self._list(long_name[: MAX_NAME + 1]):
+                if listed["Key"] == self._prefix + long_name:
+                    return self._prefix + long_name
+        return name
+
+    def _close(self) -> None:
+        with self._client_lock:
+            clients, self._clients = self._clients, {}
+        for client in clients.values():
+            client.close()
+
+    def leave_to_parent(self) -> None:
+        """Set aside the parent's connections in a forked child."""
+        forks.inherited.extend(self._clients.values())
+        self._client_lock, self._probing = threading.Lock(), threading.Lock()
+        self._clients = {}
+
+
+@functools.cache
+def _model_loader(data_path: str | None) -> Any:
+    """Return one loader for all clients. Otherwise each would parse the same megabytes of JSON again."""
+    from botocore.loaders import create_loader
+
+    return create_loader(data_path)
+
+
+def new_client(options: Mapping[str, str], login: tuple[str, str] | None, timeout: float, tries: int) -> Any:
+    """Return a boto3 client for the `OPTIONS` of an address. Raises BotoCoreError and ValueError."""
+    import boto3
+    from botocore.config import Config
+    from botocore.session import get_session
+
+    keys = dict(zip(("aws_access_key_id", "aws_secret_access_key"), login or (), strict=False))
+    core = get_session()
+    session = boto3.session.Session(
+        **keys, region_name=options.get("region"), profile_name=options.get("profile"), botocore_session=core
+    )
+    core.register_component("data_loader", _model_loader(core.get_config_variable("data_path")))
+    endpoint = options.get("endpoint")
+    return session.client(
+        "s3",
+        endpoint_url=endpoint,
+        # the usual region of servers other than AWS
+        region_name="us-east-1" if endpoint and session.region_name is None else None,
+        config=Config(
+            connect_timeout=timeout,
+            read_timeout=timeout,
+            retries={"total_max_attempts": tries, "mode": "standard"},
+            max_pool_connections=MAX_PARALLEL * 4,
+            s3={"addressing_style": "path"} if endpoint else {},
+            tcp_keepalive=True,
+            # entries have a checksum of their own; rclone sends that of the whole object with a part
+            response_checksum_validation="when_required",
+        ),
+    )
+
+
+def server_of(options: Mapping[str, str], login: tuple[str, str] | None, bucket: str) -> ServerAddress:
+    """Return the server of an address, for messages. Raises BadConfig for an invalid endpoint."""
+    scheme, _, host = options.get("endpoint", "https://AWS").partition("://")
+    if scheme not in ("http", "https") or "@" in host:
+        raise BadConfig(
+            "an S3 endpoint must look like https://s3.example.org:9000; the key goes before the bucket"
+        )
+    return ServerAddress("S3", f"{host.rstrip('/')}, bucket {bucket}", login[1] if login else "")
+
+
+def parse_address(url: str) -> tuple[tuple[str, str] | None, str, str]:
+    """Return key and secret, bucket, and the path in it. Raises BadConfig, whose message contains no secret."""
+    try:
+        parts = urlsplit(url)
+        login = (unquote(parts.username or ""), unquote(parts.password or "")) if parts.username else None
+        bucket = parts.netloc.rpartition("@")[2]
+    except ValueError:
+        raise BadConfig(f"this is not a valid S3 address; write it as {EXAMPLE}") from None
+    if parts.scheme != "s3" or not bucket or parts.query or (login and not all(login)):
+        raise BadConfig(f"this is not a valid S3 address; write it as {EXAMPLE}")
+    return login, bucket, unquote(parts.path).lstrip("/")
+
+
+def _is_directory(answer: Mapping[str, Any]) -> bool:
+    """SeaweedFS answers a GET of `a` with status 200 when only `a/b` exists. Unlike an empty object, it has no ETag."""
+    return not answer["ContentLength"] and not answer.get("ETag", "").strip('"')
+
+
+def _size(pieces: Sequence[bytes | memoryview]) -> int:
+    return sum(memoryview(piece).nbytes for piece in pieces)
+
+
+def _digest(pieces: Iterator[bytes | memoryview] | Sequence[bytes | memoryview]) -> str:
+    digest = hashlib.sha256()
+    for piece in pieces:
+        digest.update(piece)
+    return digest.hexdigest()

@@ -1,0 +1,164 @@
+"""Files of any size in S3, written and read as streams in bounded memory. Backups are kept in them."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from typing import IO, Any
+
+from laila.codec import Buffer
+from laila.errors import Corrupt, StorageError
+from laila.pools.backends.s3 import OPTIONS, TRIES, new_client, parse_address, server_of
+from laila.pools.backends.server import system_reason
+from laila.system.closable import Closable
+from laila.system.servers.server_address import client_library, split
+
+PART = 16 << 20
+"""The size of the first thousand parts of an upload. Later ones are larger, because S3 allows only 10,000."""
+_RANGE = 8 << 20
+_TIMEOUT = 60.0
+
+
+class S3Files(Closable):
+    """The objects in one folder of a bucket. All methods raise StorageError.
+
+    `url` is written as for an `S3Pool`. It names the folder, with a final slash, or the object `named` in it.
+    """
+
+    def __init__(self, url: str) -> None:
+        client_library("an s3:// address", "boto3", "s3")
+        options, url = split("an S3 address", url, ("timeout", *OPTIONS), {})
+        login, self._bucket, path = parse_address(url)
+        self.named = path.rpartition("/")[2]
+        self._prefix = path.removesuffix(self.named)
+        self._server = server_of(options, login, self._bucket)
+        with self._reported("open", self.named):
+            self._client = new_client(options, login, options.get("timeout", _TIMEOUT), TRIES)
+
+    def location(self, name: str) -> str:
+        return f"s3://{self._bucket}/{self._prefix}{name}"
+
+    @contextlib.contextmanager
+    def create(
+        self, name: str, verify: Callable[[IO[bytes]], object]
+    ) -> Iterator[Callable[[Buffer], object]]:
+        """Yield a function that appends to a new object, which appears when the block ends without an error.
+
+        `verify` then reads the object. If it raises Corrupt, the object is deleted.
+        """
+        upload_id = self._request("write", name, "create_multipart_upload")["UploadId"]
+        upload = _Upload(partial(self._request, "write", name, UploadId=upload_id))
+        try:
+            yield upload.write
+            upload.complete()
+        except BaseException:
+            with contextlib.suppress(StorageError):  # the bucket's own rules remove incomplete uploads
+                upload.request("abort_multipart_upload")
+            raise
+        try:
+            with self.open(name) as file:
+                verify(file)
+        except Corrupt:
+            self.delete(name)
+            raise
+
+    def open(self, name: str) -> IO[bytes]:
+        """Return a seekable file. It requests one range at a time, so a slow reader holds no request open."""
+        size = self._request("read", name, "head_object")["ContentLength"]
+        return io.BufferedReader(_Download(partial(self._read_range, name), size), _RANGE)
+
+    def names(self) -> list[str]:
+        with self._reported("list", ""):
+            pages = self._client.get_paginator("list_objects_v2")
+            return [
+                listed["Key"].removeprefix(self._prefix)
+                for page in pages.paginate(Bucket=self._bucket, Prefix=self._prefix, Delimiter="/")
+                for listed in page.get("Contents", ())
+            ]
+
+    def delete(self, name: str) -> None:
+        self._request("delete", name, "delete_object")
+
+    def close(self) -> None:
+        self._client.close()
+
+    def _read_range(self, name: str, at: int, size: int, tries: int = TRIES) -> bytes:
+        answer = self._request("read", name, "get_object", Range=f"bytes={at}-{at + size - 1}")
+        try:
+            with self._reported("read", name), contextlib.closing(answer["Body"]) as body:
+                return bytes(body.read()[:size])
+        except StorageError:  # boto3 repeats a request only until its body begins
+            if tries == 1:
+                raise
+        return self._read_range(name, at, size, tries - 1)
+
+    def _request(self, doing: str, name: str, operation: str, **arguments: Any) -> Any:
+        with self._reported(doing, name):
+            return getattr(self._client, operation)(Bucket=self._bucket, Key=self._prefix + name, **arguments)
+
+    @contextlib.contextmanager
+    def _reported(self, doing: str, name: str) -> Iterator[None]:
+        from botocore.exceptions import BotoCoreError, ClientError
+
+        try:
+            yield
+        except (BotoCoreError, ClientError, OSError, ValueError) as error:
+            message = (
+                f"cannot {doing} {self.location(name)} in {self._server}: {self._server.describe_error(error)}; check "
+                "the address with its endpoint and region, the credentials (AWS_ACCESS_KEY_ID and "
+                "AWS_SECRET_ACCESS_KEY) and their permissions"
+            )
+            reason = "EIO" if isinstance(error, ClientError) else system_reason(error)
+            failure = self._server.caused(StorageError(message, reason=reason), error)
+        else:
+            return
+        raise failure
+
+
+@dataclass(eq=False, repr=False)
+class _Upload:
+    request: Callable[..., Any]
+    _pending: bytearray = field(default_factory=bytearray)
+    _parts: list[dict[str, Any]] = field(default_factory=list)
+
+    def write(self, data: Buffer) -> None:
+        self._pending += data
+        while len(self._pending) > (size := PART * (1 + len(self._parts) // 1000)):
+            self._send(size)
+
+    def complete(self) -> None:
+        self._send(len(self._pending))
+        self.request("complete_multipart_upload", MultipartUpload={"Parts": self._parts})
+
+    def _send(self, size: int) -> None:
+        number = len(self._parts) + 1
+        body, self._pending = self._pending, self._pending[size:]
+        del body[size:]
+        answer = self.request("upload_part", PartNumber=number, Body=body)
+        self._parts.append({"PartNumber": number, "ETag": answer["ETag"]})
+
+
+class _Download(io.RawIOBase):
+    def __init__(self, read_range: Callable[[int, int], bytes], size: int) -> None:
+        self._read_range, self._size, self._at = read_range, size, 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        self._at = offset + {os.SEEK_SET: 0, os.SEEK_CUR: self._at, os.SEEK_END: self._size}[whence]
+        return self._at
+
+    def readinto(self, buffer: Any) -> int:
+        wanted = min(len(buffer), self._size - self._at)
+        data = self._read_range(self._at, wanted) if wanted > 0 else b""
+        buffer[: len(data)] = data
+        self._at += len(data)
+        return len(data)

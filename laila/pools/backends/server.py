@@ -1,0 +1,92 @@
+"""Code shared by the server-backed pools: their options, and the translation of the client library's errors.
+
+Connections are opened on demand, so a node starts even while its server is down, and reports that on first use.
+"""
+
+from __future__ import annotations
+
+import errno
+from dataclasses import dataclass, field
+from typing import Any
+
+from laila.errors import BadConfig, StorageError
+from laila.pools.base import MAYBE_CHANGED, NAME
+from laila.system.servers.server_address import LOGIN_ADVICE, ServerAddress, split
+
+DEFAULT_POOL = "laila"
+DEFAULT_TIMEOUT = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class ServerOptions:
+    """The address of a pool in a server, split into the client library's part and the pool's own options."""
+
+    url: str = field(repr=False)
+    """The address for the client library. It may contain a password."""
+    name: str
+    timeout: float
+    extra: dict[str, Any]
+    """The options that only this kind of pool has."""
+
+    @classmethod
+    def parse(
+        cls,
+        url: str | None,
+        login: tuple[str, str] | None,
+        pool: str | None,
+        timeout: float | None,
+        extra: tuple[str, ...] = (),
+    ) -> ServerOptions:
+        """Combine the options in the address with the arguments, which take precedence. Raises BadConfig."""
+        options, url = split(
+            "a pool", url, ("pool", "timeout", *extra), {"pool": pool, "timeout": timeout}, login
+        )
+        name = options.pop("pool", DEFAULT_POOL)
+        if not isinstance(name, str) or not NAME.fullmatch(name):
+            raise BadConfig(
+                f"{name!r} is not a valid pool name; use up to 63 letters, digits, '.', '_' and '-'"
+            )
+        return cls(url, name, options.pop("timeout", DEFAULT_TIMEOUT), options)
+
+
+@dataclass(frozen=True, slots=True)
+class ServerNamespace:
+    """One pool's part of a server, as messages refer to it."""
+
+    server: ServerAddress
+    name: str
+
+    @property
+    def where(self) -> str:
+        return f"{self.server.where} {self.name}"
+
+    def describe_entry(self, key: bytes) -> str:
+        return f"entry {key[:80].decode(errors='replace')!r} of pool {self.name!r} in {self.server}"
+
+    def error(
+        self,
+        doing: str,
+        error: BaseException | str,
+        reason: str,
+        advice: str = LOGIN_ADVICE,
+        *,
+        unknown: bool = False,
+    ) -> StorageError:
+        """Return the error to raise for a failed request. `unknown` means that the server may have executed it."""
+        if unknown:
+            advice += f"; {MAYBE_CHANGED}"
+        problem = self.server.describe_error(error)
+        text = f"cannot {doing} pool {self.name!r} in {self.server}: {problem} ({reason}); {advice}"
+        failure = StorageError(text, reason=reason)
+        return failure if isinstance(error, str) else self.server.caused(failure, error)
+
+
+def system_reason(error: BaseException | None) -> str:
+    """Return the errno name of a lost or refused connection, from the causes of the client's error."""
+    while error is not None:
+        if isinstance(error, TimeoutError):
+            return "ETIMEDOUT"
+        if isinstance(error, OSError) and (name := errno.errorcode.get(error.errno or 0)):
+            return name
+        error = error.__cause__ or error.__context__
+    return "ENOTCONN"

@@ -1,0 +1,225 @@
+"""Entries in one SQLite file. Batches are atomic, and on disk before a put returns.
+
+Strategy: a record is one row. Bytes after its first CHUNK bytes are in rows of `chunks`, because SQLite's blobs are
+limited to 1 GB and blobs of 16 MiB are as fast. A checksum over key, lengths and content detects corrupted pages, which
+SQLite does not. Triggers update the totals, so that count and size need no scan.
+
+sqlite_database.py opens, shares and locks the file, and handles full disks, read-only mounts and forks.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import sqlite3
+import struct
+import zlib
+from collections.abc import Callable, Iterator
+from typing import Any, ClassVar, TypeVar
+
+from laila.codec import Encoded
+from laila.errors import Corrupt
+from laila.pools.backends.record_format import chunks
+from laila.pools.backends.sqlite_database import Database
+from laila.pools.base import PoolCapabilities, StoredPool, check_key, pool_path
+from laila.pools.listing import PEEK, Peek
+from laila.system import buffers
+
+CHUNK = 1 << 20
+"""Bytes of a record in one row."""
+
+_INSERT_OR_REPLACE = (
+    "INSERT INTO records VALUES (?, ?, ?, ?, ?) ON CONFLICT (key) DO UPDATE SET lengths = excluded.lengths, "
+    "checksum = excluded.checksum, size = excluded.size, content = excluded.content"
+)
+_SELECT = "SELECT lengths, checksum, size, content FROM records WHERE key = ?"
+_PEEK = "SELECT CAST(substr(content, 1, ?) AS BLOB), CAST(size AS INTEGER) FROM records WHERE key = ?"
+_EXISTS = "SELECT 1 FROM records WHERE key = ?"
+
+_Result = TypeVar("_Result")
+
+
+class SqlitePool(StoredPool):
+    """A durable pool in a single SQLite file.
+
+    Each commit is fsynced before a put returns, and `put_many` and `delete_many` are one transaction each. Any number
+    of threads and processes on one machine may share the file. A network volume is refused, because it does not support
+    SQLite's write-ahead log. The space of deleted entries is reused, but the file does not shrink.
+
+    Example:
+        >>> from laila.pools import SqlitePool
+        >>> with SqlitePool("entries.sqlite") as pool:
+        ...     pool["answer"] = 42
+        ...     pool["answer"]
+        42
+
+    Args:
+        path: The file, which is created if it is missing. A read-only one can still be read. The default is
+            `laila/pools/NICKNAME.sqlite` under `XDG_DATA_HOME` or `~/.local/share`.
+        nickname: The name under which `laila.memory.extend` registers the pool by default.
+
+    Raises:
+        BadConfig: There is neither a path nor a valid nickname.
+        BadValue: The file belongs to another application, or has another schema version.
+        Corrupt: The file is damaged, or is not a SQLite database.
+        StorageError: The file cannot be opened.
+        UnsafeVolume: The file is on a network volume, or on one where locks are known not to work.
+    """
+
+    capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=True, blocking=True, shared=True)
+    kind: ClassVar[str] = "sqlite"
+    _recheck_interval = 0.1  # SQLite tells no other process about a commit
+
+    def __init__(self, path: str | os.PathLike[str] | None = None, *, nickname: str | None = None) -> None:
+        super().__init__(nickname)
+        self.path = pool_path(path, nickname, ".sqlite")
+        self._where = str(self.path)
+        self._database = Database(self.path)
+
+    def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
+        with self._database.transaction() as connection:
+            for key, record in batch.items():
+                if replace or connection.execute(_EXISTS, (key,)).fetchone() is None:
+                    self._replace(connection, key, record)
+
+    def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
+        with self._database.transaction() as connection:
+            if not buffers.same(self._select(connection, key), before):
+                return False
+            self._replace(connection, key, after)
+            return True
+
+    def _replace(self, connection: sqlite3.Connection, key: bytes, record: Encoded) -> None:
+        connection.execute("DELETE FROM chunks WHERE key = ?", (key,))
+        views = [memoryview(record.head), *(memoryview(buffer) for buffer in record.buffers)]
+        lengths = struct.pack(f"<{len(views)}Q", *(view.nbytes for view in views))
+        checksum = zlib.crc32(lengths, zlib.crc32(key))
+        for view in views:
+            checksum = zlib.crc32(view, checksum)
+        first, *others = chunks(views, CHUNK)
+        size = sum(view.nbytes for view in views)
+        connection.execute(_INSERT_OR_REPLACE, (key, lengths, checksum, size, first))
+        for number, chunk in enumerate(others, 1):
+            connection.execute("INSERT INTO chunks VALUES (?, ?, ?)", (key, number, chunk))
+
+    def _remove_if(self, key: bytes, record: Encoded) -> bool:
+        with self._database.transaction() as connection:
+            if not buffers.same(self._select(connection, key), record):
+                return False
+            return _delete(connection, [key]) == 1
+
+    def _remove(self, keys: list[bytes]) -> int:
+        with self._database.transaction() as connection:
+            return _delete(connection, keys)
+
+    def empty(self) -> None:
+        self._check_open()
+        with self._database.transaction() as connection:
+            connection.execute("DELETE FROM chunks")
+            connection.execute("DELETE FROM records")
+
+    def _all_keys(self) -> Iterator[str]:
+        return self._decoded(key for (key,) in self._rows("SELECT key FROM records"))
+
+    def count(self) -> int:
+        return self._totals()[0]
+
+    def nbytes(self) -> int:
+        return self._totals()[1]
+
+    def _totals(self) -> tuple[int, int]:
+        rows = self._rows("SELECT entries, bytes FROM totals")
+        if not rows or not all(isinstance(total, int) for total in rows[0]):
+            raise Corrupt(f"{self.path} is damaged: its totals are gone")
+        return rows[0][0], rows[0][1]
+
+    def _rows(self, sql: str) -> list[Any]:
+        self._check_open()
+        return self._database.read(lambda connection: connection.execute(sql).fetchall())
+
+    # -- reading -----------------------------------------------------------------------------------------
+
+    def _read(self, keys: list[bytes]) -> list[Encoded | None]:
+        def select(connection: sqlite3.Connection) -> list[Encoded | None]:
+            if len(keys) == 1:  # one statement reads one snapshot by itself
+                return [self._select(connection, keys[0])]
+            return _in_snapshot(connection, lambda: [self._select(connection, key) for key in keys])
+
+        return self._database.read(select)
+
+    def _fingerprint(self, key: str) -> object:
+        self._check_open()
+        select = "SELECT checksum, lengths FROM records WHERE key = ?"
+        return self._database.read(
+            lambda connection: connection.execute(select, (check_key(key),)).fetchone()
+        )
+
+    def _peek(self, keys: list[bytes]) -> list[Peek | None]:
+        rows = self._database.read(
+            lambda connection: [connection.execute(_PEEK, (PEEK, key)).fetchone() for key in keys]
+        )
+        return [None if row is None else (row[0] or b"", row[1] or 0) for row in rows]
+
+    def _find(self, keys: list[bytes]) -> list[bool]:
+        return self._database.read(
+            lambda connection: [connection.execute(_EXISTS, (key,)).fetchone() is not None for key in keys]
+        )
+
+    def _select(self, connection: sqlite3.Connection, key: bytes) -> Encoded | None:
+        row = connection.execute(_SELECT, (key,)).fetchone()
+        if row is None:
+            return None
+        lengths, checksum, size, content = row
+        if not (isinstance(lengths, bytes) and isinstance(size, int) and isinstance(content, bytes)):
+            raise self._damaged(key)
+        if len(content) < size:
+            if not connection.in_transaction:  # several rows: read again, in one snapshot
+                return _in_snapshot(connection, lambda: self._select(connection, key))
+            content = self._assemble(connection, key, content, size)
+        if zlib.crc32(content, zlib.crc32(lengths, zlib.crc32(key))) != checksum:
+            raise self._damaged(key)
+        view = memoryview(content).toreadonly()
+        buffers.count_small(len(view))
+        ends = list(itertools.accumulate(struct.unpack(f"<{len(lengths) // 8}Q", lengths)))
+        if ends[-1] != len(view):
+            raise self._damaged(key)
+        slices = tuple(view[start:end] for start, end in itertools.pairwise(ends))
+        return Encoded(bytes(view[: ends[0]]), slices)
+
+    def _assemble(self, connection: sqlite3.Connection, key: bytes, first: bytes, size: int) -> memoryview:
+        """Return the whole content of a record of several rows."""
+        (others,) = connection.execute(
+            "SELECT sum(length(data)) FROM chunks WHERE key = ?", (key,)
+        ).fetchone()
+        if len(first) + (others or 0) != size:  # before memory is allocated for it
+            raise self._damaged(key)
+        whole = buffers.allocate(size)
+        whole[: len(first)] = first
+        position = len(first)
+        for (chunk,) in connection.execute("SELECT data FROM chunks WHERE key = ? ORDER BY number", (key,)):
+            whole[position : position + len(chunk)] = chunk
+            position += len(chunk)
+        return whole
+
+    def _damaged(self, key: bytes) -> Corrupt:
+        return Corrupt(
+            f"{self.path} is damaged: entry {key[:80].decode(errors='replace')!r} has wrong content; "
+            f"restore the file from a replica"
+        )
+
+    def _close(self) -> None:
+        self._database.close()
+
+
+def _delete(connection: sqlite3.Connection, keys: list[bytes]) -> int:
+    batch = [(key,) for key in keys]
+    connection.executemany("DELETE FROM chunks WHERE key = ?", batch)
+    return connection.executemany("DELETE FROM records WHERE key = ?", batch).rowcount
+
+
+def _in_snapshot(connection: sqlite3.Connection, operation: Callable[[], _Result]) -> _Result:
+    """Run several statements on one snapshot."""
+    connection.execute("BEGIN")
+    result = operation()
+    connection.execute("COMMIT")
+    return result

@@ -1,0 +1,392 @@
+"""The file of a sqlite pool, and the connections to it.
+
+Strategy: write-ahead log with full synchronisation, so a commit is one fsync and readers never wait for writers.
+Threads write one after the other behind a lock of this process (fairer than SQLite's polling), processes behind BEGIN
+IMMEDIATE. A connection serves one operation at a time and goes back to a stack. So there are as many connections as
+operations that ran at once, and a thread that ends leaves none open. After any error a connection is closed, not
+reused.
+
+Rules
+- Code in this process may open and close the file through SQLite only: otherwise POSIX would drop its locks. `stat` is
+  allowed.
+- A forked child never uses its parent's connections: they are kept unused, and the child opens its own.
+- On a read-only file system SQLite reads a file without a log only if it is declared immutable. But the file may
+  change, because it may be mounted elsewhere for writing. So after each read the file must be as it was when it was
+  opened; if it changed, it is opened and read again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import enum
+import os
+import sqlite3
+import stat
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TypeVar
+
+from laila.errors import BadValue, Corrupt, LailaError, LimitExceeded, StorageError, UnsafeVolume
+from laila.system import forks
+from laila.system.files.durable_files import identity, make_directory, reported, share, sync_directory
+from laila.system.files.mounts import NETWORK, Disk, remember, require_mounted
+from laila.system.files.volume_verdict import SAFE, assess, check_volume
+
+WAIT_SECONDS = 30.0
+"""Seconds that a write waits for other writers before it fails with EBUSY."""
+PAGE = 8192
+"""Bytes of a page: reads 64 MiB 1.5 to 2 times as fast as SQLite's default of 4096, and 100 bytes equally fast."""
+TIME_STEP = 0.02
+"""Seconds after which a file system is certain to give a changed file a different mtime."""
+MAX_REREADS = 100
+"""Maximum number of times that a read starts again because another process changed the file."""
+
+_APPLICATION = 0x4C61_696C  # "Lail", in the file's header
+_VERSION = 1
+_SCHEMA = (
+    """CREATE TABLE records (
+        key BLOB PRIMARY KEY,
+        lengths BLOB NOT NULL,      -- u64 little endian each: head, then every buffer
+        checksum INTEGER NOT NULL,  -- crc32 of key, lengths, content
+        size INTEGER NOT NULL,      -- bytes of the content: head, then every buffer
+        content BLOB NOT NULL       -- its first chunk
+    )""",
+    "CREATE TABLE chunks (key BLOB, number INTEGER, data BLOB NOT NULL, PRIMARY KEY (key, number))",
+    "CREATE TABLE totals (entries INTEGER NOT NULL, bytes INTEGER NOT NULL)",
+    "INSERT INTO totals VALUES (0, 0)",
+    """CREATE TRIGGER added AFTER INSERT ON records BEGIN
+        UPDATE totals SET entries = entries + 1, bytes = bytes + new.size; END""",
+    """CREATE TRIGGER removed AFTER DELETE ON records BEGIN
+        UPDATE totals SET entries = entries - 1, bytes = bytes - old.size; END""",
+    """CREATE TRIGGER replaced AFTER UPDATE ON records BEGIN
+        UPDATE totals SET bytes = bytes + new.size - old.size; END""",
+    f"PRAGMA application_id = {_APPLICATION}",
+    f"PRAGMA user_version = {_VERSION}",
+)
+
+Result = TypeVar("Result")
+
+
+class Mode(enum.Enum):
+    """How the file is opened; the value is SQLite's URI query."""
+
+    WRITABLE = "mode=rwc"
+    READ_ONLY = "mode=ro"
+    IMMUTABLE = "mode=ro&immutable=1"
+
+
+class _Connection(sqlite3.Connection):
+    """A connection that knows its file."""
+
+    file: tuple[int, int]
+
+    def end(self, path: Path) -> None:
+        """Close the connection, unless that could delete another disk's log.
+
+        On close, SQLite deletes the log at `path`, even if another disk has been mounted there, because it compares
+        only inode numbers. So the connection is leaked when the inode numbers match and the devices do not.
+        """
+        with contextlib.suppress(OSError):
+            now = identity(path)
+            if now != self.file and now[1] == self.file[1]:
+                ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))
+                return
+        self.close()
+
+
+def _require_one_machine(path: Path) -> None:
+    """Raise UnsafeVolume if other machines may open the file: the index of SQLite's log is in shared memory."""
+    verdict = assess(path.parent)
+    shared = verdict.mount.fstype in NETWORK or (verdict.answer == SAFE and not verdict.one_kernel)
+    if shared:
+        raise UnsafeVolume(
+            f"{path} is on a network volume ({verdict.mount}), where SQLite loses rows as soon as two machines open "
+            "the file; keep it on a local disk, or use a FilesystemPool there",
+            reason="UNSAFE",
+        )
+    check_volume(path.parent)
+
+
+class Database:
+    """Transactions on the SQLite file `path`. Thread-safe.
+
+    Raises BadValue if the file belongs to another program or has another version.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._log = path.parent / f"{path.name}-wal"
+        self._writing = threading.Lock()
+        self._idle: list[_Connection] = []
+        self._opened_as = (0, 0, False)
+        self._refusal = ""
+        self._closed = False
+        with reported(f"open {path}"):
+            if not path.exists():
+                require_mounted(path.parent)
+            _require_one_machine(path)
+            make_directory(path.parent)
+            remember(path.parent)
+        self._open()
+        forks.connected.add(self)
+
+    def read(self, operation: Callable[[sqlite3.Connection], Result]) -> Result:
+        """Return the result of `operation`. Its statements see one snapshot only if it runs BEGIN and COMMIT."""
+        for _ in range(MAX_REREADS):
+            try:
+                with self._borrowed("read") as connection:
+                    result = operation(connection)
+                if self._unchanged():
+                    return result
+            except LailaError:
+                if self._unchanged():
+                    raise
+            self._reopen()
+        raise StorageError(f"cannot read {self.path}: it keeps changing", reason="EBUSY")
+
+    @contextlib.contextmanager
+    def transaction(self) -> Iterator[sqlite3.Connection]:
+        """Write in a transaction: on disk when the block ends, rolled back when it raises."""
+        if not self._writable():
+            self._check_file()  # otherwise a new file would be created where its disk is no longer mounted
+            self._reopen()  # it may be writable now
+            if not self._writable():
+                raise StorageError(
+                    f"cannot write {self.path}: it is read-only ({self._refusal})", reason=self._refusal
+                )
+        writing = self._writing
+        if not writing.acquire(timeout=WAIT_SECONDS):
+            raise StorageError(
+                f"cannot write {self.path}: other threads kept it locked for {WAIT_SECONDS:g} s (EBUSY)",
+                reason="EBUSY",
+            )
+        try:
+            with self._borrowed("write") as connection:
+                connection.execute("BEGIN IMMEDIATE")
+                yield connection
+                connection.execute("COMMIT")
+        finally:
+            writing.release()
+
+    def _writable(self) -> bool:
+        return self.mode is Mode.WRITABLE
+
+    def close(self) -> None:
+        """Close every connection; those in use are closed when their operation ends. The last one removes the log."""
+        self._closed = True
+        forks.connected.discard(self)
+        self._drop_idle()
+
+    # -- connections -------------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _borrowed(self, doing: str) -> Iterator[sqlite3.Connection]:
+        self._check_file()
+        connection = None
+        try:
+            connection = self._take_idle() or self._connect(self.mode)
+            yield connection
+        except BaseException as error:
+            if connection is not None:
+                connection.end(self.path)  # rolls back
+            if isinstance(error, sqlite3.Error):
+                raise _translated(error, self.path, doing) from error
+            raise
+        self._idle.append(connection)
+        if self._closed:
+            self._drop_idle()
+
+    def _take_idle(self) -> _Connection | None:
+        with contextlib.suppress(IndexError):
+            while True:
+                connection = self._idle.pop()
+                if connection.file == self._identity:
+                    return connection
+                connection.end(self.path)  # it was in use while another disk was mounted
+        return None
+
+    def _drop_idle(self) -> None:
+        with contextlib.suppress(IndexError):
+            while True:
+                self._idle.pop().end(self.path)
+
+    def _connect(self, mode: Mode) -> _Connection:
+        connection = sqlite3.connect(
+            f"{self.path.as_uri()}?{mode.value}",
+            uri=True,
+            timeout=WAIT_SECONDS,
+            isolation_level=None,
+            check_same_thread=False,
+            factory=_Connection,
+        )
+        try:
+            if mode is Mode.WRITABLE:
+                connection.execute(f"PRAGMA page_size = {PAGE}")  # of a new file
+                _retry_while_busy(lambda: connection.execute("PRAGMA journal_mode = WAL"))
+            connection.execute("PRAGMA synchronous = EXTRA")  # with a log the same as FULL
+            connection.execute("PRAGMA fullfsync = ON")  # where fsync alone does not reach the disk
+            connection.execute(f"PRAGMA journal_size_limit = {64 << 20}")
+            connection.execute("PRAGMA cell_size_check = ON")
+            connection.execute("PRAGMA trusted_schema = OFF")
+            connection.file = identity(self.path)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    # -- opening -----------------------------------------------------------------------------------------
+
+    def _open(self) -> None:
+        """Open the file for writing if possible, else for reading.
+
+        Check its header; create the tables in a new file.
+        """
+        existed = self.path.exists()
+        if not existed:
+            with contextlib.suppress(OSError):  # then SQLite creates it, or reports the error
+                os.mknod(self.path, stat.S_IFREG | 0o666)  # opens nothing; the log gets the same mode
+                share(self.path, self.path.parent)
+        try:
+            self._try_open(Mode.WRITABLE)
+        except sqlite3.Error as error:
+            problem = _translated(error, self.path, "open")
+            if (
+                not existed
+                or not isinstance(problem, StorageError)
+                or problem.reason not in _READ_ONLY_REASONS
+            ):
+                raise problem from error
+            self._refusal = problem.reason
+            self._open_for_reading()
+        with reported(f"open {self.path}"):
+            self._identity = identity(self.path)
+            self._disk = Disk(self.path.parent)
+            if not existed:
+                sync_directory(self.path.parent)
+
+    def _open_for_reading(self) -> None:
+        try:
+            self._try_open(Mode.READ_ONLY)
+        except sqlite3.Error as error:
+            if self._log.exists():
+                raise StorageError(
+                    f"cannot read {self.path}: its last writes are in {self._log.name}, and only a "
+                    f"process that may write can recover them; open it once where it is writable (EROFS)",
+                    reason="EROFS",
+                ) from error
+            time.sleep(TIME_STEP)  # so that a later change gets another mtime
+            self._opened_as = self._fingerprint()
+            try:
+                self._try_open(Mode.IMMUTABLE)
+            except sqlite3.Error as again:
+                raise _translated(again, self.path, "open") from again
+
+    def _try_open(self, mode: Mode) -> None:
+        connection = self._connect(mode)
+        try:
+            connection.execute("BEGIN IMMEDIATE" if mode is Mode.WRITABLE else "BEGIN")
+            application, version, tables = connection.execute(
+                "SELECT a.application_id, v.user_version, (SELECT count(*) FROM sqlite_master) "
+                "FROM pragma_application_id AS a, pragma_user_version AS v"
+            ).fetchone()
+            if mode is Mode.WRITABLE and (application, version, tables) == (0, 0, 0):
+                for statement in _SCHEMA:
+                    connection.execute(statement)
+            elif application != _APPLICATION:
+                raise BadValue(f"{self.path} is a SQLite database of another program; choose another path")
+            elif version != _VERSION:
+                raise BadValue(
+                    f"{self.path} has schema version {version}; this version of laila reads {_VERSION}"
+                )
+            connection.execute("COMMIT")
+        except BaseException:
+            connection.close()
+            raise
+        self.mode = mode
+        self._idle.append(connection)
+
+    def _reopen(self) -> None:
+        self._drop_idle()
+        self._open()
+
+    def _unchanged(self) -> bool:
+        """Whether an immutable file is unchanged; in other modes SQLite itself detects changes."""
+        return self.mode is not Mode.IMMUTABLE or self._fingerprint() == self._opened_as
+
+    def _fingerprint(self) -> tuple[int, int, bool]:
+        """Return values that differ after another process has written."""
+        with reported(f"read {self.path}"):
+            status = self.path.stat()
+            return status.st_mtime_ns, status.st_size, self._log.exists()
+
+    def _check_file(self) -> None:
+        """Raise if the file went away; SQLite would continue with a deleted file."""
+        with reported(f"use {self.path}"):
+            if (not self.path.exists() or identity(self.path) != self._identity) and self._disk.exchanged():
+                make_directory(self.path.parent)
+                self._reopen()
+            if identity(self.path) != self._identity:
+                raise StorageError(
+                    f"{self.path} is not the file that was opened; was its volume unmounted or replaced?",
+                    reason="ESTALE",
+                )
+
+    def leave_to_parent(self) -> None:
+        """Set aside the parent's connections in a forked child, without closing them."""
+        forks.inherited.extend(self._idle)
+        self._idle = []
+        self._writing = threading.Lock()
+
+
+def _retry_while_busy(operation: Callable[[], object]) -> None:
+    """Repeat while the file is busy: changing the journal mode does not wait for other processes that open the file."""
+    until = time.monotonic() + WAIT_SECONDS
+    while True:
+        try:
+            operation()
+            return
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_BUSY or time.monotonic() > until:
+                raise
+            time.sleep(0.005)
+
+
+_REASONS = {
+    sqlite3.SQLITE_FULL: "ENOSPC",
+    sqlite3.SQLITE_BUSY: "EBUSY",
+    sqlite3.SQLITE_LOCKED: "EBUSY",
+    sqlite3.SQLITE_PROTOCOL: "EBUSY",
+    sqlite3.SQLITE_IOERR: "EIO",
+    sqlite3.SQLITE_NOMEM: "ENOMEM",
+}
+_REFUSED = (sqlite3.SQLITE_READONLY, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_PERM)
+_READ_ONLY_REASONS = ("EROFS", "EACCES")
+_DAMAGED = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_FORMAT)
+
+
+def _translated(error: sqlite3.Error, path: Path, doing: str) -> LailaError:
+    code: int = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
+    primary = code & 0xFF
+    if primary in _DAMAGED:
+        return Corrupt(f"{path} is damaged, or not a SQLite database: {error}; restore it from a replica")
+    if primary == sqlite3.SQLITE_TOOBIG or isinstance(error, sqlite3.DataError):
+        return LimitExceeded(f"cannot {doing} {path}: SQLite says {error}", limit="sqlite_blob")
+    reason = _REASONS.get(primary, getattr(error, "sqlite_errorname", type(error).__name__))
+    if code == sqlite3.SQLITE_IOERR_SHMSIZE:
+        reason = "ENOSPC"  # the log's index could not grow
+    elif primary in _REFUSED:
+        reason = _refusal(path)
+    return StorageError(f"cannot {doing} {path}: {error} ({reason})", reason=reason)
+
+
+def _refusal(path: Path) -> str:
+    """Return the errno name for SQLite's errors "unable to open" and "read-only"."""
+    if path.is_dir():
+        return "EISDIR"
+    with contextlib.suppress(OSError):
+        if os.statvfs(path.parent).f_flag & os.ST_RDONLY:
+            return "EROFS"
+    return "EACCES"

@@ -1,0 +1,99 @@
+"""The directory `.tmp` of a filesystem pool: files that have no final name yet, and an empty one for each writer.
+
+A writer locks its empty file. The lock ends with the writer, however it dies; the next process that opens the pool
+removes its unfinished files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import math
+import os
+import secrets
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import BinaryIO
+
+from laila.codec import Encoded
+from laila.pools.backends.record_format import pack
+from laila.system.files.durable_files import (
+    TEMPORARY,
+    flush_drive,
+    make_directory,
+    refuse_links,
+    share,
+    try_flock,
+)
+
+_OPEN = 128  # files that are open at once
+_NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+_ABANDONED = 3600.0  # seconds; where locks do not work, unfinished files this old belong to a dead writer
+
+
+def write_records(records: Iterable[tuple[str, tuple[bytes, Encoded]]], root: Path, *, fsync: bool) -> None:
+    """Write new files, each with a path, a key and a record, and the group permissions of `root`. Raises OSError."""
+    files: list[int] = []
+    sharing = True
+    try:
+        for path, (key, record) in records:
+            files.append(os.open(path, _NEW, 0o666))
+            sharing = sharing and share(files[-1], root)  # if the umask fits one file, it fits all
+            parts = pack(key, record)
+            for chunk in parts if record.buffers else [b"".join(parts)]:
+                rest = memoryview(chunk).cast("B")
+                while rest:
+                    rest = rest[os.write(files[-1], rest) :]
+            if len(files) == _OPEN:
+                _finish(files, fsync)
+        _finish(files, fsync)
+    finally:
+        for file in files:
+            with contextlib.suppress(OSError):  # an earlier error is being raised
+                os.close(file)
+
+
+def _finish(files: list[int], fsync: bool) -> None:
+    """Close the files and empty the list. They are fsynced after all writes: the first fsync writes most of them."""
+    while files:
+        if fsync:
+            os.fsync(files[-1])
+        if fsync and len(files) == 1:
+            flush_drive(files[0])  # once for all files
+        os.close(files.pop())
+
+
+def announce(directory: Path) -> BinaryIO:
+    """Create a writer's empty marker file, which stays locked as long as the writer is alive."""
+    while True:
+        make_directory(directory, below=directory.parent)
+        file = (directory / f"{secrets.token_hex(8)}{TEMPORARY}").open("xb")
+        share(file.fileno(), directory)  # so that users of the group can sweep it
+        try:
+            # Otherwise another process takes it for a dead writer's, and removes it.
+            if try_flock(file.fileno(), fcntl.LOCK_EX) and Path(file.name).exists():
+                return file
+        except OSError:
+            return file  # locks do not work here
+        file.close()
+
+
+def remove_dead(path: Path) -> None:
+    """Remove a file in `.tmp` if its writer is dead, and the unfinished files of that writer. Raises OSError."""
+    refuse_links(path)
+    before = math.inf
+    if path.suffix != TEMPORARY:
+        if path.stat().st_mtime < time.time() - _ABANDONED and not path.with_suffix("").exists():
+            path.unlink()
+        return
+    with contextlib.ExitStack() as stack:
+        try:
+            if not try_flock(stack.enter_context(path.open("r+b")).fileno(), fcntl.LOCK_EX):
+                return
+        except OSError:  # locks do not work here: only old files belong to a dead writer
+            before = time.time() - _ABANDONED
+        for file in [*path.parent.glob(f"{path.name}.*"), path]:  # the locked one goes last
+            with contextlib.suppress(FileNotFoundError):
+                if file.stat().st_mtime < before:
+                    file.unlink()

@@ -1,0 +1,190 @@
+"""Listings with nicknames, sizes and times, which are read from the beginning of each record."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+from typing import NamedTuple, Protocol, Self
+
+from laila.codec import Encoded
+from laila.errors import BadValue, Corrupt
+from laila.pools.entries import EXPIRING, MAX_TIME, record_header
+from laila.pools.ids import is_random_id, split_reference
+from laila.system.activity import checkpoint
+from laila.system.buffers import counted, counting
+from laila.system.display import formatting
+from laila.system.display.prompt import Facts, HtmlRepr
+
+PEEK = 1024
+"""How many bytes of a record a backend reads for a listing. If the header is longer, the whole record is read."""
+_BATCH = 200
+
+Peek = tuple[bytes, int]
+"""The beginning of a record's head, which may be empty, and the size of the record."""
+
+
+class ListedStore(Protocol):
+    """The operations of a pool that a listing uses."""
+
+    def _all_keys(self) -> Iterator[str]: ...
+    def _peek_many(self, keys: Sequence[str]) -> list[Peek | None]: ...
+    def _get_many(self, keys: Sequence[str]) -> list[Encoded | None]: ...
+
+
+class EntrySummary(NamedTuple):
+    """What a listing shows of a record. Times are Unix times."""
+
+    nickname: str | None = None
+    size: int | None = None
+    created: float | None = None
+    expires: float | None = None
+
+
+class EntryKey(str):
+    """The id of an entry in a listing. It is a string, with details about the entry as attributes.
+
+    Example:
+        >>> import laila
+        >>> _ = laila.memorize(laila.constant(0.5, nickname="run-1/loss")).wait()
+        >>> [key] = laila.keys(prefix="run-1/").data
+        >>> key.nickname, laila.remember(key).data
+        ('run-1/loss', 0.5)
+
+    Attributes:
+        nickname: The entry's nickname, or None.
+        size: The size of the encoded entry in bytes, without its history. It is None if the entry is damaged.
+        created: When this version was created, by its writer's clock. It is None if the record has no time.
+        expires: When the entry expires, or None.
+    """
+
+    __slots__ = ("created", "expires", "nickname", "size")
+
+    nickname: str | None
+    size: int | None
+    created: datetime | None
+    expires: datetime | None
+
+    @classmethod
+    def _of(cls, global_id: str, summary: EntrySummary) -> Self:
+        key = cls(global_id)
+        key.nickname, key.size = summary.nickname, summary.size
+        key.created, key.expires = _datetime(summary.created), _datetime(summary.expires)
+        return key
+
+    def _facts(self) -> Facts:
+        return {
+            "nickname": self.nickname,
+            "size": formatting.size(self.size),
+            "created": _local_time(self.created),
+            "expires": _local_time(self.expires),
+            "id": str(self),
+        }
+
+
+class EntryListing(list[EntryKey], HtmlRepr):
+    """A list of `EntryKey` that is shown as a table."""
+
+    def _tables(self) -> dict[str, list[Facts]]:
+        return {"entries": [key._facts() for key in self]}
+
+    __repr__ = HtmlRepr._as_table
+
+
+def listing(rows: Sequence[tuple[str, EntrySummary]]) -> EntryListing:
+    """Turn the result of `matching`, from this process or from a peer, into what users get."""
+    return EntryListing(EntryKey._of(key, EntrySummary(*fields)) for key, fields in rows)
+
+
+def is_row(row: object) -> bool:
+    """Whether a peer sent a valid item of the result of `matching`."""
+    match row:
+        case [str(), [None | str(), None | int(), None | float() as created, None | float() as expires]]:
+            return all(0 <= (seconds or 0) <= MAX_TIME for seconds in (created, expires))
+    return False
+
+
+def check_prefix(prefix: object) -> None:
+    if not isinstance(prefix, str):
+        raise BadValue(f'prefix= takes the beginning of a nickname, or "" for all entries, not {prefix!r}')
+
+
+def matching(pool: ListedStore, prefix: str) -> list[tuple[str, EntrySummary]]:
+    """Return the pool's own entries whose names begin with `prefix`, sorted by name, even expired ones."""
+    keys = [key for key in pool._all_keys() if not split_reference(key)[1]]
+    summaries = ((key, _summary(pool, key, peek)) for key, peek in _peeks(pool, keys))
+    rows = [
+        (key, summary)
+        for key, summary in summaries
+        if summary and listed_name(key, summary.nickname).startswith(prefix)
+    ]
+    return sorted(rows, key=lambda row: (listed_name(row[0], row[1].nickname), row[0]))
+
+
+def deadlines(pool: ListedStore, keys: Sequence[str]) -> Iterator[tuple[str, float | None]]:
+    """Yield each key that has a record, and the time at which that expires, if it does."""
+    for key, peek in _peeks(pool, keys):
+        if peek[0][:1] not in (EXPIRING, b""):
+            yield key, None
+        elif summary := _summary(pool, key, peek):
+            yield key, summary.expires
+
+
+def _peeks(pool: ListedStore, keys: Sequence[str]) -> Iterator[tuple[str, Peek]]:
+    for start in range(0, len(keys), _BATCH):
+        checkpoint()
+        batch = keys[start : start + _BATCH]
+        with _outside_of_answers():
+            peeks = pool._peek_many(batch)
+        yield from ((key, peek) for key, peek in zip(batch, peeks, strict=True) if peek is not None)
+
+
+def _outside_of_answers() -> contextlib.AbstractContextManager[None]:
+    """Keep the records that a block reads from counting toward the size of an answer to a peer."""
+    return counted(lambda _: None, lambda _: None) if counting() else contextlib.nullcontext()
+
+
+def _summary(pool: ListedStore, key: str, peek: Peek) -> EntrySummary | None:
+    """Describe a record, even a damaged one or one that is not an entry. Return None if it was just removed."""
+    with contextlib.suppress(Corrupt):
+        return summary_of(*peek)
+    size = None
+    try:
+        with _outside_of_answers():
+            record = pool._get_many([key])[0]
+        if record is None:
+            return None
+        size = record.nbytes
+        return summary_of(record.head, size)
+    except Corrupt:
+        return EntrySummary(size=size)
+
+
+def summary_of(head: bytes, size: int) -> EntrySummary:
+    """Describe a record by the beginning of its head. Raises Corrupt."""
+    header = record_header(Encoded(head))
+    nickname = header.nickname and header.nickname.encode(errors="replace").decode()
+    return EntrySummary(nickname, size, _seconds(header.timestamp), header.retention.expires)
+
+
+def _seconds(timestamp: float | str | None) -> float | None:
+    if not isinstance(timestamp, str):
+        return timestamp
+    try:
+        seconds = datetime.fromisoformat(timestamp).timestamp()
+    except (ValueError, OverflowError):
+        return None
+    return seconds if 0 <= seconds <= MAX_TIME else None
+
+
+def listed_name(key: str, nickname: str | None) -> str:
+    """The nickname, or else a key that the user chose. A random id would match a short prefix by chance."""
+    return nickname or ("" if is_random_id(key) else key)
+
+
+def _datetime(seconds: float | None) -> datetime | None:
+    return None if seconds is None else datetime.fromtimestamp(seconds, UTC)
+
+
+def _local_time(moment: datetime | None) -> str | None:
+    return None if moment is None else f"{moment.astimezone():%Y-%m-%d %H:%M:%S}"

@@ -1,0 +1,40 @@
+"""The clock of a pool's server, as its client knows it. This machine's wall clock plays no part."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from laila.system.clock import Clock
+
+MAX_AGE = 10.0
+"""Seconds for which a reading is carried forward with the monotonic clock."""
+
+
+class ServerClock(Clock):
+    """`ask` returns the server's Unix time, rounded down by at most `resolution` seconds."""
+
+    __slots__ = ("_ask", "_offset", "_read_at", "_resolution")
+
+    def __init__(self, ask: Callable[[], float], resolution: float) -> None:
+        self._ask, self._resolution = ask, resolution
+        self._offset, self._read_at = 0.0, -math.inf
+
+    def wall(self) -> float:
+        """Estimate the server's time without a request. Before the first reading, it lies decades in the past."""
+        return self.now() + self._offset
+
+    def recent(self) -> float:
+        """Estimate the server's time from a recent reading. Raises the errors of `ask`."""
+        if self.now() - self._read_at > MAX_AGE:
+            self.read()
+        return self.wall()
+
+    def read(self) -> float:
+        """Ask the server for its time. Raises the errors of `ask`."""
+        seconds = self._ask()
+        now = self.now()  # after the answer, so that a slow one makes the estimate late, never early
+        # A rounded reading must not set the estimate back, or an expired entry would return.
+        self._offset = min(max(self._offset, seconds - now), seconds + self._resolution - now)
+        self._read_at = now
+        return seconds

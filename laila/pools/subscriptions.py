@@ -1,0 +1,105 @@
+"""Tells the callers that wait for a key when it may have been written.
+
+A notification is only a hint to read again, so a surplus one is harmless. The writes of this process are reported by
+the writing thread. Those of other processes come from the backend's *feed*, which one thread reads while there are
+subscribers. A feed can miss writes, as while it reconnects, so subscribers also read again from time to time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Collection, Generator, Iterable
+
+from laila.system import forks
+from laila.system.mutex import new_mutex
+
+Notifications = Generator[Iterable[str], None, None]
+Feed = Callable[[Collection[str]], Notifications]
+"""Takes a live view of the subscribed keys, and yields those that may have been written: at least every `FEED_TURN`
+seconds, and each key once when the feed has begun to cover it. What it yields is iterated under the lock that guards
+the view."""
+
+FEED_TURN = 0.1
+_LINGER = 5.0
+"""Seconds for which a feed stays open without subscribers: a watcher has none while it handles a version."""
+_FIRST_PAUSE, _MAX_PAUSE = 0.5, 30.0
+"""Seconds before a failed feed is opened again."""
+_CLOSE_TIMEOUT = 2.0
+
+
+class Subscriptions:
+    """The subscribers of one pool or store. Thread-safe."""
+
+    def __init__(self) -> None:
+        self.by_key: dict[str, set[Callable[[], object]]] = {}
+        self.leave_to_parent()
+
+    def leave_to_parent(self) -> None:
+        """Start without subscribers and without a thread, as a forked child must."""
+        self.by_key.clear()
+        self._lock = new_mutex()
+        self._closed = threading.Event()
+        self.feed_wakeup = threading.Event()
+        """Set for each new key, for a feed that must tell its backend about it. The feed clears it."""
+        self._thread: threading.Thread | None = None
+        self._used_at = 0.0
+
+    def add(self, key: str, wake: Callable[[], object], feed: Feed | None = None) -> None:
+        """Call `wake` after each write of the key. It must neither block nor raise."""
+        forks.connected.add(self)
+        with self._lock:
+            self.by_key.setdefault(key, set()).add(wake)
+            if len(self.by_key[key]) == 1:
+                self.feed_wakeup.set()
+            if feed is not None and self._thread is None:
+                thread = threading.Thread(target=self._follow, args=(feed,), name="laila-feed", daemon=True)
+                with contextlib.suppress(RuntimeError):  # out of threads: the periodic reads remain
+                    thread.start()
+                    self._thread = thread
+
+    def remove(self, key: str, wake: Callable[[], object]) -> None:
+        with self._lock:
+            self._used_at = time.monotonic()
+            subscribers = self.by_key.get(key, set())
+            subscribers.discard(wake)
+            if not subscribers:
+                self.by_key.pop(key, None)
+
+    def notify(self, keys: Iterable[str]) -> None:
+        """Wake the subscribers of these keys. Call it without any lock that a read needs."""
+        if self.by_key:
+            with self._lock:
+                woken = {wake for key in keys for wake in self.by_key.get(key, ())}
+            for wake in woken:
+                wake()
+
+    def close(self) -> None:
+        """End the feed, and wake all subscribers, whose next read fails."""
+        self._closed.set()
+        self.feed_wakeup.set()
+        self.notify(self.by_key)
+        thread = self._thread
+        if thread is not None and thread is not threading.current_thread():
+            thread.join(_CLOSE_TIMEOUT)
+
+    def _follow(self, feed: Feed) -> None:
+        pause = _FIRST_PAUSE
+        while self._continues():
+            # If the backend is down, the subscribers' reads report that. If it only forbids the feed, they suffice.
+            with contextlib.suppress(Exception), contextlib.closing(feed(self.by_key.keys())) as batches:
+                for keys in batches:
+                    self.notify(keys)
+                    pause = _FIRST_PAUSE
+                    if not self._continues():
+                        return
+            self._closed.wait(pause)
+            pause = min(2 * pause, _MAX_PAUSE)
+
+    def _continues(self) -> bool:
+        """Whether the calling thread should go on reading the feed. If not, the next subscriber starts another."""
+        with self._lock:
+            if not self.by_key and time.monotonic() - self._used_at > _LINGER:
+                self._thread = None
+            return self._thread is threading.current_thread() and not self._closed.is_set()

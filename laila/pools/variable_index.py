@@ -1,0 +1,411 @@
+"""The history of variables in a pool, and the keys that references stand for.
+
+A variable is stored under its id, and each of its versions also under `ID@evolution=N`. The record `ID@index` lists the
+numbers as ranges. It is changed first, by compare-and-swap, so it lists at least the versions that exist. One
+exception: a version that is stored while another program forgets the variable may stay without being listed.
+
+The same swap bounds the history: it moves the least recently stored versions from `kept` to `surplus`. They are deleted
+once the new version is stored, and the next swap drops them from the index. So a writer that dies leaks nothing. A
+manifest pins a version before it reads the index, and a writer changes the index before it looks for pins. So either
+the version stays, or the manifest is refused. The index also holds the bound, for versions that name none.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from itertools import compress, islice, pairwise
+from typing import NamedTuple, Protocol
+
+import msgpack
+
+from laila.codec import Encoded
+from laila.errors import BadValue, Busy, Corrupt, LimitExceeded
+from laila.pools.entries import DEFAULT_HISTORY, MAX_VERSIONS, record_header, retention_of
+from laila.pools.ids import (
+    COPY,
+    DIGEST,
+    EVOLUTION,
+    INDEX,
+    MAX_ID,
+    MAX_NICKNAMES,
+    TIMESTAMP,
+    pin_key,
+    resolve_global_id,
+    split_reference,
+)
+from laila.system.buffers import counted
+
+_PER_CALL = 2 * MAX_VERSIONS
+"""The maximum number of versions that one call may process. For a pool in memory the I/O thread does this work."""
+_CHUNK = 16
+_TRIES = 1000
+_CATCH_UP = 1000
+"""How many more versions than it stores one call may delete, after the bound was lowered."""
+Ranges = list[list[int]]
+
+
+class Versions(NamedTuple):
+    """The content of an index. A version that is listed, but neither kept nor surplus, is there for a manifest."""
+
+    listed: Ranges
+    kept: Ranges
+    """The versions within the bound, in the order in which they were stored."""
+    surplus: Ranges
+    bound: int | None = 0
+    """How many versions are kept. None means all, and 0 that only the versions themselves tell."""
+
+
+class RecordStore(Protocol):
+    """The operations of a pool that its history uses."""
+
+    @property
+    def upstream(self) -> RecordStore | None: ...
+    def contains_many(self, keys: Sequence[str]) -> list[bool]: ...
+    def swap(self, key: str, before: Encoded | None, after: Encoded) -> bool: ...
+    def delete_many(self, keys: Sequence[str]) -> int: ...
+    def _get_many(self, keys: Sequence[str]) -> list[Encoded | None]: ...
+    def _exists_many(self, keys: Sequence[str]) -> list[bool]: ...
+    def _replace_if(self, key: str, before: Encoded | None, after: Encoded | None) -> bool: ...
+
+
+class VariableIndex:
+    """The versions of the variables in one pool, and in those that it reads through to: `pool.index`.
+
+    Its methods raise Corrupt for a damaged index, and LimitExceeded for a call on too many versions.
+    """
+
+    def __init__(self, pool: RecordStore) -> None:
+        self._pool = pool
+        self._budget = _PER_CALL
+
+    def candidates(self, global_id: str) -> list[str]:
+        """Return the keys of a variable's stored versions, oldest first."""
+        self._budget = _PER_CALL
+        return list(self._versions(global_id))[::-1]
+
+    def latest(self, global_id: str) -> str | None:
+        """The key of the version with the highest evolution, or None."""
+        self._budget = _PER_CALL
+        return next(self._versions(global_id), None)
+
+    def find(
+        self, references: Sequence[str], present: Sequence[bool], *, forgetting: bool = False
+    ) -> list[str | None]:
+        """Return the key for each reference, or None. `present` says which references are keys themselves.
+
+        With `forgetting`, an id that has only a history here also counts, and a manifest's copy has no fallback.
+        """
+        pairs = list(zip(references, present, strict=True))
+        missing = [reference for reference, is_key in pairs if not is_key]
+        others = iter(self._resolve(missing, len(pairs) <= MAX_NICKNAMES, forgetting))
+        return [reference if is_key else next(others) for reference, is_key in pairs]
+
+    def _resolve(self, references: Sequence[str], nicknames: bool, forgetting: bool) -> list[str | None]:
+        """Return the keys for references that are not keys themselves, with None where no record exists."""
+        choices = [self._candidate_keys(reference, nicknames, forgetting) for reference in references]
+        asked = [
+            key
+            for reference, keys in zip(references, choices, strict=True)
+            for key in keys
+            if key != reference
+        ]
+        if forgetting:
+            asked += [key + INDEX for keys in choices for key in keys if len(key) <= MAX_ID]
+        present = set(compress(asked, self._pool.contains_many(asked))) if asked else set()
+        return [
+            next((key for key in keys if key in present or key + INDEX in present), None) for keys in choices
+        ]
+
+    def _candidate_keys(self, reference: str, nicknames: bool, forgetting: bool) -> list[str]:
+        name, selector = split_reference(reference)
+        if selector.startswith((DIGEST, COPY)):
+            # A pool that was copied key by key has no copies. The reader verifies the digest.
+            return [] if forgetting and selector.startswith(COPY) else [name]
+        names = list(dict.fromkeys((name, resolve_global_id(name)))) if nicknames else [name]
+        if not selector.startswith((TIMESTAMP, f"{EVOLUTION}-")):
+            return [name + selector for name in names]
+        wanted = selector.partition("=")[2]
+        for versions in map(self._versions, names):
+            if selector.startswith(TIMESTAMP):
+                matches = (key for key in versions if self._timestamp(key) == wanted)
+            else:
+                matches = (key for back, key in enumerate(versions, 1) if back == -int(wanted))
+            if key := next(matches, None):
+                return [key]
+        return []
+
+    def _records(self, key: str) -> Iterator[Encoded]:
+        """Yield a key's records along the upstream chain. `get` would cache them, and a cached index goes stale."""
+        pool: RecordStore | None = self._pool
+        while pool is not None:
+            yield from filter(None, pool._get_many([key]))
+            pool = pool.upstream
+
+    def _record(self, key: str) -> Encoded | None:
+        with counted(lambda _: None, lambda _: None):  # the record is not part of an answer
+            return next(self._records(key), None)
+
+    def _timestamp(self, key: str) -> float | str | None:
+        record = self._record(key)
+        return None if record is None else record_header(record).timestamp
+
+    def _versions(self, global_id: str) -> Iterator[str]:
+        """The keys of the stored versions, the highest first."""
+        indexes = self._records(global_id + INDEX) if len(global_id) <= MAX_ID else ()
+        listed = self._keys(
+            global_id, _merged(span for index in indexes for span in self._parse(global_id, index).listed)
+        )
+        while keys := list(islice(listed, _CHUNK)):
+            yield from compress(keys, self._pool.contains_many(keys))
+
+    def _keys(self, global_id: str, ranges: Ranges) -> Iterator[str]:
+        for first, last in reversed(ranges):
+            for number in range(last, first - 1, -1):
+                self._charge(1)
+                yield f"{global_id}{EVOLUTION}{number}"
+
+    @contextmanager
+    def storing(self, items: Mapping[str, Encoded]) -> Iterator[None]:
+        """List the versions among these records, which the block stores, and then delete those beyond the bound.
+
+        Raises Busy, and the errors of `swap`.
+        """
+        additions = {}
+        for global_id, keys in self._numbers(items).items():
+            bound = retention_of(items[keys[max(keys)]]).history
+            add = partial(self._with, global_id, sorted(keys), bound)
+            self._change(global_id, add)
+            additions[global_id] = (keys, add)
+        yield
+        self._budget = _PER_CALL
+        for global_id, (keys, add) in additions.items():
+            versions = self._read(global_id)[1]
+            unlisted = [key for number, key in keys.items() if not _has(versions.listed, number)]
+            if unlisted and any(self._pool._exists_many(unlisted)):
+                versions = self._change(global_id, add)  # it was dropped from the index before it arrived
+            if surplus := self._unpinned(list(self._keys(global_id, versions.surplus))):
+                self._pool.delete_many(surplus)
+
+    def _with(self, global_id: str, numbers: list[int], bound: int | None, versions: Versions) -> Versions:
+        """Return the index after adding these versions. If `bound` is True, the stored one applies."""
+        if bound is True:
+            bound = self._stored_bound(global_id, versions)
+        earlier = list(self._keys(global_id, _without(versions.surplus, numbers)))
+        present = list(compress(earlier, self._pool._exists_many(earlier))) if earlier else []
+        gone = [_number(key) for key in set(earlier).difference(present)]
+        undeleted = [[_number(key)] * 2 for key in self._unpinned(present)]
+        added = [[number, number] for number in numbers]
+        recent = _joined([*_without(versions.kept, numbers), *added])
+        excess = 0 if bound is None else min(_count(recent) - bound, len(numbers) + _CATCH_UP)
+        surplus, kept = _split(recent, excess)
+        return Versions(
+            _merged([*_without(versions.listed, gone), *added]), kept, _merged(undeleted + surplus), bound
+        )
+
+    def _stored_bound(self, global_id: str, versions: Versions) -> int | None:
+        if versions.bound != 0:
+            return versions.bound
+        for key in self._keys(global_id, versions.kept):
+            if (record := self._record(key)) and (bound := retention_of(record).history) is not True:
+                return bound
+        return DEFAULT_HISTORY
+
+    def _unpinned(self, keys: list[str]) -> list[str]:
+        pinned = self._pool._exists_many([str(pin_key(key)) for key in keys]) if keys else []
+        return [key for key, is_pinned in zip(keys, pinned, strict=True) if not is_pinned]
+
+    def beyond_bound(self, keys: Iterable[str]) -> list[str]:
+        """Return the versions among these keys that are listed here, but which only a manifest can keep."""
+        surplus = []
+        for global_id, by_number in self._numbers(keys).items():
+            listed, kept = self._read(global_id)[1][:2]
+            kept = _merged(kept)
+            surplus += [
+                key
+                for evolution, key in by_number.items()
+                if _has(listed, evolution) and not _has(kept, evolution)
+            ]
+        return surplus
+
+    def release(self, keys: Iterable[str]) -> None:
+        """Mark these versions as surplus if only a manifest kept them. Their variable's next write deletes them."""
+        for global_id, numbers in self._numbers(self.beyond_bound(keys)).items():
+            self._change(global_id, partial(_released, list(numbers)))
+
+    def include(self, keys: Iterable[str]) -> None:
+        """List the versions among these keys, before a restore writes them, as the least recently stored ones."""
+        self._budget = _PER_CALL
+        for global_id, numbers in self._numbers(keys).items():
+            self._change(global_id, partial(_included, list(numbers)))
+
+    def discard(self, keys: Sequence[str]) -> None:
+        """Remove the versions among these keys from the index, after they were deleted.
+
+        Raises the same errors as `storing`.
+        """
+        for global_id, numbers in self._numbers(keys).items():
+            self._change(global_id, partial(_discarded, list(numbers)))
+
+    def discard_expired(self, key: str) -> None:
+        """Remove a reclaimed version from the index, and the index itself if that was the last one."""
+        for global_id, numbers in self._numbers([key]).items():
+            self.discard([key])
+            if self._pool._exists_many([key])[0]:  # it was stored again meanwhile
+                self._change(global_id, partial(self._with, global_id, list(numbers), True))
+            index, versions = self._read(global_id)
+            if index is None or versions.kept:
+                return
+            if not any(self._pool._exists_many(list(self._keys(global_id, versions.listed)))):
+                self._pool._replace_if(global_id + INDEX, index, None)
+
+    def _numbers(self, keys: Iterable[str]) -> dict[str, dict[int, str]]:
+        """Return the keys of versions, by the id of their variable and by their number."""
+        numbered: dict[str, dict[int, str]] = {}
+        for global_id, selector in (split_reference(key) for key in keys if "@" in key):
+            if (number := selector.removeprefix(EVOLUTION)).isdecimal():
+                self._charge(1)
+                numbered.setdefault(global_id, {})[int(number)] = global_id + selector
+        return numbered
+
+    def _change(self, global_id: str, change: Callable[[Versions], Versions]) -> Versions:
+        for _ in range(_TRIES):
+            index, before = self._read(global_id)
+            after = change(before)
+            if after.listed:
+                check_id(global_id)
+            if (count := _count(after.listed) - _count(after.surplus)) > MAX_VERSIONS:
+                raise LimitExceeded(
+                    f"the variable {global_id} has {MAX_VERSIONS} versions; forget it, or give it a lower history=",
+                    limit="max_versions", allowed=MAX_VERSIONS, got=count,
+                )  # fmt: skip
+            record = Encoded(msgpack.packb(["constant", None, 0, *after]))
+            if after == before or self._pool.swap(global_id + INDEX, index, record):
+                return after
+        raise Busy(f"too many processes are changing the variable {global_id} at once; try again")
+
+    def _read(self, global_id: str) -> tuple[Encoded | None, Versions]:
+        index = self._pool._get_many([global_id + INDEX])[0]
+        return index, Versions([], [], []) if index is None else self._parse(global_id, index)
+
+    def remove(self, global_ids: Sequence[str]) -> None:
+        """Remove the histories of those entries that have one, in this pool only."""
+        ids = list({global_id for global_id in global_ids if len(global_id) <= MAX_ID})
+        indexes = zip(ids, self._pool._get_many([entry_id + INDEX for entry_id in ids]), strict=True)
+        listed = {
+            global_id: self._parse(global_id, index).listed
+            for global_id, index in indexes
+            if index is not None
+        }
+        if listed:
+            self._pool.delete_many(
+                [key for global_id, ranges in listed.items() for key in self._keys(global_id, ranges)]
+            )
+            self._pool.delete_many([global_id + INDEX for global_id in listed])
+
+    def _parse(self, global_id: str, index: Encoded) -> Versions:
+        """Read an index. A peer may have written it, so it is checked."""
+        self._charge(len(index.head) // 16)
+        try:
+            fields = msgpack.unpackb(index.head)
+            listed, *others = map(_checked, fields[3:6])
+            kept, surplus = others or (_merged(listed), [])  # earlier builds wrote only the first list
+            [bound] = fields[6:] or [0]
+            valid = _count(listed) - _count(surplus) <= MAX_VERSIONS
+            valid = valid and (bound is None or (type(bound) is int and bound >= 0))
+        except (ValueError, TypeError, LookupError, msgpack.UnpackException):
+            valid = False
+        if not valid:
+            raise Corrupt(f"the list of versions of {global_id} is damaged; forget {global_id + INDEX!r}")
+        return Versions(_merged(listed), kept, surplus, bound)
+
+    def _charge(self, versions: int) -> None:
+        self._budget -= versions
+        if self._budget < 0:
+            raise LimitExceeded(
+                f"this call works on more than {_PER_CALL} versions of variables; name fewer variables in one call",
+                limit="max_versions", allowed=_PER_CALL, got=_PER_CALL - self._budget,
+            )  # fmt: skip
+
+
+def check_id(global_id: str) -> None:
+    if len(global_id) > MAX_ID:
+        raise BadValue(f"a variable with a history has an id of at most {MAX_ID} characters")
+
+
+def _checked(pairs: Iterable[list[int]]) -> Ranges:
+    ranges = [[first, last] for first, last in pairs]
+    valid = all(type(first) is type(last) is int and 0 <= first <= last for first, last in ranges)
+    if not valid or _count(ranges) > 2 * MAX_VERSIONS:
+        raise ValueError
+    return ranges
+
+
+def _number(key: str) -> int:
+    return int(key.rpartition("=")[2])
+
+
+def _discarded(numbers: list[int], versions: Versions) -> Versions:
+    listed, kept, surplus = (_without(ranges, numbers) for ranges in versions[:3])
+    return Versions(listed, kept, surplus, versions.bound)
+
+
+def _included(numbers: list[int], versions: Versions) -> Versions:
+    kept = _merged(versions.kept)
+    added = _merged([number, number] for number in numbers if not _has(kept, number))
+    surplus = _without(versions.surplus, numbers)
+    return Versions(_merged(versions.listed + added), added + versions.kept, surplus, versions.bound)
+
+
+def _released(numbers: list[int], versions: Versions) -> Versions:
+    kept = _merged(versions.kept)
+    released = [[number, number] for number in numbers if not _has(kept, number)]
+    return versions._replace(surplus=_merged(versions.surplus + released))
+
+
+def _merged(ranges: Iterable[list[int]]) -> Ranges:
+    return _joined(sorted(ranges))
+
+
+def _joined(ranges: Ranges) -> Ranges:
+    """Join each range with the one before it if it continues that one."""
+    joined: Ranges = []
+    for first, last in ranges:
+        if joined and joined[-1][0] <= first <= joined[-1][1] + 1:
+            joined[-1][1] = max(last, joined[-1][1])
+        else:
+            joined.append([first, last])
+    return joined
+
+
+def _split(ranges: Ranges, count: int) -> tuple[Ranges, Ranges]:
+    """Return the first `count` numbers, and the others."""
+    front, back = [], []
+    for first, last in ranges:
+        cut = min(first + max(count, 0), last + 1)
+        count -= cut - first
+        if first < cut:
+            front.append([first, cut - 1])
+        if cut <= last:
+            back.append([cut, last])
+    return front, back
+
+
+def _has(merged: Ranges, number: int) -> bool:
+    at = bisect_left(merged, [number + 1])
+    return at > 0 and number <= merged[at - 1][1]
+
+
+def _without(ranges: Ranges, numbers: list[int]) -> Ranges:
+    gone, kept = sorted(numbers), []
+    for first, last in ranges:
+        inside = gone[bisect_left(gone, first) : bisect_right(gone, last)]
+        edges = pairwise([first - 1, *inside, last + 1])
+        kept += [[before + 1, after - 1] for before, after in edges if after - before > 1]
+    return kept
+
+
+def _count(ranges: Ranges) -> int:
+    return sum(last - first + 1 for first, last in ranges)

@@ -1,7 +1,0 @@
-"""Agents in a shared directory: registrations, heartbeats and results."""
-
-from __future__ import annotations
-
-from laila.stores.agents.agent import DistributedAgent
-
-__all__ = ["DistributedAgent"]

@@ -1,0 +1,183 @@
+"""Memory for large values. It is allocated and filled once, and copied only where two owners would share it.
+
+Large buffers are anonymous maps, because the kernel can use huge pages for them: several times fewer page faults than
+with a bytearray of the same size. Their memory goes back to the system as soon as they are freed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+
+from laila.codec import Buffer, Encoded
+from laila.system.mutex import new_mutex
+
+MAP_FROM = 1024 * 1024
+_PIECE = 4 << 20
+_MAX_READ = 1 << 30  # macOS refuses a read or a write of 2 GiB or more
+_HUGE_PAGE = 2 << 20
+_HUGE_PAGES = getattr(mmap, "MADV_HUGEPAGE", None)
+_counts: ContextVar[tuple[Callable[[int], None], Callable[[mmap.mmap], None]] | None] = ContextVar(
+    "laila_counts", default=None
+)
+"""The arguments of the `counted` block around the caller."""
+
+
+@contextlib.contextmanager
+def counted(before: Callable[[int], None], after: Callable[[mmap.mmap], None]) -> Iterator[None]:
+    """Track the allocations made inside the block.
+
+    `before` is called with the size of each large allocation and each small record, and `after` with the memory of each
+    large allocation. Other threads are included if they run in a copy of the block's context.
+    """
+    token = _counts.set((before, after))
+    try:
+        yield
+    finally:
+        _counts.reset(token)
+
+
+@contextlib.contextmanager
+def uncounted() -> Iterator[None]:
+    """Suspend `counted` for work that this thread does for others, such as receiving from a link."""
+    token = _counts.set(None)
+    try:
+        yield
+    finally:
+        _counts.reset(token)
+
+
+def counting() -> bool:
+    """Whether this thread is in a block of `counted`."""
+    return _counts.get() is not None
+
+
+def allocate(size: int) -> memoryview:
+    """Return `size` bytes of new, writable memory."""
+    if size < MAP_FROM:
+        return memoryview(bytearray(size))
+    before, after = _counts.get() or (None, None)
+    if before is not None:
+        before(size)
+    # Linux aligns only a map of whole huge pages. Filling one of almost 8 MiB took 2.6 times as long as one of 8.
+    spare = -size % _HUGE_PAGE
+    length = size + spare if spare <= size // 8 else size
+    # Private: a forked child would write into shared memory, and Linux keeps that without huge pages.
+    area = mmap.mmap(-1, length, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    if _HUGE_PAGES is not None:
+        with contextlib.suppress(OSError):  # a kernel without huge pages uses ordinary ones
+            area.madvise(_HUGE_PAGES)
+    if after is not None:
+        after(area)
+    return memoryview(area)[:size]
+
+
+def count_small(size: int) -> None:
+    """Count a record that is smaller than MAP_FROM bytes, and so was not created by `allocate`."""
+    before, _ = _counts.get() or (None, None)
+    if before is not None and size < MAP_FROM:
+        before(size)
+
+
+def read(descriptor: int, size: int) -> memoryview:
+    """Read the first `size` bytes of an open file, or fewer if it is shorter. Raises OSError.
+
+    The file is read rather than mapped, so that an unreadable disk block raises an error instead of killing the process
+    with SIGBUS.
+    """
+    memory = allocate(size)
+    done = 0
+    while done < size and (count := os.preadv(descriptor, [memory[done : done + _MAX_READ]], done)):
+        done += count
+    return memory[:done]
+
+
+def copy(buffer: Buffer) -> memoryview:
+    """Copy a buffer to new memory."""
+    source = memoryview(buffer).cast("B")
+    target = allocate(source.nbytes)
+    fill(target, source)
+    return target
+
+
+def fill(target: memoryview, source: memoryview) -> None:
+    """Copy `source` to the beginning of `target`."""
+    # Other threads can run only between two pieces, not within one.
+    for at in range(0, source.nbytes, _PIECE):
+        target[at : at + _PIECE] = source[at : at + _PIECE]
+
+
+def same(one: Encoded | None, other: Encoded | None) -> bool:
+    """Whether two records are equal byte for byte. None equals None only."""
+    if one is None or other is None:
+        return one is other
+    return (
+        one.head == other.head
+        and len(one.buffers) == len(other.buffers)
+        and all(map(_same, one.buffers, other.buffers))
+    )
+
+
+def _same(one: Buffer, other: Buffer) -> bool:
+    a, b = memoryview(one).cast("B"), memoryview(other).cast("B")
+    return a.nbytes == b.nbytes and all(
+        a[at : at + _PIECE] == b[at : at + _PIECE] for at in range(0, a.nbytes, _PIECE)
+    )
+
+
+def private(record: Encoded) -> Encoded:
+    """Return the record with its buffers copied, so that no other code can modify them. `bytes` are not copied."""
+    if not record.buffers:
+        return record
+    return Encoded(record.head, tuple(b if type(b) is bytes else copy(b) for b in record.buffers))
+
+
+def readonly(record: Encoded) -> Encoded:
+    """Return the record with read-only views of its buffers. `bytes` are immutable and are left as they are."""
+    if not record.buffers:
+        return record
+    return Encoded(
+        record.head, tuple(b if type(b) is bytes else memoryview(b).toreadonly() for b in record.buffers)
+    )
+
+
+class ReceiveBudget:
+    """Limits the memory for bodies that all links of a node are receiving: first come, first served.
+
+    `ask` calls `use` as soon as there is enough memory; `use` returns whether it took the memory.
+    """
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+        self.used = 0
+        self._lock = new_mutex()
+        self._waiting: deque[tuple[int, Callable[[], bool]]] = deque()
+
+    def ask(self, size: int, use: Callable[[], bool]) -> None:
+        """Call `use` when `size` bytes are free. A size above the whole budget waits until nothing else is in use."""
+        with self._lock:
+            self._waiting.append((size, use))
+        self._serve()
+
+    def give(self, size: int) -> None:
+        with self._lock:
+            self.used -= size
+        self._serve()
+
+    def _serve(self) -> None:
+        while True:
+            with self._lock:
+                if not self._waiting:
+                    return
+                size, use = self._waiting[0]
+                if self.used and self.used + size > self.size:
+                    return
+                self._waiting.popleft()
+                self.used += size
+            if not use():
+                with self._lock:
+                    self.used -= size

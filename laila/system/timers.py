@@ -1,0 +1,78 @@
+"""Timers that share one thread, which runs only while a timer is pending."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import sys
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+
+from laila.errors import Busy
+from laila.system import forks
+
+_LINGER = 1.0
+"""Seconds for which the thread waits for another timer before it ends."""
+
+
+class Timers:
+    """Calls functions after a delay. They must not block."""
+
+    def __init__(self) -> None:
+        self._numbers = itertools.count()
+        self.leave_to_parent()
+        forks.connected.add(self)
+
+    def leave_to_parent(self) -> None:
+        """Start without timers and without a thread, as a forked child must."""
+        self._changed = threading.Condition()
+        self._due: list[tuple[float, int]] = []
+        self._calls: dict[int, Callable[[], object]] = {}
+        self._running = False
+
+    def call_later(self, seconds: float, call: Callable[[], object]) -> Callable[[], None]:
+        """Schedule a call, and return the function that cancels it. Raises Busy if no thread can be started."""
+        number = next(self._numbers)
+        with self._changed:
+            if not self._running:
+                try:
+                    threading.Thread(target=self._run, name="laila-timers", daemon=True).start()
+                except RuntimeError as error:
+                    raise Busy(f"this process {error}; try again in a moment") from error
+                self._running = True
+            self._calls[number] = call
+            heapq.heappush(self._due, (time.monotonic() + seconds, number))
+            if self._due[0][1] == number:
+                self._changed.notify()
+        return partial(self._cancel, number)
+
+    def _cancel(self, number: int) -> None:
+        with self._changed:
+            self._calls.pop(number, None)
+            if len(self._due) > 2 * len(self._calls):
+                self._due = sorted(timer for timer in self._due if timer[1] in self._calls)
+                self._changed.notify()
+
+    def _run(self) -> None:
+        while call := self._next():
+            try:
+                call()
+            except Exception as error:  # the other timers must still fire
+                sys.excepthook(type(error), error, error.__traceback__)
+            del call  # it may refer to a large record
+
+    def _next(self) -> Callable[[], object] | None:
+        """Wait for the next call that is due. None ends the thread."""
+        with self._changed:
+            while self._changed.wait_for(lambda: self._due, _LINGER):
+                if (left := self._due[0][0] - time.monotonic()) > 0:
+                    self._changed.wait(left)
+                elif call := self._calls.pop(heapq.heappop(self._due)[1], None):
+                    return call
+            self._running = False
+            return None
+
+
+call_later = Timers().call_later

@@ -1,0 +1,94 @@
+"""Load a topology by name, from a TOML file or from a compose file, together with the system that runs on it.
+
+This is the one place that chooses between systems. It is above both the lab and `laila.selfcheck`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from laila.errors import BadConfig
+from laila.lab.run import topology_file
+from laila.lab.run.system import System
+from laila.lab.topology import Topology, node_name
+from laila.lab.workloads import user_code
+from laila.selfcheck import topologies as own
+from laila.selfcheck.system import LailaSystem
+
+SUFFIXES = (".toml", ".yaml", ".yml")
+"""The suffixes of the files that are topologies."""
+
+
+def load(name_or_file: str, nodes: int | None = None, *, context: str = "") -> Topology:
+    """Return a built-in topology by its name, the topology in a `.toml` file, or the services of a compose file.
+
+    Args:
+        name_or_file: `promises`, `replicated`, `shared-volume`, `postgres`, `s3`, or the path of a file.
+        nodes: The number of nodes of a built-in topology; 3 by default.
+        context: The kubeconfig context in which to look for the pods of a file with `[kubernetes]`.
+
+    Raises:
+        BadConfig: There is no such topology, or its file is invalid.
+    """
+    if name_or_file in own.SHIPPED:
+        return own.SHIPPED[name_or_file](3 if nodes is None else nodes)
+    path = Path(name_or_file)
+    if path.suffix not in SUFFIXES or not path.is_file():
+        raise BadConfig(
+            f"unknown topology {name_or_file!r}; there are {', '.join(own.SHIPPED)}, or give a .toml or a compose file"
+        )
+    if nodes is not None:
+        raise BadConfig(f"--nodes applies only to a built-in topology; {path} lists its own nodes")
+    if path.suffix == ".toml":
+        return from_toml(topology_file.read(path), source=str(path), context=context)
+    name = node_name(path.resolve().parent.name)  # as compose names a project
+    return from_toml(
+        f'name = "{name}"\ncompose = {json.dumps(path.name, ensure_ascii=False)}', source=str(path)
+    )
+
+
+def from_toml(text: str, *, source: str = "topology", context: str = "") -> Topology:
+    """Parse a topology. Relative paths in it are relative to the file `source`.
+
+    The key `system` is `generic`, `laila` or `FILE.py:CLASS`. Without it, the nodes are laila's unless the file has a
+    `[client]`, `[kubernetes]`, a node with a `command`, or services of which none runs laila. Raises BadConfig.
+    """
+    table = topology_file.parse(text, source)
+    if context and "kubernetes" in table:
+        table["kubernetes"]["context"] = context
+    name = table.pop("system", "")
+    if not isinstance(name, str):
+        raise BadConfig(f"{source}: `system` must be a string, not {name!r}")
+    name = name or (System.name if _describes_own_nodes(table) else "")
+    needs_services = name in ("", LailaSystem.name) or not table.get("nodes")
+    services = topology_file.services_of(table) if needs_services else {}
+    if name == LailaSystem.name or (not name and (not services or own.runs_laila(table, services))):
+        return own.from_table(table, services, source)
+    system = System() if name in ("", System.name) else _load_system(name, Path(source).parent)
+    return replace(topology_file.from_services(table, services, source), system=system).completed()
+
+
+def _describes_own_nodes(table: Mapping[str, Any]) -> bool:
+    nodes = table.get("nodes")
+    commands = isinstance(nodes, list) and any(isinstance(node, dict) and "command" in node for node in nodes)
+    return commands or "client" in table or "kubernetes" in table
+
+
+def _load_system(reference: str, directory: Path) -> System:
+    """Import `FILE.py:CLASS`, and return an instance of that class."""
+    if not user_code.is_reference(reference):
+        raise BadConfig(
+            f"`system` must be {System.name}, {LailaSystem.name} or FILE.py:CLASS, not {reference!r}"
+        )
+    system_class = user_code.load(reference, "system", directory)
+    try:
+        system = system_class()
+    except (Exception, SystemExit) as error:  # whatever the user's class raises
+        raise BadConfig(f"cannot load the system {reference}: {type(error).__name__}: {error}") from error
+    if not isinstance(system, System):
+        raise BadConfig(f"the system {reference} is not a subclass of laila.testing.System")
+    return system

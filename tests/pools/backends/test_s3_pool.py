@@ -1,0 +1,241 @@
+"""The S3 pool keeps the suites, on a server that speaks S3, and its own rules about conditions and parts."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import pytest
+
+from laila import constant, errors
+from laila.pools import S3Pool
+from laila.pools.backends import s3 as s3_module
+from laila.pools.backends.record_format import file_name, pack
+from tests.locks.servers import PASSWORD, started
+from tests.pools.pool_conformance import content, record
+from tests.pools.s3_server import BUCKET, S3Server, shared_server
+from tests.pools.served_conformance import ServedPoolConformance
+from tests.support.effort import amount
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.real, pytest.mark.group("s3")]
+
+
+@pytest.fixture(scope="module")
+def server() -> S3Server:
+    return shared_server()
+
+
+@pytest.mark.thorough(
+    but=[
+        "like_a_dict",
+        "swap_is",
+        "opened_again",
+        "keys_count",
+        "is_not_there",
+        "different_names",
+        "secrets",
+        "damage",
+        "kill_9",
+    ]
+)
+class TestS3Pool(ServedPoolConformance):
+    kind = "s3"
+    atomic_batches = False
+    server_class = S3Server
+    client = "boto3"
+    extra = "s3"
+    keeps = False
+    secret = PASSWORD
+    kills = amount(1, 2)
+    each_counts = amount(2, 4)
+    entries_each = amount(4, 10)
+    many = amount(10, 100)
+
+    # It starts moto's server three times, and the test before it shows one restart.
+    test_connections_that_ended_while_idle_do_not_show = amount(
+        None, ServedPoolConformance.test_connections_that_ended_while_idle_do_not_show
+    )
+    test_a_swap_without_an_answer_says_that_it_may_have_been_done = (
+        None  # there the look before it has no answer
+    )
+
+    def protected(self) -> tuple[Any, str, str]:
+        server = started(S3Server)
+        return server, server.url, server.url.replace(PASSWORD, PASSWORD[::-1])
+
+    def refused(self, wrong: str) -> list[str]:
+        return []  # moto's server asks nobody who he is
+
+    def test_where_deletes_ignore_conditions_a_stub_replaces_an_expired_entry(self, pool: Any) -> None:
+        def drop_condition(params: dict[str, Any], **_: Any) -> None:
+            params.pop("IfMatch", None)
+
+        pool._client().meta.events.register("before-parameter-build.s3.DeleteObject", drop_condition)
+        pool["k"] = constant(bytes(100_000), ttl=0.05)
+        wait_until(lambda: pool.nbytes() < 1000)
+        assert ("k" in pool.keys(include_index=True), "k" in pool, pool.remove_expired()) == (True, False, 0)
+        assert pool.put_if("k", record(), None)
+
+    def damage(self, pool: Any) -> None:
+        name = pool._name(b"k")
+        found = pool._client().get_object(Bucket=BUCKET, Key=name)
+        with found["Body"] as body:
+            data = bytearray(body.read())
+        data[-5] ^= 1
+        pool._client().put_object(Bucket=BUCKET, Key=name, Body=bytes(data))
+
+
+def test_a_child_forked_while_another_thread_tests_the_server_can_do_so_itself() -> None:
+    with S3Pool("s3://key:secret@bucket?endpoint=http://127.0.0.1:9") as pool, pool._probing:
+        pid = os.fork()
+        if not pid:
+            os._exit(not pool._probing.acquire(timeout=1))
+        assert os.waitpid(pid, 0)[1] == 0
+
+
+def test_large_entries_go_in_parts_on_the_same_condition(
+    server: S3Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(s3_module, "PART", 5 << 20)
+    one, two = record(bytes(range(256)) * 50_000, b"tail"), record(b"x" * (11 << 20))
+    with S3Pool(server.at(pool="parts")) as pool:
+        pool.put("put", one)
+        assert content(pool.get("put")) == content(one)
+        assert pool.swap("k", None, one)
+        assert not pool.swap("k", None, two)
+        with pytest.raises(errors.StorageError, match="ignores If-Match .* in parts"):  # moto does, for parts
+            pool.swap("k", one, two)
+        assert content(pool.get("k")) == content(one)
+        assert pool._client().list_multipart_uploads(Bucket=BUCKET).get("Uploads", []) == []
+        pool.empty()
+
+
+def test_long_keys_are_named_by_their_hash_and_listed(server: S3Server) -> None:
+    with S3Pool(server.at(pool="long")) as pool:
+        keys = ["x" * 799, "x" * 801, "y" * 65_536, "\0" * 300]
+        pool.put_many([(key, record(key.encode()[:10])) for key in keys])
+        assert sorted(pool.keys()) == sorted(keys)
+        assert content(pool.get(keys[2])) == content(record(b"y" * 10))
+        pool.empty()
+
+
+def test_object_names_fit_minio_seaweedfs_and_garage(server: S3Server) -> None:
+    """Also with the longest prefix and pool name."""
+    with S3Pool(server.at(pool="p" * 63).replace("some/prefix", "x" * 128)) as pool:
+        pool.put_many([(key, record()) for key in ("k" * 251, "k" * 252, "k" * 800, "K" * 100)])
+        names = [listed["Key"] for listed in pool._list()]
+        assert len(names) == 4
+        assert max(len(part) for name in names for part in name.split("/")) == 255
+        assert max(map(len, names)) <= 479
+
+
+@pytest.mark.parametrize("key", ["k" * 252, "k" * 800, "K" * 100], ids=["252", "800", "escaped"])
+def test_an_entry_stored_under_a_long_name_stays_one_usable_entry(server: S3Server, key: str) -> None:
+    with S3Pool(server.at(pool="stored")) as pool:
+        name = pool._prefix + file_name(key.encode(), 800)
+        pool._upload(name, list(pack(key.encode(), record(b"one"))), {}, once=False, large=False)
+        assert content(pool.get(key)) == content(record(b"one"))
+        assert not pool.exists(key + "k")
+        assert not pool.swap(key, None, record(b"two"))
+        assert pool.swap(key, record(b"one"), record(b"two"))
+        pool.put(key, record(b"three"))
+        assert (pool.keys(), pool.count()) == ([key], 1)
+        assert content(pool.get(key)) == content(record(b"three"))
+        assert pool.delete(key)
+        assert pool.count() == 0
+
+
+def test_a_pool_below_the_prefix_of_another_is_separate(server: S3Server) -> None:
+    below = server.url.replace("some/prefix", "some/prefix/outer")
+    with S3Pool(server.at(pool="outer")) as outer, S3Pool(below) as inner:
+        inner.put_many([("k", record()), ("x" * 1000, record())])
+        assert (outer.count(), outer.keys()) == (0, [])
+        outer.empty()
+        assert inner.count() == 2
+
+
+def test_an_empty_object_is_damaged_and_can_be_deleted(server: S3Server) -> None:
+    with S3Pool(server.at(pool="truncated")) as pool:
+        pool._client().put_object(Bucket=BUCKET, Key=pool._name(b"k"), Body=b"")
+        with pytest.raises(errors.Corrupt):
+            pool.get("k")
+        assert pool.delete("k")
+        assert pool.count() == 0
+
+
+def test_objects_that_the_server_did_not_delete_are_reported(
+    server: S3Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """S3 lists them in an answer with status 200."""
+    with S3Pool(server.at(pool="kept")) as pool:
+        pool.put("k", record())
+        refusal = {"Errors": [{"Key": pool._name(b"k"), "Code": "AccessDenied"}]}
+        monkeypatch.setattr(pool._client(), "delete_objects", lambda **request: refusal)
+        with pytest.raises(errors.StorageError, match="not deleted") as caught:
+            pool.empty()
+        assert caught.value.reason == "EACCES"
+
+
+def test_durability_is_left_to_the_server(server: S3Server) -> None:
+    with S3Pool(server.url) as pool:
+        assert not pool.capabilities.durable
+        assert "depends on the server" in pool._repr_html_()
+
+
+def test_other_objects_in_the_bucket_are_left_alone(server: S3Server) -> None:
+    with S3Pool(server.at(pool="shared")) as pool:
+        place = {"Bucket": BUCKET, "Key": pool._prefix + "notes.txt"}
+        pool._client().put_object(**place, Body=b"theirs")
+        pool.put("k", record())
+        assert (list(pool), pool.count()) == (["k"], 1)
+        pool.empty()
+        with pool._client().get_object(**place)["Body"] as body:
+            assert body.read() == b"theirs"
+
+
+def test_a_bucket_that_is_not_there_is_enoent(server: S3Server) -> None:
+    with S3Pool(server.url.replace(f"@{BUCKET}/", "@no-such-bucket/")) as pool:
+        for use in (
+            lambda: pool.put("k", record()), lambda: pool.get("k"), lambda: pool.exists("k"), lambda: pool.delete("k"),
+            lambda: pool.swap("k", None, record()), pool.probe, pool.count,
+        ):  # fmt: skip
+            with pytest.raises(errors.StorageError, match="no-such-bucket") as caught:
+                use()
+            assert caught.value.reason == "ENOENT", caught.value
+
+
+@pytest.mark.parametrize("form", ['"{}"', "{}"])
+def test_a_server_may_want_an_etag_without_its_quotation_marks(
+    server: S3Server, monkeypatch: pytest.MonkeyPatch, form: str
+) -> None:
+    """As Ceph 16 does: with them it refuses the right one."""
+    with S3Pool(server.at(pool="forms")) as pool:
+        put = pool._client().put_object
+
+        def strict(**arguments: Any) -> Any:
+            tag = arguments.get("IfMatch", form.format("x"))
+            if (tag[0] == '"') != (form[0] == '"'):
+                arguments["IfMatch"] = '"wrong"'
+            return put(**arguments)
+
+        monkeypatch.setattr(pool._client(), "put_object", strict)
+        monkeypatch.setattr(pool._client(once=True), "put_object", strict)
+        assert pool.swap("k", None, record(b"one"))
+        assert pool.swap("k", record(b"one"), record(b"two"))
+        assert not pool.swap("k", record(b"one"), record(b"three"))
+        assert pool._supported[False].form == form
+        pool.empty()
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "s3://", "s3://a@bucket", "s3://bucket?unknown=1", "s3://bucket?endpoint=ftp://x", "s3://bucket/" + "x" * 129,
+        "s3://bucket?endpoint=http://user:password@host",
+    ],
+)  # fmt: skip
+def test_addresses_that_cannot_be_used(address: str) -> None:
+    with pytest.raises(errors.BadConfig) as caught:
+        S3Pool(address)
+    assert "password@" not in str(caught.value)

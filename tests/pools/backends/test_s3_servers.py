@@ -1,0 +1,134 @@
+"""S3 servers that answer as real ones do now and then: an answer is lost, conditions are unknown."""
+
+from __future__ import annotations
+
+import base64
+import http.server
+import threading
+import zlib
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import Any
+
+import pytest
+
+from laila import errors
+from laila.pools import S3Pool
+from laila.pools.backends import s3 as s3_module
+from tests.pools.pool_conformance import record
+
+
+@contextmanager
+def small_server(*, lost: int = 0, conditions: str = "kept", whole_checksum: bool = False) -> Iterator[str]:
+    """S3 in thirty lines. Conditions are kept, unknown or ignored; the answers to the first `lost` puts get lost."""
+    objects: dict[str, tuple[bytes, str]] = {}
+    left = [lost]
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+
+        def do_PUT(self) -> None:
+            body = self.rfile.read(int(self.headers["Content-Length"]))
+            there, name = objects.get(self.path), self.path
+            tag = there and f'"{zlib.crc32(there[0])}"'
+            if (self.headers["If-None-Match"] or self.headers["If-Match"]) and conditions == "unknown":
+                self.answer(501)
+                return
+            wrong = (self.headers["If-None-Match"] and there) or (self.headers["If-Match"] or tag) != tag
+            if wrong and conditions == "kept":
+                self.answer(412)
+                return
+            objects[name] = body, self.headers["x-amz-meta-laila-digest"] or ""
+            if left[0]:
+                left[0] -= 1
+                self.close_connection = True
+            else:
+                self.answer(200, tag=body)
+
+        def do_GET(self) -> None:
+            found = objects.get(self.path.partition("?")[0])
+            if any(name.startswith(self.path + "/") for name in objects) and not self.headers["Range"]:
+                self.answer(200, tag=None)  # as SeaweedFS 4.18 does
+                return
+            if found is None:
+                self.answer(404)
+                return
+            part = found[0][:1] if self.headers["Range"] else found[0]
+            self.answer(206 if self.headers["Range"] else 200, part, found[0], found[1])
+
+        def do_DELETE(self) -> None:
+            objects.pop(self.path, None)
+            self.answer(204)
+
+        def answer(self, status: int, body: bytes = b"", tag: bytes | None = b"", digest: str = "") -> None:
+            self.send_response(status)
+            self.send_header("ETag", '""' if tag is None else f'"{zlib.crc32(tag)}"')
+            self.send_header("x-amz-meta-laila-digest", digest)
+            if whole_checksum and tag:
+                checksum = base64.b64encode(zlib.crc32(tag).to_bytes(4, "big")).decode()
+                self.send_header("x-amz-checksum-crc32", checksum)
+            self.send_header("Content-Length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+
+        def log_message(self, *arguments: object) -> None: ...
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        serving = threading.Thread(target=server.serve_forever, args=(0.02,))
+        serving.start()
+        try:
+            yield f"s3://tester:secretword@bucket?endpoint=http://127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
+            serving.join()
+
+
+def test_a_lost_answer_does_not_condemn_a_server() -> None:
+    """The client's own repetition of a put that had succeeded is refused, and rightly so."""
+    with small_server(lost=1) as url, closing(S3Pool(url)) as pool:
+        with pytest.raises(errors.StorageError) as caught:
+            pool.swap("k", None, record(b"x"))
+        assert caught.value.reason != "ENOTSUP"
+        assert pool.swap("k", None, record(b"x"))
+        assert not pool.swap("k", None, record(b"x"))
+
+
+def test_the_checksum_of_the_whole_object_is_not_that_of_a_part() -> None:
+    """`rclone serve s3` sends it with every part."""
+    with small_server(whole_checksum=True) as url, closing(S3Pool(url)) as pool:
+        pool.put("k", record(b"x"))
+        assert pool.exists("k")
+        assert pool.delete("k")
+        assert not pool.exists("k")
+
+
+def test_a_prefix_of_other_objects_is_not_an_entry() -> None:
+    with small_server() as url, S3Pool(url) as pool:
+        with S3Pool(url.replace("@bucket", "@bucket/laila"), pool="k.rec") as below:
+            below.put("other", record())
+        assert pool.get("k") is None
+
+
+def test_a_server_without_conditions_is_refused_for_parts_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Swift answers 501 to a put on a condition. It knows one for uploads in parts, but five at one moment succeed."""
+    tried = S3Pool._probe_conditions
+
+    def of_swift(pool: S3Pool, large: bool) -> Any:
+        return s3_module._Conditions(creates=True) if large else tried(pool, large)
+
+    monkeypatch.setattr(S3Pool, "_probe_conditions", of_swift)
+    monkeypatch.setattr(s3_module, "PART", 1000)
+    with small_server(conditions="unknown") as url, closing(S3Pool(url)) as pool:
+        for size in (1, 5000):
+            with pytest.raises(errors.StorageError, match="docs/operate/servers.md") as caught:
+                pool.swap("k", None, record(b"x" * size))
+            assert caught.value.reason == "ENOTSUP"
+
+
+def test_a_server_that_ignores_conditions_is_refused_by_the_first_swap() -> None:
+    with small_server(conditions="ignored") as url, closing(S3Pool(url)) as pool:
+        with pytest.raises(errors.StorageError, match="ignores If-Match") as caught:
+            pool.swap("k", None, record())
+        assert caught.value.reason == "ENOTSUP"
+        with pytest.raises(errors.StorageError, match="ignores If-Match"):
+            pool._put_many([("k", record())], replace=False)  # what fills a cache would replace what is newer

@@ -1,0 +1,132 @@
+"""A store on small disks refuses writes in time, and can always be read and freed."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+import laila
+from laila.errors import QuorumLost, StorageError
+from laila.replication import protocol
+from laila.replication.client import Batch, Client, Value
+from laila.replication.local import LocalTransport
+from laila.replication.member import housekeeping
+from laila.replication.pool import ReplicatedPool
+from laila.replication.protocol import ANY
+
+pytestmark = pytest.mark.real
+
+
+@pytest.fixture
+def replica(request: pytest.FixtureRequest, tmp_path: Path, mounts: Callable[..., None]) -> Path:
+    """A directory on a disk of 16 MiB, or as many as the parameter."""
+    (disk := tmp_path / "disk").mkdir()
+    mounts("-t", "tmpfs", "-o", f"size={getattr(request, 'param', 16)}m", "tmpfs", disk)
+    return disk / "replica"
+
+
+@pytest.fixture
+def pool(replica: Path) -> Iterator[ReplicatedPool]:
+    with ReplicatedPool([replica]) as opened:
+        yield opened
+
+
+@pytest.fixture
+def client(pool: ReplicatedPool, replica: Path) -> Iterator[Client]:
+    transport = LocalTransport([str(replica)], 60, create=False)
+    yield Client(transport)
+    transport.close()
+
+
+def fill(
+    client: Client,
+    size: int = 1500,
+    *,
+    each: Callable[[Batch], object] = id,
+    frees_space: bool = False,
+    **options: float,
+) -> int:
+    """Write rows in a random order of keys until the store refuses, and return their number."""
+    for rows in itertools.count(0, 20):
+        batch = Batch()
+        for _ in range(20):
+            batch.put(b"e" + os.urandom(8).hex().encode(), Value([bytes(size)]), **options)
+        each(batch)
+        try:
+            client.commit(batch, frees_space=frees_space)
+        except StorageError as error:
+            assert "nothing was stored" in str(error)  # noqa: PT017  # the loop ends here
+            return rows
+    raise AssertionError
+
+
+def test_a_full_store_can_be_emptied(pool: ReplicatedPool, client: Client) -> None:
+    assert fill(client) == pool.count() > 4000
+    everything = Batch()
+    for key in client.scan(b"e", lambda row: row.key):
+        everything.delete(key)
+    with pytest.raises(StorageError, match="a few at a time, since a removal needs room"):
+        client.commit(everything, frees_space=True)
+    pool.empty()
+    assert not pool.count()
+    laila.memorize(laila.constant(bytes(1 << 20)), pool=pool).wait()
+
+
+def test_all_rows_of_a_full_store_can_expire_at_once(
+    pool: ReplicatedPool, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deadline = time.time() + 3600
+    assert fill(client, expires=deadline)
+    monkeypatch.setattr(time, "time", lambda: deadline + 1)
+    with ReplicatedPool(client.transport.listed) as later:
+        assert not later.count()
+
+
+def test_a_claim_to_free_space_does_not_fill_the_disk(pool: ReplicatedPool, client: Client) -> None:
+    fill(client, each=lambda batch: batch.delete(b"eabsent"), frees_space=True)
+    with pytest.raises(StorageError, match="nothing was stored"):
+        for number in range(1000):
+            batch = Batch()
+            batch.delete(b"eabsent")
+            batch.put(b"e%d" % number, Value([bytes(20_000)]))
+            client.commit(batch, frees_space=True)
+    pool.empty()
+    assert not pool.count()
+
+
+@pytest.mark.parametrize("replica", [64], indirect=True)
+def test_an_open_snapshot_does_not_fill_the_disk(
+    pool: ReplicatedPool, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Slow writes first let SQLite's log grow to 14 MiB, which its merge needs again. Then they come in a burst."""
+    batches, usual = itertools.count(), housekeeping.CHECKPOINT_BYTES
+
+    def pace(_: Batch) -> None:
+        batch = next(batches)
+        monkeypatch.setattr(housekeeping, "CHECKPOINT_BYTES", 0 if batch < 12 else usual)
+        if batch == 12:
+            assert client.request(protocol.GetStatus(ANY))["room"] < 35 << 20
+
+    with client.transport.exclusive():
+        client.request(protocol.OpenSnapshot(ANY, 0))
+        rows = fill(client, 60_000, each=pace)
+    assert pool.count() == rows > 800
+
+
+def test_a_damaged_table_without_room_for_its_copy_says_what_to_do(
+    client: Client, pool: ReplicatedPool, replica: Path
+) -> None:
+    fill(client)
+    pool.close()
+    client.transport.close()
+    with (replica / ".laila" / "table").open("r+b") as file:
+        file.seek(4 * 4096 - 100)  # in the index of the keys
+        file.write(b"?")
+    advice = "no room for a repaired copy; enlarge the disk"
+    with pytest.raises(QuorumLost, match=advice), ReplicatedPool([replica], timeout=5) as reopened:
+        list(reopened.keys())
