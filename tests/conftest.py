@@ -1,4 +1,4 @@
-"""The fixtures and hooks of all tests. tests/support/workers.py says how they share a machine."""
+"""The fixtures and hooks of all tests. tests/support/scheduling.py says how they share a machine."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import os
 import shutil
 import signal
 import socket
-import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -19,14 +19,14 @@ import hypothesis
 import pytest
 
 from laila.peering.policy import policies
-from tests.support import forked, workers
+from tests.support import forked
 from tests.support.effort import THOROUGH, slow_clients
 from tests.support.memory_disk import memory_directory
 
 if TYPE_CHECKING:
     from tests.support.browser import Browser
 
-pytest_plugins = ["tests.support.mounts"]
+pytest_plugins = ["tests.support.mounts", "tests.support.scheduling"]
 pytest.register_assert_rewrite(
     "tests.locks.lock_conformance",
     "tests.locks.served",
@@ -50,22 +50,6 @@ hypothesis.settings.register_profile(
     suppress_health_check=[hypothesis.HealthCheck.too_slow],
 )
 hypothesis.settings.load_profile("no time limits")
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--workers", type=int, default=1, help="run groups of tests side by side in this many processes"
-    )
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtestloop(session: pytest.Session) -> bool | None:
-    option = session.config.option
-    if option.workers < 2 or option.collectonly or option.usepdb or session.testsfailed:
-        return None  # pytest's own loop
-    session.config._tmp_path_factory.getbasetemp()  # the workers get a part of it
-    workers.Controller(session).run(option.workers)
-    return True
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -153,21 +137,20 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     """Where tests that start programs are left out, let none start one."""
     gc.freeze()  # else every full collection visits all tests and modules
     if "not real" in session.config.option.markexpr:
-        subprocess.Popen.__init__ = _refuse  # type: ignore[method-assign]
+        sys.addaudithook(_refuse_programs)
     else:
         forked.fork_helpers()
 
 
-def _refuse(program: subprocess.Popen[bytes], words: object, *more: object, **options: object) -> None:
-    raise AssertionError(f"this test starts a program ({str(words)[:200]}): mark it `real`")
+def _refuse_programs(event: str, arguments: tuple[object, ...]) -> None:
+    if event in ("subprocess.Popen", forked.AUDIT_EVENT):
+        raise AssertionError(f"this test starts a program ({str(arguments[1])[:200]}): mark it `real`")
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("linux") and os.uname().sysname != "Linux":
         pytest.skip("needs Linux")
-    if item.get_closest_marker("container"):
-        workers.containers_are_prepared(block=True)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

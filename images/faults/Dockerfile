@@ -1,4 +1,4 @@
-# The sidecar for a fault agent (laila/lab/remote/fault_agent.py), used when the lab cannot enter a container's
+# The sidecar for a fault agent (laila/lab/remote/fault_agent), used when the lab cannot enter a container's
 # namespaces: on Docker Desktop, on a remote engine, or without root. It shares a node's network, has NET_ADMIN, and
 # contains the programs that the agent needs. The agent itself is copied in when the container is created, so it is
 # always current.

@@ -153,7 +153,7 @@ class Daemon:
                 continue
             with _attribute_errors(self.config, "pools", f"pool {pool.name!r} cannot be opened"):
                 opened = open_pool(pool, limit)
-                opened._expiry.supervise()
+                opened.expiry.supervise()
                 if pool.name == ALPHA:
                     policy.memory.alpha_pool = opened
                 else:

@@ -320,7 +320,7 @@ class Policy(MemoryApi, Closable):
             put = Put(store, future.ids[0], arguments[1][0], future.stored) if grouped else None
             future.driver = self._worker_calls
             self.executor().submit(
-                lambda: self._run(future, store, nickname, arguments), keys, put, defer=store._is_log
+                lambda: self._run(future, store, nickname, arguments), keys, put, defer=store.transactional
             )
         else:
             self._run(future, store, nickname, arguments)
@@ -337,7 +337,7 @@ class Policy(MemoryApi, Closable):
         future.answer_from(operation)
         if future.long_poll:
             self._long_polls.hold(operation)
-        operation.start("", defer=store._is_log and not future.long_poll)
+        operation.start("", defer=store.transactional and not future.long_poll)
 
     def _run(self, future: CallFuture, store: Pool, nickname: str, arguments: Any) -> None:
         try:

@@ -69,7 +69,8 @@ from laila.peering.wire.messages import (
     split_records,
     unpack_call,
 )
-from laila.pools.base import Pool, check_key
+from laila.pools.backend import check_key
+from laila.pools.base import Pool
 from laila.pools.ids import resolve_ids
 from laila.pools.pool_registry import ALPHA, PoolRegistry
 from laila.system.activity import Abandoned, Activity
@@ -200,7 +201,7 @@ class RequestHandler:
                     _caller(link, route).require(Role.WRITE, f"write to pool {nickname!r}")
                 if self.access.rules:
                     self.access.check(_caller(link, route), nickname, write=op in WRITES)
-                if may_block(pool) or (op is KEYS and (arguments is not None or pool._expiry.in_use)):
+                if may_block(pool) or (op is KEYS and (arguments is not None or pool.expiry.in_use)):
                     work = partial(self._answer_within_budget, op, pool, nickname, arguments, buffers)
                     if op is REMEMBER or op is KEYS:
                         work = _while_awaited(link, request_id, work)

@@ -19,7 +19,7 @@ import math
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import compress
 from typing import Protocol
 
@@ -27,13 +27,14 @@ import msgpack
 
 from laila.codec import Encoded
 from laila.errors import Corrupt, LailaError, StorageError
+from laila.pools.backend import EntrySummary, Transactional
 from laila.pools.entries import EXPIRING, MAX_TIME, deadline_of, retention_of, with_deadline
 from laila.pools.ids import COPY, EXPIRY, pin_key, split_reference
-from laila.pools.listing import EntrySummary, ListedStore, deadlines, matching
+from laila.pools.listing import deadlines, matching
 from laila.pools.server_clock import ServerClock
 from laila.pools.variable_index import RecordStore, VariableIndex
 from laila.system import forks
-from laila.system.clock import PAUSE_FACTOR, SYSTEM
+from laila.system.clock import PAUSE_FACTOR, Clock
 
 Items = Sequence[tuple[str, Encoded]]
 
@@ -49,7 +50,7 @@ _STUB = Encoded(msgpack.packb(["constant", None, 0, 0.0, None, 1.0, 1.0, None]))
 """Replaces an expired record on a server that can write conditionally, but not delete conditionally."""
 
 
-class ExpiringStore(RecordStore, ListedStore, Protocol):
+class ExpiringStore(RecordStore, Protocol):
     """The operations of a pool that expiry uses."""
 
     @property
@@ -59,12 +60,24 @@ class ExpiringStore(RecordStore, ListedStore, Protocol):
     def put(self, key: str, record: Encoded) -> None: ...
 
 
+def recent_time(clock: Clock) -> float:
+    """Return the Unix time. A server is asked for it every few seconds at most."""
+    return clock.recent() if isinstance(clock, ServerClock) else clock.wall()
+
+
+def dated(record: Encoded, clock: Clock) -> Encoded:
+    """Start the time to live of a record. One that another pool has stored keeps its deadline."""
+    if deadline_of(record) != MAX_TIME:
+        return record
+    return with_deadline(record, recent_time(clock) + (retention_of(record).ttl or 0.0))
+
+
 class Expiry:
     """The expiring entries of one pool."""
 
     def __init__(self, pool: ExpiringStore, *, in_memory: bool) -> None:
         self._needs_notice = not in_memory
-        self.clock = SYSTEM
+        self._backend = pool.backend
         self.in_use = False
         """Whether this process has written an expiring record to the pool."""
         self._pool: ExpiringStore = weakref.proxy(pool)
@@ -82,14 +95,12 @@ class Expiry:
 
     # -- the time --
 
-    def use_server_clock(self, method: Callable[[], float], resolution: float = 0.0) -> None:
-        """Take the time from a method of the pool, which may round it down by `resolution` seconds."""
-        ask, pool = method.__name__, self._pool  # the thread must not keep the pool alive
-        self.clock = ServerClock(lambda: float(getattr(pool, ask)()), resolution)
+    @property
+    def clock(self) -> Clock:
+        return self._backend.clock
 
     def now(self) -> float:
-        """Return the pool's time. A server is asked for it every few seconds at most."""
-        return self.clock.recent() if isinstance(self.clock, ServerClock) else self.clock.wall()
+        return recent_time(self.clock)
 
     def read_clock(self) -> float:
         """Return the pool's time, which is never before one that any process has read earlier."""
@@ -119,29 +130,34 @@ class Expiry:
             self._schedule(key, now)
         return set(expired)
 
+    def find(self, keys: Sequence[str]) -> list[bool]:
+        """Return for each key whether it has a record that has not expired."""
+        if not (self.in_use or self._backend.peeks_cheaply):
+            if not self._needs_notice or not keys:
+                return self._backend.find(keys)
+            *here, may_expire = self._backend.find([*keys, NOTICE_KEY])
+            if not may_expire:
+                return here
+        live = set(self.live(keys))
+        return [key in live for key in keys]
+
     def live(self, keys: Sequence[str]) -> list[str]:
         """Return those keys that have a record which has not expired."""
-        expiries = dict(deadlines(self._pool, keys))
+        expiries = dict(deadlines(self._backend, keys))
         expired = self.expired(expiries.items())
         return [key for key in expiries if key not in expired]
 
     def live_matching(self, prefix: str) -> list[tuple[str, EntrySummary]]:
         """Return the rows of a listing, without the expired entries."""
-        rows = matching(self._pool, prefix)
+        rows = matching(self._backend, prefix)
         expired = self.expired((key, summary.expires) for key, summary in rows)
         return [row for row in rows if row[0] not in expired]
 
     def _unpinned(self, keys: list[str]) -> list[str]:
         keys = [key for key in keys if not split_reference(key)[1].startswith(COPY)]
         pins = {pin: key for key in keys if (pin := pin_key(key))}
-        pinned = set(compress(pins.values(), self._pool._exists_many(list(pins)))) if pins else ()
+        pinned = set(compress(pins.values(), self._backend.find(list(pins)))) if pins else ()
         return [key for key in keys if key not in pinned]
-
-    def dated(self, record: Encoded) -> Encoded:
-        """Start the time to live of a record. One that another pool has stored keeps its deadline."""
-        if deadline_of(record) != MAX_TIME:
-            return record
-        return with_deadline(record, self.now() + (retention_of(record).ttl or 0.0))
 
     def before_write(self, items: Items) -> Items:
         """Return the records as they are to be stored, and store the notice if any of them expire."""
@@ -150,7 +166,7 @@ class Expiry:
         self.in_use = True
         if self._needs_notice:
             self._renew_notice()
-        return [(key, self.dated(record)) for key, record in items]
+        return [(key, dated(record, self.clock)) for key, record in items]
 
     def after_write(self, items: Items) -> None:
         for key, record in items if self.in_use else ():
@@ -167,7 +183,7 @@ class Expiry:
     def _notice(self) -> float | None:
         """Return the time in the notice, or None if there is none. A damaged notice counts as a very old one."""
         try:
-            record = self._pool._get_many([NOTICE_KEY])[0]
+            record = self._backend.read([NOTICE_KEY])[0]
             valid_until = None if record is None else float(msgpack.unpackb(record.head)[3])
         except (Corrupt, ValueError, TypeError, LookupError, msgpack.UnpackException):
             return 0.0
@@ -178,7 +194,7 @@ class Expiry:
     def scan(self) -> int:
         """Remove all expired records, schedule the other expiring ones, and return how many were removed."""
         began, removed = self.now(), 0
-        for key, deadline in deadlines(self._pool, list(self._pool._all_keys())):
+        for key, deadline in deadlines(self._backend, self._backend.keys()):
             if deadline and deadline > began:
                 self._schedule(key, deadline)
             elif deadline:
@@ -191,7 +207,7 @@ class Expiry:
         """Remove the record if it has expired, and return whether it did."""
         if split_reference(key)[1].startswith(COPY):
             return False
-        record = self._pool._get_many([key])[0]
+        record = self._backend.read([key])[0]
         if record is None or not (deadline := deadline_of(record)) or record.head == _STUB.head:
             return False
         # The clock is read before the pin, and a manifest writes its pin before it reads the clock.
@@ -200,11 +216,11 @@ class Expiry:
             self._schedule(key, max(deadline, now + _MIN_RETRY) if deadline > now else now + SCAN_INTERVAL)
             return False
         try:
-            removed = self._pool._replace_if(key, record, None)
+            removed = self._backend.swap(key, record, None)
         except StorageError as error:
             if error.reason != "ENOTSUP":
                 raise
-            return self._pool._replace_if(key, record, _STUB)
+            return self._backend.swap(key, record, _STUB)
         if removed:
             VariableIndex(self._pool).discard_expired(key)
         return removed
@@ -308,6 +324,32 @@ class Expiry:
                 return None
             del self._scheduled[key]
             return key
+
+
+class ExpiryByBackend(Expiry):
+    """A transactional backend expires its records itself. Whatever it has is live, by the clock of any process."""
+
+    def expired(self, expiries: Iterable[tuple[str, float | None]]) -> set[str]:
+        return set()
+
+    def find(self, keys: Sequence[str]) -> list[bool]:
+        return self._backend.find(keys)
+
+    def live_matching(self, prefix: str) -> list[tuple[str, EntrySummary]]:
+        assert isinstance(self._backend, Transactional)
+        return self._backend.matching(prefix)
+
+    def read_clock(self) -> float:
+        return -math.inf
+
+    def before_write(self, items: Items) -> Items:
+        return items  # the backend dates them, once for all attempts of a transaction
+
+    def scan(self) -> int:
+        return 0
+
+    def supervise(self) -> None:
+        """The backend does that."""
 
 
 def _warn(place: str, error: LailaError) -> None:

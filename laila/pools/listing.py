@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
-from typing import NamedTuple, Protocol, Self
+from typing import Self
 
 from laila.codec import Encoded
 from laila.errors import BadValue, Corrupt
+from laila.pools.backend import Backend, EntrySummary, Peek
 from laila.pools.entries import EXPIRING, MAX_TIME, record_header
 from laila.pools.ids import is_random_id, split_reference
 from laila.system.activity import checkpoint
@@ -16,29 +17,7 @@ from laila.system.buffers import counted, counting
 from laila.system.display import formatting
 from laila.system.display.prompt import Facts, HtmlRepr
 
-PEEK = 1024
-"""How many bytes of a record a backend reads for a listing. If the header is longer, the whole record is read."""
 _BATCH = 200
-
-Peek = tuple[bytes, int]
-"""The beginning of a record's head, which may be empty, and the size of the record."""
-
-
-class ListedStore(Protocol):
-    """The operations of a pool that a listing uses."""
-
-    def _all_keys(self) -> Iterator[str]: ...
-    def _peek_many(self, keys: Sequence[str]) -> list[Peek | None]: ...
-    def _get_many(self, keys: Sequence[str]) -> list[Encoded | None]: ...
-
-
-class EntrySummary(NamedTuple):
-    """What a listing shows of a record. Times are Unix times."""
-
-    nickname: str | None = None
-    size: int | None = None
-    created: float | None = None
-    expires: float | None = None
 
 
 class EntryKey(str):
@@ -109,10 +88,10 @@ def check_prefix(prefix: object) -> None:
         raise BadValue(f'prefix= takes the beginning of a nickname, or "" for all entries, not {prefix!r}')
 
 
-def matching(pool: ListedStore, prefix: str) -> list[tuple[str, EntrySummary]]:
-    """Return the pool's own entries whose names begin with `prefix`, sorted by name, even expired ones."""
-    keys = [key for key in pool._all_keys() if not split_reference(key)[1]]
-    summaries = ((key, _summary(pool, key, peek)) for key, peek in _peeks(pool, keys))
+def matching(backend: Backend, prefix: str) -> list[tuple[str, EntrySummary]]:
+    """Return the entries whose names begin with `prefix`, sorted by name, even expired ones."""
+    keys = [key for key in backend.keys() if not split_reference(key)[1]]  # noqa: SIM118
+    summaries = ((key, _summary(backend, key, peek)) for key, peek in _peeks(backend, keys))
     rows = [
         (key, summary)
         for key, summary in summaries
@@ -121,21 +100,21 @@ def matching(pool: ListedStore, prefix: str) -> list[tuple[str, EntrySummary]]:
     return sorted(rows, key=lambda row: (listed_name(row[0], row[1].nickname), row[0]))
 
 
-def deadlines(pool: ListedStore, keys: Sequence[str]) -> Iterator[tuple[str, float | None]]:
+def deadlines(backend: Backend, keys: Sequence[str]) -> Iterator[tuple[str, float | None]]:
     """Yield each key that has a record, and the time at which that expires, if it does."""
-    for key, peek in _peeks(pool, keys):
+    for key, peek in _peeks(backend, keys):
         if peek[0][:1] not in (EXPIRING, b""):
             yield key, None
-        elif summary := _summary(pool, key, peek):
+        elif summary := _summary(backend, key, peek):
             yield key, summary.expires
 
 
-def _peeks(pool: ListedStore, keys: Sequence[str]) -> Iterator[tuple[str, Peek]]:
+def _peeks(backend: Backend, keys: Sequence[str]) -> Iterator[tuple[str, Peek]]:
     for start in range(0, len(keys), _BATCH):
         checkpoint()
         batch = keys[start : start + _BATCH]
         with _outside_of_answers():
-            peeks = pool._peek_many(batch)
+            peeks = backend.peek(batch)
         yield from ((key, peek) for key, peek in zip(batch, peeks, strict=True) if peek is not None)
 
 
@@ -144,14 +123,14 @@ def _outside_of_answers() -> contextlib.AbstractContextManager[None]:
     return counted(lambda _: None, lambda _: None) if counting() else contextlib.nullcontext()
 
 
-def _summary(pool: ListedStore, key: str, peek: Peek) -> EntrySummary | None:
+def _summary(backend: Backend, key: str, peek: Peek) -> EntrySummary | None:
     """Describe a record, even a damaged one or one that is not an entry. Return None if it was just removed."""
     with contextlib.suppress(Corrupt):
         return summary_of(*peek)
     size = None
     try:
         with _outside_of_answers():
-            record = pool._get_many([key])[0]
+            record = backend.read([key])[0]
         if record is None:
             return None
         size = record.nbytes

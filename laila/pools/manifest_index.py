@@ -103,7 +103,7 @@ def remove(pool: Pool, keys: Sequence[str], manifests: Collection[str]) -> int:
     `manifests` are the ids of manifests to remove along with their entries. Keys that another manifest holds are kept.
     """
     pointers = _pointers(keys)
-    blueprints = {*manifests, *compress(pointers.values(), pool._exists_many(list(pointers)))}
+    blueprints = {*manifests, *compress(pointers.values(), pool.backend.find(list(pointers)))}
     if not blueprints:
         return _delete(pool, keys)
     with _locked(pool) as renew:
@@ -149,7 +149,7 @@ def _version_marker(key: str) -> str | None:
 
 def _refuse_other_content(pool: Pool, items: Mapping[str, Encoded]) -> None:
     markers = {marker: key for key in items if (marker := _version_marker(key))}
-    for (marker, key), stored in zip(markers.items(), pool._get_many(list(markers)), strict=True):
+    for (marker, key), stored in zip(markers.items(), pool.backend.read(list(markers)), strict=True):
         if stored is not None and read_list(marker, stored) != [content_digest(items[key])]:
             raise Immutable(
                 f"a manifest names the version {key}, so it cannot be overwritten; forget that manifest first, or "
@@ -202,7 +202,7 @@ def _pins(
 ) -> dict[str, Encoded]:
     """Return the pins that keep leaves without a digest, by the key of each entry. Adds the pins' keys to `keys_of`."""
     stored = {key for key in stored_keys.values() if key}
-    expires = dict(deadlines(pool, list(stored)))
+    expires = dict(deadlines(pool.backend, list(stored)))
     pins = {}
     for leaf in leaves:
         key = keys_of[leaf][0]
@@ -223,12 +223,12 @@ def _store_pins(pool: Pool, pins: Mapping[str, Encoded], given: Collection[str])
     if not pins:
         return
     records = {str(pin_key(key)): record for key, record in pins.items()}
-    earlier = set(compress(pins, pool._exists_many(list(records))))
+    earlier = set(compress(pins, pool.backend.find(list(records))))
     pool.put_many(list(records.items()))
     keys = [key for key in pins if key not in earlier and key not in given]
-    now = pool._expiry.read_clock()
+    now = pool.expiry.read_clock()
     late = pool.index.beyond_bound(keys)
-    late += [key for key, deadline in deadlines(pool, keys) if deadline and deadline <= now]
+    late += [key for key, deadline in deadlines(pool.backend, keys) if deadline and deadline <= now]
     late += [key for key, is_present in zip(keys, pool.contains_many(keys), strict=True) if not is_present]
     if late:
         raise _just_removed(late)
@@ -323,13 +323,15 @@ def _present_lists(pool: Pool, ids: Sequence[str]) -> dict[str, list[str]]:
 
 def _lists(pool: Pool) -> dict[str, list[str]]:
     """Return the lists of all manifests, by key."""
-    keys = [key for key in pool._all_keys() if MEMBERS in key]
+    keys = [key for key in pool.backend.keys() if MEMBERS in key]  # noqa: SIM118
     return _read_lists(pool, [key for key in keys if split_reference(key)[1].startswith(f"{MEMBERS}=")])
 
 
 def _read_lists(pool: Pool, keys: Sequence[str]) -> dict[str, list[str]]:
     return {
-        key: read_list(key, stored) for key, stored in zip(keys, pool._get_many(keys), strict=True) if stored
+        key: read_list(key, stored)
+        for key, stored in zip(keys, pool.backend.read(keys), strict=True)
+        if stored
     }
 
 
@@ -380,7 +382,11 @@ def _locked(pool: Pool) -> Iterator[Callable[[], None]]:
         try:
             yield renew
         finally:
-            if token is not None and pool.capabilities.shared and same(pool._get_many([LOCK_KEY])[0], token):
+            if (
+                token is not None
+                and pool.capabilities.shared
+                and same(pool.backend.read([LOCK_KEY])[0], token)
+            ):
                 pool.delete(LOCK_KEY)
 
 
@@ -388,7 +394,7 @@ def _await_unlocked(pool: Pool, deadline: float | None = None) -> None:
     """Wait until no other program holds the lock. Raises Busy."""
     seen, since = None, time.monotonic()
     deadline = deadline or since + MAX_WAIT
-    while pool.capabilities.shared and (lock := pool._get_many([LOCK_KEY])[0]) is not None:
+    while pool.capabilities.shared and (lock := pool.backend.read([LOCK_KEY])[0]) is not None:
         now = time.monotonic()
         if not same(lock, seen):
             seen, since = lock, now

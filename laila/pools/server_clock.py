@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import weakref
 from collections.abc import Callable
 
 from laila.system.clock import Clock
@@ -19,6 +20,12 @@ class ServerClock(Clock):
     def __init__(self, ask: Callable[[], float], resolution: float) -> None:
         self._ask, self._resolution = ask, resolution
         self._offset, self._read_at = 0.0, -math.inf
+
+    @classmethod
+    def of(cls, method: Callable[[], float], resolution: float = 0.0) -> ServerClock:
+        """Return the clock for a method of a backend, which the clock does not keep alive."""
+        backend, name = weakref.proxy(method.__self__), method.__name__  # type: ignore[attr-defined]
+        return cls(lambda: float(getattr(backend, name)()), resolution)
 
     def wall(self) -> float:
         """Estimate the server's time without a request. Before the first reading, it lies decades in the past."""

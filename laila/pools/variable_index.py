@@ -23,6 +23,7 @@ import msgpack
 
 from laila.codec import Encoded
 from laila.errors import BadValue, Busy, Corrupt, LimitExceeded
+from laila.pools.backend import Backend
 from laila.pools.entries import DEFAULT_HISTORY, MAX_VERSIONS, record_header, retention_of
 from laila.pools.ids import (
     COPY,
@@ -62,13 +63,12 @@ class RecordStore(Protocol):
     """The operations of a pool that its history uses."""
 
     @property
+    def backend(self) -> Backend: ...
+    @property
     def upstream(self) -> RecordStore | None: ...
     def contains_many(self, keys: Sequence[str]) -> list[bool]: ...
     def swap(self, key: str, before: Encoded | None, after: Encoded) -> bool: ...
     def delete_many(self, keys: Sequence[str]) -> int: ...
-    def _get_many(self, keys: Sequence[str]) -> list[Encoded | None]: ...
-    def _exists_many(self, keys: Sequence[str]) -> list[bool]: ...
-    def _replace_if(self, key: str, before: Encoded | None, after: Encoded | None) -> bool: ...
 
 
 class VariableIndex:
@@ -78,7 +78,7 @@ class VariableIndex:
     """
 
     def __init__(self, pool: RecordStore) -> None:
-        self._pool = pool
+        self._pool, self._backend = pool, pool.backend
         self._budget = _PER_CALL
 
     def candidates(self, global_id: str) -> list[str]:
@@ -141,7 +141,7 @@ class VariableIndex:
         """Yield a key's records along the upstream chain. `get` would cache them, and a cached index goes stale."""
         pool: RecordStore | None = self._pool
         while pool is not None:
-            yield from filter(None, pool._get_many([key]))
+            yield from filter(None, pool.backend.read([key]))
             pool = pool.upstream
 
     def _record(self, key: str) -> Encoded | None:
@@ -184,7 +184,7 @@ class VariableIndex:
         for global_id, (keys, add) in additions.items():
             versions = self._read(global_id)[1]
             unlisted = [key for number, key in keys.items() if not _has(versions.listed, number)]
-            if unlisted and any(self._pool._exists_many(unlisted)):
+            if unlisted and any(self._backend.find(unlisted)):
                 versions = self._change(global_id, add)  # it was dropped from the index before it arrived
             if surplus := self._unpinned(list(self._keys(global_id, versions.surplus))):
                 self._pool.delete_many(surplus)
@@ -194,7 +194,7 @@ class VariableIndex:
         if bound is True:
             bound = self._stored_bound(global_id, versions)
         earlier = list(self._keys(global_id, _without(versions.surplus, numbers)))
-        present = list(compress(earlier, self._pool._exists_many(earlier))) if earlier else []
+        present = list(compress(earlier, self._backend.find(earlier))) if earlier else []
         gone = [_number(key) for key in set(earlier).difference(present)]
         undeleted = [[_number(key)] * 2 for key in self._unpinned(present)]
         added = [[number, number] for number in numbers]
@@ -214,7 +214,7 @@ class VariableIndex:
         return DEFAULT_HISTORY
 
     def _unpinned(self, keys: list[str]) -> list[str]:
-        pinned = self._pool._exists_many([str(pin_key(key)) for key in keys]) if keys else []
+        pinned = self._backend.find([str(pin_key(key)) for key in keys]) if keys else []
         return [key for key, is_pinned in zip(keys, pinned, strict=True) if not is_pinned]
 
     def beyond_bound(self, keys: Iterable[str]) -> list[str]:
@@ -253,13 +253,13 @@ class VariableIndex:
         """Remove a reclaimed version from the index, and the index itself if that was the last one."""
         for global_id, numbers in self._numbers([key]).items():
             self.discard([key])
-            if self._pool._exists_many([key])[0]:  # it was stored again meanwhile
+            if self._backend.find([key])[0]:  # it was stored again meanwhile
                 self._change(global_id, partial(self._with, global_id, list(numbers), True))
             index, versions = self._read(global_id)
             if index is None or versions.kept:
                 return
-            if not any(self._pool._exists_many(list(self._keys(global_id, versions.listed)))):
-                self._pool._replace_if(global_id + INDEX, index, None)
+            if not any(self._backend.find(list(self._keys(global_id, versions.listed)))):
+                self._backend.swap(global_id + INDEX, index, None)
 
     def _numbers(self, keys: Iterable[str]) -> dict[str, dict[int, str]]:
         """Return the keys of versions, by the id of their variable and by their number."""
@@ -287,13 +287,13 @@ class VariableIndex:
         raise Busy(f"too many processes are changing the variable {global_id} at once; try again")
 
     def _read(self, global_id: str) -> tuple[Encoded | None, Versions]:
-        index = self._pool._get_many([global_id + INDEX])[0]
+        index = self._backend.read([global_id + INDEX])[0]
         return index, Versions([], [], []) if index is None else self._parse(global_id, index)
 
     def remove(self, global_ids: Sequence[str]) -> None:
         """Remove the histories of those entries that have one, in this pool only."""
         ids = list({global_id for global_id in global_ids if len(global_id) <= MAX_ID})
-        indexes = zip(ids, self._pool._get_many([entry_id + INDEX for entry_id in ids]), strict=True)
+        indexes = zip(ids, self._backend.read([entry_id + INDEX for entry_id in ids]), strict=True)
         listed = {
             global_id: self._parse(global_id, index).listed
             for global_id, index in indexes

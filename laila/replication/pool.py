@@ -14,15 +14,30 @@ import math
 import random
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from laila.codec import Encoded
 from laila.errors import BadValue, Busy, Corrupt, LailaError, OutcomeUnknown, QuorumLost, StorageError
+from laila.pools.backend import (
+    Backend,
+    EntrySummary,
+    GroupCommitting,
+    KeyChange,
+    Peek,
+    Shared,
+    Transaction,
+    Transactional,
+    Usage,
+    check_key,
+    decode_keys,
+    encode_keys,
+    require_open,
+)
 from laila.pools.backends import record_format
-from laila.pools.base import KeyChange, Pool, PoolCapabilities, StoredPool, check_key
+from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.entries import MAX_TIME, deadline_of, header_of, retention_of
-from laila.pools.expiry import Expiry, Items
+from laila.pools.expiry import dated
 from laila.pools.ids import (
     COPY,
     EVOLUTION,
@@ -33,7 +48,8 @@ from laila.pools.ids import (
     pin_key,
     split_reference,
 )
-from laila.pools.listing import EntrySummary, Peek, listed_name, summary_of
+from laila.pools.listing import listed_name, summary_of
+from laila.pools.server_clock import ServerClock
 from laila.pools.subscriptions import Feed
 from laila.replication import timeouts
 from laila.replication.addresses import Location
@@ -43,6 +59,7 @@ from laila.replication.commands import ABSENT, PRESENT, Row
 from laila.replication.opening import Connection
 from laila.replication.protocol import ANY, GetStatus
 from laila.system.buffers import same
+from laila.system.clock import Clock
 from laila.system.keyring import Secret, cluster_keyring
 
 if TYPE_CHECKING:
@@ -64,8 +81,8 @@ def record_of(row: Row) -> Encoded:
     return record_format.unpack(row.value, b"", f"the entry {row.key[1:].decode(errors='replace')}")
 
 
-def _value_of(record: Encoded, expiry: Expiry) -> Value:
-    return Value(list(record_format.pack(b"", expiry.dated(record))))
+def _value_of(record: Encoded, clock: Clock) -> Value:
+    return Value(list(record_format.pack(b"", dated(record, clock))))
 
 
 def _lifetime(record: Encoded) -> tuple[float | None, float | None]:
@@ -135,26 +152,7 @@ def _revision(version: str | None) -> int | None:
     )
 
 
-class _ExpiryByMembers(Expiry):
-    """Every row that the members still have is live, whatever the clock of this process says."""
-
-    def expired(self, expiries: Iterable[tuple[str, float | None]]) -> set[str]:
-        return set()
-
-    def read_clock(self) -> float:
-        return -math.inf
-
-    def before_write(self, items: Items) -> Items:
-        return items  # `_value_of` dates them, once for all attempts of a transaction
-
-    def scan(self) -> int:
-        return 0
-
-    def supervise(self) -> None:
-        """The leader does that."""
-
-
-class ReplicatedPool(StoredPool):
+class ReplicatedPool(Pool):
     """A pool on several replicas, which keeps working while a minority of them is down.
 
     All reads and writes take effect in one order, for all keys and processes. A write is acknowledged when it is on the
@@ -188,9 +186,7 @@ class ReplicatedPool(StoredPool):
 
     kind = "replicated"
     capabilities = PoolCapabilities(durable=True, blocking=True, shared=True)
-    commits_groups = True
-    _is_log = True
-    _recheck_interval = math.inf
+    backend: ReplicatedBackend
 
     def __init__(
         self,
@@ -201,63 +197,54 @@ class ReplicatedPool(StoredPool):
         timeout: float | None = None,
         policy: Policy | None = None,
     ) -> None:
-        super().__init__(nickname)
-        self._expiry = _ExpiryByMembers(self, in_memory=False)
-        self._expiry.use_server_clock(self._server_time)
-        self._connection = Connection(replicas, cluster_keyring(secret), policy, timeout)
-        self._where = self._connection().transport.store
+        super().__init__(
+            ReplicatedBackend(Connection(replicas, cluster_keyring(secret), policy, timeout)), nickname
+        )
 
     @property
     def admin(self) -> Admin:
         """The status of the replicas, and changes of their membership."""
-        return Admin(self._client)
-
-    @property
-    def _client(self) -> Client:
-        self._check_open()
-        return self._connection()
+        return Admin(self.backend.client)
 
     def close(self) -> None:
-        self._connection.close()  # first, because that ends the long poll of the feed
+        self.backend.close()  # first, because that ends the long poll of the feed
         super().close()
+
+
+class ReplicatedBackend(Backend, Transactional, Shared, GroupCommitting):
+    recheck_interval = math.inf
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self.where = connection().transport.store
+        self.clock = ServerClock.of(self._server_time)
+
+    @property
+    def client(self) -> Client:
+        if self.closed:
+            require_open(self)
+        return self._connection()
 
     # -- conditions and transactions --
 
-    def get_versioned(self, key: str) -> tuple[Encoded, str] | None:
-        """Return the record and its version, or None. The version is a revision of the store, which only increases."""
-        (row,) = self._client.get([ENTRY + check_key(key)])
+    def read_versioned(self, key: str) -> tuple[Encoded, str] | None:
+        (row,) = self.client.get([ENTRY + check_key(key)])
         return None if row is None else (record_of(row), str(row.revision))
 
-    def put_if(self, key: str, record: Encoded, version: str | None) -> str | None:
+    def write_if(self, key: str, record: Encoded, version: str | None) -> str | None:
         batch, encoded, revision = Batch(), check_key(key), _revision(version)
         if revision is None:
             return None
         batch.require(ENTRY + encoded, revision)
-        _put(batch, encoded, record, _value_of(record, self._expiry))
-        result = self._client.commit(batch)
+        _put(batch, encoded, record, _value_of(record, self.clock))
+        result = self.client.commit(batch)
         return None if result is None else str(result.revision)
 
-    def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
-        return self._atomically(lambda view: view._replace_if(key.decode(), before, after))
+    def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
+        return self.transact(lambda attempt: attempt.swap(key, before, after), frees_space=after is None)[0]
 
-    def _remove_if(self, key: bytes, record: Encoded) -> bool:
-        return self._atomically(lambda view: view._replace_if(key.decode(), record, None), frees_space=True)
-
-    def _atomically(self, work: Callable[[Pool], T], *, frees_space: bool = False) -> T:
-        return self._transact(work, frees_space)[0]
-
-    def _commit_if(self, versions: Mapping[str, str | None], work: Callable[[Pool], object]) -> str | None:
-        def conditional(view: _Transaction) -> bool:
-            if holds := view.revisions(list(versions)) == list(map(_revision, versions.values())):
-                work(view)
-            return holds
-
-        holds, revision = self._transact(conditional, False)
-        return str(revision) if holds else None
-
-    def _transact(self, work: Callable[[_Transaction], T], frees_space: bool) -> tuple[T, int]:
-        """Run `work` until its reads hold. Return its result, and the revision of its writes."""
-        client, values = self._client, dict[int, tuple[Encoded, Value]]()
+    def transact(self, work: Callable[[Transaction], T], *, frees_space: bool = False) -> tuple[T, str]:
+        client, values = self.client, dict[int, tuple[Encoded, Value]]()
         pause, deadline = 0.0, math.inf
         while True:
             began, view = time.monotonic(), _Transaction(self, client, values)
@@ -271,9 +258,9 @@ class ReplicatedPool(StoredPool):
                         raise
                 else:
                     if not view.writes and view.requests <= 1:
-                        return outcome, 0
+                        return outcome, str(ABSENT)
                     if result := client.commit(view.batch(writes=True), frees_space=frees_space):
-                        return outcome, result.revision
+                        return outcome, str(result.revision)
             now = time.monotonic()
             deadline = min(deadline, now + client.timeout)
             if now > deadline:
@@ -285,16 +272,16 @@ class ReplicatedPool(StoredPool):
 
     # -- waiting for writes --
 
-    def _feed(self) -> Feed:
-        return lambda keys: self._client.follow(ENTRY, keys)
+    def feed(self) -> Feed:
+        return lambda keys: self.client.follow(ENTRY, keys)
 
-    def _fingerprint(self, key: str) -> object:
-        (row,) = self._client.get([ENTRY + check_key(key)], values=False)
+    def fingerprint(self, key: str) -> object:
+        (row,) = self.client.get([ENTRY + check_key(key)], values=False)
         return row and row.revision
 
-    def _next_change(self, keys: Sequence[str], after: str | None) -> KeyChange:
+    def next_change(self, keys: Sequence[str], after: str | None) -> KeyChange:
         revision = _revision(after) or None
-        now, change = self._client.next_change([ENTRY + check_key(key) for key in keys], revision)
+        now, change = self.client.next_change([ENTRY + check_key(key) for key in keys], revision)
         if change is None:
             return KeyChange(keys[0], str(now))
         key, record = change.key.removeprefix(ENTRY).decode(), change.row and record_of(change.row)
@@ -302,7 +289,7 @@ class ReplicatedPool(StoredPool):
 
     # -- batches --
 
-    def put_group(self, items: Sequence[tuple[str, Encoded]]) -> set[str]:
+    def write_group(self, items: Sequence[tuple[str, Encoded]]) -> set[str]:
         rounds: list[dict[str, Encoded]] = []
         writes: Counter[str] = Counter()
         for key, record in items:  # a watch gets every version, so each write of a key has its own revision
@@ -312,7 +299,7 @@ class ReplicatedPool(StoredPool):
             writes[key] += 1
         for number, batch in enumerate(rounds):
             try:
-                self.put_many(list(batch.items()))
+                self.write(batch)
             except LailaError as error:
                 if number:  # as it is, it would tell the earlier rounds that nothing was stored
                     raise OutcomeUnknown(f"the entry may or may not have been stored: {error}") from error
@@ -321,48 +308,52 @@ class ReplicatedPool(StoredPool):
                 raise
         return set(writes)
 
-    def _read(self, keys: list[bytes]) -> list[Encoded | None]:
-        return [row and record_of(row) for row in self._client.get([ENTRY + key for key in keys])]
+    def read(self, keys: Sequence[str]) -> list[Encoded | None]:
+        return [row and record_of(row) for row in self._rows(keys, values=True)]
 
-    def _find(self, keys: list[bytes]) -> list[bool]:
-        return [row is not None for row in self._client.get([ENTRY + key for key in keys], values=False)]
+    def find(self, keys: Sequence[str]) -> list[bool]:
+        return [row is not None for row in self._rows(keys, values=False)]
 
-    def _has_many(self, keys: Sequence[str]) -> list[bool]:
-        return self._exists_many(keys)
+    def peek(self, keys: Sequence[str]) -> list[Peek | None]:
+        return list(map(_peek, self._rows(keys, values=False)))
 
-    def _peek(self, keys: list[bytes]) -> list[Peek | None]:
-        return list(map(_peek, self._client.get([ENTRY + key for key in keys], values=False)))
+    def _rows(self, keys: Sequence[str], *, values: bool) -> list[Row | None]:
+        client = self.client
+        return client.get([ENTRY + check_key(key) for key in keys], values=values) if keys else []
 
-    def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
-        writes = Batch()
-        for key, record in batch.items():
-            _put(writes, key, record, _value_of(record, self._expiry), replace=replace)
-        self._client.commit(writes)
+    def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
+        client, batch = self.client, Batch()
+        for key, record in records.items():
+            _put(batch, check_key(key), record, _value_of(record, self.clock), replace=replace)
+        client.commit(batch)
+
+    def remove(self, keys: Sequence[str]) -> int:
+        return self._remove(encode_keys(self, keys))
 
     def _remove(self, keys: list[bytes]) -> int:
         batch = Batch()
         for key in keys:
             batch.delete(ENTRY + key)
-        result = self._client.commit(batch, frees_space=True)
+        result = self.client.commit(batch, frees_space=True)
         assert result is not None
         return result.deleted
 
     # -- all keys --
 
-    def _all_keys(self) -> Iterator[str]:
-        return self._decoded(self._client.scan(ENTRY, _key_of))
+    def keys(self) -> list[str]:
+        return decode_keys(self, self.client.scan(ENTRY, _key_of))
 
-    def _matching(self, prefix: str) -> list[tuple[str, EntrySummary]]:
-        return self._client.labelled(_NAME + prefix.encode(errors="replace"), _summary_of)
+    def matching(self, prefix: str) -> list[tuple[str, EntrySummary]]:
+        return self.client.labelled(_NAME + prefix.encode(errors="replace"), _summary_of)
 
-    def count(self) -> int:
-        return self._client.totals(ENTRY)[0]
+    def measure(self, *, sizes: bool) -> Usage:
+        return Usage(*self.client.totals(ENTRY))
 
-    def nbytes(self) -> int:
-        return self._client.totals(ENTRY)[1]
+    def probe(self) -> None:
+        self.measure(sizes=False)
 
-    def empty(self) -> None:
-        keys = self._client.scan(ENTRY, _key_of)
+    def clear(self) -> None:
+        keys = self.client.scan(ENTRY, _key_of)
         start, size = 0, _EMPTY_BATCH
         while start < len(keys):
             try:
@@ -375,24 +366,20 @@ class ReplicatedPool(StoredPool):
                 start, size = start + size, min(_EMPTY_BATCH, 2 * size)
 
     def _server_time(self) -> float:
-        return float(self._client.request(GetStatus(ANY))["time"])
+        return float(self.client.request(GetStatus(ANY))["time"])
 
-    def _close(self) -> None:
-        """`close` has done it."""
+    def close(self) -> None:
+        self._connection.close()
 
 
-class _Transaction(StoredPool):
-    """One attempt at a transaction, as a pool that only its caller uses. `values` outlasts the attempts."""
-
-    kind = ReplicatedPool.kind
-    capabilities = PoolCapabilities(durable=True, blocking=True, shared=False)
+class _Transaction(Transaction):
+    """One attempt at a transaction. `values` outlasts the attempts."""
 
     def __init__(
-        self, pool: ReplicatedPool, client: Client, values: dict[int, tuple[Encoded, Value]]
+        self, backend: ReplicatedBackend, client: Client, values: dict[int, tuple[Encoded, Value]]
     ) -> None:
-        super().__init__()
-        self._expiry = pool._expiry
-        self._pool, self._client, self._values, self._upstream = pool, client, values, pool.upstream
+        self.clock = backend.clock
+        self._backend, self._client, self._values = backend, client, values
         self.writes: dict[bytes, Encoded | None] = {}
         self.requests = 0
         self._rows: dict[bytes, Row | None] = {}
@@ -413,15 +400,16 @@ class _Transaction(StoredPool):
                 batch.delete(ENTRY + key)
                 continue
             if id(record) not in self._values:
-                self._values[id(record)] = record, _value_of(record, self._expiry)
+                self._values[id(record)] = record, _value_of(record, self.clock)
             _put(batch, key, record, self._values[id(record)][1])
         return batch
 
-    def revisions(self, keys: list[str]) -> list[int]:
-        encoded = list(map(check_key, keys))
+    def holds(self, versions: Mapping[str, str | None]) -> bool:
+        encoded = encode_keys(self, versions)
         self._exact.update(encoded)
         self._load(encoded, values=False)
-        return [row.revision if (row := self._rows[key]) else ABSENT for key in encoded]
+        revisions = [row.revision if (row := self._rows[key]) else ABSENT for key in encoded]
+        return revisions == list(map(_revision, versions.values()))
 
     def _load(self, keys: list[bytes], *, values: bool) -> None:
         rows = self._rows
@@ -442,64 +430,60 @@ class _Transaction(StoredPool):
                 raise Busy("an entry changed during the transaction")
             rows[key] = row
 
-    def _read(self, keys: list[bytes]) -> list[Encoded | None]:
-        self._load(keys, values=True)
-        self._exact.update(key for key in keys if key not in self.writes)
+    def read(self, keys: Sequence[str]) -> list[Encoded | None]:
+        encoded = encode_keys(self, keys)
+        self._load(encoded, values=True)
+        self._exact.update(key for key in encoded if key not in self.writes)
         return [
             self.writes[key] if key in self.writes else (row := self._rows[key]) and record_of(row)
-            for key in keys
+            for key in encoded
         ]
 
-    def _find(self, keys: list[bytes]) -> list[bool]:
-        self._load(keys, values=False)
-        return [(self.writes[key] if key in self.writes else self._rows[key]) is not None for key in keys]
+    def find(self, keys: Sequence[str]) -> list[bool]:
+        encoded = encode_keys(self, keys)
+        self._load(encoded, values=False)
+        return [(self.writes[key] if key in self.writes else self._rows[key]) is not None for key in encoded]
 
-    def _has_many(self, keys: Sequence[str]) -> list[bool]:
-        return self._exists_many(keys)
-
-    def _peek(self, keys: list[bytes]) -> list[Peek | None]:
-        self._load(keys, values=False)
-        self._exact.update(key for key in keys if key not in self.writes)
+    def peek(self, keys: Sequence[str]) -> list[Peek | None]:
+        encoded = encode_keys(self, keys)
+        self._load(encoded, values=False)
+        self._exact.update(key for key in encoded if key not in self.writes)
         return [
             ((record := self.writes[key]) and (header_of(record)[0], record.nbytes))
             if key in self.writes
             else _peek(self._rows[key])
-            for key in keys
+            for key in encoded
         ]
 
-    def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
-        present = [False] * len(batch) if replace else self._find(list(batch))
-        self.writes.update(item for item, exists in zip(batch.items(), present, strict=True) if not exists)
+    def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
+        present = [False] * len(records) if replace else self.find(list(records))
+        for (key, record), exists in zip(records.items(), present, strict=True):
+            if not exists:
+                self.writes[check_key(key)] = record
 
-    def _swap(self, key: bytes, before: Encoded | None, after: Encoded | None) -> bool:
-        if swapped := same(self._read([key])[0], before):
-            self.writes[key] = after
+    def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
+        if swapped := same(self.read([key])[0], before):
+            self.writes[key.encode()] = after
         return swapped
 
-    def _remove_if(self, key: bytes, record: Encoded) -> bool:
-        return self._swap(key, record, None)
-
-    def _remove(self, keys: list[bytes]) -> int:
-        present = [key for key, exists in zip(keys, self._find(keys), strict=True) if exists]
+    def remove(self, keys: Sequence[str]) -> int:
+        present = [key.encode() for key, exists in zip(keys, self.find(keys), strict=True) if exists]
         self.writes.update(dict.fromkeys(present))
         return len(present)
 
-    def _all_keys(self) -> Iterator[str]:
+    def keys(self) -> list[str]:
         """Return only the keys of manifests' lists, which are all that a transaction needs to enumerate."""
         if self._lists_read_at is None:
             self._lists_read_at = self._client.seen
         self.requests += 1
         keys = set(self._client.labelled(_LISTS, _key_of)) | self.writes.keys()
-        return self._decoded(key for key in keys if self.writes.get(key, key) is not None)
+        return decode_keys(self, (key for key in keys if self.writes.get(key, key) is not None))
 
-    def count(self) -> int:
-        return self._pool.count()
+    def measure(self, *, sizes: bool) -> Usage:
+        return self._backend.measure(sizes=sizes)
 
-    def nbytes(self) -> int:
-        return self._pool.nbytes()
-
-    def empty(self) -> None:
+    def clear(self) -> None:
         raise NotImplementedError("emptying a pool is no transaction")
 
-    def _close(self) -> None:
+    def close(self) -> None:
         """It holds nothing."""

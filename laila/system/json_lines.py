@@ -3,7 +3,7 @@
 A request is an object with an `id`. Its answer is `{"id": 1, "ok": true, "result": …}`, or `{"id": 1, "ok": false,
 "error": {"code": …, "message": …}}`.
 
-This module is pasted into the scripts that the lab sends to other machines, so it uses only the standard library of
+This module is part of the program that the lab sends to other machines, so it uses only the standard library of
 Python 3.9.
 """
 

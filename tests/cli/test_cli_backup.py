@@ -26,7 +26,7 @@ from tests.pools.s3_server import shared_server
 from tests.support import forked
 from tests.support.running_nodes import LAILA, Nodes, environment, laila_with
 
-pytestmark = [pytest.mark.real, pytest.mark.group("s3")]
+pytestmark = [pytest.mark.real, pytest.mark.xdist_group("s3")]
 
 PART = 5 << 20
 """The smallest part that S3 allows."""

@@ -33,7 +33,7 @@ from laila.errors import BadValue, Corrupt, LimitExceeded, UnsupportedType
 from laila.macros.defaults import DefaultPolicy, DefaultTCPIPProtocol
 from laila.pools import FilesystemPool
 from tests.support.sameness import forged, limited
-from tests.support.workers import DATA_PACKAGES
+from tests.support.scheduling import DATA_PACKAGES
 
 N = 5000  # items, so that each array is a buffer
 pytestmark = DATA_PACKAGES

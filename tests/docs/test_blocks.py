@@ -32,7 +32,7 @@ from tests.support.effort import THOROUGH
 from tests.support.labs import cached_parser
 from tests.support.pages import ROOT, Block
 from tests.support.ports import free_port
-from tests.support.workers import DATA_PACKAGES
+from tests.support.scheduling import DATA_PACKAGES
 
 HERE = Path(__file__).parent
 FIXTURES = tomllib.loads((HERE / "fixtures.toml").read_text(encoding="utf-8"))
@@ -96,7 +96,7 @@ def test_every_fixture_belongs_to_a_block() -> None:
 
 def fork_commands(programs: Path) -> int:
     """Put a `laila` here that forks each command but `laila node`. Returns the descriptor that its caller needs."""
-    server, real = forked._server().fileno(), Path(sys.executable).with_name("laila")
+    server, real = forked.server().fileno(), Path(sys.executable).with_name("laila")
     (programs / "laila").write_text(
         f'#!/bin/sh\n[ "$1" != node ] || exec "{real}" "$@"\n'
         f'exec "{sys.executable}" -IS "{HERE}/forked_laila.py" {server} "$@"\n'

@@ -20,8 +20,8 @@ import laila
 from tests.support import pages
 from tests.support.forked import Forked
 from tests.support.ports import free_port
+from tests.support.scheduling import DATA_PACKAGES
 from tests.support.waiting import wait_until
-from tests.support.workers import DATA_PACKAGES
 
 pytestmark = [pytest.mark.real, DATA_PACKAGES]
 PROGRAMS = {block.section: block.text for block in pages.blocks("docs/library/workers.md")}

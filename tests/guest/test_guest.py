@@ -12,7 +12,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 KERNELS = {"stable": (), "newest": ("--newest",)}
-IN_TURN = {kernel: pytest.mark.group(f"guest {kernel}") for kernel in KERNELS}
+IN_TURN = {kernel: pytest.mark.xdist_group(f"guest {kernel}") for kernel in KERNELS}
 """Each guest takes a whole processor. With seven at once, their clients missed every deadline."""
 pytestmark = [pytest.mark.real, pytest.mark.linux, pytest.mark.long]
 

@@ -16,7 +16,7 @@ from laila.locks import lock_file_state
 from tests.locks.kube_servers import LeaseApi
 from tests.locks.servers import EtcdServer, PostgresServer, RedisServer, running
 
-pytestmark = [pytest.mark.real, pytest.mark.group("postgres")]
+pytestmark = [pytest.mark.real, pytest.mark.xdist_group("postgres")]
 EVERY_PAIR = "fkpkekrkfpeprpferefrf"
 """Each service by its first letter, so that each one comes right after each other one."""
 

@@ -19,7 +19,7 @@ from tests.locks.served import ServedLock
 from tests.locks.servers import PASSWORD, PostgresServer, running, started
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.group("postgres")]
+pytestmark = [pytest.mark.real, pytest.mark.xdist_group("postgres")]
 
 
 @pytest.fixture(scope="module")

@@ -16,9 +16,6 @@ class Counted(MemoryPool):
         super().__init__()
         self.clock, self.seconds, self.times = clock, seconds, 0
 
-    def probe(self) -> None:
-        self._check_open()  # as in the stores that must be walked, it costs no count
-
     def count(self) -> int:
         self.times += 1
         self.clock.advance(self.seconds)

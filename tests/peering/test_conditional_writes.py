@@ -37,7 +37,7 @@ class Setup:
         """Return when exactly this many calls have read the pool, and wait."""
 
         def reached() -> bool:
-            wakes = set().union(*list(self.pool._subscriptions.by_key.values()))
+            wakes = set().union(*list(self.pool.changes.by_key.values()))
             return len(wakes) == count and not any(wake.__self__._running for wake in wakes)
 
         wait_until(reached, 30, interval=0.002, what=f"{count} waiters")
@@ -55,7 +55,7 @@ def at(
     way, kind = request.param.split()
     pool = MemoryPool() if kind == "memory" else SqlitePool(tmp_path / "pool")
     # Only a write can end a wait.
-    pool._recheck_interval = 3600
+    pool.backend.recheck_interval = 3600
     for module in (versioned_calls, versioned_operations):
         monkeypatch.setattr(module, "MAX_HOLD", 3600.0)
     with ThreadPoolExecutor(8) as threads, ExitStack() as stack:

@@ -96,7 +96,7 @@ def test_a_deferred_call_runs_in_the_thread_that_waits_and_otherwise_in_a_worker
 
 def test_a_deferred_call_is_not_lost_at_exit() -> None:
     program = (
-        "from laila.peering import keyed_executor\n"
+        "from laila.peering.verbs import keyed_executor\n"
         "keyed_executor.call_later = lambda *_: None\n"
         "executor = keyed_executor.KeyedExecutor(1, 'test')\n"
         "executor.run_deferred()\n"

@@ -259,14 +259,14 @@ def test_a_manifest_that_is_memorized_during_the_forget_of_another_program_is_wh
         monkeypatch.setattr(manifest_index, "_POLL", 0.001)
         forgetting = old.forget(pool=janitor)
         assert listed.wait(60)
-        get_many = trainer._get_many
+        get_many = trainer.backend.read
 
         def watched(keys: list[str]) -> Any:
             if keys == [manifest_index.LOCK_KEY]:
                 waiting.set()
             return get_many(keys)
 
-        monkeypatch.setattr(trainer, "_get_many", watched)
+        monkeypatch.setattr(trainer.backend, "read", watched)
         saving = laila.manifest({"shared": shared}, nickname="new").memorize(pool=trainer)
         wait_until(lambda: waiting.is_set() or saving.done, timeout=60)
         go_on.set()

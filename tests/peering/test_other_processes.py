@@ -165,7 +165,7 @@ def test_an_agent_works_in_a_child_that_was_forked_during_a_heartbeat(tmp_path: 
 
 def test_a_child_that_was_forked_during_a_write_does_not_keep_the_pool_locked(tmp_path: Path) -> None:
     with FilesystemPool(tmp_path) as pool:
-        with pool._swap_lock(exclusive=True):
+        with pool.backend._swap_lock(exclusive=True):
             if not (child := os.fork()):
                 signal.pause()
         try:

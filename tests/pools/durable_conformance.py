@@ -166,8 +166,8 @@ class SharedPoolConformance(PoolConformance):
     ) -> None:
         monkeypatch.setattr(versioned_calls, "MAX_HOLD", 3600)
         with self.make(tmp_path) as pool, self.make(tmp_path) as other:
-            pool._recheck_interval = 3600 if pool._feed() else 0.01
-            subscribed = pool._subscriptions.by_key
+            pool.backend.recheck_interval = 3600 if pool.backend.feed() else 0.01
+            subscribed = pool.changes.by_key
             with ThreadPoolExecutor(1) as thread, Policy() as policy:
                 watching = policy.watch("k", pool=pool)
                 for number in range(4):
@@ -188,12 +188,14 @@ class SharedPoolConformance(PoolConformance):
     ) -> None:
         version = pool.put_if("k", record(b"1" * 70_000), None)
         for _ in range(2):
-            pool._get_unless("k", version)
+            pool.changes.read_unless(pool.get_versioned, "k", version)
         with monkeypatch.context() as patch:
             patch.setattr(pool, "get_versioned", None)
-            assert pool._get_unless("k", version) == (None, version)
+            assert pool.changes.read_unless(pool.get_versioned, "k", version) == (None, version)
         pool.put("k", record(b"2" * 70_000))
-        assert content(pool._get_unless("k", version)[0]) == content(record(b"2" * 70_000))
+        assert content(pool.changes.read_unless(pool.get_versioned, "k", version)[0]) == content(
+            record(b"2" * 70_000)
+        )
 
     def test_a_forked_child_and_its_parent_both_go_on(self, tmp_path: Path) -> None:
         process = self.start(tmp_path / "pool", "fork")

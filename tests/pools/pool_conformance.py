@@ -73,7 +73,7 @@ class PoolConformance:
 
     def test_a_write_wakes_the_subscribers_of_its_key(self, pool: Pool) -> None:
         woken = threading.Event()
-        pool._subscriptions.add("k", woken.set, pool._feed())
+        pool.changes.subscribe("k", woken.set)
         for write in (
             lambda: pool.put_if("k", record(b"1"), None),
             lambda: pool.swap("k", record(b"1"), record(b"2")),
@@ -108,14 +108,14 @@ class PoolConformance:
     def test_an_expired_entry_is_absent_before_it_is_reclaimed(
         self, pool: Pool, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(pool._expiry, "_wake", lambda: None)
+        monkeypatch.setattr(pool.expiry, "_wake", lambda: None)
         pool["j"] = pool["k"] = constant("old", ttl=3600)
         old, version = pool.get_versioned("k")
         assert (pool["k"], "k" in pool, len(pool)) == ("old", True, 2)
         new = constant("new").record
         assert not pool.put_if("k", new, None)
-        pool._expiry.clock = ManualClock(time.time() + 3601)
-        pool._expiry.in_use = not pool.capabilities.blocking  # as in a process that only reads
+        pool.backend.clock = ManualClock(time.time() + 3601)
+        pool.expiry.in_use = not pool.capabilities.blocking  # as in a process that only reads
         assert pool.get("k") is pool.get_many(["k"])[0] is pool.get_versioned("k") is None
         assert (pool.exists("k"), "k" in pool, pool.keys(), pool.keys(prefix="")) == (False, False, [], [])
         assert not pool.put_if("k", new, version)
@@ -138,15 +138,15 @@ class PoolConformance:
     def test_reclaiming_spares_a_write_that_overtakes_it(
         self, pool: Pool, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(pool._expiry, "_wake", lambda: None)
+        monkeypatch.setattr(pool.expiry, "_wake", lambda: None)
         pool["k"] = constant("old", ttl=3600)
-        pool._expiry.clock = ManualClock(time.time() + 3601)
+        pool.backend.clock = ManualClock(time.time() + 3601)
 
         def overtaken(keys: list[str]) -> list[str]:
             pool["k"] = "new"
             return keys
 
-        monkeypatch.setattr(pool._expiry, "_unpinned", overtaken)
+        monkeypatch.setattr(pool.expiry, "_unpinned", overtaken)
         assert (pool.remove_expired(), pool["k"]) == (0, "new")
 
     def test_neither_expiry_nor_the_bound_removes_what_a_manifest_names(self, pool: Pool) -> None:
@@ -159,7 +159,7 @@ class PoolConformance:
             for entry in (by_id, versions[0], manifest, versions[2]):
                 policy.memorize(entry, pool=pool).wait()
             assert pool.index.candidates(versions[0].global_id) == [one.reference for one in versions[::2]]
-            pool._expiry.clock = ManualClock(time.time() + 3601)
+            pool.backend.clock = ManualClock(time.time() + 3601)
             pool.remove_expired()
             assert policy.exists(["v", "v@evolution=2"], pool=pool).data == [False, False]
             assert policy.remember(manifest, pool=pool).data == [0, "id", "entry", 1]

@@ -94,7 +94,10 @@ def test_another_alpha_pool_can_be_assigned() -> None:
 
 def test_close_closes_every_pool_also_when_one_fails() -> None:
     class Failing(MemoryPool):
-        def _close(self) -> None:
+        def close(self) -> None:
+            if self.closed:
+                return
+            super().close()
             raise errors.StorageError("the disk is gone", reason="EIO")
 
     router, pool = PoolRegistry(), MemoryPool()

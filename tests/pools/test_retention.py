@@ -42,7 +42,7 @@ def peer(pool: Pool) -> Iterator[Peer]:
 
 
 def two_hours_later(pool: Pool) -> ManualClock:
-    clock = pool._expiry.clock = ManualClock(time.time() + 2 * HOUR)
+    clock = pool.backend.clock = ManualClock(time.time() + 2 * HOUR)
     return clock
 
 
@@ -99,8 +99,8 @@ def test_a_listing_through_a_link_is_a_list_of_ids_that_prints_as_a_table(peer: 
 
 def test_a_node_answers_during_a_listing(peer: Peer, pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
     pool["k"] = 1
-    answered, all_keys = threading.Event(), pool._all_keys
-    monkeypatch.setattr(pool, "_all_keys", lambda: answered.wait(30) and all_keys())
+    answered, all_keys = threading.Event(), pool.backend.keys
+    monkeypatch.setattr(pool.backend, "keys", lambda: answered.wait(30) and all_keys())
     listing = peer.keys(prefix="")
     assert peer.remember("k").data == 1
     answered.set()
@@ -114,7 +114,7 @@ def test_a_listing_reads_no_payload(
     weights = Encoded(laila.constant(0, nickname="weights").record.head, (bytes(1000),) * 300)
     with kind(tmp_path / "pool") as pool:
         pool.put("k", weights)
-        monkeypatch.setattr(pool, "_read", None)
+        monkeypatch.setattr(pool.backend, "read", None)
         assert [(key.nickname, key.size) for key in pool.keys(prefix="")] == [("weights", weights.nbytes)]
 
 
@@ -143,7 +143,7 @@ def test_an_invalid_listing_from_a_peer_is_refused(answer: object) -> None:
 
 
 def test_the_clock_of_the_node_decides(peer: Peer, pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pool._expiry, "_wake", lambda: None)
+    monkeypatch.setattr(pool.expiry, "_wake", lambda: None)
     key = peer.memorize(laila.constant(1, nickname="n", ttl=HOUR)).data
     assert peer.remember(key).data == 1
     two_hours_later(pool)
@@ -154,7 +154,7 @@ def test_the_clock_of_the_node_decides(peer: Peer, pool: Pool, monkeypatch: pyte
 
 @pytest.mark.parametrize("error", [-2 * HOUR, 2 * HOUR], ids=["slow", "fast"])
 def test_the_clock_of_a_writer_has_no_say(peer: Peer, pool: Pool, error: float) -> None:
-    clock = pool._expiry.clock = ManualClock(time.time() - error)
+    clock = pool.backend.clock = ManualClock(time.time() - error)
     names = "plain", "conditional", "variable"
     peer.memorize(laila.constant(1, nickname="plain", ttl=HOUR)).wait()
     peer.memorize(laila.constant(2, nickname="conditional", ttl=HOUR), if_absent=True).wait()
@@ -166,7 +166,7 @@ def test_the_clock_of_a_writer_has_no_say(peer: Peer, pool: Pool, error: float) 
 
 
 def test_each_memorize_starts_the_time_again(peer: Peer, pool: Pool) -> None:
-    clock = pool._expiry.clock = ManualClock(time.time())
+    clock = pool.backend.clock = ManualClock(time.time())
     entry = laila.constant(1, nickname="n", ttl=HOUR)
     peer.memorize(entry).wait()
     clock.advance(HOUR - 1)
@@ -178,7 +178,7 @@ def test_each_memorize_starts_the_time_again(peer: Peer, pool: Pool) -> None:
 
 
 def test_a_persisted_copy_keeps_its_deadline(pool: Pool) -> None:
-    pool._expiry.clock = ManualClock(time.time() - 60)
+    pool.backend.clock = ManualClock(time.time() - 60)
     with DefaultPolicy() as policy:
         policy.memorize(laila.constant(1, nickname="n", ttl=HOUR), pool=pool).wait()
         policy.remember("n", pool=pool, persist=True).wait()
@@ -193,7 +193,7 @@ def test_a_manifest_of_an_old_backup_names_a_record_with_its_deadline() -> None:
 def test_conditions_and_waits_take_an_expired_entry_for_absent(
     peer: Peer, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pool._expiry, "_wake", lambda: None)
+    monkeypatch.setattr(pool.expiry, "_wake", lambda: None)
     peer.memorize(
         [make(5, nickname=make.__name__, ttl=HOUR) for make in (laila.constant, laila.variable)]
     ).wait()
@@ -209,13 +209,13 @@ def test_conditions_and_waits_take_an_expired_entry_for_absent(
 
 
 def test_a_later_write_replaces_the_deadline(pool: Pool) -> None:
-    clock = pool._expiry.clock = ManualClock(time.time())
+    clock = pool.backend.clock = ManualClock(time.time())
     for key, ttl in (("longer", 3 * HOUR), ("never", None), ("last", HOUR)):
         pool[key] = laila.constant(1, ttl=HOUR)
         pool[key] = laila.constant(2, ttl=ttl)
     for left in (["longer", "never"], ["never"]):
         clock.advance(2 * HOUR)
-        pool._expiry._schedule("wakes the thread", 0)
+        pool.expiry._schedule("wakes the thread", 0)
         wait_until(lambda left=left: sorted(pool.keys(include_index=True)) == left)
 
 
@@ -232,7 +232,7 @@ def test_entries_beyond_the_schedule_are_found_by_a_scan(pool: Pool, monkeypatch
     monkeypatch.setattr(expiry, "MAX_SCHEDULED", 2)
     for number in range(10):
         pool[str(number)] = laila.constant(1, ttl=HOUR if number < 2 else 0.05)
-        assert len(pool._expiry._queue) <= 2
+        assert len(pool.expiry._queue) <= 2
     wait_until(lambda: pool.count() == 2)
 
 
@@ -243,7 +243,7 @@ def test_the_entries_of_a_process_that_has_ended_are_reclaimed(successor: str, t
     with SqlitePool(tmp_path / "pool") as pool:
         two_hours_later(pool)
         if successor == "node":
-            pool._expiry.supervise()
+            pool.expiry.supervise()
         elif successor == "writer":
             pool["other"] = laila.constant(1, ttl=3 * HOUR)
         else:
@@ -257,13 +257,13 @@ def test_an_idle_node_does_not_scan_again(
 ) -> None:
     with SqlitePool(tmp_path / "pool") as pool:
         pool["k"] = laila.constant(1, ttl=ttl)
-        scans, all_keys = [], pool._all_keys
-        monkeypatch.setattr(pool, "_all_keys", lambda: scans.append(1) or all_keys())
+        scans, all_keys = [], pool.backend.keys
+        monkeypatch.setattr(pool.backend, "keys", lambda: scans.append(1) or all_keys())
         clock = two_hours_later(pool)
         for _ in range(4):
             clock.advance(HOUR)
-            pool._expiry.supervise()
-            wait_until(lambda: pool._expiry._check_at > clock.wall() and len(scans) >= expected)
+            pool.expiry.supervise()
+            wait_until(lambda: pool.expiry._check_at > clock.wall() and len(scans) >= expected)
         assert len(scans) == expected
 
 

@@ -56,7 +56,7 @@ def count_up(pool: Pool, times: int) -> None:
 
 
 def connections(pool: Pool) -> set[object]:
-    return set(pool._database._idle) if isinstance(pool, SqlitePool) else set()
+    return set(pool.backend._database._idle) if isinstance(pool, SqlitePool) else set()
 
 
 def fork(pool: Pool) -> None:

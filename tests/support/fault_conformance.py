@@ -17,7 +17,6 @@ A fault's proofs are asked of new objects too, of the same spec and seed, in ano
 from __future__ import annotations
 
 import os
-import re
 import select
 import signal
 import subprocess
@@ -274,7 +273,7 @@ def interrupt(holder: subprocess.Popen[str]) -> None:
 
 def agents_of(run_id: str) -> list[int]:
     """Pids of fault agents of a run that live on this machine, in whatever container."""
-    return [pid for pid in processes_of(run_id) if re.search(rb"agent\.py|fault_agent", _command(pid))]
+    return [pid for pid in processes_of(run_id) if b"fault-agent" in _command(pid)]
 
 
 def kill_agents_of(run_id: str) -> None:

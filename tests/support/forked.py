@@ -14,22 +14,26 @@ import ctypes
 import functools
 import gc
 import importlib
+import io
 import json
 import os
 import re
 import runpy
 import select
+import selectors
 import signal
 import socket
 import subprocess
 import sys
 import threading
+import time
 import traceback
 import warnings
+import weakref
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import CodeType, ModuleType
-from typing import Any, NoReturn
+from typing import IO, Any, NoReturn, Self
 
 from tests.support.effort import THOROUGH
 
@@ -65,65 +69,172 @@ HELPERS = {
         "laila.locks.volumecheck.service",
     ),
     r"-m laila\.lab\.drivers\.process\.proxy ": ("laila.lab.remote.exchanges", "laila.lab.drivers.registry"),
-    r"-BIS \S+/supervisor\.py keep ": (),
-    r"-Pm laila\.lab\.remote\.fault_agent ": ("laila.lab.remote.fault_agent", "laila.lab.remote.interceptor"),
+    r"-BIS \S+\.pyz supervisor keep ": ("laila.lab.remote.supervisor",),
+    r"-Pm laila\.lab\.remote fault-agent ": (
+        "laila.lab.remote.fault_agent.main",
+        "laila.lab.remote.interceptor",
+    ),
 }
 """The arguments of the programs that a lab starts around its nodes, and the modules that they need."""
+AUDIT_EVENT = "tests.forked"
+_POPEN = subprocess.Popen
 _ROOM = " " * 16384
 """Reserves space in the server's arguments and environment, which its children overwrite with their own."""
 _starting = threading.Lock()
 _inherited: list[socket.socket] = []
 
 
-class Forked(subprocess.Popen):
-    """A `Popen` for `[sys.executable, "-m" | "-c" | SCRIPT, …]`, which may have `-W error` first.
+class ForkedProcess:
+    """Runs `[sys.executable, "-m" | "-c" | SCRIPT, …]`, which may have `-W error` first, with the interface of `Popen`.
 
     `imports` are further modules that the server imports before it forks.
     """
 
-    _report: socket.socket | None = None
-
-    def __init__(self, args: Sequence[Any], *, imports: Sequence[str] = (), **options: Any) -> None:
-        assert options.keys() <= {"stdin", "stdout", "stderr", "cwd", "env", "text"}
+    def __init__(
+        self,
+        args: Sequence[Any],
+        *,
+        imports: Sequence[str] = (),
+        stdin: Any = None,
+        stdout: Any = None,
+        stderr: Any = None,
+        cwd: Any = None,
+        env: dict[str, str] | None = None,
+        text: bool = False,
+        start_new_session: bool = False,
+    ) -> None:
         assert args[0] == sys.executable
-        self._imports = imports
+        sys.audit(AUDIT_EVENT, sys.executable, args)
+        self.args, self.returncode, self._text = args, None, text
+        self._waiting = threading.Lock()
+        self._output: dict[IO[Any], bytearray] = {}
+        words, environment = [str(word) for word in args[1:]], dict(os.environ if env is None else env)
+        request = [words, str(cwd or Path.cwd()), environment, start_new_session, imports]
+        report, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with contextlib.ExitStack() as sent:
+            sent.enter_context(theirs)
+            self.stdin, source = self._stream(0, stdin, sent)
+            self.stdout, output = self._stream(1, stdout, sent)
+            self.stderr, errors = self._stream(2, output if stderr == subprocess.STDOUT else stderr, sent)
+            with _starting:
+                descriptors = [source, output, errors, theirs.fileno(), server().fileno()]
+                socket.send_fds(server(), [json.dumps(request).encode()], descriptors)
+        self._report = report
+        weakref.finalize(self, report.close)
+        self.pid = int(report.recv(32))
+
+    def _stream(self, number: int, given: Any, sent: contextlib.ExitStack) -> tuple[IO[Any] | None, int]:
+        """Return this end of a standard stream if it is a pipe, and the descriptor for the program."""
+        if given == subprocess.DEVNULL:
+            return None, sent.enter_context(Path(os.devnull).open("r+b")).fileno()
+        if given != subprocess.PIPE:
+            return None, number if given is None else given if isinstance(given, int) else given.fileno()
+        reading, writing = os.pipe()
+        ours, theirs, mode = (reading, writing, "r") if number else (writing, reading, "w")
+        sent.callback(os.close, theirs)
+        file = os.fdopen(ours, f"{mode}b")
+        return io.TextIOWrapper(file, "utf-8", write_through=True) if self._text else file, theirs
+
+    def poll(self) -> int | None:
+        with self._waiting, contextlib.suppress(BlockingIOError):
+            if self.returncode is None:
+                # The status is left in the socket, so that it wakes every thread that waits.
+                status = self._report.recv(32, socket.MSG_DONTWAIT | socket.MSG_PEEK)
+                self.returncode = os.waitstatus_to_exitcode(int(status))
+        return self.returncode
+
+    def wait(self, timeout: float | None = None) -> int:
+        if self.poll() is None:
+            with selectors.PollSelector() as selector:
+                selector.register(self._report, selectors.EVENT_READ)
+                selector.select(timeout)
+        if (code := self.poll()) is None:
+            raise subprocess.TimeoutExpired(self.args, timeout or 0.0)
+        return code
+
+    def communicate(self, input: Any = None, timeout: float | None = None) -> tuple[Any, Any]:
+        deadline = None if timeout is None else time.monotonic() + timeout
+
+        def left() -> float | None:
+            return None if deadline is None else max(0.0, deadline - time.monotonic())
+
+        unsent = memoryview(input.encode() if isinstance(input, str) else input or b"")
+        with selectors.PollSelector() as selector:
+            for file in (self.stdin, self.stdout, self.stderr):
+                if file is not None and not file.closed:
+                    selector.register(
+                        file, selectors.EVENT_WRITE if file is self.stdin else selectors.EVENT_READ
+                    )
+            while selector.get_map():
+                if not (ready := selector.select(left())):
+                    raise subprocess.TimeoutExpired(self.args, timeout or 0.0)
+                for (file, descriptor, *_), _ in ready:
+                    if file is self.stdin:
+                        unsent = more = _write_some(file, unsent)
+                    else:
+                        more = os.read(descriptor, 1 << 16)
+                        self._output.setdefault(file, bytearray()).extend(more)
+                    if not more:
+                        selector.unregister(file)
+                        with contextlib.suppress(BrokenPipeError):
+                            file.close()
+        self.wait(left())
+        return self._collected(self.stdout), self._collected(self.stderr)
+
+    def _collected(self, file: IO[Any] | None) -> str | bytes | None:
+        if file is None:
+            return None
+        data = bytes(self._output.get(file, b""))
+        return data.decode().replace("\r\n", "\n").replace("\r", "\n") if self._text else data
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        for file in filter(None, (self.stdout, self.stderr, self.stdin)):
+            with contextlib.suppress(BrokenPipeError):
+                file.close()
+        self.wait()
+
+
+def _write_some(file: IO[Any], data: memoryview) -> memoryview:
+    """Write as much as a writable pipe takes without blocking. Return the rest, which is empty if nobody reads."""
+    try:
+        file.flush()
+        return data[os.write(file.fileno(), data[: select.PIPE_BUF]) :]
+    except BrokenPipeError:
+        return data[:0]
+
+
+class _NewInterpreter(_POPEN):
+    def __init__(self, args: Sequence[Any], *, imports: Sequence[str] = (), **options: Any) -> None:
         super().__init__(args, **options)
 
-    def __del__(self) -> None:
-        super().__del__()
-        if self._report is not None:
-            self._report.close()
 
-    def _execute_child(self, args: Sequence[Any], *more: Any) -> None:
-        cwd, env, pipes, new_session = more[4], more[5], more[9:15], more[20]
-        streams = [own if given == -1 else given for own, given in enumerate((pipes[0], pipes[3], pipes[5]))]
-        words, environment = [str(word) for word in args[1:]], dict(os.environ if env is None else env)
-        request = [words, str(cwd or Path.cwd()), environment, new_session, self._imports]
-        self._report, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        with theirs, _starting:
-            descriptors = [*streams, theirs.fileno(), _server().fileno()]
-            socket.send_fds(_server(), [json.dumps(request).encode()], descriptors)
-        self.pid = int(self._report.recv(32))
-        self._child_created = True
-        self._close_pipe_fds(*pipes)
-
-    def _try_wait(self, flags: int) -> tuple[int, int]:
-        try:
-            status = int(self._report.recv(32, socket.MSG_DONTWAIT if flags & os.WNOHANG else 0))
-        except BlockingIOError:
-            return 0, 0
-        self._report.close()
-        return self.pid, status
-
-    def _internal_poll(self, _deadstate: int | None = None) -> int | None:
-        try:
-            return self.wait(0)
-        except subprocess.TimeoutExpired:
-            return None
+Forked = ForkedProcess if os.uname().sysname == "Linux" else _NewInterpreter
+"""The server needs pidfd and SOCK_SEQPACKET."""
 
 
-class _Helper(Forked):
-    __init__ = subprocess.Popen.__init__
+class _PopenOrFork(_POPEN):
+    def __new__(cls, args: Any = (), *more: Any, **options: Any) -> Any:
+        is_python = cls is _PopenOrFork and isinstance(args, list | tuple) and args[0] == sys.executable
+        if is_python and "LD_PRELOAD" not in (options.get("env") or ()):
+            for pattern, imports in HELPERS.items():
+                if re.match(pattern, "".join(f"{word} " for word in args[1:])):
+                    text = bool(options.pop("errors", None)) | options.pop("text", False)
+                    return ForkedProcess(args, imports=imports, text=text, **options)
+        return super().__new__(cls)
 
 
 def fork_helpers() -> None:
@@ -132,24 +243,8 @@ def fork_helpers() -> None:
     A lab of three nodes has up to twenty helpers, whose starts were half of the processor time of its test. They start
     as new interpreters in containers, over ssh, in the guest, and everywhere with `--thorough`.
     """
-    if THOROUGH or os.uname().sysname != "Linux":
-        return
-
-    def new(cls: type[subprocess.Popen], args: Any = (), *more: Any, **options: Any) -> subprocess.Popen:
-        is_python = cls is subprocess.Popen and isinstance(args, list | tuple) and args[0] == sys.executable
-        if is_python and "LD_PRELOAD" not in (options.get("env") or ()):
-            for pattern, imports in HELPERS.items():
-                if re.match(pattern, "".join(f"{word} " for word in args[1:])):
-                    helper = object.__new__(_Helper)
-                    helper._imports = imports
-                    return helper
-        return object.__new__(cls)
-
-    subprocess.Popen.__new__ = new
-
-
-if os.uname().sysname != "Linux":  # the server needs pidfd and SOCK_SEQPACKET: start a new interpreter
-    del Forked._execute_child, Forked._try_wait, Forked._internal_poll
+    if not THOROUGH and Forked is ForkedProcess:
+        subprocess.Popen = _PopenOrFork
 
 
 def run(
@@ -166,7 +261,7 @@ def run(
 
 
 @functools.cache
-def _server() -> socket.socket:
+def server() -> socket.socket:
     if _inherited:
         return _inherited[0]
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -174,7 +269,7 @@ def _server() -> socket.socket:
         "ROOM": _ROOM
     }
     with theirs:
-        process = subprocess.Popen(
+        process = _POPEN(
             [sys.executable, "-m", __name__, _ROOM],
             stdin=theirs,
             cwd=Path(__file__).parents[2],
@@ -213,19 +308,19 @@ def _serve() -> list[str]:
             for script in (word for word in request[0][:2] if word.endswith(".py")):
                 _compiled(Path(request[1], script))
             gc.freeze()
-            *streams, report, server = descriptors
+            *streams, report, connection_to_server = descriptors
             if not (pid := os.fork()):
                 for own, given in enumerate(streams):
                     os.dup2(given, own)
                 _adopt(*request)
                 os.write(report, b"%d" % os.getpid())
                 requests.close()
-                _share(server)
+                _share(connection_to_server)
                 for other in (*descriptors, *children, *(one for _, one in children.values())):
                     os.close(other)
                 return request[0]
             children[_pidfd(pid)] = pid, report
-            for given in (*streams, server):
+            for given in (*streams, connection_to_server):
                 os.close(given)
 
 
@@ -237,9 +332,9 @@ def _prepare_openssl() -> None:
     tls.make_context(identity.Identity.ephemeral(), new_secret(), server=True)
 
 
-def _share(server: int) -> None:
+def _share(descriptor: int) -> None:
     """Let a forked controller fork its own helpers."""
-    _inherited.append(socket.socket(fileno=os.dup(server)))
+    _inherited.append(socket.socket(fileno=os.dup(descriptor)))
     fork_helpers()
 
 
@@ -254,7 +349,7 @@ _scripts: dict[bytes, CodeType] = {}
 
 
 def _compiled(script: Path) -> CodeType:
-    """Each lab has its own copy of the same script."""
+    """Many tests write their own copy of the same script."""
     if (source := script.read_bytes()) not in _scripts:
         _scripts[source] = compile(source, script, "exec", dont_inherit=True)
     return _scripts[source]
@@ -313,7 +408,12 @@ def _become(words: list[str]) -> None:
         words[0] = "-m"
     if words[0] == "-BIS":
         os.posix_spawn = functools.partial(_spawn_node, os.posix_spawn)
-    if words[0] in ("-I", "-BIS"):
+        supervisor = importlib.import_module("laila.lab.remote.supervisor")
+        supervisor.FILE = Path(
+            words[1]
+        )  # the server has imported it from the checkout, not from this zip file
+        sys.exit(supervisor.main(words[3:]))
+    if words[0] == "-I":
         del words[0]
     elif paths := os.environ.get("PYTHONPATH"):  # it may have the mutants of a node
         sys.path[1:1] = paths.split(os.pathsep)

@@ -16,7 +16,7 @@ from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.capabilities import Packets
 from laila.lab.faults import fault_journal
-from laila.lab.remote.supervisor import stat_of
+from laila.lab.remote.proc import process_info
 from tests.support import forked
 from tests.support.fault_conformance import kill_agents_of
 from tests.support.labs import lab
@@ -88,7 +88,10 @@ def kill_when(
         if len(fault_journal.open_entries(run)) >= faults:
             controller.send_signal(signal.SIGSTOP)
             # The signal takes effect later, and until then it may heal.
-            wait_until(lambda: (stat_of(controller.pid) or "T")[0] == "T", "it to stop or exit")
+            wait_until(
+                lambda: not (process := process_info(controller.pid)) or process.state == "T",
+                "it to stop or exit",
+            )
             if len(fault_journal.open_entries(run)) >= faults and broken():
                 break
             controller.send_signal(signal.SIGCONT)

@@ -62,9 +62,9 @@ FORGETFUL = (PoolSpec("scratch", "memory"), PoolSpec("durable", "memory"))
 
 def collects(test: Callable[..., None]) -> Callable[..., None]:
     """For tests that call `laila lab gc`, and those whose labs it would take: it looks at the whole engine, so they go
-    one by one. The first word of their group lets them wait for the engine (tests/support/workers.py).
+    one by one. The first word of their group lets them wait for the engine (tests/support/scheduling.py).
     """
-    return pytest.mark.group("container laila lab gc")(pytest.mark.usefixtures("only_collector")(test))
+    return pytest.mark.xdist_group("container laila lab gc")(pytest.mark.usefixtures("only_collector")(test))
 
 
 def break_nodes(monkeypatch: pytest.MonkeyPatch, mutants: str) -> None:

@@ -83,12 +83,12 @@ def test_a_host_needs_a_home_only_for_a_folder_in_it(tmp_path: Path, monkeypatch
     monkeypatch.setenv(supervisor.RUN, "run")
     monkeypatch.setattr(supervisor, "Host", Path)
     monkeypatch.setattr(supervisor, "serve", served.append)
-    supervisor.main("serve", "/data")
+    supervisor.main(["serve", "/data"])
     with pytest.raises(SystemExit, match="no home directory"):
-        supervisor.main("serve", "")
+        supervisor.main(["serve", ""])
     monkeypatch.setenv("HOME", "/home/one")
     for folder in ("", "labs", "~/labs"):
-        supervisor.main("serve", folder)
+        supervisor.main(["serve", folder])
     assert [str(root).removesuffix(f"/{supervisor.FOLDER}/run") for root in served] == [
         "/data", "/home/one", "/home/one/labs", "/home/one/labs",
     ]  # fmt: skip

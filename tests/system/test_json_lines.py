@@ -1,16 +1,12 @@
-"""The one loop that serves JSON lines, and the scripts that carry it to other machines."""
+"""The one loop that serves JSON lines."""
 
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from laila.lab.drivers.scripts import script
 from laila.system.json_lines import LineServer
 
 
@@ -39,14 +35,3 @@ def test_every_line_gets_one_answer(chunk: int) -> None:
     assert (first, last) == ({"id": 1, "ok": True, "result": 3}, {"id": 3, "ok": True, "result": 2})
     assert [(answer["id"], answer["error"]["code"]) for answer in malformed] == [(None, "BadValue")] * 5
     assert (failed["id"], failed["ok"], failed["error"]["code"]) == (2, False, "ZeroDivisionError")
-
-
-@pytest.mark.real
-@pytest.mark.linux
-def test_the_script_of_the_agent_runs_without_laila(tmp_path: Path) -> None:
-    (agent := tmp_path / "agent.py").write_text(script("fault_agent"))
-    request = b'{"id": 1, "op": "lease", "seconds": 5}\n'
-    output = subprocess.check_output(
-        [sys.executable, "-IS", agent, "--measure-only"], input=request, timeout=60
-    )
-    assert json.loads(output) == {"id": 1, "ok": True, "result": {"seconds": 5}}

@@ -86,7 +86,7 @@ class HostedDriver(Driver):
         require_state(self, name, DOWN, "start")
         argv = self._argv(name, launch.command(self.topology, name, self._layout(name)))
         with starting_node(self):
-            self._request(name, "start", command=argv, environment=self._environment(name))
+            self._request(name, "start", argv=argv, environment=self._environment(name))
 
     def stop(self, name: str, grace: float = 10.0) -> int:
         code = self._nodes.stop(name, grace)

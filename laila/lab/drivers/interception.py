@@ -19,7 +19,7 @@ from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Driver, record, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, Links, Packets, Relays, Unsupported
 from laila.lab.drivers.client_connection import AgentClient
-from laila.lab.remote.fault_agent import PROBE_PORTS
+from laila.lab.remote.fault_agent.probes import PROBE_PORTS
 from laila.system.concurrency import in_parallel
 
 FACT = "intercepted"

@@ -11,7 +11,7 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from laila.lab.remote.supervisor import stat_of
+from laila.lab.remote.proc import start_time
 
 T = TypeVar("T")
 
@@ -50,7 +50,7 @@ class NodeCache(Generic[T]):
         if (cached := values.get(key)) is None or not self._is_valid(cached):
             at = time.monotonic()
             pid, value = look_up()
-            cached = values[key] = _Cached(value, at, pid, _started(pid) if pid else "")
+            cached = values[key] = _Cached(value, at, pid, start_time(pid) if pid else "")
         return cached.value
 
     def drop(self, node: str) -> None:
@@ -61,8 +61,4 @@ class NodeCache(Generic[T]):
         age = time.monotonic() - cached.at
         if not cached.pid:
             return age < (REMOTE_AGE if self._remote_age is None else self._remote_age)
-        return age < self._max_age and bool(cached.started) and _started(cached.pid) == cached.started
-
-
-def _started(pid: int) -> str:
-    return (stat_of(pid) or ("", ""))[1]
+        return age < self._max_age and bool(cached.started) and start_time(cached.pid) == cached.started

@@ -9,7 +9,7 @@ from __future__ import annotations
 import socket
 from dataclasses import dataclass
 
-from laila.lab.remote import supervisor
+from laila.lab.remote import proc, supervisor
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,8 +46,8 @@ class ProcessId:
 
 
 def _start_time(pid: int) -> str:
-    if (supervisor.PROC / "self" / "stat").exists():
-        return (supervisor.stat_of(pid) or ("", ""))[1]
+    if (proc.PROC / "self" / "stat").exists():
+        return proc.start_time(pid)
     # The output must not depend on the caller's locale or time zone; otherwise `gc` would remove a live run.
     argv = ["env", "LC_ALL=C", "TZ=UTC", "ps", "-o", "state=", "-o", "lstart=", "-p", str(pid)]
     state, *started = supervisor.run_program(argv, 60).stdout.split() or ["Z"]

@@ -17,7 +17,6 @@ from laila.errors import DeadlineExceeded, LabError
 from laila.lab.drivers.base import ALIVE, Driver, ExitStatus, Files, NodeState, require_state
 from laila.lab.drivers.capabilities import Pausing
 from laila.lab.drivers.client_connection import RemoteClient
-from laila.lab.drivers.scripts import script
 from laila.lab.remote.supervisor import NODE, RUN, SIGNAL_TIMEOUT, TOKEN, last_line
 from laila.lab.topology import VolumeSpec
 from laila.system.concurrency import wait_until
@@ -107,11 +106,6 @@ class SupervisorClient:
         if program is not None:
             program.unblock()
             program.close()
-
-
-def programs() -> dict[str, str]:
-    """Return the source of the scripts that are copied to the nodes' machines, by their file names there."""
-    return {"supervisor.py": script("supervisor"), "agent.py": script("fault_agent")}
 
 
 def with_marks(marks: Mapping[str, str], argv: Sequence[str]) -> list[str]:

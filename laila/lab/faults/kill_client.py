@@ -25,8 +25,8 @@ from laila.lab.faults.base import (
     missing_shell,
     start_exited,
 )
-from laila.lab.faults.probes import ProcessInfo
 from laila.lab.faults.schedule import FaultSpec
+from laila.lab.remote.proc import ProcessInfo
 from laila.system.line_channel import LineChannel
 
 _SIGNALS = """

@@ -28,7 +28,8 @@ from laila.lab.faults.base import (
 from laila.lab.faults.link_selection import LinkSelection, Route, shown
 from laila.lab.faults.network import ANSWERED, Effect, PacketControl, ProxyControl, by_packets
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.remote.fault_agent import HOLD, PROBE_PORTS
+from laila.lab.remote.fault_agent.packet_queue import HOLD
+from laila.lab.remote.fault_agent.probes import PROBE_PORTS
 from laila.system.concurrency import in_parallel
 
 T = TypeVar("T")

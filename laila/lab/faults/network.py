@@ -42,7 +42,7 @@ from laila.lab.faults import packet_rules
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.link_selection import Route
 from laila.lab.faults.packet_rules import IN, OUT, Addresses, Match
-from laila.lab.remote.fault_agent import PROBE_PORTS
+from laila.lab.remote.fault_agent.probes import PROBE_PORTS
 from laila.system.concurrency import in_parallel
 from laila.system.host_port import split_address
 

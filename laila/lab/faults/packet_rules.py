@@ -21,7 +21,8 @@ from laila.lab.drivers.base import Driver
 from laila.lab.drivers.capabilities import Interface, Packets, PublishedPort
 from laila.lab.faults.link_selection import Route
 from laila.lab.faults.probes import SOURCE_PORTS
-from laila.lab.remote.fault_agent import EXEMPT, PROBE_PORTS
+from laila.lab.remote.fault_agent.probes import PROBE_PORTS
+from laila.lab.remote.fault_agent.tables import EXEMPT
 
 IN, OUT = "in", "out"
 TEST_LOOPBACK = "127.76.65.1"

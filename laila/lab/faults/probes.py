@@ -14,15 +14,15 @@ import socket
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from ipaddress import ip_address
-from pathlib import Path
 
 from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Restarts
 from laila.lab.drivers.linux import local_addresses
-from laila.lab.remote.fault_agent import PROBE_PORTS
+from laila.lab.remote.fault_agent.probes import PROBE_PORTS
+from laila.lab.remote.proc import ProcessInfo, process_info
 from laila.lab.remote.supervisor import last_line
 from laila.system.host_port import format_address, split_address
 from laila.system.line_channel import Output
@@ -84,29 +84,6 @@ def reason(output: Output) -> str:
 # -- processes
 
 
-@dataclass(frozen=True, slots=True)
-class ProcessInfo:
-    """One process. `started` is in ticks since boot; unlike the pid alone, the pair is never reused."""
-
-    pid: int
-    parent: int
-    started: int
-    state: str = field(default="", compare=False)
-    """The letter that the kernel has for it, such as T for a stopped one."""
-
-    def __str__(self) -> str:
-        return f"{self.pid}/{self.started}"
-
-    @classmethod
-    def parse(cls, stat: bytes) -> ProcessInfo | None:
-        """Parse a line of /proc/PID/stat. Return None for a dead process or an invalid line."""
-        pid, _, rest = stat.partition(b" ")
-        fields = rest.rpartition(b")")[2].split()  # the name, in parentheses, may hold anything
-        if len(fields) < 20 or fields[0] in (b"Z", b"X"):
-            return None
-        return cls(int(pid), int(fields[1]), int(fields[19]), fields[0].decode("ascii"))
-
-
 def process_tree(driver: Driver, name: str) -> list[ProcessInfo]:
     """The processes of a running node, the main process first, without programs that the lab runs on it.
 
@@ -138,7 +115,7 @@ def incarnation(driver: Driver, name: str) -> str:
         if driver.topology.kubernetes.used:
             return driver.require(Restarts).started_at(name)
         if pid := driver.local_pid(name):
-            return str(ProcessInfo.parse(Path(f"/proc/{pid}/stat").read_bytes()) or "")
+            return str(process_info(pid) or "")
         return str(process_tree(driver, name)[0])
     except (LabError, OSError):
         return ""

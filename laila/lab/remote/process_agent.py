@@ -9,7 +9,7 @@ actions leaves a *holder* behind, which is the tracer of the container's process
 
 The kernel ends both when the holder exits for any reason, so a crash cannot leave a container paused or down.
 
-This file uses only the standard library. It prints its result as JSON, or an error on stderr.
+It prints its result as JSON, or an error on stderr.
 """
 
 from __future__ import annotations
@@ -25,12 +25,14 @@ import socket
 import sys
 import time
 from collections.abc import Callable
-from pathlib import Path
 
-DIRECTORY = Path(__file__).parent
+from laila.lab.remote import proc
+from laila.lab.remote.proc import PROC, process_info
+from laila.lab.remote.program import FAULT_AGENT, FILE, command
+
+DIRECTORY = FILE.parent
 """A holder locks a file here. It exits when that file is removed, or when the file `stop` appears."""
 TIMEOUT = 20.0
-_PROC = Path("/proc")
 _PTRACE_CONT, _PTRACE_SEIZE, _PTRACE_INTERRUPT = 7, 0x4206, 0x4207
 _INVISIBLE = "its machine shows no process of it: it has exited, or it runs in a sandbox such as gVisor"
 _POLL_INTERVAL = 0.02
@@ -39,25 +41,19 @@ _POLL_INTERVAL = 0.02
 def _read(pid: int, file: str) -> str:
     """Read a file of a process or thread; empty if it is gone."""
     try:
-        return (_PROC / str(pid) / file).read_text(errors="replace")
+        return proc.read(pid, file).decode(errors="replace")
     except OSError:
         return ""
-
-
-def _stat(pid: int) -> list[str]:
-    """The fields after the name, beginning with the state; empty if the process or thread has exited."""
-    fields = _read(pid, "stat").rpartition(")")[2].split()
-    return fields if fields and fields[0] not in "ZX" else []
 
 
 def processes(owner: str) -> list[int]:
     """Return the processes of a container or a pod, oldest first. Their control group is named after its id."""
     # systemd writes the hyphens of a uid as underscores. CRI-O's monitor has a group with the container's id too.
     pattern, pids = re.compile(owner.replace("-", "[-_]")), []
-    for pid in (int(path.name) for path in _PROC.glob("[0-9]*")):
+    for pid in (int(path.name) for path in PROC.glob("[0-9]*")):
         groups = _read(pid, "cgroup")
-        if pattern.search(groups) and "conmon" not in groups and (stat := _stat(pid)):
-            pids.append((int(stat[19]), pid))
+        if pattern.search(groups) and "conmon" not in groups and (process := process_info(pid)):
+            pids.append((process.started, pid))
     return [pid for _, pid in sorted(pids)]
 
 
@@ -71,13 +67,13 @@ def _threads(container: str) -> set[int]:
     thread_ids = set()
     for pid in processes(container):
         with contextlib.suppress(OSError):  # it has just exited
-            thread_ids |= {int(path.name) for path in (_PROC / str(pid) / "task").iterdir()}
+            thread_ids |= {int(path.name) for path in (PROC / str(pid) / "task").iterdir()}
     return thread_ids
 
 
 def _ptrace(request: int, thread: int, data: int = 0) -> None:
     failed = ctypes.CDLL(None, use_errno=True).ptrace(request, thread, None, ctypes.c_void_p(data))
-    if failed and _stat(thread):
+    if failed and process_info(thread):
         raise OSError(f"cannot trace process {thread}: {os.strerror(ctypes.get_errno())}")
 
 
@@ -96,7 +92,7 @@ def pause(container: str) -> None:
 
     def all_stopped() -> bool:
         # A thread in state D, such as the parent in vfork, stops before it runs any more of its program.
-        stopped = all(stat[0] in "tD" for thread in traced if (stat := _stat(thread)))
+        stopped = all(info.state in "tD" for thread in traced if (info := process_info(thread)))
         new = _threads(container) - traced
         for thread in new:
             _ptrace(_PTRACE_SEIZE, thread)
@@ -146,7 +142,7 @@ def release(container: str) -> None:
         path.unlink()
         fcntl.flock(file, fcntl.LOCK_EX)
         if holder := file.read():
-            _wait(lambda: not _stat(int(holder)))
+            _wait(lambda: not process_info(int(holder)))
 
 
 def _hold(action: str, container: str, grace: float, report: Callable[[object], None]) -> None:
@@ -205,11 +201,11 @@ def run_in_network(pod: str, ip: str, *arguments: str) -> None:
     """
     if not (pid := next((pid for pid in processes(pod) if _has_address(pid, ip)), 0)):
         raise OSError(_INVISIBLE)
-    agent = [sys.executable, "-I", str(DIRECTORY / "fault_agent.py"), "--pid", str(pid), *arguments]
-    os.execv(sys.executable, agent)  # noqa: S606  the lab's own script
+    agent = [*command(FAULT_AGENT), "--pid", str(pid), *arguments]
+    os.execv(sys.executable, agent)  # noqa: S606  the lab's own program
 
 
-def main(action: str, owner: str, *arguments: str) -> None:
+def _act(action: str, owner: str, *arguments: str) -> None:
     """`pause CONTAINER`, `stop CONTAINER GRACE`, `release CONTAINER`, or `network POD IP ARGUMENT…`."""
     if not re.fullmatch(r"[0-9a-f-]{32,}", owner):  # a shorter one could match the processes of others
         raise OSError(f"{owner!r} is not the id of a container or a pod")
@@ -221,8 +217,10 @@ def main(action: str, owner: str, *arguments: str) -> None:
         print(json.dumps(start_holder(action, owner, float(arguments[0]) if arguments else 0.0)))
 
 
-if __name__ == "__main__":
+def main(arguments: list[str]) -> int:
     try:
-        main(*sys.argv[1:])
+        _act(*arguments)
     except OSError as failure:
-        sys.exit(str(failure))
+        print(failure, file=sys.stderr)
+        return 1
+    return 0

@@ -1,7 +1,6 @@
 """The lab's node supervisor, which runs on this machine and on the hosts of the ssh driver.
 
-It starts, signals, reads and removes a run's processes and files there. The drivers send it as one script, which needs
-only Python and Linux.
+It starts, signals, reads and removes a run's processes and files there. It needs only Python and Linux.
 
 `serve` reads requests as JSON lines from stdin, answers each with one line, and exits when stdin is closed. `keep`
 starts a node, waits for it and records its exit code, so nodes keep running without `serve`. `beside` executes a
@@ -32,6 +31,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
+from laila.lab.remote import proc
+from laila.lab.remote.proc import PROC, ProcessInfo, process_info, start_time
+from laila.lab.remote.program import ARCHIVE, FAULT_AGENT, FILE, SUPERVISOR, command
 from laila.system.json_lines import LineServer, describe_error, write_stdout
 
 T = TypeVar("T")
@@ -46,7 +48,6 @@ PORT_OFFSETS = 80
 """A node gets the ports that it declares if they are free, else each plus 1, and so on. After this many attempts it
 gets any free ports.
 """
-PROC = Path("/proc")
 _MAX_REQUEST = 1 << 30
 """Bytes. A request may hold the files of all nodes."""
 _EXECVE_TIMEOUT = 2.0
@@ -64,18 +65,6 @@ class SupervisorError(Exception):
 # -- processes
 
 
-def _read(pid: int, name: str) -> bytes:
-    # A search reads this for every process of the machine, and a file object would take most of its time.
-    descriptor = os.open(f"{PROC}/{pid}/{name}", os.O_RDONLY)
-    try:
-        content = b""
-        while part := os.read(descriptor, 1 << 16):
-            content += part
-        return content
-    finally:
-        os.close(descriptor)
-
-
 def environment_of(pid: int) -> bytes:
     """Return a process's NAME=VALUE items, each between NULs. Raises OSError if it has exited or is another user's.
 
@@ -85,31 +74,23 @@ def environment_of(pid: int) -> bytes:
     deadline = time.monotonic() + _EXECVE_TIMEOUT
     while True:
         try:
-            content = _read(pid, "environ")
+            content = proc.read(pid, "environ")
         except ProcessLookupError:
             content = b""
-        if content or stat_fields(pid)[0] not in "RD" or time.monotonic() > deadline:
+        if content or not _is_active(pid) or time.monotonic() > deadline:
             return b"\0" + content + b"\0"
         time.sleep(0.001)
 
 
-def stat_fields(pid: int) -> list[str]:
-    """The fields of /proc/PID/stat after the name, beginning with the state. Raises OSError."""
-    return _read(pid, "stat").rpartition(b")")[2].decode().split()
+def _is_active(pid: int) -> bool:
+    """Whether a process runs, or waits for a disk. Raises OSError if it is gone."""
+    process = ProcessInfo.parse(proc.read(pid, "stat"))
+    return process is not None and process.state in "RD"
 
 
 @functools.cache
 def boot() -> str:
     return (PROC / "sys/kernel/random/boot_id").read_text().strip()
-
-
-def stat_of(pid: int) -> tuple[str, str] | None:
-    """(state, start time) of a process; None when it is gone or a zombie."""
-    try:
-        fields = stat_fields(pid)
-    except OSError:
-        return None
-    return None if fields[0] in "ZX" else (fields[0], fields[19])
 
 
 def missing_capabilities(status: str) -> list[str]:
@@ -125,7 +106,7 @@ def marked(*marks: tuple[str, str]) -> list[int]:
     for pid in {int(name) for name in names if name.isdigit()} - {os.getpid()}:
         with contextlib.suppress(OSError):  # it ended, or belongs to another user
             environment = environment_of(pid)
-            if all(item in environment for item in wanted) and stat_of(pid):
+            if all(item in environment for item in wanted) and process_info(pid):
                 pids.append(pid)
     return sorted(pids)
 
@@ -271,12 +252,11 @@ class Supervisor:
         self.root = root
         self.run = run or os.environ.get(RUN, root.name)
 
-    def make(self, programs: dict[str, str], nodes: dict[str, dict[str, tuple[str, int]]]) -> None:
-        """Write the lab's programs, and create the nodes' directories. Their files map paths to base64 and a mode."""
+    def make(self, program: bytes, nodes: dict[str, dict[str, tuple[str, int]]]) -> None:
+        """Write the lab's program, and create the nodes' directories. Their files map paths to base64 and a mode."""
         for part in ("", "nodes", "volumes", "faults"):
             (self.root / part).mkdir(mode=0o700, parents=True, exist_ok=True)
-        for name, text in programs.items():
-            write_whole(self.root / name, text)
+        write_whole(self.root / ARCHIVE, program)
         for name, files in nodes.items():
             for part in ("", "state", "files", "client"):
                 (self.node(name) / part).mkdir(mode=0o700, exist_ok=True)
@@ -315,8 +295,9 @@ class Supervisor:
     def pid(self, name: str) -> int | None:
         """Return the node's pid, or None if it is not running."""
         record = read_json(self.node(name) / "process")
-        stat = stat_of(record["pid"]) if record and record["boot"] == boot() else None
-        return int(record["pid"]) if stat is not None and stat[1] == record["started"] else None
+        if record and record["boot"] == boot() and start_time(record["pid"]) == record["started"] != "":
+            return int(record["pid"])
+        return None
 
     def state(self, name: str) -> str:
         """Return the node's state.
@@ -347,7 +328,7 @@ class Supervisor:
     def op_state(self, node: str) -> dict[str, Any]:
         return {"state": self.state(node), "pid": self.pid(node)}
 
-    def op_start(self, node: str, command: list[str], environment: dict[str, str]) -> None:
+    def op_start(self, node: str, argv: list[str], environment: dict[str, str]) -> None:
         """Start a node through its keeper."""
         directory, state = self.node(node), self.state(node)
         if state not in ("absent", "exited"):
@@ -363,7 +344,7 @@ class Supervisor:
             directory / "environment", json.dumps({**inherited, "PATH": path, **environment, **marks})
         )
         subprocess.run(  # it daemonizes, so nobody has to wait for it
-            [sys.executable, "-BIS", str(self.root / "supervisor.py"), "keep", node, *command],
+            [*command(SUPERVISOR, self.root / ARCHIVE), "keep", node, *argv],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
@@ -391,7 +372,8 @@ class Supervisor:
 
     def op_pause(self, node: str) -> dict[str, Any]:
         def still() -> bool:
-            moving = [pid for pid in self.processes_of(node) if (stat_of(pid) or "T")[0] not in "Tt"]
+            processes = filter(None, map(process_info, self.processes_of(node)))
+            moving = [process.pid for process in processes if process.state not in "Tt"]
             signal_all(moving, signal.SIGSTOP)
             return not moving
 
@@ -409,10 +391,10 @@ class Supervisor:
         return {"left": end(lambda: marked((RUN, self.run), (TOKEN, token)))}
 
     def end_agents_as_root(self, sudo: bool, token: str) -> None:
-        program = self.root / "supervisor.py"
+        program = self.root / ARCHIVE
         if sudo and os.getuid() and program.exists():
             with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-                run_program(["sudo", "-n", sys.executable, "-BIS", str(program), "end", token], 60)
+                run_program(["sudo", "-n", *command(SUPERVISOR, program), "end", token], 60)
 
     def op_run(self, node: str, argv: list[str], seconds: float) -> dict[str, Any]:
         """Run a program to completion. It is not marked as the node's, so the node may be paused or down."""
@@ -471,13 +453,12 @@ class Host(Supervisor):
 
     def op_make(
         self,
-        programs: dict[str, str],
         nodes: dict[str, dict[str, tuple[str, int]]],
         ports: dict[str, list[int]],
         volumes: list[dict[str, Any]],
         ipv6: bool,
     ) -> dict[str, Any]:
-        self.make(programs, nodes)
+        self.make(FILE.read_bytes(), nodes)
         caveats = {spec["name"]: make_volume(spec) for spec in volumes}
         return {
             "ports": self._choose_ports(ports, ipv6),
@@ -561,7 +542,7 @@ class Host(Supervisor):
 
     # -- for faults
 
-    def op_powers(self, agent: str) -> dict[str, Any]:
+    def op_powers(self) -> dict[str, Any]:
         """Report whether root is available (directly or through sudo), whether it may mount, and what agents lack."""
         sudo = [] if os.getuid() == 0 else ["sudo", "-n"]
         try:
@@ -571,9 +552,9 @@ class Host(Supervisor):
         if status.returncode:
             return {"root": False, "why": "; ".join(status.stderr.splitlines()[-3:])}
         with tempfile.TemporaryDirectory() as place:
-            program = Path(place) / "agent.py"
-            program.write_text(agent, encoding="utf-8")
-            tried = run_program([*sudo, sys.executable, "-BIS", str(program), "--try"], 60)
+            program = Path(place) / ARCHIVE
+            program.write_bytes(FILE.read_bytes())
+            tried = run_program([*sudo, *command(FAULT_AGENT, program), "--try"], 60)
         if tried.returncode:
             raise SupervisorError(last_line(tried.stderr, "the fault agent's self-test failed"))
         mounts = "SYS_ADMIN" not in missing_capabilities(status.stdout)
@@ -622,14 +603,15 @@ def make_volume(spec: dict[str, Any]) -> str:
 
 
 def undo_faults(root: Path) -> None:
-    """Undo the faults of killed agents: rules that are recorded here, and mounts below this directory. Needs
-    root.
+    """Undo the faults of killed agents: rules that are recorded here, and mounts below this directory.
+
+    It needs root.
     """
     names = root / "faults"
     if os.getuid() != 0:
         return
     if names.exists() and any(names.iterdir()):
-        run_program([sys.executable, "-BIS", str(root / "agent.py"), "--book", str(names), "--clear"], 60)
+        run_program([*command(FAULT_AGENT, root / ARCHIVE), "--book", str(names), "--clear"], 60)
     unmount(root)
 
 
@@ -721,12 +703,13 @@ def launch(directory: Path, argv: list[str]) -> int:
     except Exception as error:  # the keeper's own output goes nowhere
         write_whole(directory / "exit", json.dumps({"code": None, "error": str(error)}))
         return 0
-    process = {"pid": pid, "started": (stat_of(pid) or ("", ""))[1], "boot": boot()}
+    process = {"pid": pid, "started": start_time(pid), "boot": boot()}
     write_whole(directory / "process", json.dumps(process))
     return pid
 
 
-def main(mode: str, *args: str) -> int:
+def main(arguments: list[str]) -> int:
+    mode, *args = arguments
     if mode == "serve":
         try:
             directory = Path("~", Path(args[0]).expanduser()).expanduser()
@@ -734,19 +717,15 @@ def main(mode: str, *args: str) -> int:
             sys.exit("the user has no home directory; set `home` of this host to an absolute path")
         serve(Host(directory / FOLDER / os.environ[RUN]))
         return 0
-    nodes = Supervisor(Path(__file__).resolve().parent)
+    nodes = Supervisor(FILE.resolve().parent)
     if mode == "keep":
         if os.fork():
             return 0
-        return keep(nodes, args[0], list(args[1:]))
+        return keep(nodes, args[0], args[1:])
     elif mode == "beside":
-        exec_on_node(nodes, args[0], list(args[1:]))
+        exec_on_node(nodes, args[0], args[1:])
     else:
         end_agents(nodes.run, args[0])
         if not args[0]:
             undo_faults(nodes.root)
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]))

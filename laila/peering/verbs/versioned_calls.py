@@ -32,11 +32,11 @@ from laila.peering.verbs.versioned_operations import (
     WRITE,
     VersionedAnswer,
     VersionedRequest,
-    outcome_unknown,
 )
 from laila.peering.wire.messages import MEMORIZE, REMEMBER, unpack
 from laila.pools.entries import Entry, removal, variable
 from laila.pools.ids import resolve_global_id, without_scope
+from laila.pools.operations import outcome_unknown
 from laila.system.timers import call_later
 
 _MIN_BACKOFF, _MAX_BACKOFF = 0.001, 0.5

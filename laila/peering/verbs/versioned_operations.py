@@ -17,17 +17,13 @@ from laila.errors import (
     Closed,
     ConditionFailed,
     LailaError,
-    OutcomeUnknown,
-    PoolClosed,
     ProtocolError,
-    StorageError,
 )
 from laila.peering.verbs.long_poll import MAX_HOLD, LongPoll
-from laila.peering.verbs.pool_operations import may_block, require_found
+from laila.peering.verbs.pool_operations import may_block
 from laila.peering.wire.messages import MEMORIZE, ServiceAnswer, arguments_of, split_records
-from laila.pools import manifest_index
-from laila.pools.entries import Entry
-from laila.pools.ids import MEMBERS, resolve_global_id, split_reference
+from laila.pools.ids import resolve_global_id, split_reference
+from laila.pools.operations import outcome_unknown, require_found, store_if
 from laila.system.mutex import new_mutex
 from laila.system.timers import call_later
 
@@ -40,8 +36,6 @@ READ, WRITE, WAIT, NEXT = "read", "write", "wait", "next"
 """`NEXT` waits like `WAIT`, but for the very next change if the pool keeps them all."""
 WAITS = (WAIT, NEXT)
 MAX_VERSION_LENGTH = 1024
-_REFUSALS = ("EACCES", "ECONNREFUSED", "ENOTSUP", "EROFS")
-"""The reasons of a StorageError with which a backend refuses a write before it begins."""
 _IDLE_FACTOR = 20
 """The pause between two periodic reads is at least this many times as long as a read."""
 
@@ -147,15 +141,6 @@ def check_version(version: object) -> None:
         )
 
 
-def outcome_unknown(key: str, cause: BaseException) -> OutcomeUnknown:
-    error = OutcomeUnknown(
-        f"the conditional write of {key} may or may not have taken effect; read the entry before you repeat it. "
-        f"The cause: {cause}"
-    )
-    error.__cause__ = cause
-    return error
-
-
 class VersionedOperation(LongPoll):
     """One request on a pool. Its value is a `VersionedAnswer`.
 
@@ -177,7 +162,7 @@ class VersionedOperation(LongPoll):
         self._reading = reading
         self._pools = list(_chain(pool))
         self._keys = list(dict.fromkeys((request.key, resolve_global_id(request.key))))
-        self._follows = request.do == NEXT and pool._is_log and pool.upstream is None
+        self._follows = request.do == NEXT and pool.transactional and pool.upstream is None
         self._after = request.version
         self._deadline = time.monotonic() + request.seconds
         self._lock = new_mutex()
@@ -186,7 +171,7 @@ class VersionedOperation(LongPoll):
         if request.do in WAITS:  # before the first read, so that no write falls between the two
             for watched in self._pools:
                 for key in self._keys:
-                    watched._subscriptions.add(key, self._wake, watched._feed())
+                    watched.changes.subscribe(key, self._wake)
             self.add_done_callback(self._unsubscribe)
 
     def start(self, source: str, *, defer: bool = False) -> None:
@@ -223,13 +208,13 @@ class VersionedOperation(LongPoll):
         """Return what `remember` would find, unless it has the request's version. Fills no cache."""
         if self._follows:
             with self._reading():
-                change = self._pools[0]._next_change(self._keys, self._after)
+                change = self._pools[0].next_change(self._keys, self._after)
             self._after = change.version
             return VersionedAnswer(*change) if change.record or change.removed else None
         for key in self._keys:
             for pool in self._pools:
                 with self._reading():
-                    current = pool._get_unless(key, self._request.version)
+                    current = pool.changes.read_unless(pool.get_versioned, key, self._request.version)
                 if current is not None:
                     record, version = current
                     return None if record is None else VersionedAnswer(key, version, record)
@@ -244,7 +229,9 @@ class VersionedOperation(LongPoll):
         if current is not None or now >= self._deadline:
             self.end(current or VersionedAnswer(self._request.key, self._after if self._follows else None))
             return
-        interval = max(min(pool._recheck_interval for pool in self._pools), _IDLE_FACTOR * (now - started))
+        interval = max(
+            min(pool.backend.recheck_interval for pool in self._pools), _IDLE_FACTOR * (now - started)
+        )
         with self._lock:
             self._running = False
             if not self.done:
@@ -263,7 +250,7 @@ class VersionedOperation(LongPoll):
             self._cancel_timer()
         for pool in self._pools:
             for key in self._keys:
-                pool._subscriptions.remove(key, self._wake)
+                pool.changes.remove(key, self._wake)
 
 
 def _chain(pool: Pool | None) -> Iterator[Pool]:
@@ -279,18 +266,8 @@ def _write(pool: Pool, nickname: str, request: VersionedRequest) -> VersionedAns
             f"pool {nickname!r} reads through to another pool, and no condition holds for both at once; "
             "make the conditional write in the last pool of the chain"
         )
-    key, conditions, items = request.key, request.conditions, request.items
-    if len(items) == 1 and pool._is_log:
-        version = pool.put_if(key, items[0][1], conditions[key])
-    elif (
-        pool._is_log
-        or len(conditions) > 1
-        or any(split_reference(reference)[1].startswith(MEMBERS) for reference, _ in items)
-    ):
-        keys, records = zip(*items, strict=True)
-        version = pool._commit_if(conditions, lambda view: manifest_index.store(view, keys, records))
-    else:
-        version = _write_one(pool, key, dict(items)[key], conditions[key])
+    key, conditions = request.key, request.conditions
+    version = store_if(pool, conditions, request.items)
     if version is None:
         subject = f"the entry {key}" if len(conditions) == 1 else f"one of the {len(conditions)} entries"
         problem = (
@@ -300,34 +277,3 @@ def _write(pool: Pool, nickname: str, request: VersionedRequest) -> VersionedAns
         )
         raise ConditionFailed(f"nothing was stored: {subject} in pool {nickname!r} {problem}")
     return VersionedAnswer(key, version)
-
-
-def _write_one(pool: Pool, key: str, record: Encoded, required: str | None) -> str | None:
-    """Store an entry without a transaction. Only the winner adds its version to a variable's history."""
-    pool._require_atomic_swap()
-    selector = split_reference(Entry.from_record(key, record).reference)[1]
-    if selector:
-        manifest_index.check_storable(pool, key + selector, record)
-    version = _put_if(pool, key, record, required)
-    if selector and version is not None:
-        try:
-            manifest_index.store(pool, [key + selector], [record])
-        except LailaError as error:  # as it is, it would invite the caller to try again
-            raise OutcomeUnknown(
-                f"the entry {key} was stored, but its history may lack this version; do not repeat the write. "
-                f"The cause: {error}"
-            ) from error
-    return version
-
-
-def _put_if(pool: Pool, key: str, record: Encoded, version: str | None) -> str | None:
-    try:
-        return pool.put_if(key, record, version)
-    except StorageError as error:
-        from laila.pools.base import MAYBE_CHANGED  # `import laila` needs no pools
-
-        if isinstance(error, PoolClosed) or (
-            error.reason in _REFUSALS and MAYBE_CHANGED not in error.message
-        ):
-            raise
-        raise outcome_unknown(key, error) from error

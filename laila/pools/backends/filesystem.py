@@ -30,13 +30,24 @@ import secrets
 import threading
 import time
 import zlib
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO, ClassVar, TypeVar
 
 from laila.codec import Encoded
 from laila.errors import LailaError, StorageError
+from laila.pools.backend import (
+    Backend,
+    GroupCommitting,
+    Peek,
+    Shared,
+    Usage,
+    check_key,
+    encode_keys,
+    encode_records,
+    require_open,
+)
 from laila.pools.backends.record_format import (
     HASHED_SUFFIX,
     PREFIX_BYTES,
@@ -49,8 +60,8 @@ from laila.pools.backends.record_format import (
     unpack,
 )
 from laila.pools.backends.unfinished_files import announce, remove_dead, write_records
-from laila.pools.base import PoolCapabilities, StoredPool, check_key, pool_path
-from laila.pools.listing import Peek
+from laila.pools.base import Pool, PoolCapabilities, pool_path
+from laila.pools.server_clock import ServerClock
 from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 from laila.system.buffers import same
 from laila.system.files import inotify, syncfs
@@ -89,7 +100,7 @@ _WAIT_SECONDS = 30.0  # for other writers to finish; after that the write fails 
 _NO_LOCK_ERRNOS = (errno.ENOLCK, errno.ENOTSUP, errno.ENOSYS)
 
 
-class FilesystemPool(StoredPool):
+class FilesystemPool(Pool):
     """A durable pool in a directory, with one file per entry.
 
     The file and its directory are on disk before a put returns. Any number of threads and processes may share the
@@ -121,11 +132,16 @@ class FilesystemPool(StoredPool):
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=True, blocking=True, shared=True)
     kind: ClassVar[str] = "filesystem"
+    backend: FilesystemBackend
 
     def __init__(self, path: str | os.PathLike[str] | None = None, *, nickname: str | None = None) -> None:
-        super().__init__(nickname)
         self.path = pool_path(path, nickname)
-        self._where = str(self.path)
+        super().__init__(FilesystemBackend(self.path), nickname)
+
+
+class FilesystemBackend(Backend, Shared, GroupCommitting):
+    def __init__(self, path: Path) -> None:
+        self.path, self.where = path, str(path)
         self._opening = unlocked_in_child(threading.Lock())
         self._thread = threading.local()
         self._writer_file: BinaryIO | None = None
@@ -150,7 +166,7 @@ class FilesystemPool(StoredPool):
         make_directory(self.path)
         self._format = FormatFile(self.path, self.path / ".format", POOL)
         self._format.check()
-        self._close()
+        self.close()
         self._known_shards: set[str] = set()
         self._synced: dict[str, int] = {}
         """Time of the last fsync of each directory, by its name, in nanoseconds since the epoch."""
@@ -160,7 +176,7 @@ class FilesystemPool(StoredPool):
         self._is_local = self._disk.fstype in ONE_KERNEL
         self.commits_groups = syncfs.is_safe(self._disk.fstype)
         if not self._is_local:
-            self._expiry.use_server_clock(self._server_time)
+            self.clock = ServerClock.of(self._server_time)
 
     def _server_time(self) -> float:
         """Return the time that the file server gives a new file. On SMB, the client sets that of a changed one."""
@@ -181,27 +197,24 @@ class FilesystemPool(StoredPool):
                 return (self.path / TEMPORARY).stat().st_mtime  # an earlier time of the server
             return seconds
 
-    def empty(self) -> None:
+    def clear(self) -> None:
         self._unlink([Path(entry.path) for entry in self._files()])
 
-    def _all_keys(self) -> Iterator[str]:
+    def keys(self) -> list[str]:
         with reported(f"list {self.path}"):
             keys = [self._key_of(Path(entry.path)) for entry in self._files()]
-        return iter([key for key in keys if key is not None])
+        return [key for key in keys if key is not None]
 
     def _key_of(self, path: Path) -> str | None:
         return self._current(path, key_of) if path.suffix == HASHED_SUFFIX else key_of(path)
 
-    def count(self) -> int:
-        return len(self._files())
-
-    def nbytes(self) -> int:
-        total = 0
+    def measure(self, *, sizes: bool) -> Usage:
+        files, total = self._files(), 0
         with reported(f"list {self.path}"):
-            for entry in self._files():
+            for entry in files if sizes else ():
                 with contextlib.suppress(FileNotFoundError):  # deleted meanwhile
                     total += (entry.stat() if self._is_local else self._current(Path(entry), os.stat)).st_size
-        return total
+        return Usage(len(files), total)
 
     def probe(self) -> None:
         self._check_root()
@@ -210,9 +223,10 @@ class FilesystemPool(StoredPool):
 
     # -- reading -----------------------------------------------------------------------------------------
 
-    def _read(self, keys: list[bytes]) -> list[Encoded | None]:
+    def read(self, keys: Sequence[str]) -> list[Encoded | None]:
+        encoded = encode_keys(self, keys)
         self._format.check()
-        return [self._record(key) for key in keys]
+        return [self._record(key) for key in encoded]
 
     def _current(self, path: Path, read: Callable[[Path], T]) -> T:
         """Call `read` on the file that is at `path` now, whatever this machine has cached. Raises OSError."""
@@ -273,8 +287,8 @@ class FilesystemPool(StoredPool):
             # After an unmount the path leads to another file system.
             yield directory if os.fstat(directory).st_dev == self._identity[0] else None
 
-    def _peek(self, keys: list[bytes]) -> list[Peek | None]:
-        return peek_many(self._beginnings, keys)
+    def peek(self, keys: Sequence[str]) -> list[Peek | None]:
+        return peek_many(self._beginnings, encode_keys(self, keys))
 
     def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
         return [self._beginning(self._file(key), size) for key in keys]
@@ -287,8 +301,8 @@ class FilesystemPool(StoredPool):
                 self._check_root()
                 return None
 
-    def _find(self, keys: list[bytes]) -> list[bool]:
-        return [self._is_stored(key) for key in keys]
+    def find(self, keys: Sequence[str]) -> list[bool]:
+        return [self._is_stored(key) for key in encode_keys(self, keys)]
 
     def _is_stored(self, key: bytes) -> bool:
         path = self._file(key)
@@ -325,7 +339,7 @@ class FilesystemPool(StoredPool):
 
     def _check_root(self) -> None:
         """Raise if the directory went away: its entries are then unreachable, not absent."""
-        self._check_open()
+        require_open(self)
         self._format.check()
         with reported(f"read {self.path}"):
             if self._is_here():
@@ -344,14 +358,14 @@ class FilesystemPool(StoredPool):
 
     # -- waiting for writes ------------------------------------------------------------------------------
 
-    def _fingerprint(self, key: str) -> object:
+    def fingerprint(self, key: str) -> object:
         path = self._file(check_key(key))
         revalidate(path, self._disk.fstype)
         with contextlib.suppress(OSError), path.open("rb", buffering=0) as file:
             return os.fstat(file.fileno()).st_ctime_ns, file.read(PREFIX_BYTES)
         return None
 
-    def _feed(self) -> Feed | None:
+    def feed(self) -> Feed | None:
         return self._notifications if inotify.AVAILABLE else None
 
     def _notifications(self, keys: Collection[str]) -> Notifications:
@@ -367,37 +381,41 @@ class FilesystemPool(StoredPool):
 
     # -- writing -----------------------------------------------------------------------------------------
 
-    def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
+    def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
+        batch = encode_records(self, records)
         if not replace:
             batch = {key: record for key, record in batch.items() if not self._is_stored(key)}
         if batch:
             self._write(batch, replace=replace)
 
-    def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
-        # A new entry is linked, so that the file server refuses it even if this machine has missed the name.
-        replace = before is not None or self._is_local
-        return self._write({key: after}, replace=replace, only_if=lambda: same(self._record(key), before))
+    def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
+        (encoded,) = encode_keys(self, [key])
 
-    def put_group(self, items: Sequence[tuple[str, Encoded]]) -> set[str]:
+        def is_unchanged() -> bool:
+            return same(self._record(encoded), before)
+
+        if after is None:
+            return bool(self._unlink([self._file(encoded)], only_if=is_unchanged))
+        # A new entry is linked, so that the file server refuses it even if this machine has missed the name.
+        return self._write(
+            {encoded: after}, replace=before is not None or self._is_local, only_if=is_unchanged
+        )
+
+    def write_group(self, items: Sequence[tuple[str, Encoded]]) -> set[str]:
         placed: dict[bytes, int] = {}
         what = f"{len(items)} entries in {self.path}"
         with contextlib.ExitStack() as stack:
             with contextlib.suppress(LailaError), self._writing(what):
                 self._check_root()
                 syncfs_fd = stack.enter_context(self._file_system(len(items)))
-                # Several workers fsync faster than this one, and a subclass may check or change records in `put`.
-                if syncfs_fd is not None and type(self) is FilesystemPool:
-                    items = self._expiry.before_write(items)
+                if syncfs_fd is not None:  # otherwise several workers fsync faster than this one
                     self._put_files(
                         {check_key(key): record for key, record in items}, True, placed, syncfs_fd
                     )
             if placed:
                 with self._writing(what):
                     self._commit(placed, syncfs_fd)
-        stored = {key.decode() for key in placed}
-        self._expiry.after_write([item for item in items if item[0] in stored])
-        self._subscriptions.notify(stored)
-        return stored
+        return {key.decode() for key in placed}
 
     def _write(
         self,
@@ -533,11 +551,8 @@ class FilesystemPool(StoredPool):
             sync_directory(self.path)
             self._known_shards |= shards
 
-    def _remove_if(self, key: bytes, record: Encoded) -> bool:
-        return bool(self._unlink([self._file(key)], only_if=lambda: same(self._record(key), record)))
-
-    def _remove(self, keys: list[bytes]) -> int:
-        return self._unlink([self._file(key) for key in keys])
+    def remove(self, keys: Sequence[str]) -> int:
+        return self._unlink([self._file(key) for key in encode_keys(self, keys)])
 
     def _unlink(self, paths: Sequence[Path], only_if: Callable[[], bool] | None = None) -> int:
         gone: list[Path] = []
@@ -565,7 +580,7 @@ class FilesystemPool(StoredPool):
             with self._opening:
                 writer_file = self._writer_file
                 if writer_file is None or self._process != os.getpid() or not Path(writer_file.name).exists():
-                    self._close()
+                    self.close()
                     self._format.write()
                     writer_file = self._writer_file = announce(self.path / TEMPORARY)
                     self._process = os.getpid()
@@ -578,7 +593,7 @@ class FilesystemPool(StoredPool):
                 with contextlib.suppress(OSError):
                     remove_dead(path)
 
-    def _close(self) -> None:
+    def close(self) -> None:
         writer_file, self._writer_file = self._writer_file, None
         if writer_file is not None:
             with contextlib.suppress(OSError):  # an unmounted volume raised at an earlier call

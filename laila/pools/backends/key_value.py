@@ -5,16 +5,19 @@ from __future__ import annotations
 import inspect
 import threading
 import time
+import weakref
 from abc import abstractmethod
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from copy import deepcopy
 from typing import Any, ClassVar
 
 from laila.codec import Encoded
 from laila.errors import BadConfig, BadValue, LailaError, StorageError
+from laila.pools.backend import Backend, Usage, encode_keys
 from laila.pools.backends.record_format import pack, unpack
-from laila.pools.base import Pool, PoolCapabilities, check_key
+from laila.pools.base import Pool, PoolCapabilities
+from laila.pools.server_clock import ServerClock
 from laila.system.forks import unlocked_in_child
 
 
@@ -52,12 +55,12 @@ class KeyValuePool(Pool):
     kind: ClassVar[str] = "custom"
 
     def __init__(self, *, nickname: str | None = None, **settings: Any) -> None:
-        super().__init__(nickname)
         self.__lock = unlocked_in_child(threading.RLock())
-        if self._has_server_time:
-            self._expiry.use_server_clock(self._checked_time)
+        super().__init__(_KeyValueBackend(self), nickname)
         own = [cls for cls in type(self).__mro__ if cls not in KeyValuePool.__mro__]
         for name in {name for cls in own for name in inspect.get_annotations(cls)}:
+            if name in ("backend", "changes", "expiry", "transactional"):
+                raise BadConfig(f"every pool has an attribute {name}; rename that of {type(self).__name__}")
             declared: Any = getattr(type(self), name, None)
             if name in settings:
                 setattr(self, name, settings.pop(name))
@@ -116,87 +119,91 @@ class KeyValuePool(Pool):
     def _close(self) -> None:
         """Release files and connections."""
 
-    @contextmanager
-    def _translate_errors(self, doing: str, keys: Iterable[str] = ()) -> Iterator[None]:
-        self._check_open()
-        for key in keys:
-            check_key(key)
-        try:
-            with self.__lock:
-                yield
-        except LailaError:
-            raise
-        except Exception as error:
-            raise StorageError(f"cannot {doing} {self!r}: {error!r}", reason="EIO") from error
 
-    @property
-    def _has_server_time(self) -> bool:
-        return type(self)._server_time is not KeyValuePool._server_time
+class _KeyValueBackend(Backend):
+    """Calls the methods that a subclass of `KeyValuePool` implements."""
 
-    def _checked_time(self) -> float:
-        with self._translate_errors("read the time for"):
-            return float(self._server_time())
-
-    def _get_many(self, keys: Sequence[str]) -> list[Encoded | None]:
-        with self._translate_errors("read", keys):
-            records = [(key, self._read(key)) for key in keys]
-            return [
-                None if data is None else unpack(data, key.encode(), f"{key!r} in {self!r}")
-                for key, data in records
-            ]
-
-    def _exists_many(self, keys: Sequence[str]) -> list[bool]:
-        with self._translate_errors("read", keys):
-            return [bool(self._exists(key)) for key in keys]
-
-    def _put_many(self, items: Sequence[tuple[str, Encoded]], *, replace: bool) -> None:
-        with self._translate_errors("write to", (key for key, _ in items)):
-            for key, record in dict(items).items():
-                if replace or not self._exists(key):
-                    self._write(key, b"".join(pack(key.encode(), record)))
-        self._subscriptions.notify(key for key, _ in items)
-
-    def _require_atomic_swap(self) -> None:
-        if type(self)._swap is KeyValuePool._swap:
-            raise BadValue(
-                f"{type(self).__name__} cannot make conditional writes, because laila cannot keep other processes out "
+    def __init__(self, pool: KeyValuePool) -> None:
+        self._pool: KeyValuePool = weakref.proxy(pool)
+        self._kind = kind = type(pool)
+        if kind._server_time is not KeyValuePool._server_time:
+            self.clock = ServerClock.of(self._server_time)
+        if kind._swap is KeyValuePool._swap:
+            self.swap_refusal = (
+                f"{kind.__name__} cannot make conditional writes, because laila cannot keep other processes out "
                 "of its store; override `_swap` with the store's own compare-and-swap, or use another kind of pool"
             )
 
-    def _replace_if(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
-        if after is None and self.capabilities.shared:
-            self._require_atomic_swap()  # or else reclaiming an expired entry could remove a newer one
-            if not self._has_server_time:
+    def read(self, keys: Sequence[str]) -> list[Encoded | None]:
+        with self._calling("read", keys) as pool:
+            stored = [(key, pool._read(key)) for key in keys]
+            return [
+                None if data is None else unpack(data, key.encode(), f"{key!r} in {self.owner}")
+                for key, data in stored
+            ]
+
+    def find(self, keys: Sequence[str]) -> list[bool]:
+        with self._calling("read", keys) as pool:
+            return [bool(pool._exists(key)) for key in keys]
+
+    def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
+        with self._calling("write to", records) as pool:
+            for key, record in records.items():
+                if replace or not pool._exists(key):
+                    pool._write(key, _packed(key, record))
+
+    def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
+        if after is None and self._pool.capabilities.shared:
+            if self.swap_refusal:  # reclaiming an expired entry could remove a newer one
+                raise BadValue(self.swap_refusal)
+            if self._kind._server_time is KeyValuePool._server_time:
                 raise BadValue(
-                    f"{type(self).__name__} cannot reclaim expired entries, because this machine's clock may be "
+                    f"{self._kind.__name__} cannot reclaim expired entries, because this machine's clock may be "
                     "fast; override `_server_time` with the store's own clock"
                 )
-        with self._translate_errors("write to", [key]):
-            old, new = (
-                None if record is None else b"".join(pack(key.encode(), record)) for record in (before, after)
-            )
-            swapped = self._swap(key, old, new)
-        self._subscriptions.notify([key])
-        return swapped
+        with self._calling("write to", [key]) as pool:
+            return pool._swap(key, before and _packed(key, before), after and _packed(key, after))
 
-    def delete_many(self, keys: Sequence[str]) -> int:
-        with self._translate_errors("delete from", keys):
-            present = [key for key in dict.fromkeys(keys) if self._exists(key)]
+    def remove(self, keys: Sequence[str]) -> int:
+        with self._calling("delete from", keys) as pool:
+            present = [key for key in keys if pool._exists(key)]
             for key in present:
-                self._delete(key)
+                pool._delete(key)
             return len(present)
 
-    def empty(self) -> None:
-        with self._translate_errors("delete from"):
-            self._empty()
+    def keys(self) -> list[str]:
+        with self._calling("list") as pool:
+            return list(pool._keys())
 
-    def _all_keys(self) -> Iterator[str]:
-        with self._translate_errors("list"):
-            return iter(list(self._keys()))
+    def measure(self, *, sizes: bool) -> Usage:
+        keys = self.keys()
+        with self._calling("read") as pool:
+            return Usage(len(keys), sum(len(pool._read(key) or b"") for key in keys) if sizes else 0)
 
-    def count(self) -> int:
-        return len(list(self._all_keys()))
+    def clear(self) -> None:
+        with self._calling("delete from") as pool:
+            pool._empty()
 
-    def nbytes(self) -> int:
-        with self._translate_errors("read"):
-            return sum(len(self._read(key) or b"") for key in list(self._keys()))
+    def close(self) -> None:
+        self._pool._close()
+
+    def _server_time(self) -> float:
+        with self._calling("read the time for") as pool:
+            return float(pool._server_time())
+
+    @contextmanager
+    def _calling(self, doing: str, keys: Iterable[str] = ()) -> Iterator[KeyValuePool]:
+        """Check the keys, take the pool's lock, and raise the errors of the block as StorageError."""
+        encode_keys(self, keys)
+        lock = self._pool.atomic()
+        try:
+            with lock:
+                yield self._pool
+        except LailaError:
+            raise
+        except Exception as error:
+            raise StorageError(f"cannot {doing} {self.owner}: {error!r}", reason="EIO") from error
+
+
+def _packed(key: str, record: Encoded) -> bytes:
+    return b"".join(pack(key.encode(), record))

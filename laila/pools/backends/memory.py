@@ -1,41 +1,28 @@
 """Entries in this process's memory.
 
-Strategy: one dict. A read is one dict lookup without a lock; a write takes a lock for the few instructions that update
-the byte count and check the limits. Closing empties the dict, so every read misses, and only a miss checks `closed` and
-upstream.
+One dict has the records. A read takes no lock; a write takes one for the few instructions that update the byte count
+and check the limits. Closing empties the dict, so every read misses, and only a miss checks `closed`.
 
-Buffers are kept, never copied. Records are immutable by contract (see base.py). A writable buffer is returned as a
+Buffers are kept, never copied. Records are immutable by contract (see backend.py). A writable buffer is returned as a
 read-only view of itself, so that a reader cannot change what other readers get.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Mapping, Sequence
 from typing import ClassVar
 
 from laila.codec import Encoded
 from laila.errors import LimitExceeded
-from laila.pools.base import Pool, PoolCapabilities, check_key
-from laila.pools.entries import EXPIRING
+from laila.pools.backend import Backend, Usage, Versioned, check_key, require_open
+from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.ids import random_id
 from laila.system.buffers import readonly, same
 from laila.system.forks import unlocked_in_child
 from laila.system.mutex import new_mutex
 
 _SHORT_KEY = 256  # characters; an ASCII key up to this length cannot exceed MAX_KEY_BYTES
-
-
-def _total(records: Iterable[Encoded]) -> int:
-    return sum(record.nbytes for record in records)
-
-
-def _checked(items: Sequence[tuple[str, Encoded]]) -> dict[str, Encoded]:
-    batch: dict[str, Encoded] = {}
-    for key, record in items:
-        check_key(key)
-        batch[key] = readonly(record)
-    return batch
 
 
 class MemoryPool(Pool):
@@ -59,178 +46,162 @@ class MemoryPool(Pool):
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=False, shared=False)
     kind: ClassVar[str] = "memory"
-    _recheck_interval = math.inf
+    backend: MemoryBackend
 
     def __init__(
         self, *, nickname: str | None = None, max_entries: int | None = None, max_bytes: int | None = None
     ) -> None:
-        super().__init__(nickname)
-        self.max_entries = max_entries
-        self.max_bytes = max_bytes
+        super().__init__(MemoryBackend(max_entries, max_bytes), nickname)
+
+    @property
+    def max_entries(self) -> int | None:
+        """The maximum number of records, or None. It can be assigned."""
+        return self.backend.max_entries
+
+    @max_entries.setter
+    def max_entries(self, limit: int | None) -> None:
+        self.backend.max_entries = limit
+
+    @property
+    def max_bytes(self) -> int | None:
+        """The maximum total size of the records in bytes, or None. It can be assigned."""
+        return self.backend.max_bytes
+
+    @max_bytes.setter
+    def max_bytes(self, limit: int | None) -> None:
+        self.backend.max_bytes = limit
+
+
+class MemoryBackend(Backend, Versioned):
+    recheck_interval = math.inf
+
+    def __init__(self, max_entries: int | None, max_bytes: int | None) -> None:
+        self.max_entries, self.max_bytes = max_entries, max_bytes
         self._records: dict[str, Encoded] = {}
         self._versions: dict[str, str] = {}
         """A record gets a random version when one is first asked for. A digest would keep the I/O thread busy."""
-        self._subscribed = self._subscriptions.by_key
         self._nbytes = 0
         self._writing = unlocked_in_child(new_mutex())
 
-    def get(self, key: str) -> Encoded | None:
-        record = self._records.get(key)
-        if record is None:
-            if self._closed:
-                self._check_open()
-            if self._upstream is not None:
-                return super().get(key)
-            check_key(key)
-        elif self._expiry.in_use and record[0][:1] == EXPIRING:
-            return super().get(key)
-        return record
-
-    def put(self, key: str, record: Encoded) -> None:
-        if record[0][:1] == EXPIRING:
-            super().put(key, record)
-            return
-        if type(key) is not str or len(key) > _SHORT_KEY or not key.isascii():
-            check_key(key)
-        size = len(record[0])
-        if record[1]:
-            record = readonly(record)
-            size = record.nbytes
-        records = self._records
-        with self._writing:
-            old = records.get(key)
-            grown = size
-            if old is not None:
-                grown -= old.nbytes if old[1] else len(old[0])
-            if self._closed or self.max_entries is not None or self.max_bytes is not None:
-                self._check_room(int(old is None), grown)
-            if self._versions:
-                self._versions.pop(key, None)
-            records[key] = record
-            self._nbytes += grown
-        if self._subscribed and key in self._subscribed:
-            self._subscriptions.notify((key,))
-
-    def _put_many(self, items: Sequence[tuple[str, Encoded]], *, replace: bool) -> None:
-        batch = _checked(items)
-        with self._writing:
-            if not replace:
-                batch = {key: record for key, record in batch.items() if key not in self._records}
-            self._place(batch)
-        self._subscriptions.notify(batch)
-
-    def _replace_if(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
-        batch = {} if after is None else _checked([(key, after)])
-        with self._writing:
-            self._check_open()
-            if not same(self._records.get(key), before):
-                return False
-            if after is None:
-                self._drop_versions([key])
-                self._nbytes -= self._records.pop(key).nbytes
-            self._place(batch)
-        self._subscriptions.notify(batch)
-        return True
-
-    def get_versioned(self, key: str) -> tuple[Encoded, str] | None:
-        check_key(key)
-        with self._writing:
-            return self._versioned(key)
-
-    def put_if(self, key: str, record: Encoded, version: str | None) -> str | None:
-        items = self._expiry.before_write([(key, record)])
-        batch = _checked(items)
-        with self._writing:
-            _, current = self._versioned(key) or (None, None)
-            if current != version:
-                return None
-            self._place(batch)
-            version = self._versions[key] = random_id()
-        self._expiry.after_write(items)
-        self._subscriptions.notify(batch)
-        return version
-
-    def _versioned(self, key: str) -> tuple[Encoded, str] | None:
-        """Return a record and its version. Called under the lock."""
-        self._check_open()
-        [record] = self._expiry.hide([key], [self._records.get(key)])
-        if record is None:
-            return None
-        if key not in self._versions:
-            self._versions[key] = random_id()
-        return record, self._versions[key]
-
-    def _drop_versions(self, keys: Iterable[str]) -> None:
-        if self._versions:
-            for key in keys:
-                self._versions.pop(key, None)
-
-    def _place(self, batch: dict[str, Encoded]) -> None:
-        """Store the records if there is room. Called under the lock."""
-        records = self._records
-        old = [records[key] for key in batch if key in records]
-        grown = _total(batch.values()) - _total(old)
-        self._check_room(len(batch) - len(old), grown)
-        self._drop_versions(batch)
-        records.update(batch)
-        self._nbytes += grown
-
-    def _check_room(self, entries: int, grown: int) -> None:
-        """Raise if `entries` more records, or `grown` more bytes, exceed a limit. Called under the lock."""
-        self._check_open()
-        count, nbytes = len(self._records) + entries, self._nbytes + grown
-        if self.max_entries is not None and entries > 0 and count > self.max_entries:
-            raise LimitExceeded(
-                f"{self!r} is full: {count} entries would exceed max_entries={self.max_entries}",
-                limit="max_entries", allowed=self.max_entries, got=count,
-            )  # fmt: skip
-        if self.max_bytes is not None and grown > 0 and nbytes > self.max_bytes:
-            raise LimitExceeded(
-                f"{self!r} is full: {nbytes} bytes would exceed max_bytes={self.max_bytes}",
-                limit="max_bytes", allowed=self.max_bytes, got=nbytes,
-            )  # fmt: skip
-
-    def delete_many(self, keys: Sequence[str]) -> int:
-        with self._writing:
-            self._check_open()
-            self._drop_versions(keys)
-            gone = [record for key in keys if (record := self._records.pop(key, None)) is not None]
-            self._nbytes -= _total(gone)
-        return len(gone)
-
-    def empty(self) -> None:
-        with self._writing:
-            self._check_open()
-            self._versions.clear()
-            self._records.clear()
-            self._nbytes = 0
-
-    def _all_keys(self) -> Iterator[str]:
-        self._check_open()
-        return iter(list(self._records))
-
-    def count(self) -> int:
-        self._check_open()
-        return len(self._records)
-
-    def nbytes(self) -> int:
-        self._check_open()
-        return self._nbytes
-
-    def _get_many(self, keys: Sequence[str]) -> list[Encoded | None]:
-        self._check_open()
+    def read(self, keys: Sequence[str]) -> list[Encoded | None]:
         records = list(map(self._records.get, keys))
-        if None in records:
+        if None in records or not records:
+            require_open(self)
             for key, record in zip(keys, records, strict=True):
                 if record is None:
                     check_key(key)
         return records
 
-    def _close(self) -> None:
+    def find(self, keys: Sequence[str]) -> list[bool]:
+        return [record is not None for record in self.read(keys)]
+
+    def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
+        with self._writing:
+            if not replace:
+                records = {key: record for key, record in records.items() if key not in self._records}
+            self._place(records)
+
+    def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
+        check_key(key)
+        with self._writing:
+            if not same(self.read([key])[0], before):
+                return False
+            if after is None:
+                self._drop(key)
+            else:
+                self._place({key: after})
+        return True
+
+    def remove(self, keys: Sequence[str]) -> int:
+        with self._writing:
+            require_open(self)
+            return sum(map(self._drop, keys))
+
+    def keys(self) -> list[str]:
+        require_open(self)
+        return list(self._records)
+
+    def measure(self, *, sizes: bool) -> Usage:
+        require_open(self)
+        return Usage(len(self._records), self._nbytes)
+
+    def clear(self) -> None:
+        require_open(self)
+        self.close()
+
+    def close(self) -> None:
         with self._writing:
             self._versions.clear()
             self._records.clear()
             self._nbytes = 0
+
+    def read_versioned(self, key: str) -> tuple[Encoded, str] | None:
+        check_key(key)
+        with self._writing:
+            (record,) = self.read([key])
+            if record is None:
+                return None
+            if key not in self._versions:
+                self._versions[key] = random_id()
+            return record, self._versions[key]
+
+    def write_if(self, key: str, record: Encoded, version: str | None) -> str | None:
+        check_key(key)
+        with self._writing:
+            require_open(self)
+            holds = key not in self._records if version is None else self._versions.get(key) == version
+            if not holds:
+                return None
+            self._place({key: record})
+            version = self._versions[key] = random_id()
+        return version
+
+    # The caller of each method below has the lock.
+
+    def _place(self, batch: Mapping[str, Encoded]) -> None:
+        """Store the records if there is room. Their fields are read by index, which is faster than by name."""
+        records, added, grown, has_buffers = self._records, 0, 0, False
+        for key, record in batch.items():
+            if len(key) > _SHORT_KEY or not key.isascii():
+                check_key(key)
+            if record[1]:
+                grown, has_buffers = grown + record.nbytes, True
+            else:
+                grown += len(record[0])
+            if (old := records.get(key)) is None:
+                added += 1
+            else:
+                grown -= old.nbytes if old[1] else len(old[0])
+        if self.closed or self.max_entries is not None or self.max_bytes is not None:
+            self._check_room(added, grown)
+        if has_buffers:
+            batch = {key: readonly(record) for key, record in batch.items()}
+        if self._versions:
+            for key in batch:
+                self._versions.pop(key, None)
+        records.update(batch)
+        self._nbytes += grown
+
+    def _drop(self, key: str) -> bool:
+        self._versions.pop(key, None)
+        if (record := self._records.pop(key, None)) is not None:
+            self._nbytes -= record.nbytes
+        return record is not None
+
+    def _check_room(self, entries: int, grown: int) -> None:
+        """Raise if `entries` more records, or `grown` more bytes, exceed a limit."""
+        require_open(self)
+        count, nbytes = len(self._records) + entries, self._nbytes + grown
+        if self.max_entries is not None and entries > 0 and count > self.max_entries:
+            raise LimitExceeded(
+                f"{self.owner} is full: {count} entries would exceed max_entries={self.max_entries}",
+                limit="max_entries", allowed=self.max_entries, got=count,
+            )  # fmt: skip
+        if self.max_bytes is not None and grown > 0 and nbytes > self.max_bytes:
+            raise LimitExceeded(
+                f"{self.owner} is full: {nbytes} bytes would exceed max_bytes={self.max_bytes}",
+                limit="max_bytes", allowed=self.max_bytes, got=nbytes,
+            )  # fmt: skip
 
 
 DefaultPool = MemoryPool

@@ -19,16 +19,26 @@ import hashlib
 import os
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
 from laila.codec import Encoded
 from laila.errors import Corrupt
+from laila.pools.backend import (
+    Backend,
+    Peek,
+    Shared,
+    Usage,
+    decode_keys,
+    encode_keys,
+    encode_records,
+    require_open,
+)
 from laila.pools.backends.record_format import pack, peek_many, unpack
 from laila.pools.backends.server import ServerNamespace, ServerOptions, system_reason
-from laila.pools.base import PoolCapabilities, StoredPool
-from laila.pools.listing import Peek
+from laila.pools.base import Pool, PoolCapabilities
+from laila.pools.server_clock import ServerClock
 from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 from laila.system import buffers, forks
 from laila.system.servers.postgres_session import (
@@ -102,7 +112,7 @@ _CONNECTION_ERRNOS = ("ECONNREFUSED", "ECONNRESET", "EHOSTUNREACH", "ENETUNREACH
 Result = TypeVar("Result")
 
 
-class PostgresPool(StoredPool):
+class PostgresPool(Pool):
     """A durable pool in a PostgreSQL database. It needs `pip install 'laila-kit[postgres]'`.
 
     It connects on first use, creates the tables `laila_records` and `laila_chunks` if they are missing, and reconnects
@@ -133,6 +143,7 @@ class PostgresPool(StoredPool):
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=True, blocking=True, shared=True)
     kind: ClassVar[str] = "postgres"
+    backend: PostgresBackend
 
     def __init__(
         self,
@@ -143,11 +154,15 @@ class PostgresPool(StoredPool):
         pool: str | None = None,
         timeout: float | None = None,
     ) -> None:
-        super().__init__(nickname)
         if url is None and nickname is not None:
             url, pool = os.environ.get("POSTGRES_URL") or "postgresql://", pool or nickname
         client_library("a postgres pool", "psycopg", "postgres")
-        options = ServerOptions.parse(url, login, pool, timeout)
+        super().__init__(PostgresBackend(ServerOptions.parse(url, login, pool, timeout)), nickname)
+        self.name, self.timeout, self.server = self.backend.name, self.backend.timeout, self.backend.server
+
+
+class PostgresBackend(Backend, Shared):
+    def __init__(self, options: ServerOptions) -> None:
         self.name, self.timeout = options.name, options.timeout
         self._sessions = PostgresSessions(options.url, timeout=self.timeout, silence=self.timeout)
         self._preparing = threading.Lock()
@@ -157,10 +172,11 @@ class PostgresPool(StoredPool):
         forks.connected.add(self)
         self.server = self._sessions.server
         self._namespace = ServerNamespace(self.server, self.name)
-        self._where = self._namespace.where
-        self._expiry.use_server_clock(self._server_time)
+        self.where = self._namespace.where
+        self.clock = ServerClock.of(self._server_time)
 
-    def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
+    def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
+        batch = encode_records(self, records)
         rows = sorted((_Row.of(key, record) for key, record in batch.items()), key=lambda row: row.id)
         insert = _INSERT_OR_REPLACE if replace else _INSERT_OR_KEEP
 
@@ -170,7 +186,13 @@ class PostgresPool(StoredPool):
 
         self._change("write", store, rows)
 
-    def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
+    def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
+        (encoded,) = encode_keys(self, [key])
+        if after is None:
+            return before is not None and self._remove_if(encoded, before)
+        return self._replace_if(encoded, before, after)
+
+    def _replace_if(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
         row = _Row.of(key, after)
         expected = () if before is None else (_Row.of(key, before).digest,)
         sql = _UPDATE_IF if expected else _INSERT_OR_KEEP
@@ -201,30 +223,29 @@ class PostgresPool(StoredPool):
 
         return self._change("delete", remove, repeatable=False)
 
-    def _remove(self, keys: list[bytes]) -> int:
+    def remove(self, keys: Sequence[str]) -> int:
+        encoded = encode_keys(self, keys)
         pool = self.name
 
         def remove(session: PostgresSession) -> int:
             return sum(
                 session.execute("DELETE FROM laila_records WHERE pool = $1 AND id = $2", pool, each).changed
-                for each in sorted(map(_id, keys))
+                for each in sorted(map(_id, encoded))
             )
 
         return self._change("delete", remove, repeatable=False)
 
-    def empty(self) -> None:
+    def clear(self) -> None:
         drop = "DELETE FROM laila_records WHERE pool = $1"
         self._change("delete", lambda session: session.execute(drop, self.name))
 
-    def _all_keys(self) -> Iterator[str]:
+    def keys(self) -> list[str]:
         rows = self._query("list", "SELECT key FROM laila_records WHERE pool = $1", self.name)
-        return self._decoded(key for (key,) in rows)
+        return decode_keys(self, (key for (key,) in rows))
 
-    def count(self) -> int:
-        return self._total("count(*)")
-
-    def nbytes(self) -> int:
-        return self._total("coalesce(sum(size), 0)::bigint")
+    def measure(self, *, sizes: bool) -> Usage:
+        totals = "SELECT count(*), coalesce(sum(size), 0)::bigint FROM laila_records WHERE pool = $1"
+        return Usage(*map(int, self._query("count", totals, self.name)[0]))
 
     def probe(self) -> None:
         self._prepare()
@@ -234,27 +255,25 @@ class PostgresPool(StoredPool):
         microseconds = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint"
         return int(self._query("read the time for", microseconds)[0][0]) / 1e6
 
-    def _total(self, what: str) -> int:
-        rows = self._query("count", f"SELECT {what} FROM laila_records WHERE pool = $1", self.name)  # noqa: S608 - ours
-        return int(rows[0][0])
-
     # -- reading -----------------------------------------------------------------------------------------
 
-    def _read(self, keys: list[bytes]) -> list[Encoded | None]:
+    def read(self, keys: Sequence[str]) -> list[Encoded | None]:
+        encoded = encode_keys(self, keys)
         # Large entries are read one by one, when there is memory for them.
-        rows = self._rows(keys, f"size, CASE WHEN size < {buffers.MAP_FROM} THEN content ELSE '' END")
-        return [self._record(key, rows[id_]) if (id_ := _id(key)) in rows else None for key in keys]
+        rows = self._rows(encoded, f"size, CASE WHEN size < {buffers.MAP_FROM} THEN content ELSE '' END")
+        return [self._record(key, rows[id_]) if (id_ := _id(key)) in rows else None for key in encoded]
 
-    def _peek(self, keys: list[bytes]) -> list[Peek | None]:
-        return peek_many(self._beginnings, keys)
+    def peek(self, keys: Sequence[str]) -> list[Peek | None]:
+        return peek_many(self._beginnings, encode_keys(self, keys))
 
     def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
         rows = self._rows(keys, f"substring(content FROM 1 FOR {size})")
         return [bytes(rows[id_][0]) if (id_ := _id(key)) in rows else None for key in keys]
 
-    def _find(self, keys: list[bytes]) -> list[bool]:
-        rows = self._rows(keys, "size")
-        return [_id(key) in rows for key in keys]
+    def find(self, keys: Sequence[str]) -> list[bool]:
+        encoded = encode_keys(self, keys)
+        rows = self._rows(encoded, "size")
+        return [_id(key) in rows for key in encoded]
 
     def _rows(self, keys: Sequence[bytes], columns: str) -> dict[bytes, tuple[Any, ...]]:
         """Return the columns of the rows of these keys, by id."""
@@ -307,10 +326,10 @@ class PostgresPool(StoredPool):
 
     # -- waiting for writes ------------------------------------------------------------------------------
 
-    def _fingerprint(self, key: str) -> object:
+    def fingerprint(self, key: str) -> object:
         return self._rows([key.encode()], "digest")
 
-    def _feed(self) -> Feed:
+    def feed(self) -> Feed:
         return self._notifications
 
     def _notifications(self, keys: Collection[str]) -> Notifications:
@@ -364,7 +383,7 @@ class PostgresPool(StoredPool):
 
     def _prepare(self) -> None:
         """Create the tables, unless they exist."""
-        self._check_open()
+        require_open(self)
         with self._preparing:
             if not self._prepared:
                 self._use("prepare", _create_tables)
@@ -384,7 +403,7 @@ class PostgresPool(StoredPool):
             )
         raise failure
 
-    def _close(self) -> None:
+    def close(self) -> None:
         self._sessions.close()
 
     def leave_to_parent(self) -> None:

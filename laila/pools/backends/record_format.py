@@ -24,7 +24,7 @@ from typing import BinaryIO
 
 from laila.codec import Buffer, Encoded
 from laila.errors import Corrupt
-from laila.pools.listing import PEEK, Peek
+from laila.pools.backend import PEEK, Peek
 from laila.system import buffers
 from laila.system.files.durable_files import open_directory
 

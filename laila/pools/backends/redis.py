@@ -14,16 +14,26 @@ Rules
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from typing import Any, ClassVar
 
 from laila.codec import Buffer, Encoded
 from laila.errors import LimitExceeded
+from laila.pools.backend import (
+    Backend,
+    Peek,
+    Shared,
+    Usage,
+    decode_keys,
+    encode_keys,
+    encode_records,
+    require_open,
+)
 from laila.pools.backends.record_format import PREFIX_BYTES, pack, peek_many, unpack
 from laila.pools.backends.server import ServerNamespace, ServerOptions, system_reason
-from laila.pools.base import PoolCapabilities, StoredPool
-from laila.pools.listing import Peek
+from laila.pools.base import Pool, PoolCapabilities
+from laila.pools.server_clock import ServerClock
 from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 from laila.system import buffers
 from laila.system.servers.redis_client import Command, RedisClient, RedisReply
@@ -55,7 +65,7 @@ _REASONS = {
 }  # fmt: skip
 
 
-class RedisPool(StoredPool):
+class RedisPool(Pool):
     """A pool in a Redis (6 or later) or Valkey server. It needs `pip install 'laila-kit[redis]'`.
 
     It connects on first use, and reconnects after a lost connection. Any number of processes and machines may share it.
@@ -86,7 +96,7 @@ class RedisPool(StoredPool):
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=True, shared=True)
     kind: ClassVar[str] = "redis"
-    _not_durable = "depends on the server"
+    backend: RedisBackend
 
     def __init__(
         self,
@@ -97,11 +107,17 @@ class RedisPool(StoredPool):
         pool: str | None = None,
         timeout: float | None = None,
     ) -> None:
-        super().__init__(nickname)
         if url is None and nickname is not None:
             url, pool = os.environ.get("REDIS_URL") or "redis://127.0.0.1:6379", pool or nickname
         client_library("a redis pool", "redis", "redis")
-        options = ServerOptions.parse(url, login, pool, timeout)
+        super().__init__(RedisBackend(ServerOptions.parse(url, login, pool, timeout)), nickname)
+        self.name, self.timeout, self.server = self.backend.name, self.backend.timeout, self.backend.server
+
+
+class RedisBackend(Backend, Shared):
+    durability = "depends on the server"
+
+    def __init__(self, options: ServerOptions) -> None:
         self.name, self.timeout = options.name, options.timeout
         self._hash = f"laila/pool/{self.name}"
         self._client = RedisClient(options.url, self.timeout)
@@ -109,10 +125,11 @@ class RedisPool(StoredPool):
         """Whether the last reply showed a server that does not evict the hash."""
         self.server = self._client.server
         self._namespace = ServerNamespace(self.server, self.name)
-        self._where = self._namespace.where
-        self._expiry.use_server_clock(self._server_time)
+        self.where = self._namespace.where
+        self.clock = ServerClock.of(self._server_time)
 
-    def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
+    def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
+        batch = encode_records(self, records)
         for part in _parts({key: _packed(key, record) for key, record in batch.items()}):
             if replace:
                 self._change(
@@ -123,7 +140,13 @@ class RedisPool(StoredPool):
             else:
                 self._change("write", *(("HSETNX", self._hash, *pair) for pair in part.items()), keys=part)
 
-    def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
+    def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
+        (encoded,) = encode_keys(self, [key])
+        if after is None:
+            return before is not None and self._remove_if(encoded, before)
+        return self._replace_if(encoded, before, after)
+
+    def _replace_if(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
         expected = b"" if before is None else _packed(key, before)
         swap = ("EVAL", _SWAP, 1, self._hash, key, expected, _packed(key, after))
         return bool(self._change("swap", swap, keys=[key], repeatable=False)[0])
@@ -132,31 +155,36 @@ class RedisPool(StoredPool):
         remove = ("EVAL", _REMOVE_IF, 1, self._hash, key, _packed(key, record))
         return bool(self._execute("delete", remove, repeatable=False).results[0])
 
-    def _remove(self, keys: list[bytes]) -> int:
+    def remove(self, keys: Sequence[str]) -> int:
+        encoded = encode_keys(self, keys)
         return sum(
             self._execute("delete", ("HDEL", self._hash, *group), repeatable=False).results[0]
-            for group in _groups(keys)
+            for group in _groups(encoded)
         )
 
-    def empty(self) -> None:
+    def clear(self) -> None:
         self._execute("delete", ("UNLINK", self._hash))
 
-    def _all_keys(self) -> Iterator[str]:
-        return self._decoded(self._summary("list", "HKEYS"))
+    def keys(self) -> list[str]:
+        return decode_keys(self, self._summary("list", "HKEYS"))
 
-    def count(self) -> int:
-        return int(self._summary("count", "HLEN"))
+    def measure(self, *, sizes: bool) -> Usage:
+        if not sizes:
+            return Usage(int(self._summary("count", "HLEN")))
+        keys = self._summary("count", "HKEYS")
+        return Usage(len(keys), sum(self._each("count", "HSTRLEN", keys)))
 
-    def nbytes(self) -> int:
-        return sum(self._each("count", "HSTRLEN", self._summary("count", "HKEYS")))
+    def probe(self) -> None:
+        self.measure(sizes=False)
 
     # -- reading -----------------------------------------------------------------------------------------
 
-    def _read(self, keys: list[bytes]) -> list[Encoded | None]:
-        values = [value for group in _groups(keys) for value in self._values(group)]
+    def read(self, keys: Sequence[str]) -> list[Encoded | None]:
+        encoded = encode_keys(self, keys)
+        values = [value for group in _groups(encoded) for value in self._values(group)]
         return [
             None if value is None else unpack(value, key, self._namespace.describe_entry(key))
-            for key, value in zip(keys, values, strict=True)
+            for key, value in zip(encoded, values, strict=True)
         ]
 
     def _values(self, keys: list[bytes]) -> list[Buffer | None]:
@@ -176,8 +204,8 @@ class RedisPool(StoredPool):
                 values[at] = buffer
         return values
 
-    def _peek(self, keys: list[bytes]) -> list[Peek | None]:
-        return peek_many(self._beginnings, keys)
+    def peek(self, keys: Sequence[str]) -> list[Peek | None]:
+        return peek_many(self._beginnings, encode_keys(self, keys))
 
     def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
         # One script for each key, because the server serves nobody else during a script.
@@ -186,8 +214,8 @@ class RedisPool(StoredPool):
             self._refuse_eviction("read", reply)
         return reply.results
 
-    def _find(self, keys: list[bytes]) -> list[bool]:
-        return list(map(bool, self._each("read", "HEXISTS", keys)))
+    def find(self, keys: Sequence[str]) -> list[bool]:
+        return list(map(bool, self._each("read", "HEXISTS", encode_keys(self, keys))))
 
     def _each(self, doing: str, command: str, keys: list[bytes]) -> list[int]:
         """Return the answer to a command for each field; 0 for a field that is absent."""
@@ -207,10 +235,10 @@ class RedisPool(StoredPool):
 
     # -- waiting for writes ------------------------------------------------------------------------------
 
-    def _fingerprint(self, key: str) -> object:
+    def fingerprint(self, key: str) -> object:
         return self._beginnings([key.encode()], PREFIX_BYTES)[0]
 
-    def _feed(self) -> Feed:
+    def feed(self) -> Feed:
         return self._notifications
 
     def _notifications(self, keys: Collection[str]) -> Notifications:
@@ -247,7 +275,7 @@ class RedisPool(StoredPool):
         """Run the commands and translate their errors. Pass `repeatable=False` for a change that is not idempotent."""
         import redis
 
-        self._check_open()
+        require_open(self)
         try:
             reply = self._client.execute(*commands, repeatable=repeatable)
         except UnsuitableServerError as error:
@@ -270,7 +298,7 @@ class RedisPool(StoredPool):
             return reply
         raise failure
 
-    def _close(self) -> None:
+    def close(self) -> None:
         self._client.close()
 
 

@@ -27,6 +27,16 @@ from urllib.parse import unquote, urlencode, urlsplit
 
 from laila.codec import Encoded
 from laila.errors import BadConfig, Corrupt, StorageError
+from laila.pools.backend import (
+    MAX_KEY_BYTES,
+    Backend,
+    Peek,
+    Shared,
+    Usage,
+    encode_keys,
+    encode_records,
+    require_open,
+)
 from laila.pools.backends.record_format import (
     HASHED_SUFFIX,
     RECORD_SUFFIX,
@@ -39,8 +49,8 @@ from laila.pools.backends.record_format import (
     unpack,
 )
 from laila.pools.backends.server import ServerNamespace, ServerOptions, system_reason
-from laila.pools.base import MAX_KEY_BYTES, PoolCapabilities, StoredPool
-from laila.pools.listing import Peek
+from laila.pools.base import Pool, PoolCapabilities
+from laila.pools.server_clock import ServerClock
 from laila.system import buffers, forks
 from laila.system.concurrency import in_parallel
 from laila.system.servers.server_address import ServerAddress, client_library
@@ -85,7 +95,7 @@ class _Conditions:
     form: str = ""
 
 
-class S3Pool(StoredPool):
+class S3Pool(Pool):
     """A pool in an existing bucket of S3 or a compatible server. It needs `pip install 'laila-kit[s3]'`.
 
     It connects on first use. Any number of processes and machines may share it. `put_many` is not atomic. `delete`
@@ -124,8 +134,7 @@ class S3Pool(StoredPool):
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=True, shared=True)
     kind: ClassVar[str] = "s3"
-    _not_durable = "depends on the server"
-    _peeks_cheaply = True
+    backend: S3Backend
 
     def __init__(
         self,
@@ -156,9 +165,17 @@ class S3Pool(StoredPool):
             login = (access_key_id, secret_access_key)
         if url is None:
             url = f"s3://{bucket_name}?{urlencode(query)}"
-        super().__init__(nickname)
         client_library("an s3 pool", "boto3", "s3")
-        options = ServerOptions.parse(url, login, pool, timeout, OPTIONS)
+        super().__init__(S3Backend(ServerOptions.parse(url, login, pool, timeout, OPTIONS)), nickname)
+        self.name, self.timeout, self.server = self.backend.name, self.backend.timeout, self.backend.server
+        self.bucket = self.backend.bucket
+
+
+class S3Backend(Backend, Shared):
+    durability = "depends on the server"
+    peeks_cheaply = True
+
+    def __init__(self, options: ServerOptions) -> None:
         self.name, self.timeout, self._options = options.name, options.timeout, options.extra
         self._login, self.bucket, path = parse_address(options.url)
         prefix = path.rstrip("/")
@@ -174,10 +191,12 @@ class S3Pool(StoredPool):
         self.server = server_of(self._options, self._login, self.bucket)
         forks.connected.add(self)
         self._namespace = ServerNamespace(self.server, self.name)
-        self._where = self._namespace.where
-        self._expiry.use_server_clock(self._server_time, resolution=1.0)
+        self.where = self._namespace.where
+        self.clock = ServerClock.of(self._server_time, resolution=1.0)
 
-    def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
+    def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
+        batch = encode_records(self, records)
+
         def put(item: tuple[bytes, Encoded]) -> None:
             pieces = list(pack(*item))
             if not replace:
@@ -186,7 +205,13 @@ class S3Pool(StoredPool):
 
         self._each(put, list(batch.items()))
 
-    def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
+    def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
+        (encoded,) = encode_keys(self, [key])
+        if after is None:
+            return before is not None and self._remove_if(encoded, before)
+        return self._replace_if(encoded, before, after)
+
+    def _replace_if(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
         pieces = list(pack(key, after))
         supported = self._conditions(pieces)
         self._require(supported.creates if before is None else bool(supported.form), pieces)
@@ -213,7 +238,9 @@ class S3Pool(StoredPool):
             return True
         return False
 
-    def _remove(self, keys: list[bytes]) -> int:
+    def remove(self, keys: Sequence[str]) -> int:
+        encoded = encode_keys(self, keys)
+
         def remove(key: bytes) -> bool:
             # A put that raced with a delete can leave both names. The hidden one goes first, so it never shows.
             names = [name for name in dict.fromkeys((self._name(key), self._locate(key))) if self._head(name)]
@@ -222,9 +249,9 @@ class S3Pool(StoredPool):
                     self._client().delete_object(Bucket=self.bucket, Key=name)
             return bool(names)
 
-        return sum(self._each(remove, keys))
+        return sum(self._each(remove, encoded))
 
-    def empty(self) -> None:
+    def clear(self) -> None:
         names = [listed["Key"] for listed in self._list()]
         with self._translate_errors("delete"):
             for start in range(0, len(names), 1000):
@@ -237,20 +264,18 @@ class S3Pool(StoredPool):
                     problem = f"{len(errors)} objects were not deleted, such as {errors[0].get('Key')}"
                     raise self._namespace.error("delete", problem, _REASONS.get(code, code), _ACCESS_ADVICE)
 
-    def _all_keys(self) -> Iterator[str]:
+    def keys(self) -> list[str]:
         names = [listed["Key"].removeprefix(self._prefix) for listed in self._list()]
         hashed = [name for name in names if name.endswith(HASHED_SUFFIX)]
         plain = (
             decode_file_name(name, MAX_STORED_NAME) for name in names if not name.endswith(HASHED_SUFFIX)
         )
         keys = [*plain, *self._each(self._key_inside, hashed)]
-        return iter([key for key in dict.fromkeys(keys) if key is not None])
+        return [key for key in dict.fromkeys(keys) if key is not None]
 
-    def count(self) -> int:
-        return sum(1 for _ in self._list())
-
-    def nbytes(self) -> int:
-        return sum(listed["Size"] for listed in self._list())
+    def measure(self, *, sizes: bool) -> Usage:
+        lengths = [listed["Size"] for listed in self._list()]
+        return Usage(len(lengths), sum(lengths))
 
     def probe(self) -> None:
         with self._translate_errors("read"):
@@ -258,18 +283,18 @@ class S3Pool(StoredPool):
 
     # -- reading -----------------------------------------------------------------------------------------
 
-    def _read(self, keys: list[bytes]) -> list[Encoded | None]:
-        return self._each(self._entry, keys)
+    def read(self, keys: Sequence[str]) -> list[Encoded | None]:
+        return self._each(self._entry, encode_keys(self, keys))
 
-    def _peek(self, keys: list[bytes]) -> list[Peek | None]:
-        return peek_many(self._beginnings, keys)
+    def peek(self, keys: Sequence[str]) -> list[Peek | None]:
+        return peek_many(self._beginnings, encode_keys(self, keys))
 
     def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
         prefixes = self._each(lambda key: self._read_prefix(self._locate(key), size), keys)
         return [None if prefix is None else prefix[1] for prefix in prefixes]
 
-    def _find(self, keys: list[bytes]) -> list[bool]:
-        return self._each(lambda key: self._head(self._locate(key)) is not None, keys)
+    def find(self, keys: Sequence[str]) -> list[bool]:
+        return self._each(lambda key: self._head(self._locate(key)) is not None, encode_keys(self, keys))
 
     def _entry(self, key: bytes) -> Encoded | None:
         """Return an object's record; read it again when the connection ended in the middle."""
@@ -298,8 +323,8 @@ class S3Pool(StoredPool):
             )
         return None
 
-    def _fingerprint(self, key: str) -> object:
-        self._check_open()
+    def fingerprint(self, key: str) -> object:
+        require_open(self)
         head = self._head(self._locate(key.encode()))
         return head and head["Metadata"].get(_DIGEST)
 
@@ -484,7 +509,7 @@ class S3Pool(StoredPool):
     def _client(self, *, once: bool = False) -> Any:
         """Return a boto3 client; with `once`, one that never repeats a request."""
         with self._client_lock:
-            self._check_open()
+            require_open(self)
             if once not in self._clients:
                 self._clients[once] = self._new_client(1 if once else TRIES)
             return self._clients[once]
@@ -538,7 +563,7 @@ class S3Pool(StoredPool):
                     return self._prefix + long_name
         return name
 
-    def _close(self) -> None:
+    def close(self) -> None:
         with self._client_lock:
             clients, self._clients = self._clients, {}
         for client in clients.values():

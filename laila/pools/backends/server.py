@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from laila.errors import BadConfig, StorageError
-from laila.pools.base import MAYBE_CHANGED, NAME
+from laila.pools.backend import MAYBE_CHANGED
+from laila.pools.base import NAME
 from laila.system.servers.server_address import LOGIN_ADVICE, ServerAddress, split
 
 DEFAULT_POOL = "laila"

@@ -14,15 +14,27 @@ import os
 import sqlite3
 import struct
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
 from laila.codec import Encoded
 from laila.errors import Corrupt
+from laila.pools.backend import (
+    PEEK,
+    Backend,
+    Peek,
+    Shared,
+    Usage,
+    check_key,
+    decode_keys,
+    encode_keys,
+    encode_records,
+    require_open,
+)
 from laila.pools.backends.record_format import chunks
 from laila.pools.backends.sqlite_database import Database
-from laila.pools.base import PoolCapabilities, StoredPool, check_key, pool_path
-from laila.pools.listing import PEEK, Peek
+from laila.pools.base import Pool, PoolCapabilities, pool_path
 from laila.system import buffers
 
 CHUNK = 1 << 20
@@ -39,7 +51,7 @@ _EXISTS = "SELECT 1 FROM records WHERE key = ?"
 _Result = TypeVar("_Result")
 
 
-class SqlitePool(StoredPool):
+class SqlitePool(Pool):
     """A durable pool in a single SQLite file.
 
     Each commit is fsynced before a put returns, and `put_many` and `delete_many` are one transaction each. Any number
@@ -68,25 +80,36 @@ class SqlitePool(StoredPool):
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=True, blocking=True, shared=True)
     kind: ClassVar[str] = "sqlite"
-    _recheck_interval = 0.1  # SQLite tells no other process about a commit
+    backend: SqliteBackend
 
     def __init__(self, path: str | os.PathLike[str] | None = None, *, nickname: str | None = None) -> None:
-        super().__init__(nickname)
         self.path = pool_path(path, nickname, ".sqlite")
-        self._where = str(self.path)
-        self._database = Database(self.path)
+        super().__init__(SqliteBackend(self.path), nickname)
 
-    def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
+
+class SqliteBackend(Backend, Shared):
+    recheck_interval = 0.1  # SQLite tells no other process about a commit
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.where = path, str(path)
+        self._database = Database(path)
+
+    def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
+        batch = encode_records(self, records)
         with self._database.transaction() as connection:
             for key, record in batch.items():
                 if replace or connection.execute(_EXISTS, (key,)).fetchone() is None:
                     self._replace(connection, key, record)
 
-    def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
+    def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
+        (encoded,) = encode_keys(self, [key])
         with self._database.transaction() as connection:
-            if not buffers.same(self._select(connection, key), before):
+            if not buffers.same(self._select(connection, encoded), before):
                 return False
-            self._replace(connection, key, after)
+            if after is None:
+                _delete(connection, [encoded])
+            else:
+                self._replace(connection, encoded, after)
             return True
 
     def _replace(self, connection: sqlite3.Connection, key: bytes, record: Encoded) -> None:
@@ -102,67 +125,63 @@ class SqlitePool(StoredPool):
         for number, chunk in enumerate(others, 1):
             connection.execute("INSERT INTO chunks VALUES (?, ?, ?)", (key, number, chunk))
 
-    def _remove_if(self, key: bytes, record: Encoded) -> bool:
+    def remove(self, keys: Sequence[str]) -> int:
+        encoded = encode_keys(self, keys)
         with self._database.transaction() as connection:
-            if not buffers.same(self._select(connection, key), record):
-                return False
-            return _delete(connection, [key]) == 1
+            return _delete(connection, encoded)
 
-    def _remove(self, keys: list[bytes]) -> int:
-        with self._database.transaction() as connection:
-            return _delete(connection, keys)
-
-    def empty(self) -> None:
-        self._check_open()
+    def clear(self) -> None:
+        require_open(self)
         with self._database.transaction() as connection:
             connection.execute("DELETE FROM chunks")
             connection.execute("DELETE FROM records")
 
-    def _all_keys(self) -> Iterator[str]:
-        return self._decoded(key for (key,) in self._rows("SELECT key FROM records"))
+    def keys(self) -> list[str]:
+        return decode_keys(self, (key for (key,) in self._rows("SELECT key FROM records")))
 
-    def count(self) -> int:
-        return self._totals()[0]
+    def probe(self) -> None:
+        self.measure(sizes=False)
 
-    def nbytes(self) -> int:
-        return self._totals()[1]
-
-    def _totals(self) -> tuple[int, int]:
+    def measure(self, *, sizes: bool) -> Usage:
         rows = self._rows("SELECT entries, bytes FROM totals")
         if not rows or not all(isinstance(total, int) for total in rows[0]):
             raise Corrupt(f"{self.path} is damaged: its totals are gone")
-        return rows[0][0], rows[0][1]
+        return Usage(*rows[0])
 
     def _rows(self, sql: str) -> list[Any]:
-        self._check_open()
+        require_open(self)
         return self._database.read(lambda connection: connection.execute(sql).fetchall())
 
     # -- reading -----------------------------------------------------------------------------------------
 
-    def _read(self, keys: list[bytes]) -> list[Encoded | None]:
+    def read(self, keys: Sequence[str]) -> list[Encoded | None]:
+        encoded = encode_keys(self, keys)
+
         def select(connection: sqlite3.Connection) -> list[Encoded | None]:
-            if len(keys) == 1:  # one statement reads one snapshot by itself
-                return [self._select(connection, keys[0])]
-            return _in_snapshot(connection, lambda: [self._select(connection, key) for key in keys])
+            if len(encoded) == 1:  # one statement reads one snapshot by itself
+                return [self._select(connection, encoded[0])]
+            return _in_snapshot(connection, lambda: [self._select(connection, key) for key in encoded])
 
         return self._database.read(select)
 
-    def _fingerprint(self, key: str) -> object:
-        self._check_open()
+    def fingerprint(self, key: str) -> object:
+        require_open(self)
         select = "SELECT checksum, lengths FROM records WHERE key = ?"
         return self._database.read(
             lambda connection: connection.execute(select, (check_key(key),)).fetchone()
         )
 
-    def _peek(self, keys: list[bytes]) -> list[Peek | None]:
+    def peek(self, keys: Sequence[str]) -> list[Peek | None]:
+        encoded = encode_keys(self, keys)
         rows = self._database.read(
-            lambda connection: [connection.execute(_PEEK, (PEEK, key)).fetchone() for key in keys]
+            lambda connection: [connection.execute(_PEEK, (PEEK, key)).fetchone() for key in encoded]
         )
         return [None if row is None else (row[0] or b"", row[1] or 0) for row in rows]
 
-    def _find(self, keys: list[bytes]) -> list[bool]:
+    def find(self, keys: Sequence[str]) -> list[bool]:
+        encoded = encode_keys(self, keys)
         return self._database.read(
-            lambda connection: [connection.execute(_EXISTS, (key,)).fetchone() is not None for key in keys]
+            lambda connection: [connection.execute(_EXISTS, (key,)).fetchone() is not None for key in encoded]
         )
 
     def _select(self, connection: sqlite3.Connection, key: bytes) -> Encoded | None:
@@ -207,7 +226,7 @@ class SqlitePool(StoredPool):
             f"restore the file from a replica"
         )
 
-    def _close(self) -> None:
+    def close(self) -> None:
         self._database.close()
 
 

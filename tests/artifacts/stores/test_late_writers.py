@@ -171,7 +171,7 @@ def conditional_removal(root: Path, opened: Open) -> Race:
     late, successor, read = _pools(root, opened)
     before = late.get("doc")
     return Race(
-        lambda: late._replace_if("doc", before, None),
+        lambda: late.backend.swap("doc", before, None),
         lambda: _update(successor, "next"),
         read,
         [["next"], ["first", "next"]],

@@ -269,7 +269,7 @@ def test_gc_removes_the_disks_of_a_killed_run(lab_home: Path, tmp_path: Path) ->
     program = (
         "import os, signal\n"
         "from dataclasses import replace\n"
-        "from laila.lab import drivers, run_registry\n"
+        "from laila.lab import drivers\nfrom laila.lab.drivers import run_registry\n"
         "from laila.lab.drivers.process_id import ProcessId\n"
         "from laila.selfcheck.topologies import replicated\n"
         "shape = replace(replicated(2), state_mib=16)\n"

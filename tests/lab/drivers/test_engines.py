@@ -345,15 +345,15 @@ def test_arguments_of_a_health_check_stay_whole(
 def test_an_address_is_cached_while_the_process_lives(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     fake = start()
     facts = add_container(fake)
-    processes = {os.getpid(): ("S", "1234")}
+    processes = {os.getpid(): "1234"}
     monkeypatch.setattr(node_cache, "REMOTE_AGE", 0)
-    monkeypatch.setattr(node_cache, "stat_of", processes.get)
+    monkeypatch.setattr(node_cache, "start_time", processes.get)
     monkeypatch.setattr(containers, "local_pid", lambda _: os.getpid())
     with new_driver() as driver:
         assert driver.reach("node1", 5432) == "10.89.0.2:5432"
         fake.asked.clear()
         assert (driver.reach("node1", 5432), fake.asked) == ("10.89.0.2:5432", [])
-        processes[os.getpid()] = ("S", "5678")  # another process has got the pid
+        processes[os.getpid()] = "5678"  # another process has got the pid
         facts["State"]["Status"] = "exited"
         with pytest.raises(LabError, match="cannot reach node1: it is exited"):
             driver.reach("node1", 5432)

@@ -62,11 +62,11 @@ def start_job(client: Any, tmp_path: Path, tmp_path_factory: pytest.TempPathFact
     jobs = []
     # Compiling takes a job longer than its work, so all tests and workers share the bytecode.
     base = tmp_path_factory.getbasetemp()
-    bytecode = (base.parent if base.name.startswith("worker") else base) / "job-bytecode"
+    bytecode = (base.parent if base.name.startswith("popen-") else base) / "job-bytecode"
     bytecode.mkdir(exist_ok=True)
     volumes = {
         **engine_access(),
-        str(ROOT / "laila"): {"bind": "/checkout/laila", "mode": "ro"},
+        **{str(ROOT / name): {"bind": f"/checkout/{name}", "mode": "ro"} for name in ("laila", "images")},
         sysconfig.get_path("purelib"): {"bind": "/packages", "mode": "ro"},
         str(bytecode): {"bind": "/bytecode", "mode": "rw"},
         str(tmp_path): {"bind": "/workspace", "mode": "rw"},

@@ -494,7 +494,7 @@ class TestOtherUsers:
         assert driver.run.run_id not in machine.run("ps", "-ef")
 
     def kill_agent(self, machine: Machine) -> None:
-        machine.run("pkill", "-KILL", "-f", "agent.py --book")
+        machine.run("pkill", "-KILL", "-f", "fault-agent --book")
 
     def test_a_user_without_sudo_runs_nodes_and_no_faults(self, hosts: Machines) -> None:
         machine = hosts.each[0]

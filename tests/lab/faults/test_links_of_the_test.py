@@ -296,7 +296,8 @@ def test_a_user_in_the_docker_group_needs_no_root(
     nobody, docker_group = 65534, Path(EngineEndpoint.current().socket).stat().st_gid
     args = [containers["db"].get_container_id(), str(paths["docker-proxy"][1])]
     with tempfile.TemporaryDirectory() as home:  # only root can enter pytest's directories
-        shutil.copytree(ROOT / "laila", Path(home, "laila"))
+        for name in ("laila", "images"):
+            shutil.copytree(ROOT / name, Path(home, name))
         os.chown(home, nobody, nobody)
         done = subprocess.run(
             [sys.executable, "-c", WITHOUT_ROOT, *args],

@@ -25,7 +25,9 @@ from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.drivers.docker import fault_agents
 from laila.lab.faults.link_faults import NEW, OPEN, REJECT
 from laila.lab.remote import supervisor
-from laila.lab.remote.fault_agent import HOLD, PROBE_PORTS, AgentError, QueueProcess
+from laila.lab.remote.fault_agent.packet_queue import HOLD, QueueProcess
+from laila.lab.remote.fault_agent.probes import PROBE_PORTS
+from laila.lab.remote.fault_agent.system import AgentError
 from tests.support.waiting import wait_until
 
 RUN = run_registry.new_run_id()
@@ -322,11 +324,12 @@ def test_traffic_flows_again_when_the_holder_of_packets_dies(crew: list[Agent]) 
 def test_a_warning_of_the_system_is_not_a_failure_of_the_holder(monkeypatch: pytest.MonkeyPatch) -> None:
     warns = "echo 'ERROR: ld.so: object gone.so cannot be preloaded: ignored.' >&2; echo ready; exec cat"
     monkeypatch.setattr(
-        "laila.lab.remote.fault_agent.child", lambda *args: ["timeout", "20", "sh", "-c", warns]
+        "laila.lab.remote.fault_agent.packet_queue.child", lambda *args: ["timeout", "20", "sh", "-c", warns]
     )
     QueueProcess(1, 0.1).end()
     monkeypatch.setattr(
-        "laila.lab.remote.fault_agent.child", lambda *args: ["sh", "-c", "echo one; echo 'no such queue'"]
+        "laila.lab.remote.fault_agent.packet_queue.child",
+        lambda *args: ["sh", "-c", "echo one; echo 'no such queue'"],
     )
     with pytest.raises(AgentError, match="here: no such queue$"):
         QueueProcess(1, 0.1)

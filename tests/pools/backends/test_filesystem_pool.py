@@ -128,8 +128,10 @@ def test_a_fill_that_comes_second_does_not_replace_and_leaves_no_file(
 ) -> None:
     with FilesystemPool(tmp_path) as pool:
         pool.put("k", record(b"written"))
-        monkeypatch.setattr(pool, "_is_stored", lambda key: False)  # as it was an instant before that write
-        pool._put_many([("k", record(b"filled"))], replace=False)
+        monkeypatch.setattr(
+            pool.backend, "_is_stored", lambda key: False
+        )  # as it was an instant before that write
+        pool.put_many([("k", record(b"filled"))], replace=False)
         assert content(pool.get("k")) == content(record(b"written"))
         assert len(list(tmp_path.glob(".tmp/*"))) == 1  # the one that is locked while this writer lives
 
@@ -233,10 +235,10 @@ def test_where_nothing_can_be_locked_a_swap_is_refused_and_writers_go_on(
 def test_threads_begin_once_on_an_exchanged_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A second time would remove the unfinished files of the first thread."""
     with FilesystemPool(tmp_path / "pool") as pool:
-        begin, times = pool._begin, []
-        monkeypatch.setattr(pool._disk, "exchanged", lambda: True)
-        monkeypatch.setattr(pool, "_begin", lambda: (times.append(1), time.sleep(0.2), begin()))
-        pool._identity = (0, 0)
+        begin, times = pool.backend._begin, []
+        monkeypatch.setattr(pool.backend._disk, "exchanged", lambda: True)
+        monkeypatch.setattr(pool.backend, "_begin", lambda: (times.append(1), time.sleep(0.2), begin()))
+        pool.backend._identity = (0, 0)
         with ThreadPoolExecutor(4) as threads:
             list(threads.map(lambda number: pool.put(str(number), record()), range(4)))
         assert len(times) == 1

@@ -79,7 +79,7 @@ def test_a_directory_that_becomes_a_link_while_the_pool_is_open_is_not_followed(
             lambda: pool.put("kept", record),
             lambda: pool.put("kept", record),
             lambda: pool.swap("kept", other.get("kept"), record),
-            lambda: pool._put_many([("kept", record)], replace=False),
+            lambda: pool.put_many([("kept", record)], replace=False),
             lambda: pool.delete("kept"),
         ):
             with pytest.raises(StorageError, match="symbolic link"):

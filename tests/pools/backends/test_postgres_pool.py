@@ -20,7 +20,7 @@ from tests.pools.pool_conformance import content, record
 from tests.pools.served_conformance import ServedPoolConformance
 from tests.support.effort import amount
 
-pytestmark = [pytest.mark.real, pytest.mark.group("postgres")]
+pytestmark = [pytest.mark.real, pytest.mark.xdist_group("postgres")]
 
 
 @pytest.fixture(scope="module")
@@ -61,10 +61,10 @@ class TestPostgresPool(ServedPoolConformance):
 
 
 def test_a_child_forked_while_another_thread_creates_the_tables_can_do_so_itself() -> None:
-    with PostgresPool("postgresql://127.0.0.1:9/db") as pool, pool._preparing:
+    with PostgresPool("postgresql://127.0.0.1:9/db") as pool, pool.backend._preparing:
         pid = os.fork()
         if not pid:
-            os._exit(not pool._preparing.acquire(timeout=1))
+            os._exit(not pool.backend._preparing.acquire(timeout=1))
         assert os.waitpid(pid, 0)[1] == 0
 
 

@@ -19,7 +19,7 @@ from tests.locks.servers import WAIT_TIMEOUT, DurablePostgresServer, PostgresSer
 from tests.pools.proxies import PgBouncer, Pgpool, Standby
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.group("postgres")]
+pytestmark = [pytest.mark.real, pytest.mark.xdist_group("postgres")]
 
 ADVISORY_LOCKS = "SELECT pid FROM pg_locks WHERE locktype = 'advisory'"
 
@@ -93,9 +93,9 @@ def test_each_commit_is_synchronous_behind_a_pooler(
         with PostgresPool(pooler.at(pool="pooled")) as pool:
             pool["k"] = 1
             assert pool["k"] == 1
-            assert pool._change("write", lambda session: session.execute("SHOW synchronous_commit")).rows == [
-                (used,)
-            ]
+            assert pool.backend._change(
+                "write", lambda session: session.execute("SHOW synchronous_commit")
+            ).rows == [(used,)]
     finally:
         pooler.close()
         query(server, "ALTER DATABASE postgres RESET synchronous_commit")
@@ -119,7 +119,7 @@ def test_a_server_without_fsync_is_refused_for_writes() -> None:
                 server.url
             ) as on_neon:  # no standby confirms a commit here, so nothing is written
                 on_neon.probe()
-                on_neon._change("write", lambda session: None)
+                on_neon.backend._change("write", lambda session: None)
 
 
 # -- locks behind PgBouncer -------------------------------------------------------------------------------
@@ -224,7 +224,7 @@ def test_a_proxy_that_sends_reads_to_a_standby_anyway_is_refused(
 ) -> None:
     monkeypatch.setattr(postgres_session, "_TO_PRIMARY", b"")
     with PostgresPool(pgpool.at(pool="balanced")) as pool, connect(pgpool.url) as service:
-        pool._prepared = True
+        pool.backend._prepared = True
         for key in ("k", "absent"):
             with pytest.raises(StorageError, match="a standby answered"):
                 pool.get(key)

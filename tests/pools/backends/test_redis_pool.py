@@ -38,9 +38,9 @@ class TestRedisPool(ServedPoolConformance):
 
     def damage(self, pool: Any) -> None:
         with redis.Redis(port=self.server.port) as raw:
-            value = bytearray(raw.hget(pool._hash, b"k"))
+            value = bytearray(raw.hget(pool.backend._hash, b"k"))
             value[-5] ^= 1
-            raw.hset(pool._hash, b"k", bytes(value))
+            raw.hset(pool.backend._hash, b"k", bytes(value))
 
 
 def test_it_promises_no_more_than_the_server() -> None:

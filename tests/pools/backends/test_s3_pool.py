@@ -18,7 +18,7 @@ from tests.pools.served_conformance import ServedPoolConformance
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.group("s3")]
+pytestmark = [pytest.mark.real, pytest.mark.xdist_group("s3")]
 
 
 @pytest.fixture(scope="module")
@@ -71,26 +71,26 @@ class TestS3Pool(ServedPoolConformance):
         def drop_condition(params: dict[str, Any], **_: Any) -> None:
             params.pop("IfMatch", None)
 
-        pool._client().meta.events.register("before-parameter-build.s3.DeleteObject", drop_condition)
+        pool.backend._client().meta.events.register("before-parameter-build.s3.DeleteObject", drop_condition)
         pool["k"] = constant(bytes(100_000), ttl=0.05)
         wait_until(lambda: pool.nbytes() < 1000)
         assert ("k" in pool.keys(include_index=True), "k" in pool, pool.remove_expired()) == (True, False, 0)
         assert pool.put_if("k", record(), None)
 
     def damage(self, pool: Any) -> None:
-        name = pool._name(b"k")
-        found = pool._client().get_object(Bucket=BUCKET, Key=name)
+        name = pool.backend._name(b"k")
+        found = pool.backend._client().get_object(Bucket=BUCKET, Key=name)
         with found["Body"] as body:
             data = bytearray(body.read())
         data[-5] ^= 1
-        pool._client().put_object(Bucket=BUCKET, Key=name, Body=bytes(data))
+        pool.backend._client().put_object(Bucket=BUCKET, Key=name, Body=bytes(data))
 
 
 def test_a_child_forked_while_another_thread_tests_the_server_can_do_so_itself() -> None:
-    with S3Pool("s3://key:secret@bucket?endpoint=http://127.0.0.1:9") as pool, pool._probing:
+    with S3Pool("s3://key:secret@bucket?endpoint=http://127.0.0.1:9") as pool, pool.backend._probing:
         pid = os.fork()
         if not pid:
-            os._exit(not pool._probing.acquire(timeout=1))
+            os._exit(not pool.backend._probing.acquire(timeout=1))
         assert os.waitpid(pid, 0)[1] == 0
 
 
@@ -107,7 +107,7 @@ def test_large_entries_go_in_parts_on_the_same_condition(
         with pytest.raises(errors.StorageError, match="ignores If-Match .* in parts"):  # moto does, for parts
             pool.swap("k", one, two)
         assert content(pool.get("k")) == content(one)
-        assert pool._client().list_multipart_uploads(Bucket=BUCKET).get("Uploads", []) == []
+        assert pool.backend._client().list_multipart_uploads(Bucket=BUCKET).get("Uploads", []) == []
         pool.empty()
 
 
@@ -124,7 +124,7 @@ def test_object_names_fit_minio_seaweedfs_and_garage(server: S3Server) -> None:
     """Also with the longest prefix and pool name."""
     with S3Pool(server.at(pool="p" * 63).replace("some/prefix", "x" * 128)) as pool:
         pool.put_many([(key, record()) for key in ("k" * 251, "k" * 252, "k" * 800, "K" * 100)])
-        names = [listed["Key"] for listed in pool._list()]
+        names = [listed["Key"] for listed in pool.backend._list()]
         assert len(names) == 4
         assert max(len(part) for name in names for part in name.split("/")) == 255
         assert max(map(len, names)) <= 479
@@ -133,8 +133,8 @@ def test_object_names_fit_minio_seaweedfs_and_garage(server: S3Server) -> None:
 @pytest.mark.parametrize("key", ["k" * 252, "k" * 800, "K" * 100], ids=["252", "800", "escaped"])
 def test_an_entry_stored_under_a_long_name_stays_one_usable_entry(server: S3Server, key: str) -> None:
     with S3Pool(server.at(pool="stored")) as pool:
-        name = pool._prefix + file_name(key.encode(), 800)
-        pool._upload(name, list(pack(key.encode(), record(b"one"))), {}, once=False, large=False)
+        name = pool.backend._prefix + file_name(key.encode(), 800)
+        pool.backend._upload(name, list(pack(key.encode(), record(b"one"))), {}, once=False, large=False)
         assert content(pool.get(key)) == content(record(b"one"))
         assert not pool.exists(key + "k")
         assert not pool.swap(key, None, record(b"two"))
@@ -157,7 +157,7 @@ def test_a_pool_below_the_prefix_of_another_is_separate(server: S3Server) -> Non
 
 def test_an_empty_object_is_damaged_and_can_be_deleted(server: S3Server) -> None:
     with S3Pool(server.at(pool="truncated")) as pool:
-        pool._client().put_object(Bucket=BUCKET, Key=pool._name(b"k"), Body=b"")
+        pool.backend._client().put_object(Bucket=BUCKET, Key=pool.backend._name(b"k"), Body=b"")
         with pytest.raises(errors.Corrupt):
             pool.get("k")
         assert pool.delete("k")
@@ -170,8 +170,8 @@ def test_objects_that_the_server_did_not_delete_are_reported(
     """S3 lists them in an answer with status 200."""
     with S3Pool(server.at(pool="kept")) as pool:
         pool.put("k", record())
-        refusal = {"Errors": [{"Key": pool._name(b"k"), "Code": "AccessDenied"}]}
-        monkeypatch.setattr(pool._client(), "delete_objects", lambda **request: refusal)
+        refusal = {"Errors": [{"Key": pool.backend._name(b"k"), "Code": "AccessDenied"}]}
+        monkeypatch.setattr(pool.backend._client(), "delete_objects", lambda **request: refusal)
         with pytest.raises(errors.StorageError, match="not deleted") as caught:
             pool.empty()
         assert caught.value.reason == "EACCES"
@@ -185,12 +185,12 @@ def test_durability_is_left_to_the_server(server: S3Server) -> None:
 
 def test_other_objects_in_the_bucket_are_left_alone(server: S3Server) -> None:
     with S3Pool(server.at(pool="shared")) as pool:
-        place = {"Bucket": BUCKET, "Key": pool._prefix + "notes.txt"}
-        pool._client().put_object(**place, Body=b"theirs")
+        place = {"Bucket": BUCKET, "Key": pool.backend._prefix + "notes.txt"}
+        pool.backend._client().put_object(**place, Body=b"theirs")
         pool.put("k", record())
         assert (list(pool), pool.count()) == (["k"], 1)
         pool.empty()
-        with pool._client().get_object(**place)["Body"] as body:
+        with pool.backend._client().get_object(**place)["Body"] as body:
             assert body.read() == b"theirs"
 
 
@@ -211,7 +211,7 @@ def test_a_server_may_want_an_etag_without_its_quotation_marks(
 ) -> None:
     """As Ceph 16 does: with them it refuses the right one."""
     with S3Pool(server.at(pool="forms")) as pool:
-        put = pool._client().put_object
+        put = pool.backend._client().put_object
 
         def strict(**arguments: Any) -> Any:
             tag = arguments.get("IfMatch", form.format("x"))
@@ -219,12 +219,12 @@ def test_a_server_may_want_an_etag_without_its_quotation_marks(
                 arguments["IfMatch"] = '"wrong"'
             return put(**arguments)
 
-        monkeypatch.setattr(pool._client(), "put_object", strict)
-        monkeypatch.setattr(pool._client(once=True), "put_object", strict)
+        monkeypatch.setattr(pool.backend._client(), "put_object", strict)
+        monkeypatch.setattr(pool.backend._client(once=True), "put_object", strict)
         assert pool.swap("k", None, record(b"one"))
         assert pool.swap("k", record(b"one"), record(b"two"))
         assert not pool.swap("k", record(b"one"), record(b"three"))
-        assert pool._supported[False].form == form
+        assert pool.backend._supported[False].form == form
         pool.empty()
 
 

@@ -15,6 +15,7 @@ import pytest
 from laila import errors
 from laila.pools import S3Pool
 from laila.pools.backends import s3 as s3_module
+from laila.pools.backends.s3 import S3Backend
 from tests.pools.pool_conformance import record
 
 
@@ -111,12 +112,12 @@ def test_a_prefix_of_other_objects_is_not_an_entry() -> None:
 
 def test_a_server_without_conditions_is_refused_for_parts_too(monkeypatch: pytest.MonkeyPatch) -> None:
     """Swift answers 501 to a put on a condition. It knows one for uploads in parts, but five at one moment succeed."""
-    tried = S3Pool._probe_conditions
+    tried = S3Backend._probe_conditions
 
     def of_swift(pool: S3Pool, large: bool) -> Any:
         return s3_module._Conditions(creates=True) if large else tried(pool, large)
 
-    monkeypatch.setattr(S3Pool, "_probe_conditions", of_swift)
+    monkeypatch.setattr(S3Backend, "_probe_conditions", of_swift)
     monkeypatch.setattr(s3_module, "PART", 1000)
     with small_server(conditions="unknown") as url, closing(S3Pool(url)) as pool:
         for size in (1, 5000):
@@ -131,4 +132,4 @@ def test_a_server_that_ignores_conditions_is_refused_by_the_first_swap() -> None
             pool.swap("k", None, record())
         assert caught.value.reason == "ENOTSUP"
         with pytest.raises(errors.StorageError, match="ignores If-Match"):
-            pool._put_many([("k", record())], replace=False)  # what fills a cache would replace what is newer
+            pool.put_many([("k", record())], replace=False)  # what fills a cache would replace what is newer

@@ -31,7 +31,7 @@ def test_every_commit_waits_for_the_disk(tmp_path: Path) -> None:
                 connection.execute(f"PRAGMA {name}").fetchone()[0] for name in ("journal_mode", "synchronous")
             ]
 
-        assert pool._database.read(settings) == ["wal", 3]
+        assert pool.backend._database.read(settings) == ["wal", 3]
 
 
 def test_another_programs_database_is_refused_and_left_alone(tmp_path: Path) -> None:
@@ -82,13 +82,13 @@ def test_threads_leave_no_connections_behind(tmp_path: Path) -> None:
             thread = threading.Thread(target=pool.put, args=("k", record()))
             thread.start()
             thread.join()
-        assert len(pool._database._idle) == 1
+        assert len(pool.backend._database._idle) == 1
 
 
 def test_a_write_does_not_begin_a_new_file_where_a_read_only_disk_was(tmp_path: Path) -> None:
     SqlitePool(tmp_path / "disk" / "pool").close()
     with SqlitePool(tmp_path / "disk" / "pool") as pool:
-        pool._database.mode = database_module.Mode.READ_ONLY
+        pool.backend._database.mode = database_module.Mode.READ_ONLY
         (tmp_path / "disk").rename(tmp_path / "away")
         (tmp_path / "disk").mkdir()
         with pytest.raises(errors.StorageError, match="No such file"):

@@ -14,7 +14,6 @@ import os
 import platform
 import socket
 import subprocess
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -24,18 +23,17 @@ from laila.lab.drivers.docker.containers import ContainerProgram, local_pid
 from laila.lab.drivers.docker.engine import error_summary, tar_of
 from laila.lab.drivers.docker.fault_image import FAULTS
 from laila.lab.drivers.docker.run_engine import RunEngine
-from laila.lab.drivers.scripts import relay_archive, script
+from laila.lab.drivers.remote_program import remote_program
 from laila.lab.remote import supervisor
-from laila.lab.remote.fault_agent import RELAY_ARCHIVE
+from laila.lab.remote.fault_agent.system import SYSTEM_PATHS
+from laila.lab.remote.program import ARCHIVE, FAULT_AGENT, OPTIONS, command
 from laila.system.line_channel import LineChannel, LocalProgram
 
-AGENT = (sys.executable, "-Pm", "laila.lab.remote.fault_agent")
+AGENT = tuple(command(FAULT_AGENT))
 """The command of an agent on this host."""
-_SCRIPT = "fault_agent.py"
 IMAGE = FAULTS.name
 MODE_VARIABLE = "LAILA_LAB_AGENTS"
 AGENT_LABEL = "laila.lab.agent"
-_SYSTEM_PATHS = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 def start_on_host(pid: int, run_id: str, *, lease: float = 0.0) -> LineChannel:
@@ -52,7 +50,7 @@ def start_for_test(run_id: str) -> LineChannel:
 
 
 def _start_here(run_id: str, *args: str) -> LineChannel:
-    path = f"{os.environ.get('PATH', '')}:{_SYSTEM_PATHS}"
+    path = f"{os.environ.get('PATH', '')}:{SYSTEM_PATHS}"
     marks = {supervisor.RUN: run_id, supervisor.HELPER: "agent"}
     imports = {name: value for name, value in os.environ.items() if name in ("HOME", "PYTHONPATH")}
     return LineChannel(LocalProgram([*AGENT, *args], {"PATH": path, **imports, **marks}))
@@ -94,7 +92,7 @@ class AgentLauncher:
     # -- what can be done
 
     def missing_feature(self, feature: str) -> str:
-        """Say why agents lack a packet feature (a key of `fault_agent.FEATURES`); empty if they have it."""
+        """Say why agents lack a packet feature (a key of `fault_agent.main.FEATURES`); empty if they have it."""
         reason = self.no_host_agents_reason()
         if not reason:
             why = missing_host_features().get(feature, "")
@@ -142,7 +140,9 @@ class AgentLauncher:
         if self._mode == "host":
             raise LabError(f"no fault agent for {node}: {reason}")
         side = self._side_container(node, container)
-        return LineChannel(ContainerProgram(self._client.api, side.id, ["python3", "-I", f"/{_SCRIPT}"]))
+        return LineChannel(
+            ContainerProgram(self._client.api, side.id, ["python3", OPTIONS, f"/{ARCHIVE}", FAULT_AGENT])
+        )
 
     def _side_container(self, node: str, container: Any) -> Any:
         """Return the running side container of a node. It is replaced after a restart gives the node a new network."""
@@ -165,7 +165,6 @@ class AgentLauncher:
             mem_limit="256m",
             pids_limit=256,
         )
-        for name, content in ((_SCRIPT, script("fault_agent").encode()), (RELAY_ARCHIVE, relay_archive())):
-            side.put_archive("/", tar_of(name, content, 0o444, 0))
+        side.put_archive("/", tar_of(ARCHIVE, remote_program(relay=True), 0o444, 0))
         side.start()
         return side

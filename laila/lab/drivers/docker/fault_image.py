@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from laila.lab.remote import supervisor
-from laila.lab.remote.fault_agent import find_program
+from laila.lab.remote.fault_agent.system import find_program
 from laila.lab.topology.image_recipe import IMAGES, TAG, ImageRecipe
 
 _FOLDER = IMAGES / "faults"

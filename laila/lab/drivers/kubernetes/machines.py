@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 from laila.errors import LabError
@@ -21,23 +21,18 @@ from laila.lab.drivers.kubernetes.helpers import DIRECTORY, PERMISSIONS, HelperP
 from laila.lab.drivers.kubernetes.manifests import ClusterTools, Object
 from laila.lab.drivers.kubernetes.namespace import ENFORCE, RUN_LABEL, run_labels
 from laila.lab.drivers.kubernetes.pods import NodePods
-from laila.lab.drivers.scripts import relay_archive, script
-from laila.lab.remote.fault_agent import PROBE_PORTS, RELAY_ARCHIVE
+from laila.lab.drivers.remote_program import remote_program
+from laila.lab.remote import program
+from laila.lab.remote.fault_agent.probes import PROBE_PORTS
 from laila.lab.topology.image_recipe import TAG
 from laila.system.concurrency import in_parallel, wait_until
 
-PROCESS_AGENT = ("python3", "-IS", f"{DIRECTORY}/process_agent.py")
+PROCESS_AGENT = ("python3", program.OPTIONS, f"{DIRECTORY}/{program.ARCHIVE}", program.PROCESS_AGENT)
 POLICY_PERMISSIONS = tuple((verb, "networking.k8s.io", "networkpolicies") for verb in ("list", "create"))
 _IMAGE = f"laila-faults:{TAG}"
 _CAPABILITIES = ["KILL", "SYS_PTRACE", "SYS_ADMIN", "NET_ADMIN", "NET_RAW"]
 """SYS_ADMIN enters a network namespace. Older versions of iptables need NET_RAW."""
 _POD_SECURITY = "violates PodSecurity"
-
-
-@cache
-def _scripts() -> dict[str, bytes]:
-    scripts = {f"{name}.py": script(name).encode() for name in ("process_agent", "fault_agent")}
-    return scripts | {RELAY_ARCHIVE: relay_archive()}
 
 
 class MachineHelpers:
@@ -105,7 +100,11 @@ class MachineHelpers:
     def on(self, machine: str) -> str:
         """Return the helper on a machine."""
         try:
-            return self.helpers.ensure(f"faults on {machine}", partial(self._create, machine), _scripts())
+            return self.helpers.ensure(
+                f"faults on {machine}",
+                partial(self._create, machine),
+                {program.ARCHIVE: remote_program(relay=True)},
+            )
         except LabError as error:
             if "ImagePull" not in str(error):
                 raise

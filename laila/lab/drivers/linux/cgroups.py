@@ -13,14 +13,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from laila.errors import LabError, LailaError
-from laila.lab.remote.supervisor import PROC, stat_fields
+from laila.lab.remote.proc import PROC, process_info
 from laila.system.concurrency import wait_until
 
 MEMORY, PIDS, IO = "memory", "pids", "io"
 _ROOT = Path("/sys/fs/cgroup")
 _OWN_CGROUP = Path("/proc/self/cgroup")
-_PARENT, _THREADS, _RESIDENT_PAGES = 1, 17, 21
-"""Positions in `stat_fields`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,9 +168,10 @@ class Group:
 
     def usage(self, pids: Sequence[int]) -> Usage:
         """The usage and limits of a node that consists of these processes."""
+        processes = list(filter(None, map(process_info, pids)))
         return Usage(
-            memory=sum(_stat_number(pid, _RESIDENT_PAGES) for pid in pids) * os.sysconf("SC_PAGE_SIZE"),
-            pids=self._number(PIDS, "current") or sum(_stat_number(pid, _THREADS) for pid in pids),
+            memory=sum(process.resident_pages for process in processes) * os.sysconf("SC_PAGE_SIZE"),
+            pids=self._number(PIDS, "current") or sum(process.threads for process in processes),
             memory_limit=self._number(MEMORY, "limit"),
             pids_limit=self._number(PIDS, "limit"),
         )
@@ -228,7 +227,8 @@ def throttle(pid: int, device: str, rate: int) -> None:
 
 def process_tree(pid: int) -> list[int]:
     """Return a process and all its descendants."""
-    parents = {int(path.name): _stat_number(int(path.name), _PARENT) for path in PROC.glob("[0-9]*")}
+    processes = (process_info(int(path.name)) for path in PROC.glob("[0-9]*"))
+    parents = {process.pid: process.parent for process in processes if process}
     tree = [pid]
     for ancestor in tree:  # the list grows during this loop
         tree += [child for child, parent in parents.items() if parent == ancestor and child not in tree]
@@ -257,10 +257,3 @@ def _empty_and_remove(directory: Path, target: Path) -> None:
 
     wait_until(empty, 5.0, what=f"{directory} to be empty")
     directory.rmdir()
-
-
-def _stat_number(pid: int, position: int) -> int:
-    try:
-        return int(stat_fields(pid)[position])
-    except OSError:
-        return 0  # it has exited

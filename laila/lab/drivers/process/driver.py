@@ -49,9 +49,10 @@ from laila.lab.drivers.process.capabilities import (
 from laila.lab.drivers.process.proxy import CONTROL
 from laila.lab.drivers.process.proxy_control import ProxyControlClient, start_proxy
 from laila.lab.drivers.process_id import ProcessId
+from laila.lab.drivers.remote_program import remote_program
 from laila.lab.drivers.run_registry import Run
-from laila.lab.drivers.supervised import programs
 from laila.lab.remote import supervisor
+from laila.lab.remote.proc import PROC
 from laila.lab.topology import Topology, VolumeSpec
 from laila.system.line_channel import LocalProgram, Program
 
@@ -64,7 +65,7 @@ _INHERITED = ("PATH", "HOME", "LANG", "LC_ALL", "TMPDIR", "PYTHONPATH")
 
 def check(topology: Topology) -> None:
     """Raise LabError unless this machine runs Linux."""
-    if not supervisor.PROC.exists():
+    if not PROC.exists():
         raise LabError(
             "the process driver needs Linux, because it finds its nodes in /proc; use --driver docker or ssh"
         )
@@ -99,7 +100,7 @@ class ProcessDriver(HostedDriver):
 
     def prepare(self) -> None:
         names, root = list(self.topology.all_names), self._supervisor.root
-        self._supervisor.make(programs(), self._node_files())
+        self._supervisor.make(remote_program(), self._node_files())
         most_ports = max(1, *(len(node.ports) for node in self.topology.all_nodes))
         self._proxy, hello = start_proxy(root / "links", names, self._base_environment(), most_ports)
         self._link_ports.update(hello["link_ports"])

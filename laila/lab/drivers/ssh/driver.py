@@ -30,7 +30,7 @@ from laila.lab.drivers.run_registry import Run
 from laila.lab.drivers.ssh import connection
 from laila.lab.drivers.ssh.capabilities import SshAgents, SshMounts, SshPackets
 from laila.lab.drivers.ssh.host import SshHost, SshHosts, SshVolumes
-from laila.lab.drivers.supervised import programs
+from laila.lab.remote.program import ARCHIVE, SUPERVISOR
 from laila.lab.topology import Topology, VolumeSpec
 from laila.system.host_port import format_address
 from laila.system.line_channel import Program, started
@@ -101,7 +101,6 @@ class SshDriver(HostedDriver):
         names = self._hosts.names(host)
         return host.request(
             "make",
-            programs=programs(),
             nodes={name: files[name] for name in names},
             ports={name: list(self.topology.node(name).ports.values()) for name in names},
             volumes=self._volumes.to_create(host),
@@ -177,8 +176,8 @@ class SshDriver(HostedDriver):
         return self._hosts.of(name).request(op, node=name, **fields)
 
     def _spawn(self, name: str, marks: Mapping[str, str], argv: Sequence[str], stdin: bool) -> Program:
-        program = f"{self._root(name)}/supervisor.py"
-        return started(self._hosts.of(name).python(marks, program, "beside", name, *argv))
+        program = f"{self._root(name)}/{ARCHIVE}"
+        return started(self._hosts.of(name).python(marks, program, SUPERVISOR, "beside", name, *argv))
 
     def _root(self, name: str) -> str:
         self.topology.node(name)

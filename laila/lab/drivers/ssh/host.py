@@ -20,8 +20,10 @@ from types import SimpleNamespace
 from typing import Any, ClassVar, TypeVar
 
 from laila.errors import BadConfig, LabError
+from laila.lab.drivers.remote_program import remote_program
 from laila.lab.drivers.ssh import connection
-from laila.lab.drivers.supervised import AGENT_LEASE, SupervisorClient, programs, with_marks
+from laila.lab.drivers.supervised import AGENT_LEASE, SupervisorClient, with_marks
+from laila.lab.remote.program import ARCHIVE, FAULT_AGENT, OPTIONS, SUPERVISOR
 from laila.lab.remote.supervisor import HELPER, RUN, TOKEN, last_line
 from laila.lab.topology import HostSpec, Topology, VolumeSpec
 from laila.system.line_channel import STDERR, STDOUT, Program
@@ -37,12 +39,11 @@ _MAX_PARALLEL = 16
 _RETRY_AFTER = 3.0
 """Seconds for which an unreachable host is not tried again, because many callers may ask at once."""
 _BOOT = (
-    "import io,sys;source=io.BufferedReader(io.FileIO(0,closefd=False),1).read(int(sys.argv.pop(1)));"
-    "exec(compile(source,'supervisor','exec'))"
+    "import io,runpy,sys,tempfile;file=tempfile.TemporaryFile();"
+    "file.write(io.BufferedReader(io.FileIO(0,closefd=False),1).read(int(sys.argv.pop(1))));file.flush();"
+    "runpy.run_path('/dev/fd/%d'%file.fileno(),run_name='__main__')"
 )
-"""Runs the source that comes first on stdin. A larger buffer would swallow the requests that follow it."""
-_PYTHON = "-BIS"
-"""Python's options: no bytecode files, nothing of the environment, no site packages, only the standard library."""
+"""Runs the zip file that comes first on stdin. A larger buffer would swallow the requests that follow it."""
 _BLOCK = 65536
 _POLL_INTERVAL = 5.0
 """Seconds after which a reader checks whether it is still needed."""
@@ -117,11 +118,11 @@ class SshHost:
         self._privileges: dict[str, Any] | None = None
 
     def _start_supervisor(self) -> Program:
-        text = programs()["supervisor.py"].encode()
+        archive = remote_program()
         marks = {RUN: self._run, HELPER: "1"}
-        program = self.python(marks, "-c", _BOOT, str(len(text)), "serve", self.spec.home)
+        program = self.python(marks, "-c", _BOOT, str(len(archive)), SUPERVISOR, "serve", self.spec.home)
         with contextlib.suppress(OSError):  # it has already exited; its stderr says why
-            program.send(text)
+            program.send(archive)
         return program
 
     def hello(self) -> dict[str, Any]:
@@ -140,7 +141,7 @@ class SshHost:
     def privileges(self) -> dict[str, Any]:
         """Return the privileges and features that fault agents have on this host. Cached."""
         if self._privileges is None:
-            self._privileges = self.request("powers", agent=programs()["agent.py"], timeout=90)
+            self._privileges = self.request("powers", timeout=90)
         return self._privileges
 
     # -- other programs
@@ -154,7 +155,7 @@ class SshHost:
         marks = {RUN: self._run, HELPER: "agent", TOKEN: secrets.token_hex(8)}
         spare = ["--spare", f"{ours[0]},{ours[3]}"] if len(ours) == 4 else []
         python = self.hello()["python"]  # sudo has another PATH and another home directory
-        arguments = [python, _PYTHON, f"{root}/agent.py", "--book", f"{root}/faults", *spare]
+        arguments = [python, OPTIONS, f"{root}/{ARCHIVE}", FAULT_AGENT, "--book", f"{root}/faults", *spare]
         # The agent enters the shell above it: that is in the host's namespaces, and lives as long as the agent.
         script = f"{shlex.join([*arguments, '--lease', f'{AGENT_LEASE:g}'])} {'--pid $$' if mounts else ''}; exit $?"
         # sudo clears the environment, so `env` comes after it.
@@ -166,7 +167,7 @@ class SshHost:
         command = [
             shlex.join(with_marks(marks, [])),
             _quoted_path(self.spec.python),
-            _PYTHON,
+            OPTIONS,
             shlex.join(arguments),
         ]
         return self._start(f"{' '.join(command)}; exit $?", marks.get(TOKEN, ""))

@@ -92,7 +92,7 @@ def test_a_lost_majority_stops_the_store_until_it_is_recovered(cluster: Cluster)
     survivor.start()
     admin = cluster.admin()
     wait_until(lambda: all(row["state"] != "unreachable" for row in admin.status()["replicas"]))
-    impatient._client.timeout = 0.3
+    impatient.backend.client.timeout = 0.3
     with pytest.raises(QuorumLost):
         impatient.get("k")
     assert admin.recover()["survivor"] == url(survivor)

@@ -207,7 +207,7 @@ def test_idle_waits_send_no_requests(cluster: Cluster, monkeypatch: pytest.Monke
             return len([name for name in sent if name not in ("view", "changes")]) + (len(sent) > 6)
 
         try:
-            wait_until(lambda: len(api.memory.alpha_pool._subscriptions.by_key) >= len(names))
+            wait_until(lambda: len(api.memory.alpha_pool.changes.by_key) >= len(names))
             wait_until(lambda: not reads_during_other_writes(), "the first reads to end", timeout=10)
         finally:
             other.memorize([constant(name, nickname=name) for name in names]).wait()
@@ -360,10 +360,10 @@ def test_the_lock_of_a_dead_writer_is_taken_over_even_if_it_does_not_expire(
     monkeypatch.setattr(timeouts, "LEASE", 0.05)
     batch = Batch()
     batch.put(b"lock", Value([b"a dead writer"]), ttl=3600.0)
-    pool._client.commit(batch)
+    pool.backend.client.commit(batch)
     with ThreadPoolExecutor(1) as thread:
         try:
-            thread.submit(await_free, pool._client, b"lock").result(60)
+            thread.submit(await_free, pool.backend.client, b"lock").result(60)
         finally:
             batch.delete(b"lock")
-            pool._client.commit(batch)
+            pool.backend.client.commit(batch)

@@ -137,7 +137,7 @@ os.waitpid(pid, 0)
 pool = SqlitePool(f"{here}/pool.db")
 pool["old"] = 1
 reading, go = threading.Event(), threading.Event()
-thread = threading.Thread(target=pool._database.read, args=(lambda _: (reading.set(), go.wait()),))
+thread = threading.Thread(target=pool.backend._database.read, args=(lambda _: (reading.set(), go.wait()),))
 thread.start()
 reading.wait()
 subprocess.run(["umount", "-l", here], check=True)

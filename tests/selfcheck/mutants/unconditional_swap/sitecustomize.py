@@ -11,4 +11,4 @@ def is_not_atomic(module):
         self.put(key, record)
         return module.record_digest(record)
 
-    module.StoredPool.put_if = put_if
+    module.Pool.put_if = put_if

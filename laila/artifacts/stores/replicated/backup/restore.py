@@ -101,7 +101,9 @@ class _Restore:
 
     def compare_entries(self, pool: Pool) -> None:
         for batch in self._entry_batches() if pool.count() else ():
-            for (key, record), stored in zip(batch, pool._get_many([key for key, _ in batch]), strict=True):
+            for (key, record), stored in zip(
+                batch, pool.backend.read([key for key, _ in batch]), strict=True
+            ):
                 if stored is not None:
                     self._entries[key] = same(stored, record)
 
@@ -146,12 +148,10 @@ class _Restore:
                     key for key, _ in items if self._entries.get(split_reference(key)[0] + INDEX) is False
                 ]
                 pool.index.include(keys)
-                items = list(pool._expiry.before_write(items))
-                pool._put_many([item for item in items if item[0] not in self._entries], replace=False)
+                pool.put_many([item for item in items if item[0] not in self._entries], replace=False)
                 pool.put_many(
                     [item for item in items if item[0] in self._entries and not item[0].endswith(INDEX)]
                 )
-                pool._expiry.after_write(items)
 
     def _entry_batches(self, *, pins: bool | None = None) -> Iterator[list[tuple[str, Encoded]]]:
         def wanted(key: str) -> bool:

@@ -1,0 +1,232 @@
+"""What a pool needs of the place where its records are: `Backend`, and the optional interfaces beside it.
+
+A backend maps keys to encoded records, and knows nothing of expiry, histories, manifests or read-through. `Pool` adds
+those once, so all pools behave alike, and one conformance suite (tests/pools/pool_conformance.py) tests them all.
+
+Records are immutable: a backend may keep and return their buffers without copying them.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple, TypeVar
+
+from laila.codec import Encoded
+from laila.errors import BadValue, Corrupt, LimitExceeded, PoolClosed
+from laila.pools.subscriptions import Feed
+from laila.system.clock import SYSTEM
+
+T = TypeVar("T")
+
+MAX_KEY_BYTES = 65_536
+"""Longest key, in bytes of UTF-8."""
+MAYBE_CHANGED = "the change may have been made: check before trying again"
+"""Ends the message of a StorageError if the outcome of the write is unknown."""
+PEEK = 1024
+"""How many bytes of a record a backend reads for a listing. If the header is longer, the whole record is read."""
+
+Peek = tuple[bytes, int]
+"""The beginning of a record's head, which may be empty, and the size of the record."""
+
+
+class Usage(NamedTuple):
+    """The number of records, and their size in bytes with the backend's overhead for them."""
+
+    records: int
+    nbytes: int = 0
+
+
+class EntrySummary(NamedTuple):
+    """What a listing shows of a record. Times are Unix times."""
+
+    nickname: str | None = None
+    size: int | None = None
+    created: float | None = None
+    expires: float | None = None
+
+
+class KeyChange(NamedTuple):
+    """A write or a removal of a key. With neither, `version` is the point up to which there has been no change."""
+
+    key: str
+    version: str
+    record: Encoded | None = None
+    removed: bool = False
+
+
+def check_key(key: str) -> bytes:
+    """Return the key as UTF-8. Raises BadValue if it is not a string, and LimitExceeded if it is too long."""
+    if not isinstance(key, str):
+        raise BadValue(f"a key must be a str, not {type(key).__name__}")
+    try:
+        encoded = key.encode()
+    except UnicodeEncodeError as error:
+        raise BadValue(f"the key {key[:80]!a} is not valid Unicode: {error.reason}") from None
+    if len(encoded) > MAX_KEY_BYTES:
+        raise LimitExceeded(
+            f"a key of {len(encoded)} bytes is longer than max_key_bytes={MAX_KEY_BYTES}",
+            limit="max_key_bytes", allowed=MAX_KEY_BYTES, got=len(encoded),
+        )  # fmt: skip
+    return encoded
+
+
+class Backend(ABC):
+    """Records by key. Thread-safe.
+
+    Every method but `close` may raise PoolClosed, StorageError, Corrupt, and the errors of `check_key`.
+    """
+
+    where = ""
+    """The place of the records, such as a path; empty when they are in memory."""
+    owner = "a pool"
+    """How messages refer to its pool, which sets this."""
+    closed = False
+    """Its pool sets this before it calls `close`."""
+    clock = SYSTEM
+    """The time by which records expire: that of the server, if there is one."""
+    recheck_interval = 1.0
+    """Seconds after which a caller that waits for a key reads it again, for writes that were not reported."""
+    peeks_cheaply = False
+    """Whether `peek` costs no more than `find`."""
+    durability = "no"
+    """What a notebook shows as "durable" if the pool does not promise that."""
+    swap_refusal = ""
+    """Why `swap` is not atomic for other processes, if it is not."""
+
+    @abstractmethod
+    def read(self, keys: Sequence[str]) -> list[Encoded | None]:
+        """Return the records in the order of the keys."""
+
+    @abstractmethod
+    def find(self, keys: Sequence[str]) -> list[bool]:
+        """Return for each key whether it has a record."""
+
+    def peek(self, keys: Sequence[str]) -> list[Peek | None]:
+        """Return the beginning and the size of each record, unverified. By default each is read whole."""
+        peeks: list[Peek | None] = []
+        for key in keys:
+            try:
+                record = self.read([key])[0]
+                peeks.append(None if record is None else (record.head[:PEEK], record.nbytes))
+            except Corrupt:
+                peeks.append((b"", 0))
+        return peeks
+
+    @abstractmethod
+    def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
+        """Store one or more records; without `replace` only those whose key has none yet."""
+
+    @abstractmethod
+    def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
+        """Atomically replace `before` with `after`, and return whether it did. One may be None, for no record."""
+
+    @abstractmethod
+    def remove(self, keys: Sequence[str]) -> int:
+        """Remove the records of one or more distinct keys, and return how many there were."""
+
+    @abstractmethod
+    def keys(self) -> list[str]:
+        """Return all keys."""
+
+    @abstractmethod
+    def measure(self, *, sizes: bool) -> Usage:
+        """Count the records. Their size is needed only with `sizes`, since it may take much longer to find."""
+
+    @abstractmethod
+    def clear(self) -> None:
+        """Remove all records."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Release files and connections."""
+
+
+class Shared(ABC):
+    """A backend that other processes may write to."""
+
+    @abstractmethod
+    def probe(self) -> None:
+        """Raise an error unless the records can be read."""
+
+    @abstractmethod
+    def fingerprint(self, key: str) -> object:
+        """Return a value that changes with the key's record and is cheaper to read, or None if there is none."""
+
+    def feed(self) -> Feed | None:
+        """Return the notifications about the writes of other processes, if there are any."""
+        return None
+
+
+class GroupCommitting(ABC):
+    """A backend that can store the records of independent calls together."""
+
+    commits_groups = True
+    """Whether that is much faster here than the same number of writes in several threads."""
+
+    @abstractmethod
+    def write_group(self, items: Sequence[tuple[str, Encoded]]) -> set[str]:
+        """Store records, and return the keys of those that were stored; see `Pool.put_group`."""
+
+
+class Versioned(ABC):
+    """A backend that gives each write a version. For the others, the version is a digest of the record."""
+
+    @abstractmethod
+    def read_versioned(self, key: str) -> tuple[Encoded, str] | None:
+        """Return a record and its version."""
+
+    @abstractmethod
+    def write_if(self, key: str, record: Encoded, version: str | None) -> str | None:
+        """Store a record if its key has this version, or with None no record. Return the new version, or else None."""
+
+
+class Transaction(Backend):
+    """One attempt at a transaction: it notes what was read, and collects the writes."""
+
+    @abstractmethod
+    def holds(self, versions: Mapping[str, str | None]) -> bool:
+        """Return whether the keys have these versions. None stands for no record."""
+
+
+class Transactional(Versioned):
+    """A backend whose writes all have one order. It expires records itself, and has an index of their names."""
+
+    @abstractmethod
+    def transact(self, work: Callable[[Transaction], T], *, frees_space: bool = False) -> tuple[T, str]:
+        """Run `work` until its reads hold when its writes are committed. Return its result, and their version."""
+
+    @abstractmethod
+    def next_change(self, keys: Sequence[str], after: str | None) -> KeyChange:
+        """Return the first change of any of these keys after a version, or with None their current record."""
+
+    @abstractmethod
+    def matching(self, prefix: str) -> list[tuple[str, EntrySummary]]:
+        """Return the entries whose names begin with `prefix`, sorted by name."""
+
+
+def require_open(backend: Backend) -> None:
+    if backend.closed:
+        raise PoolClosed(f"{backend.owner} was closed", reason="closed")
+
+
+def encode_keys(backend: Backend, keys: Iterable[str]) -> list[bytes]:
+    """Return the keys as UTF-8. Raises PoolClosed, and the errors of `check_key`."""
+    if backend.closed:
+        require_open(backend)
+    return list(map(check_key, keys))
+
+
+def encode_records(backend: Backend, records: Mapping[str, Encoded]) -> dict[bytes, Encoded]:
+    """Return the records by their keys in UTF-8. Raises like `encode_keys`."""
+    return dict(zip(encode_keys(backend, records), records.values(), strict=True))
+
+
+def decode_keys(backend: Backend, keys: Iterable[bytes]) -> list[str]:
+    """Return stored keys as strings. Raises Corrupt."""
+    try:
+        return [bytes(key).decode() for key in keys]
+    except (TypeError, ValueError) as error:
+        raise Corrupt(
+            f"{backend.owner} is damaged: a key is not text; did another program write it?"
+        ) from error

@@ -1,0 +1,49 @@
+"""What a caller needs to wait for the next version of an entry in one pool: `pool.changes`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from laila.codec import Encoded
+from laila.pools.backend import Backend, Shared
+from laila.pools.subscriptions import Subscriptions
+
+_FINGERPRINT_FROM = 1 << 16
+"""Bytes from which reading a watched record again costs more than asking for its fingerprint."""
+_MAX_FINGERPRINTS = 1024
+
+
+class Changes(Subscriptions):
+    """The subscribers of a pool, and a cheap way for them to see that a large record has not changed."""
+
+    def __init__(self, backend: Backend) -> None:
+        super().__init__()
+        self._shared = backend if isinstance(backend, Shared) else None
+        self._fingerprints: dict[str, tuple[object, str]] = {}
+        """The fingerprint and the version of large records that are watched."""
+
+    def subscribe(self, key: str, wake: Callable[[], object]) -> None:
+        """Like `add`, with the backend's feed."""
+        self.add(key, wake, None if self._shared is None else self._shared.feed())
+
+    def read_unless(
+        self, read: Callable[[str], tuple[Encoded, str] | None], key: str, version: str | None
+    ) -> tuple[Encoded | None, str] | None:
+        """Return what `read` does, but without the record if it has this version. A large one is then not read."""
+        known = self._fingerprints.get(key)
+        fingerprint = self._fingerprint(key) if known is not None and version is not None else None
+        if version is not None and fingerprint is not None and known == (fingerprint, version):
+            return None, version
+        current = read(key)
+        if current is None or current[1] != version:
+            return current
+        if current[0].nbytes >= _FINGERPRINT_FROM:
+            if len(self._fingerprints) >= _MAX_FINGERPRINTS:
+                self._fingerprints.clear()
+            # The fingerprint belongs to this record only if it was the same before and after the read.
+            unchanged = fingerprint is not None and fingerprint == self._fingerprint(key)
+            self._fingerprints[key] = (fingerprint if unchanged else None), current[1]
+        return None, current[1]
+
+    def _fingerprint(self, key: str) -> object:
+        return None if self._shared is None else self._shared.fingerprint(key)

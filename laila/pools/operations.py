@@ -1,0 +1,153 @@
+"""What the verbs do with a pool, on encoded records. Each is one transaction if the backend has those.
+
+A *reference* is a key, a nickname, or either with a selector such as `@evolution=3`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from laila.codec import Encoded
+from laila.errors import BadValue, EntryNotFound, LailaError, OutcomeUnknown, PoolClosed, StorageError
+from laila.pools import manifest_index
+from laila.pools.backend import MAYBE_CHANGED
+from laila.pools.entries import Entry
+from laila.pools.ids import DIGEST, MAX_NICKNAMES, MEMBERS, resolve_global_id, split_reference
+
+if TYPE_CHECKING:
+    from laila.pools.base import Pool
+
+_REFUSALS = ("EACCES", "ECONNREFUSED", "ENOTSUP", "EROFS")
+"""The reasons of a StorageError with which a backend refuses a write before it begins."""
+
+
+def fetch(pool: Pool, nickname: str | None, references: Sequence[str]) -> list[Encoded | None]:
+    """Return the record for each reference. Raises EntryNotFound, which names the missing ones."""
+    if len(references) == 1:
+        records = [_fetch_one(pool, references[0])]
+    else:  # a miss for each entry of a data set would triple the requests to a server
+        records = pool.get_many([_without_digest(one) if DIGEST in one else one for one in references])
+    if None not in records:
+        return records
+    keys = pool.index.find(references, [record is not None for record in records])
+    if pool.transactional:  # all are read in one state
+        records = [None] * len(keys)
+    others = [key for key, record in zip(keys, records, strict=True) if key and record is None]
+    found = dict(zip(others, pool.get_many(others), strict=True))
+    records = [record or found.get(key or "") for key, record in zip(keys, records, strict=True)]
+    require_found(references, records, nickname)
+    return records
+
+
+def _fetch_one(pool: Pool, reference: str) -> Encoded | None:
+    if pool.transactional and "@" not in reference and pool.upstream is None:
+        entry_id = resolve_global_id(reference)
+        if entry_id != reference:  # asking for a nickname's id in the same read saves two round trips
+            by_key, by_nickname = pool.get_many((reference, entry_id))
+            return by_key or by_nickname
+    return pool.get(reference)
+
+
+def _without_digest(reference: str) -> str:
+    name, selector = split_reference(reference)
+    return name if selector.startswith(DIGEST) else reference
+
+
+def exist(pool: Pool, references: Sequence[str]) -> list[bool]:
+    return [key is not None for key in pool.index.find(references, pool.contains_many(references))]
+
+
+def store(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -> None:
+    """Store entries, with their histories and manifests; see `manifest_index.store`."""
+    if len(references) == 1 and "@" not in references[0]:
+        pool.put(references[0], records[0])
+    else:
+        pool.atomically(lambda view: manifest_index.store(view, references, records))
+
+
+def forget(pool: Pool, nickname: str | None, references: Sequence[str], missing_ok: bool) -> int:
+    """Remove entries, and return how many there were. After EntryNotFound, nothing has been removed."""
+    manifests = {reference.removesuffix(MEMBERS) for reference in references if reference.endswith(MEMBERS)}
+    ids = [reference for reference in references if not reference.endswith(MEMBERS)]
+
+    def remove(view: Pool) -> int:
+        keys = view.index.find(ids, view.contains_many(ids), forgetting=True)
+        if not missing_ok:
+            require_found(ids, keys, nickname)
+        return manifest_index.remove(view, [key for key in keys if key is not None], manifests)
+
+    return pool.atomically(remove, frees_space=True)
+
+
+def store_if(
+    pool: Pool, conditions: Mapping[str, str | None], items: Sequence[tuple[str, Encoded]]
+) -> str | None:
+    """Store entries if each key in `conditions` has its version. Return the new version, or None if one had not.
+
+    Raises BadValue if the pool cannot do that, and OutcomeUnknown.
+    """
+    key = next(iter(conditions))
+    if pool.transactional:
+        if len(items) == 1:
+            return pool.put_if(key, items[0][1], conditions[key])
+        references, records = zip(*items, strict=True)
+        return pool.atomically_if(conditions, lambda view: manifest_index.store(view, references, records))
+    if len(conditions) > 1 or any(
+        split_reference(reference)[1].startswith(MEMBERS) for reference, _ in items
+    ):
+        raise BadValue(
+            f"a {pool.kind} pool has no transactions, so a condition applies to a single entry other than a manifest; "
+            "use a replicated pool, or memorize the data first, and then its id in one entry on the condition"
+        )
+    return _store_one_if(pool, key, dict(items)[key], conditions[key])
+
+
+def _store_one_if(pool: Pool, key: str, record: Encoded, required: str | None) -> str | None:
+    """Store an entry without a transaction. Only the winner adds its version to a variable's history."""
+    if pool.backend.swap_refusal:
+        raise BadValue(pool.backend.swap_refusal)
+    selector = split_reference(Entry.from_record(key, record).reference)[1]
+    if selector:
+        manifest_index.check_storable(pool, key + selector, record)
+    try:
+        version = pool.put_if(key, record, required)
+    except StorageError as error:
+        refused = error.reason in _REFUSALS and MAYBE_CHANGED not in error.message
+        if refused or isinstance(error, PoolClosed):
+            raise
+        raise outcome_unknown(key, error) from error
+    if selector and version is not None:
+        try:
+            manifest_index.store(pool, [key + selector], [record])
+        except LailaError as error:  # as it is, it would invite the caller to try again
+            raise OutcomeUnknown(
+                f"the entry {key} was stored, but its history may lack this version; do not repeat the write. "
+                f"The cause: {error}"
+            ) from error
+    return version
+
+
+def outcome_unknown(key: str, cause: BaseException) -> OutcomeUnknown:
+    error = OutcomeUnknown(
+        f"the conditional write of {key} may or may not have taken effect; read the entry before you repeat it. "
+        f"The cause: {cause}"
+    )
+    error.__cause__ = cause
+    return error
+
+
+def require_found(references: Sequence[str], records: Sequence[object], nickname: str | None) -> None:
+    if missing := [reference for reference, there in zip(references, records, strict=True) if there is None]:
+        from laila.pools.pool_registry import ALPHA  # `import laila` needs no pools
+
+        nickname = nickname or ALPHA
+        shown = ", ".join(missing[:3]) + (f" and {len(missing) - 3} more" if len(missing) > 3 else "")
+        advice = "check the id or nickname, or name the pool that it is in"
+        if len(references) > MAX_NICKNAMES:
+            advice = f"a list of more than {MAX_NICKNAMES:,} takes only ids, so split one that has nicknames"
+        raise EntryNotFound(
+            f"pool {nickname!r} has no entry {shown}; {advice}",
+            missing=tuple(missing[:20]),
+            pool=nickname,
+        )

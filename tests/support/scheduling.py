@@ -1,0 +1,132 @@
+"""How the workers of pytest-xdist share the suite: a plugin for `-n N --dist loadgroup --no-loadscope-reorder`.
+
+The tests of a file, or with the same `xdist_group` mark, run one after another in one worker. Tests marked `long` begin
+first, each for itself: begun last, one of them would keep one worker busy after all others have ended. Those marked
+`container` begin when `./tools/test`, which prepares the engine and its images beside the other tests, has probably
+finished that. Tests marked `alone` run at the end, when all other workers have ended.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import signal
+import zlib
+from enum import IntEnum, auto
+from pathlib import Path
+from typing import IO, Any
+
+import pytest
+
+EARLY = (
+    "tests/locks/",
+    "tests/testing/",
+    "tests/selfcheck/",
+    "tests/docs/",
+    "tests/codec/test_data_types.py",
+    "tests/replication/test_simulation.py",
+)
+"""The first two mostly wait, so they run while images are built. The files of the others would end after all else."""
+PREPARING = Path(__file__).parents[2] / ".build" / "containers.lock"
+"""Held by tools/test for as long as it prepares the containers."""
+DATA_PACKAGES = pytest.mark.xdist_group("data packages")
+"""For tests that import torch and the like. Side by side in a new environment, each of them would compile these."""
+_MACHINE = "machine.lock"
+"""Each worker shares this lock until its last fixture has ended."""
+
+_machine = pytest.StashKey[IO[bytes]]()
+_worker_pids: list[int] = []
+
+
+class Turn(IntEnum):
+    LONG = auto()
+    EARLY = auto()
+    FIRST_THIRD = auto()
+    LONG_IN_CONTAINERS = auto()
+    CONTAINERS = auto()
+    OTHERS = auto()
+    ALONE = auto()
+
+
+def _group(item: pytest.Item) -> str:
+    if mark := item.get_closest_marker("xdist_group"):
+        return str(mark.args[0])
+    if item.get_closest_marker("alone"):
+        return "alone"
+    if "window" in item.fixturenames:
+        return "browser"
+    name = item.nodeid if item.get_closest_marker("long") else item.nodeid.partition("::")[0]
+    return f"container {name}" if item.get_closest_marker("container") else name
+
+
+def _turn(group: str, items: list[pytest.Item]) -> tuple[Turn, int]:
+    """Groups are shuffled, always in the same way: neighbours tend to wait at the same time, or to compute."""
+    shuffled = zlib.crc32(group.encode())
+    is_long = any(item.get_closest_marker("long") for item in items)
+    if group == "alone":
+        return Turn.ALONE, shuffled
+    if group.startswith("container "):
+        return Turn.LONG_IN_CONTAINERS if is_long else Turn.CONTAINERS, shuffled
+    if is_long or items[0].nodeid.startswith(EARLY):
+        return Turn.LONG if is_long else Turn.EARLY, shuffled
+    return Turn.OTHERS if shuffled % 3 else Turn.FIRST_THIRD, shuffled
+
+
+def _is_worker(config: pytest.Config) -> bool:
+    return hasattr(config, "workerinput")
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if not _is_worker(config):
+        return
+    groups: dict[str, list[pytest.Item]] = {}
+    for item in items:
+        groups.setdefault(group := _group(item), []).append(item)
+        item.add_marker(pytest.mark.xdist_group(group))
+    items[:] = [
+        item for _, members in sorted(groups.items(), key=lambda pair: _turn(*pair)) for item in members
+    ]
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_newgateway(gateway: Any) -> None:
+    # Linux shares processor time between sessions (autogroup), and each node of a lab has one: all workers together got
+    # as little as one node, and a step of 5 ms took them 3 s.
+    _worker_pids.append(gateway.remote_exec("import os; os.setsid(); channel.send(os.getpid())").receive())
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    config = session.config
+    if _is_worker(config):
+        config.stash[_machine] = file = Path(config.option.basetemp).with_name(_MACHINE).open("a+b")
+        config.add_cleanup(file.close)
+        fcntl.lockf(file, fcntl.LOCK_SH)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("container"):
+        with contextlib.suppress(FileNotFoundError), PREPARING.open() as file:
+            fcntl.flock(file, fcntl.LOCK_SH)
+    if _is_worker(item.config) and _group(item) == "alone":
+        fcntl.lockf(item.config.stash[_machine], fcntl.LOCK_EX)
+
+
+class _Interrupts:
+    def __init__(self, config: pytest.Config) -> None:
+        self._config = config
+
+    def pytest_keyboard_interrupt(self) -> None:
+        """Pass Ctrl-C on to the workers, which the terminal does not reach, and let them remove their labs."""
+        for pid in _worker_pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(pid, signal.SIGINT)
+        if _worker_pids:
+            with Path(self._config.option.basetemp, _MACHINE).open("a+b") as file:
+                fcntl.lockf(file, fcntl.LOCK_EX)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(_Interrupts(config))
