@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from laila.errors import BadConfig
-from laila.lab.topology import NodeSpec, Topology
+from laila.lab.topology import KubernetesSpec, NodeSpec, Topology
 from laila.peering.limits import Limits
 
 CHART = Path(__file__).parents[2] / "k8s" / "chart"
@@ -35,9 +35,7 @@ def from_chart(topology: Topology) -> Topology:
         ),
         extra_nodes=(),
         dead_after=DEAD_AFTER,
-        kubernetes=replace(
-            topology.kubernetes, chart=str(CHART), release=RELEASE, set=values, pod_security="restricted"
-        ),
+        source=KubernetesSpec(chart=str(CHART), release=RELEASE, set=values, pod_security="restricted"),
     )
 
 

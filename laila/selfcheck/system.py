@@ -16,7 +16,15 @@ from laila.lab import workloads
 from laila.lab.run.session import SystemSession
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.run.system import DEFAULT_FAULTS, Defaults, System
-from laila.lab.topology import MAX_NODES, NodeSpec, PackageSpec, Topology, VolumeSpec
+from laila.lab.topology import (
+    MAX_NODES,
+    Commands,
+    KubernetesSpec,
+    NodeSpec,
+    PackageSpec,
+    Topology,
+    VolumeSpec,
+)
 from laila.lab.topology.image_recipe import ImageRecipe
 from laila.selfcheck import SYSTEM_NAME, chart, steps
 from laila.selfcheck.images import NODE, VOLUMES
@@ -100,11 +108,11 @@ class LailaSystem(System):
             raise BadConfig(
                 f"a topology of laila nodes must have 2 to {MAX_NODES} nodes, not {len(topology.nodes)}"
             )
-        if not topology.extra_nodes and not topology.kubernetes.used:
+        if not topology.extra_nodes and topology.source.extensible:
             names = (STRANGER, *(f"{STRANGER}-{number}" for number in range(MAX_NODES)))
             unused = next(name for name in names if name not in topology.names)
             topology = replace(topology, extra_nodes=(NodeSpec(unused),))
-        services = bool(topology.compose or topology.attach or topology.kubernetes.used)
+        services = topology.source.defines_nodes
         has_replicas = any(self.node(topology, name).replicas for name in topology.names)
         no_locks = {"kill-holder": f"the nodes of {topology.name} share no volume, so no client holds a lock"}
         return replace(
@@ -143,8 +151,9 @@ class LailaSystem(System):
 
     def for_driver(self, topology: Topology, driver: str) -> Topology:
         """On Kubernetes, a built-in topology is laila's chart."""
-        built_in = topology.compose_template and not self.nodes
-        if driver == "kubernetes" and built_in and not topology.kubernetes.used:
+        source = topology.source
+        built_in = isinstance(source, Commands) and source.compose_template and not self.nodes
+        if driver == "kubernetes" and built_in:
             return self.complete(chart.from_chart(topology))
         return topology
 
@@ -154,7 +163,7 @@ class LailaSystem(System):
         Only checks use these, so the topology that people run, and the compose files that match it, do not have them.
         """
         shared = topology.common_volume
-        if shared is None or topology.kubernetes.used:
+        if shared is None or not topology.source.extensible:
             return topology
         added = [
             VolumeSpec(SMALL, f"/mnt/{SMALL}", topology.names, size_mib=SMALL_MIB),
@@ -186,9 +195,9 @@ class LailaSystem(System):
         if serves_a_store(topology):
             chosen += steps.REPLICA_STEPS
             # The members and the data of a running deployment do not belong to the lab.
-            if not topology.attach and not topology.kubernetes.attach:
+            if not topology.source.borrowed:
                 chosen += steps.MEMBERSHIP_STEPS
-        if topology.kubernetes.used:
+        if isinstance(topology.source, KubernetesSpec):
             return [step for step in chosen if step.key not in steps.NOT_ON_PODS]
         return chosen
 
@@ -196,7 +205,7 @@ class LailaSystem(System):
         return steps.FINAL_STEPS
 
     def defaults(self, topology: Topology) -> Defaults | None:
-        if topology.kubernetes.used:
+        if isinstance(topology.source, KubernetesSpec):
             return POD_TRIAL if topology.common_volume is None else POD_VOLUME_TRIAL
         if (shared := topology.common_volume) is not None:
             return NETWORK_VOLUME_TRIAL if shared.networked else VOLUME_TRIAL

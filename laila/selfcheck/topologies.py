@@ -12,7 +12,16 @@ from typing import Any
 from laila.errors import BadConfig, BadValue
 from laila.lab.run import topology_file
 from laila.lab.run.topology_file import Table
-from laila.lab.topology import MAX_NODES, PLAIN, VOLUME_KINDS, KubernetesSpec, NodeSpec, Topology, VolumeSpec
+from laila.lab.topology import (
+    MAX_NODES,
+    PLAIN,
+    VOLUME_KINDS,
+    Commands,
+    KubernetesSpec,
+    NodeSpec,
+    Topology,
+    VolumeSpec,
+)
 from laila.selfcheck.chart import DEAD_AFTER
 from laila.selfcheck.file_server.session import SERVER_KINDS
 from laila.selfcheck.file_server.system import file_server
@@ -53,7 +62,7 @@ def promises(nodes: int = 3) -> Topology:
         name="promises",
         system=PromisesSystem(default=_WITH_REPLICA),
         dead_after=SHORT_DEAD_AFTER,
-        compose_template="",
+        source=Commands(),
     ).completed()
 
 
@@ -72,7 +81,7 @@ def _mesh(name: str, count: int, settings: LailaNode, *volumes: VolumeSpec) -> T
     nodes = tuple(NodeSpec(f"node{number}") for number in range(1, count + 1))
     system = LailaSystem(default=settings, stranger=LailaNode(pools=DEFAULT_POOLS[:1], secret=STRANGER))
     template = str(COMPOSE_DIRECTORY / f"{name}.yaml")
-    return Topology(name, nodes, volumes=volumes, system=system, compose_template=template).completed()
+    return Topology(name, nodes, volumes=volumes, system=system, source=Commands(template)).completed()
 
 
 def runs_laila(table: Table, services: Table) -> bool:
@@ -104,15 +113,15 @@ def from_table(table: Table, services: Table, source: str) -> Topology:
             raise BadConfig(f"{source}: laila nodes run `laila node`, and cannot have a `command`")
         settings = {str(node.get("name")): _settings(node, source) for node in tables}
         fields["nodes"] = [_lab_keys(node, services) for node in fields["nodes"]]
-    if "kubernetes" in fields and KubernetesSpec(**fields["kubernetes"]).used:
+    if "kubernetes" in fields and KubernetesSpec(**fields["kubernetes"]).names_pods:
         if stranger:
             raise BadConfig(f"{source}: the lab adds no node to a chart or manifests; remove [stranger]")
         return _of_pods(fields, settings, source)
     if stranger or STRANGER not in settings:
         fields["extra_nodes"] = [_lab_keys({"name": STRANGER, **stranger}, {})]
     topology = topology_file.from_dict(fields, source=source)
-    if topology.name in SHIPPED and not topology.compose_template:
-        topology = replace(topology, compose_template=SHIPPED[topology.name](MIN_REPLICAS).compose_template)
+    if topology.name in SHIPPED and topology.source == Commands():
+        topology = replace(topology, source=SHIPPED[topology.name](MIN_REPLICAS).source)
     system = LailaSystem(nodes=settings, stranger=_settings({"secret": STRANGER, **stranger}, source))
     return replace(topology, system=system).completed()
 

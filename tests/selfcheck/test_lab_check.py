@@ -15,6 +15,7 @@ import pytest
 
 from laila.lab.drivers import run_registry
 from laila.lab.report.result import RunVerdict
+from laila.lab.topology import ComposeSpec
 from laila.selfcheck.nodes import DEFAULT_POOLS
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.steps import VOLUME_STEPS
@@ -80,7 +81,7 @@ def test_correct_nodes_pass_every_drill_and_leave_only_the_report(
 
 
 def test_a_running_project_keeps_its_members_and_its_disks() -> None:
-    keys = {step.key for step in check_steps(replace(replicated(), attach="mine"))}
+    keys = {step.key for step in check_steps(replace(replicated(), source=ComposeSpec(attach="mine")))}
     assert keys & {"majority", "members", "disk"} == {"majority"}
 
 

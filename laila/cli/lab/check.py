@@ -35,7 +35,7 @@ from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, RunOptions, plan_check
 from laila.lab.run.signals import interruptible
 from laila.lab.run.system import system_of
-from laila.lab.topology import Topology
+from laila.lab.topology import ComposeSpec, KubernetesSpec, Topology
 from laila.selfcheck.topologies import shared_volume
 from laila.system.display.formatting import quantity
 from laila.testing import topologies
@@ -138,26 +138,26 @@ def load_topology(options: argparse.Namespace) -> Topology:
         if options.topology != "shared-volume":
             raise BadConfig("--volume only applies to shared-volume; a .toml file describes its own volumes")
         topology = shared_volume(len(topology.nodes), options.volume)
-    if options.context:
-        if options.driver != "kubernetes" and not topology.kubernetes.used:
-            raise BadConfig("--context requires --driver kubernetes")
-        topology = replace(topology, kubernetes=replace(topology.kubernetes, context=options.context))
-    if options.confirm_namespace:
-        if not topology.kubernetes.attach:
-            raise BadConfig("--confirm-namespace applies only to a topology with `attach` in [kubernetes]")
-        topology = replace(
-            topology, kubernetes=replace(topology.kubernetes, confirmed=options.confirm_namespace)
-        )
     if options.image:
-        if topology.kubernetes.used:
+        if isinstance(topology.source, KubernetesSpec):
             raise BadConfig("--image does not apply to a chart or manifests: they name their own images")
         topology = replace(topology, image=options.image)
-    return system_of(topology).for_driver(topology, options.driver)
+    topology = system_of(topology).for_driver(topology, options.driver)
+    source = topology.source
+    if options.context and isinstance(source, KubernetesSpec):
+        source = replace(source, context=options.context)
+    elif options.context and options.driver != "kubernetes":
+        raise BadConfig("--context requires --driver kubernetes")
+    if options.confirm_namespace:
+        if not (isinstance(source, KubernetesSpec) and source.borrowed):
+            raise BadConfig("--confirm-namespace applies only to a topology with `attach` in [kubernetes]")
+        source = replace(source, confirmed=options.confirm_namespace)
+    return replace(topology, source=source)
 
 
 def choose_driver(options: argparse.Namespace, topology: Topology) -> Choice:
     """Choose the driver for these nodes. Raises BadConfig for an --image that no node would use."""
-    if options.image and (topology.compose or topology.attach):
+    if options.image and isinstance(topology.source, ComposeSpec):
         raise BadConfig("--image does not apply to a compose file: each of its services names its own image")
     if options.image and all(topology.network_volume_of(name) for name in topology.names):
         raise BadConfig(

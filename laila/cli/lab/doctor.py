@@ -22,7 +22,7 @@ from laila.lab.drivers.docker.images import ImageBuilder
 from laila.lab.drivers.process_id import ProcessId
 from laila.lab.drivers.ssh import connection
 from laila.lab.run.system import system_of
-from laila.lab.topology import Topology
+from laila.lab.topology import Commands, ComposeSpec, KubernetesSpec, Source, Topology
 from laila.selfcheck.topologies import replicated
 from laila.system.display.formatting import table
 from laila.system.macos import IS_MACOS
@@ -60,10 +60,10 @@ def doctor(options: argparse.Namespace) -> int:
     """Examine the machine first, and then each driver and its faults."""
     default = replace(replicated(), state_mib=64, clocks=True)
     topology = topologies.load(options.topology) if options.topology else default
-    # An examination changes nothing, so it needs no confirmation.
-    topology = replace(
-        topology, kubernetes=replace(topology.kubernetes, confirmed=topology.kubernetes.attach)
-    )
+    if isinstance(
+        pods := topology.source, KubernetesSpec
+    ):  # an examination changes nothing, so it is confirmed
+        topology = replace(topology, source=replace(pods, confirmed=pods.attach))
     findings = [*_machine(), *_tools(), *_images(topology), *_drivers(topology)]
     usable = any(diagnosis.fine for diagnosis in findings if diagnosis.about == "driver")
     print_result(
@@ -126,9 +126,7 @@ def _drivers(topology: Topology) -> Iterator[Diagnosis]:
                 remedy = "pass a topology that names hosts: laila lab doctor mine.toml"
                 yield Diagnosis("driver", name, None, text, remedy)
                 continue
-            if name == "compose" and not (
-                topology.compose or topology.attach or Path(topology.compose_template).is_file()
-            ):
+            if name == "compose" and not _has_compose_project(topology.source):
                 remedy = "pass your compose file: laila lab doctor compose.yaml"
                 yield Diagnosis("driver", name, None, text, remedy)
                 continue
@@ -173,3 +171,9 @@ def _lines(findings: Sequence[Diagnosis]) -> Iterator[str]:
 
 def _mark(fine: bool | None) -> str:
     return "?" if fine is None else "✔" if fine else "✘"
+
+
+def _has_compose_project(source: Source) -> bool:
+    if isinstance(source, Commands):
+        return Path(source.compose_template).is_file()
+    return isinstance(source, ComposeSpec)

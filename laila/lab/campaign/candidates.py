@@ -107,7 +107,7 @@ class Candidates:
     def __init__(self, driver: Driver, observed: Sequence[InjectionPoint], rng: random.Random) -> None:
         self._driver, self._topology, self._rng = driver, driver.topology, rng
         self.points = _interleaved(observed, self._topology.names, rng)
-        if self._topology.for_command:  # only writes are judged
+        if self._topology.preparation.for_command:  # only writes are judged
             self.points.sort(key=lambda point: (point.source not in self._topology.names, not point.writes))
         self._links = {
             point.link: (point.source, point.target)
@@ -133,7 +133,7 @@ class Candidates:
         queues.insert(3, (3, list(self._races(by_kind.get("delay-request", ())))))
         queues.insert(4, (2, list(self._terminations())))
         queues.append((1, list(self._down_at_start())))
-        if self._topology.for_command:
+        if self._topology.preparation.for_command:
             queues.insert(3, (4, list(self._after_acknowledgements())))
         self.systematic = [candidate for candidate in _in_rounds(queues) if candidate.place not in unread]
 
@@ -212,7 +212,7 @@ class Candidates:
         if first.kind.startswith("kill-on-"):  # its node must be back before the second fault ends
             first = replace(first, timing=replace(first.timing, lasts=_MOMENT))
         # A real application reads dozens of times as it starts, and a command shows only whether it recovers from that.
-        kinds = _SECOND[:1] if self._topology.for_command and not point.writes else _SECOND
+        kinds = _SECOND[:1] if self._topology.preparation.for_command and not point.writes else _SECOND
         specs = [spec for kind in kinds if kind in self._kinds and (spec := self._at(point, kind))]
         variants = [(spec, "") for spec in specs]
         if "restart" in self._kinds:

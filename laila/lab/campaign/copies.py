@@ -14,6 +14,7 @@ from laila.lab.drivers.compose import file as compose_file
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan
 from laila.lab.run.signals import uninterruptible
+from laila.lab.topology import ComposeSpec
 from laila.system.concurrency import in_parallel
 
 _MAX_DEFAULT = 8
@@ -21,10 +22,10 @@ _MAX_DEFAULT = 8
 
 def default_count(lab: LabController) -> int:
     """Return how many copies to run, including the first: one if they might share any state."""
-    topology = lab.topology
-    if topology.for_command or lab.driver.borrowed or lab.driver.name not in ("process", "docker", "compose"):
+    source, for_command = lab.topology.source, lab.topology.preparation.for_command
+    if for_command or lab.driver.borrowed or lab.driver.name not in ("process", "docker", "compose"):
         return 1
-    if topology.compose and _shares_state(compose_file.read(topology.compose, topology.profiles)):
+    if isinstance(source, ComposeSpec) and _shares_state(compose_file.read(source.files, source.profiles)):
         return 1
     return min(_MAX_DEFAULT, 2 * (os.cpu_count() or 1) + 1)
 

@@ -43,7 +43,7 @@ from laila.lab.run.plan import Plan, prepare_for_faults
 from laila.lab.run.step_runner import StepRunner
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.run.system import open_context
-from laila.lab.topology import Topology
+from laila.lab.topology import ComposeSpec, Topology
 from laila.system.display.formatting import quantity
 
 SHRINK_SECONDS = 120.0
@@ -101,18 +101,19 @@ def prepare_for_campaign(topology: Topology) -> Topology:
     topology = prepare_for_faults(topology, Plan(faults=topology.faults))
     if "power-loss" not in topology.excluded_faults:
         topology = prepare_for_faults(topology, Plan(faults="power-loss"))
-    return replace(topology, eager_health_checks=True, relayed=True)
+    return topology.prepared(eager_health_checks=True, relayed=True)
 
 
 def prepare_for_command(topology: Topology) -> Topology:
     """Return the topology of a campaign whose workload is a command. Raises BadConfig unless that can reach it."""
-    if not topology.compose:
+    source = topology.source
+    if not (isinstance(source, ComposeSpec) and source.files):
         raise BadConfig("a command needs a compose file, as the topology itself or as `compose` in it")
-    if not fixed_ports(compose_file.read(topology.compose, topology.profiles)):
+    if not fixed_ports(compose_file.read(source.files, source.profiles)):
         raise BadConfig(
-            f'{topology.compose[0]} publishes no port that the command could use; add one, such as ports: ["8000:8000"]'
+            f'{source.files[0]} publishes no port that the command could use; add one, such as ports: ["8000:8000"]'
         )
-    return replace(prepare_for_campaign(topology), for_command=True)
+    return prepare_for_campaign(topology).prepared(for_command=True)
 
 
 class Campaign:

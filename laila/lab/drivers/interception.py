@@ -46,7 +46,7 @@ class Interception:
         self._agents: dict[str, AgentClient] = {}
         self._known: dict[str, dict[str, str]] = {}
         """For each node that has a proxy, the names of addresses that it was last told."""
-        self._wanted: set[str] = set(driver.topology.names if driver.topology.relayed else ())
+        self._wanted: set[str] = set(driver.topology.names if driver.topology.preparation.relayed else ())
         self._recorded: Samples | None = None
         """During a recording, the calls that were seen by relays which have been replaced since."""
         self._caller = ""

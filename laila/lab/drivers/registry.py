@@ -110,12 +110,10 @@ def limitations(name: str) -> tuple[str, ...]:
 
 def _required_driver(topology: Topology) -> Choice | None:
     """The only driver that can run this topology, or None if several can."""
-    if topology.compose or topology.attach:
+    if topology.source.driver:
         return Choice(
-            "compose", f"the topology {topology.name!r} is made of the services of a compose project"
+            topology.source.driver, f"the topology {topology.name!r} is made of {topology.source.made_of}"
         )
-    if topology.kubernetes.used:
-        return Choice("kubernetes", f"the topology {topology.name!r} is made of pods")
     if idle := [node.name for node in topology.all_nodes if not node.command]:
         raise BadConfig(
             f"the topology {topology.name!r} does not say how to run {', '.join(idle)}: give each node a `command`, "

@@ -30,6 +30,7 @@ from laila.lab.faults.network import ANSWERED, Effect, PacketControl, ProxyContr
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.remote.fault_agent.packet_queue import HOLD
 from laila.lab.remote.fault_agent.probes import PROBE_PORTS
+from laila.lab.topology import KubernetesSpec
 from laila.system.concurrency import in_parallel
 
 T = TypeVar("T")
@@ -105,7 +106,7 @@ class NetworkFault(Fault):
         if others or _names_test(driver, spec):
             return ""
         remedy = f"use pause@{first} to make it stop answering its clients"
-        if not driver.topology.kubernetes.used:
+        if not isinstance(driver.topology.source, KubernetesSpec):
             link = f"@{driver.topology.test_name}/{first}"
             remedy = f"write {link} for the link from the test to a container, or {remedy}"
         return f"a network fault acts between two nodes, and {first} is the only one; {remedy}"

@@ -24,6 +24,7 @@ from laila.lab.drivers.linux import local_addresses
 from laila.lab.remote.fault_agent.probes import PROBE_PORTS
 from laila.lab.remote.proc import ProcessInfo, process_info
 from laila.lab.remote.supervisor import last_line
+from laila.lab.topology import KubernetesSpec
 from laila.system.host_port import format_address, split_address
 from laila.system.line_channel import Output
 
@@ -112,7 +113,7 @@ def incarnation(driver: Driver, name: str) -> str:
     directly, because running a program in a container takes 0.1 s of processor time.
     """
     try:
-        if driver.topology.kubernetes.used:
+        if isinstance(driver.topology.source, KubernetesSpec):
             return driver.require(Restarts).started_at(name)
         if pid := driver.local_pid(name):
             return str(process_info(pid) or "")

@@ -280,7 +280,7 @@ class LabController:
 
     def recreate(self, progress: ProgressDisplay | None = None) -> None:
         """Replace the nodes with new ones that have no data. Raises LabError if they do not start."""
-        topology = replace(self.topology, relayed=self.interception.in_use)
+        topology = self.topology.prepared(relayed=self.interception.in_use)
         # In the main thread, closing would ignore an interrupt, and the caller would go on with new nodes.
         with ThreadPoolExecutor(1, "laila-close") as thread:
             thread.submit(self.close).result()

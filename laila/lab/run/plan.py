@@ -194,7 +194,7 @@ def prepare_for_faults(topology: Topology, plan: Plan) -> Topology:
     if NEED_CLOCKS & kinds:
         topology = replace(topology, clocks=True)
     if NEED_RELAYS & kinds and plan.faults != ALL:
-        topology = replace(topology, relayed=True)
+        topology = topology.prepared(relayed=True)
     return topology
 
 

@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 from collections.abc import Mapping
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
 from laila.errors import BadConfig, BadValue
 from laila.lab.drivers.compose import file as compose_file
-from laila.lab.topology import MAX_NODES, KubernetesSpec, Topology, node_name
+from laila.lab.topology import (
+    MAX_NODES,
+    Commands,
+    ComposeSpec,
+    KubernetesSpec,
+    Preparation,
+    Source,
+    Topology,
+    node_name,
+)
 from laila.lab.workloads import user_code
 from laila.system.secret import read_text
 from laila.system.tables import build, parse_toml
@@ -18,6 +28,34 @@ from laila.system.tables import build, parse_toml
 T = TypeVar("T")
 Table = Mapping[str, Any]
 MAX_FILE_BYTES = 1 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class SourceKeys:
+    """The keys of a topology file that say where its nodes come from."""
+
+    compose: tuple[str, ...] = ()
+    profiles: tuple[str, ...] = ()
+    attach: str = ""
+    compose_template: str = ""
+    kubernetes: KubernetesSpec = dataclasses.field(default_factory=KubernetesSpec)
+
+    def source(self) -> Source:
+        """Raises BadConfig if they contradict each other."""
+        if self.profiles and not self.compose:
+            raise BadConfig('`profiles` belongs to a compose file: write `compose = "FILE"` too')
+        if not (self.compose or self.attach):
+            return self.kubernetes if self.kubernetes.names_pods else Commands(self.compose_template)
+        if self.kubernetes.names_pods:
+            raise BadConfig("the nodes come either from compose or from [kubernetes]: remove one of the two")
+        return ComposeSpec(self.compose, self.profiles, self.attach)
+
+
+def _keys_of(kind: type[Any]) -> set[str]:
+    return {field.name for field in dataclasses.fields(kind)}
+
+
+_KEYS = (_keys_of(Topology) - {"source", "preparation"}) | _keys_of(SourceKeys)
 
 
 def load(file: str) -> Topology:
@@ -48,7 +86,9 @@ def from_services(table: Table, services: Table, source: str) -> Topology:
     """Build a topology whose nodes are these services or the selected pods, unless the table lists its nodes."""
     if services and not table.get("nodes"):
         table = {**table, "nodes": nodes_of(services)}
-    if (spec := _build(KubernetesSpec, table.get("kubernetes", {}), source)).used and not table.get("nodes"):
+    if (spec := _build(KubernetesSpec, table.get("kubernetes", {}), source)).names_pods and not table.get(
+        "nodes"
+    ):
         from laila.lab.drivers.kubernetes import manifests  # only these topologies need it
 
         table = {**table, "nodes": [asdict(node) for node in manifests.nodes_of(spec)]}
@@ -63,6 +103,16 @@ def from_dict(table: Table, *, source: str = "topology", others: bool = False) -
     fields = {"name": Path(source).stem, **table, "system": None}
     if not isinstance(fields.get("nodes"), list | tuple):
         raise BadConfig(f"{source}: it needs [[nodes]] tables, each with a name")
+    preparation = {key: fields.pop(key) for key in _keys_of(Preparation) & fields.keys()}
+    if not others and (unknown := sorted(map(str, fields.keys() - _KEYS))):
+        raise BadConfig(
+            f"{source}: unknown key {', '.join(unknown)}; Topology has {', '.join(sorted(_KEYS))}"
+        )
+    source_keys = {key: fields.pop(key) for key in _keys_of(SourceKeys) & fields.keys()}
+    fields |= {
+        "source": _build(SourceKeys, source_keys, source, others=others).source(),
+        "preparation": preparation,
+    }
     return _build(Topology, fields, source, others=others)
 
 

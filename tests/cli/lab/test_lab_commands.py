@@ -30,7 +30,7 @@ from laila.lab.drivers.process_id import ProcessId
 from laila.lab.faults.requests.base import RequestFault
 from laila.lab.run import fault_selection, persistent_labs
 from laila.lab.run.plan import Plan
-from laila.lab.topology import HostSpec, NodeSpec, Topology
+from laila.lab.topology import ComposeSpec, HostSpec, NodeSpec, Topology
 from laila.selfcheck.status import node_status
 from laila.selfcheck.topologies import replicated, shared_volume
 from laila.testing.lab import Lab
@@ -132,8 +132,14 @@ def test_an_image_that_no_node_would_be_made_of_is_refused(command: str, tmp_pat
 @pytest.mark.parametrize(
     ("topology", "message"),
     [
-        (replace(replicated(), compose=("compose.yaml",)), "each of its services names its own image"),
-        (replace(replicated(), attach="project"), "each of its services names its own image"),
+        (
+            replace(replicated(), source=ComposeSpec(("compose.yaml",))),
+            "each of its services names its own image",
+        ),
+        (
+            replace(replicated(), source=ComposeSpec(attach="project")),
+            "each of its services names its own image",
+        ),
         (shared_volume(kind="glusterfs"), "they use laila-volumes:"),
     ],
     ids=["compose file", "attached", "network volume"],

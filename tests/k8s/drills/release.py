@@ -54,8 +54,8 @@ class Release:
     @contextmanager
     def installed(cls, table: list[Row], image: str = IMAGE, **values: Any) -> Iterator[Release]:
         topology = topologies.load(str(Path(__file__).with_name("chart.toml")))
-        deployment = replace(topology.kubernetes, set={"image": image_values(image), **values})
-        topology = replace(topology, kubernetes=deployment, client=replace(topology.client, image=IMAGE))
+        deployment = replace(topology.source, set={"image": image_values(image), **values})
+        topology = replace(topology, source=deployment, client=replace(topology.client, image=IMAGE))
         with Lab.start(topology, out=REPORTS) as lab:
             yield cls(lab, table)
 
@@ -140,9 +140,7 @@ class Release:
 
     def upgrade(self, **values: Any) -> None:
         settings = [f"--set-json={name}={json.dumps(value)}" for name, value in values.items()]
-        self.helm(
-            "upgrade", "laila", self.lab.topology.kubernetes.chart, "--reset-then-reuse-values", *settings
-        )
+        self.helm("upgrade", "laila", self.lab.topology.source.chart, "--reset-then-reuse-values", *settings)
 
     def laila(self, *arguments: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
         """Run a command of laila in the first pod."""

@@ -142,7 +142,7 @@ def test_a_repair_is_dropped_behind_each_message_whose_loss_causes_it() -> None:
 
 @pytest.mark.real
 def test_a_command_gets_one_second_fault_at_a_read() -> None:
-    with LabController(replace(tiny(), for_command=True), RunOptions(driver="process")) as lab:
+    with LabController(tiny().prepared(for_command=True), RunOptions(driver="process")) as lab:
         lab.start()
         candidates = Candidates(lab.driver, [], random.Random(1))  # noqa: S311
     read = ObservedCall("node1", "node2", name="SELECT version")

@@ -260,7 +260,7 @@ def test_names_of_services_become_names_of_nodes() -> None:
 def test_paths_are_relative_to_the_topology_file(tmp_path: Path) -> None:
     text = 'compose = "up/compose.yaml"\n[client]\nargv = ["x"]\n[[nodes]]\nname = "redis"\n'
     shape = from_toml(text, source=str(tmp_path / "mine.toml"))
-    assert shape.compose == (str(tmp_path / "up" / "compose.yaml"),)
+    assert shape.source.files == (str(tmp_path / "up" / "compose.yaml"),)
     assert shape.client is not None
     assert shape.client.directory == str(tmp_path)
     assert (shape.name, shape.names) == ("mine", ("redis",))

@@ -57,7 +57,7 @@ def nobody(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 
 def of_pods(**spec: Any) -> topology.Topology:
     nodes = (topology.NodeSpec("db-0", workload="statefulset/db"),)
-    return topology.Topology("db", nodes, kubernetes=KubernetesSpec(**spec))
+    return topology.Topology("db", nodes, source=KubernetesSpec(**spec))
 
 
 def metadata(run: run_registry.Run, home: str) -> dict[str, Any]:

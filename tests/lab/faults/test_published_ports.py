@@ -88,7 +88,7 @@ def reaches(lab: Lab, name: str, address: str) -> bool:
 
 def published(lab: Lab, name: str, host: str = "outer") -> str:
     """The address of a node's published port. `outer` is the host's address on Docker's default bridge."""
-    args = ["docker", "port", f"{lab.topology.attach}-{name}-1", str(PORT)]
+    args = ["docker", "port", f"{lab.topology.source.attach}-{name}-1", str(PORT)]
     mapped = subprocess.run(args, capture_output=True, text=True, check=True, timeout=60).stdout
     return f"{host}:{mapped.split()[0].rpartition(':')[2]}"
 

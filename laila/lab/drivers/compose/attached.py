@@ -15,7 +15,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import DOWN, NodeState, record, require_state
 from laila.lab.drivers.compose import health
 from laila.lab.drivers.compose.file import HEALTHY, ONE_OFF_LABEL, PROJECT_LABEL, SERVICE_LABEL
-from laila.lab.drivers.compose.services import containers_of, running_services, service_of
+from laila.lab.drivers.compose.services import containers_of, project_of, running_services, service_of
 from laila.lab.drivers.compose.source import ContainerSource
 from laila.lab.drivers.docker.engine import NO_OWN_NETWORK, connect, error_summary
 from laila.lab.drivers.docker.nodes import NodeContainers
@@ -116,10 +116,11 @@ class RunningProject(AttachedContainers):
 
     def prepare(self) -> None:
         topology = self._topology
-        services = running_services(topology.attach)
+        services = running_services(project_of(topology).attach)
         if missing := [name for name in topology.names if service_of(topology, name) not in services]:
+            project = project_of(topology).attach
             raise BadConfig(
-                f"the project {topology.attach!r} has no service {', '.join(missing)}; it has {', '.join(services)}"
+                f"the project {project!r} has no service {', '.join(missing)}; it has {', '.join(services)}"
             )
         self._record_states()
         if topology.clocks:
@@ -131,15 +132,15 @@ class RunningProject(AttachedContainers):
         containers = filter(None, map(self.find, self._topology.names))
         return {
             "nodes are": "services of a compose project",
-            "project": self._topology.attach,
-            "file": f"attached to {self._topology.attach}",
+            "project": project_of(self._topology).attach,
+            "file": f"attached to {project_of(self._topology).attach}",
             **self._nodes.engine.describe(
                 sorted({str(container.attrs["Config"]["Image"]) for container in containers})
             ),
         }
 
     def find(self, name: str) -> Any | None:
-        project, service = self._topology.attach, service_of(self._topology, name)
+        project, service = project_of(self._topology).attach, service_of(self._topology, name)
         containers = containers_of(self._nodes.engine.client, project, service)
         if len(containers) > 1:
             raise LabError(
@@ -150,7 +151,7 @@ class RunningProject(AttachedContainers):
     def containers(self) -> dict[str, Any]:
         """Services that are not nodes are included. Further replicas have the names of their containers."""
         by_node, client = super().containers(), self._nodes.engine.client
-        labels = [f"{PROJECT_LABEL}={self._topology.attach}", f"{ONE_OFF_LABEL}=False"]
+        labels = [f"{PROJECT_LABEL}={project_of(self._topology).attach}", f"{ONE_OFF_LABEL}=False"]
         for container in client.containers.list(all=True, filters={"label": labels}, ignore_removed=True):
             if container not in by_node.values():
                 service = container.labels[SERVICE_LABEL]

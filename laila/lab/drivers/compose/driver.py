@@ -18,7 +18,7 @@ from laila.lab.drivers.compose.health import READY_TIMEOUT
 from laila.lab.drivers.compose.lifecycle import OwnedServices
 from laila.lab.drivers.compose.nodes import compose_files, peer_address
 from laila.lab.drivers.compose.project import ComposeProject, read_services
-from laila.lab.drivers.compose.services import running_services
+from laila.lab.drivers.compose.services import project_of, running_services
 from laila.lab.drivers.compose.source import ContainerSource
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.capabilities import container_capabilities
@@ -35,15 +35,15 @@ from laila.system.line_channel import LineChannel, Output
 
 def check(topology: Topology) -> None:
     """Raise BadConfig or LabError if compose, the engine, an image or a service is missing."""
-    if topology.attach:
+    if topology.source.borrowed:
         if any(node.command or node.environment or node.files for node in topology.completed().nodes):
             raise BadConfig(
                 "the nodes of a running project cannot have a `command`, an `environment` or `files`"
             )
-        running_services(topology.attach)
+        running_services(project_of(topology).attach)
     else:
         read_services(compose_files(topology), topology)
-    images = () if topology.compose or topology.attach else topology.images
+    images = () if topology.source.defines_nodes else topology.images
     if reason := engine.unavailable_reason(*images, buildable=topology.image_recipes):
         raise LabError(f"the compose driver cannot work here: {reason}")
 
@@ -64,7 +64,7 @@ class ComposeDriver(Driver):
         self._source: ContainerSource
         if run.driver == attached.ADOPTED:
             self.name, self._source = attached.ADOPTED, attached.AdoptedContainers(self._nodes)
-        elif topology.attach:
+        elif topology.source.borrowed:
             self._source = attached.RunningProject(self._nodes)
         else:
             self._source = OwnedServices(self._project, self._nodes)

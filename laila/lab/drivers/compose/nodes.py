@@ -14,9 +14,9 @@ from laila.errors import BadConfig
 from laila.lab.drivers import launch
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose.file import Table
-from laila.lab.drivers.compose.services import service_of
+from laila.lab.drivers.compose.services import project_of, service_of
 from laila.lab.drivers.docker.run_engine import FILES_DIR, tmpfs_options
-from laila.lab.topology import NodeSpec, Topology
+from laila.lab.topology import Commands, NodeSpec, Topology
 
 _TOKEN = re.compile(r"\{random:([a-z][a-z0-9-]*)\}")
 _COPIED = (
@@ -36,16 +36,17 @@ _COPIED = (
 
 def compose_files(topology: Topology) -> tuple[str, ...]:
     """Return the compose files of a topology. Raises BadConfig if it has none."""
-    if topology.compose:
-        return topology.compose
-    if not topology.compose_template:
+    if files := project_of(topology).files:
+        return files
+    template = topology.source.compose_template if isinstance(topology.source, Commands) else ""
+    if not template:
         raise BadConfig(f'the topology {topology.name!r} names no compose file: add `compose = "FILE"` to it')
-    if not Path(topology.compose_template).is_file():
+    if not Path(template).is_file():
         raise BadConfig(
-            f"{topology.compose_template} does not exist: it comes with the sources, not with the package; name a "
+            f"{template} does not exist: it comes with the sources, not with the package; name a "
             'compose file in a topology file with `compose = "FILE"`'
         )
-    return (topology.compose_template,)
+    return (template,)
 
 
 def peer_address(topology: Topology, name: str, port: int = 0) -> str:
@@ -77,7 +78,7 @@ class NodeServices:
         """Return the table with a configured service for every node."""
         topology = self._topology
         services = [service_of(topology, name) for name in topology.names]
-        if not topology.compose:
+        if not project_of(topology).files:
             table = compose_file.without(table, set(table["services"]) - set(services))
             for service in table["services"].values():
                 if (

@@ -23,7 +23,7 @@ from laila.lab.drivers.compose import health
 from laila.lab.drivers.compose import ports as compose_ports
 from laila.lab.drivers.compose.file import PROJECT_LABEL, SERVICE_LABEL, Table
 from laila.lab.drivers.compose.nodes import NodeServices, compose_files
-from laila.lab.drivers.compose.services import containers_of, service_of
+from laila.lab.drivers.compose.services import containers_of, project_of, service_of
 from laila.lab.drivers.docker import podman
 from laila.lab.drivers.docker.engine import NODE_LABEL, has_start_interval, tar_of
 from laila.lab.drivers.docker.job_container import in_container
@@ -126,7 +126,7 @@ class ComposeProject:
             return
         find = partial(compose_ports.conflict, self._engine.client, ports, self.name)
         conflict = self._engine.request("list its containers", find)
-        if conflict and self._topology.for_command:
+        if conflict and self._topology.preparation.for_command:
             raise LabError(
                 f"{conflict}. The command reaches the lab's services at that port, so it must be free: if your own "
                 "stack is running, stop it with `docker compose stop`"
@@ -176,7 +176,7 @@ class ComposeProject:
         topology, engine = self._topology, self._engine
         nodes = NodeServices(topology, self._driver.run.path / "files")
         table = nodes.apply(read_services(compose_files(topology), topology, nodes.variables()))
-        if topology.compose:
+        if project_of(topology).files:
             engine.build_images([service.get("image") for service in table["services"].values()])
         else:
             engine.require_images()
@@ -186,14 +186,14 @@ class ComposeProject:
         labels = {service: {NODE_LABEL: name} for service, name in names.items()}
         directory = compose_file.directory(compose_files(topology))
         self._host_reference = compose_ports.host_reference(table, directory, engine.client.endpoint.machine)
-        if topology.for_command:
+        if topology.preparation.for_command:
             compose_file.detach_resources(table)
-        keep = bool(self._host_reference) or topology.for_command
+        keep = bool(self._host_reference) or topology.preparation.for_command
         adapted = compose_file.adapt(table, self.name, engine.labels(), labels, publish, keep_ports=keep)
         self._add_disks(adapted, names)
         self._add_clocks(adapted, names)
         self._add_sdk_volume(adapted)
-        if topology.eager_health_checks and has_start_interval(engine.client):
+        if topology.preparation.eager_health_checks and has_start_interval(engine.client):
             health.concentrate_at_start(adapted["services"].values())
         adapt_to_engine(adapted, engine.client)
         self._share_files(adapted)
@@ -204,7 +204,7 @@ class ComposeProject:
 
         For a command, the services get copies of those that they may write to.
         """
-        engine, protects = self._engine, self._topology.for_command
+        engine, protects = self._engine, self._topology.preparation.for_command
         is_local = engine.job is None and engine.client.endpoint.socket and not in_container()
         if is_local and not protects:
             return
@@ -295,7 +295,7 @@ def read_services(
     files: Sequence[str], topology: Topology, environment: Mapping[str, str] | None = None
 ) -> Table:
     """Read compose files. Raises BadConfig, listing their active services, unless there is one for each node."""
-    table = compose_file.read(files, topology.profiles, environment)
+    table = compose_file.read(files, project_of(topology).profiles, environment)
     wanted = [node.service or node.name for node in topology.nodes]
     if missing := [service for service in wanted if service not in table["services"]]:
         has = ", ".join(table["services"])

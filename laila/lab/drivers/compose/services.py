@@ -8,7 +8,7 @@ from typing import Any
 from laila.errors import BadConfig
 from laila.lab.drivers.compose.file import NEEDS_LABEL, ONE_OFF_LABEL, PROJECT_LABEL, SERVICE_LABEL, Table
 from laila.lab.drivers.docker.engine import connect
-from laila.lab.topology import Topology
+from laila.lab.topology import ComposeSpec, Topology
 
 
 def service_of(topology: Topology, name: str) -> str:
@@ -56,3 +56,8 @@ def _as_service(container: Any) -> Table:
         "network_mode": container.attrs["HostConfig"]["NetworkMode"],
         "depends_on": {entry[0]: {"condition": entry[1]} for entry in dependencies if len(entry) > 1},
     }
+
+
+def project_of(topology: Topology) -> ComposeSpec:
+    """Return the topology's own files or running project. Both are empty if its nodes are commands."""
+    return topology.source if isinstance(topology.source, ComposeSpec) else ComposeSpec()

@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlencode
 
-from laila.errors import LabError, LailaError
+from laila.errors import BadConfig, LabError, LailaError
+from laila.lab.topology import KubernetesSpec, Topology
 from laila.system.concurrency import wait_until
 from laila.system.line_channel import STDERR, STDOUT, Program, run_to_end
 
@@ -343,3 +344,13 @@ def open_stream(cluster: Cluster, namespace: str, resource: str, action: str) ->
         raise LabError(f"the cluster did not {action}: {error_summary(error)}") from error
     connection.settimeout(None)
     return connection
+
+
+def spec_of(topology: Topology) -> KubernetesSpec:
+    """Return the source of a topology's pods. Raises BadConfig if its nodes are not pods."""
+    if not isinstance(topology.source, KubernetesSpec):
+        raise BadConfig(
+            f"the topology {topology.name!r} needs a [kubernetes] table with `chart`, `kustomize`, `manifests` or "
+            "`attach` (docs/lab/kubernetes.md)"
+        )
+    return topology.source

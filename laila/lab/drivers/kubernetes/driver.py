@@ -45,7 +45,7 @@ from laila.lab.drivers.capabilities import (
 from laila.lab.drivers.clients import LocalPrograms, ProgramClients
 from laila.lab.drivers.kubernetes.capabilities import PodAgents, PodPackets, PodRelays
 from laila.lab.drivers.kubernetes.clients import ClientPod, PodClientLauncher
-from laila.lab.drivers.kubernetes.cluster import Cluster, PodProgram, write_file
+from laila.lab.drivers.kubernetes.cluster import Cluster, PodProgram, spec_of, write_file
 from laila.lab.drivers.kubernetes.containers import PodContainers, PodSignals
 from laila.lab.drivers.kubernetes.forwarding import PortForwards
 from laila.lab.drivers.kubernetes.helpers import HelperPods
@@ -84,7 +84,7 @@ _UNSUPPORTED: Capabilities = {
 
 def check(topology: Topology) -> None:
     """Raise BadConfig or LabError if the topology has no pods, the cluster is unreachable, or the user lacks rights."""
-    spec = topology.kubernetes
+    spec = spec_of(topology)
     _check_topology(topology)
     with contextlib.closing(Cluster(spec.context, spec.kubeconfig)) as cluster:
         cluster.version()
@@ -100,11 +100,6 @@ def check(topology: Topology) -> None:
 
 
 def _check_topology(topology: Topology) -> None:
-    if not topology.kubernetes.used:
-        raise BadConfig(
-            f"the topology {topology.name!r} needs a [kubernetes] table with `chart`, `kustomize`, `manifests` or "
-            "`attach` (docs/lab/kubernetes.md)"
-        )
     for node in topology.nodes:
         if node.command or node.environment or node.files:
             raise BadConfig(
@@ -116,7 +111,7 @@ def _check_topology(topology: Topology) -> None:
                 "and choose the pods with `selector`"
             )
     client = topology.client
-    if topology.kubernetes.attach and client and client.where == BESIDE and client.files:
+    if topology.source.borrowed and client and client.where == BESIDE and client.files:
         raise BadConfig('the lab copies no files into attached pods: give the client where = "pod" or "here"')
 
 
@@ -128,7 +123,7 @@ class KubernetesDriver(Driver):
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
-        spec, client = self.topology.kubernetes, self.topology.client
+        spec, client = spec_of(self.topology), self.topology.client
         self.cluster = Cluster(
             run.facts.get("context") or spec.context, run.facts.get("kubeconfig") or spec.kubeconfig
         )
@@ -193,7 +188,7 @@ class KubernetesDriver(Driver):
         return created + self._placement.leftovers()
 
     def describe(self) -> dict[str, str]:
-        spec = self.topology.kubernetes
+        spec = spec_of(self.topology)
         pods = [pod for pod in map(self.pods.find, self.topology.names) if pod is not None]
         facts = {
             "nodes are": "pods",

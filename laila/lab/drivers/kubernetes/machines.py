@@ -16,7 +16,7 @@ from laila.errors import LabError
 from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.capabilities import Unsupported
 from laila.lab.drivers.kubernetes import pod_status
-from laila.lab.drivers.kubernetes.cluster import error_summary
+from laila.lab.drivers.kubernetes.cluster import error_summary, spec_of
 from laila.lab.drivers.kubernetes.helpers import DIRECTORY, PERMISSIONS, HelperPods
 from laila.lab.drivers.kubernetes.manifests import ClusterTools, Object
 from laila.lab.drivers.kubernetes.namespace import ENFORCE, RUN_LABEL, run_labels
@@ -43,7 +43,7 @@ class MachineHelpers:
         self._driver = driver
         self._pods = pods
         self._cluster = pods.cluster
-        self._spec = driver.topology.kubernetes
+        self._spec = spec_of(driver.topology)
         self._admitting = threading.Lock()
         self._obstacle: str | None = None
         self._started = False

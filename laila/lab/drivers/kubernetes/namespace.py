@@ -16,7 +16,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab.drivers import launch, run_registry
 from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.kubernetes import manifests
-from laila.lab.drivers.kubernetes.cluster import Cluster
+from laila.lab.drivers.kubernetes.cluster import Cluster, spec_of
 from laila.lab.drivers.kubernetes.manifests import ClusterTools, Object
 from laila.system.concurrency import wait_until
 
@@ -55,7 +55,7 @@ class RunNamespace:
         self._driver = driver
         self._cluster = cluster
         self._name = name
-        self._spec = driver.topology.kubernetes
+        self._spec = spec_of(driver.topology)
         self._tools = ClusterTools(cluster, driver.run.run_id)
 
     def install(self) -> None:

@@ -16,7 +16,7 @@ from typing import Any
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.kubernetes import pod_status
-from laila.lab.drivers.kubernetes.cluster import Cluster, Permission, library
+from laila.lab.drivers.kubernetes.cluster import Cluster, Permission, library, spec_of
 from laila.lab.drivers.kubernetes.manifests import DEFAULT_CONTAINER
 from laila.system.concurrency import wait_until
 from laila.system.files.durable_files import replace_durably
@@ -91,7 +91,7 @@ class NodePods:
 
     def container(self, name: str) -> str:
         """Return the name of the container that is the node; empty if that depends on a pod that it lacks."""
-        named = self._topology.node(name).container or self._topology.kubernetes.container
+        named = self._topology.node(name).container or spec_of(self._topology).container
         if named or (pod := self.find(name)) is None:
             return named
         return str((pod.metadata.annotations or {}).get(DEFAULT_CONTAINER) or pod.spec.containers[0].name)
