@@ -154,10 +154,13 @@ class Commit(Record, frozen=True, tag=1):
 
 
 class Expire(Record, frozen=True, tag=2):
-    """Remove the rows that are due at this Unix time, the earliest first, up to a `limit`."""
+    """Remove those of these rows that have expired at this Unix time, and that no keeper holds.
+
+    The leader lists the keys, so that it knows how much disk their removal needs.
+    """
 
     time: Seconds
-    limit: Count
+    keys: tuple[Key, ...]
     footprint: Count
 
 

@@ -101,6 +101,7 @@ def test_the_index_of_the_log_of_sqlite_has_no_file_that_could_be_damaged(tmp_pa
             assert snapshot.read(lambda reader: reader.get(ROWS[0].key)) == ROWS[0]
 
 
+@pytest.mark.real
 def test_a_table_is_not_opened_with_the_index_from_before_another_process_wrote(tmp_path: Path) -> None:
     program = (
         "import sys, pathlib; from laila.replication.storage.table import Table;"

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
+import random
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -16,8 +19,11 @@ from laila.replication import protocol
 from laila.replication.client import Batch, Client, Value
 from laila.replication.local import LocalTransport
 from laila.replication.member import housekeeping
+from laila.replication.member.replica import Replica
 from laila.replication.pool import ReplicatedPool
 from laila.replication.protocol import ANY
+from tests.replication.programs import put
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -84,7 +90,58 @@ def test_all_rows_of_a_full_store_can_expire_at_once(
     assert fill(client, expires=deadline)
     monkeypatch.setattr(time, "time", lambda: deadline + 1)
     with ReplicatedPool(client.transport.listed) as later:
-        assert not later.count()
+        wait_until(lambda: not later.count())
+
+
+@pytest.mark.parametrize("replica", [32], indirect=True)
+def test_long_keys_among_short_ones_can_expire_on_a_full_disk(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deadline = time.time() + 3600
+    for number in range(45):
+        put(client, {b"ea%d" % number + bytes(60_000): b""}, expires=deadline)
+    put(client, {b"eb%d" % number: b"" for number in range(3000)}, expires=deadline)
+    lasting = fill(client)
+    monkeypatch.setattr(time, "time", lambda: deadline + 1)
+    with ReplicatedPool(client.transport.listed) as later:
+        wait_until(lambda: later.count() == lasting)
+
+
+@pytest.mark.parametrize(("rows", "size"), [(100, 60_000), (3000, 1500)])
+def test_a_full_disk_can_hold_and_release_the_rows_of_a_keeper(
+    client: Client, monkeypatch: pytest.MonkeyPatch, rows: int, size: int
+) -> None:
+    deadline = time.time() + 3600
+    put(client, {b"ekeeper": b""}, label=b"keeper")
+    for first in range(0, rows, 20):
+        held = {b"e%d" % number: bytes(size) for number in range(first, first + 20)}
+        put(client, held, expires=deadline, keeper=b"keeper")
+    lasting = fill(client)
+    monkeypatch.setattr(time, "time", lambda: deadline + 1)
+    with ReplicatedPool(client.transport.listed) as later:
+        for _ in range(10):
+            assert later.count() == lasting + rows + 1
+        batch = Batch()
+        batch.delete(b"ekeeper")
+        later.backend.client.commit(batch, frees_space=True)
+    with ReplicatedPool(client.transport.listed) as reopened:
+        wait_until(lambda: reopened.count() == lasting)
+
+
+def test_a_member_starts_on_a_disk_that_another_program_has_filled(
+    replica: Path, pool: ReplicatedPool
+) -> None:
+    laila.memorize(laila.constant(bytes(5 << 20)), pool=pool).wait()
+    pool.close()
+    with contextlib.suppress(OSError), (replica.parent / "other").open("wb", buffering=0) as other:
+        while other.write(bytes(4096)):
+            pass
+    started = Replica(replica, mock.Mock(place=str(replica), now=time.monotonic, randint=random.randint))
+    assert started.directory.lock()
+    started.open()
+    assert started.member is not None, started.error
+    started.close(clean=False)
+    started.directory.unlock()
 
 
 def test_a_claim_to_free_space_does_not_fill_the_disk(pool: ReplicatedPool, client: Client) -> None:

@@ -6,10 +6,12 @@ each page that it changes to its own log, and frees nothing before the checkpoin
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import functools
+import sys
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from laila.replication.commands import FILE, Adjust, Delete, Operation, Put, decode_command
+from laila.replication.commands import FILE, MAX_PART, Adjust, Delete, Operation, Put, decode_command
 from laila.replication.raft.messages import LogEntry
 from laila.replication.storage.pages import PAGE
 from laila.replication.storage.table import ROW_OVERHEAD, Table, size_of
@@ -17,6 +19,7 @@ from laila.replication.storage.table import ROW_OVERHEAD, Table, size_of
 _CHANGED_BYTES = 4 * PAGE
 """For each write: a page of the rows, and one of each index by key, by label and of the history."""
 _FEW_WRITES = 4
+_FEW_ROWS = 16
 
 
 @dataclass(slots=True)
@@ -33,11 +36,6 @@ class Footprint:
             footprint.add(operation)
         return footprint
 
-    @classmethod
-    def of_expiry(cls, table: Table, time: float) -> Footprint:
-        rows, key_bytes = table.count_due(time)
-        return cls(rows, 2 * key_bytes)
-
     def add(self, operation: Operation) -> None:
         if type(operation) is Put:
             self.writes += 1
@@ -46,14 +44,29 @@ class Footprint:
             self.writes += 1
             self.added += 2 * len(operation.key)
 
-    def size(self, table: Table) -> int:
+    def size(self, table_size: Callable[[], int]) -> int:
         """Return the bytes. What is added counts twice, since a checkpoint copies it from SQLite's log."""
         changed = self.writes * _CHANGED_BYTES
-        return 2 * self.added + (changed if self.writes <= _FEW_WRITES else min(changed, table.size()))
+        return 2 * self.added + (changed if self.writes <= _FEW_WRITES else min(changed, table_size()))
 
-    def writes_within(self, room: int) -> int:
-        """Return how many of the writes fit into this many bytes, and at least one."""
-        return max(1, room // (_CHANGED_BYTES + 2 * self.added // self.writes))
+
+def removals_within(room: int, keys: Iterable[bytes], table: Table) -> tuple[tuple[bytes, ...], int]:
+    """Return as many of the keys as can be removed in this room, but at least one, and the bytes that they need."""
+    footprint, table_size = Footprint(), functools.cache(table.size)
+    taken, needed = list[bytes](), 0
+    for key in keys:
+        footprint.add(Delete(key))
+        size = footprint.size(table_size)
+        if taken and (size > room or footprint.added > MAX_PART):
+            break
+        taken.append(key)
+        needed = size
+    return tuple(taken), needed
+
+
+def rows_within(room: int, table: Table) -> int:
+    """Return how many rows can be changed in this room. A few always can, thanks to the reserve."""
+    return sys.maxsize if room >= table.size() else max(_FEW_ROWS, room // _CHANGED_BYTES)
 
 
 def footprint_of(entry: LogEntry) -> int:

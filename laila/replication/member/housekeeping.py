@@ -10,7 +10,7 @@ from laila.replication import timeouts
 from laila.replication.commands import FILE, transaction_in
 from laila.replication.member import retention
 from laila.replication.member.exchange import Exchange
-from laila.replication.member.footprint import footprint_of
+from laila.replication.member.footprint import footprint_of, rows_within
 from laila.replication.member.host import Host
 from laila.replication.member.retention import Retention
 from laila.replication.member.state_machine import StateMachine
@@ -144,7 +144,8 @@ class Housekeeping:
         """Make the table durable, and then drop the entries and values that are no longer needed."""
         table, log, values = self._table, self._raft.log, self._retention
         applied = table.header.applied.position
-        values.release(table.history.trim(table.header.revision, self._host.wall()))
+        rows = rows_within(self.spare, table)
+        values.release(table.history.trim(table.header.revision, self._host.wall(), rows))
         values.limit_readers(self.room)
         self._machine.sessions.save()
         self._was_read = bool(values.snapshots)

@@ -7,15 +7,16 @@ import math
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from itertools import islice
 from typing import Any, NamedTuple
 
 from laila.errors import BadValue, MembershipBusy, NotFound, NotLeader, QuorumLost, StorageError
 from laila.replication.commands import (
     MAX_PART,
-    MAX_REVISION,
     Adjust,
     Commit,
     Expire,
+    LargeValues,
     Result,
     Transaction,
     pack,
@@ -23,7 +24,7 @@ from laila.replication.commands import (
 from laila.replication.member.agreement import Agreement
 from laila.replication.member.clock import bounded, time_bounds
 from laila.replication.member.exchange import Exchange
-from laila.replication.member.footprint import Footprint, frees_space
+from laila.replication.member.footprint import Footprint, frees_space, removals_within
 from laila.replication.member.host import Host, Reply
 from laila.replication.member.retention import WRITE, Retention
 from laila.replication.member.state_machine import StateMachine
@@ -42,6 +43,10 @@ MAX_ENTRY = MAX_REQUEST * 3 // 4
 _LISTED_VALUE = 44
 _SMALL_REMOVAL = 256 << 10
 """The footprint of a removal that fits even if other programs have filled the disk; see `Directory.keep_reserve`."""
+_EXPIRY_ROWS = 2000
+"""The most rows in one step of expiry."""
+_EXPIRY_STEPS = 32
+"""Reads wait for this many steps in a row. A full disk allows only small ones, which may go on for minutes."""
 
 
 class _Read(NamedTuple):
@@ -68,12 +73,16 @@ class Leadership:
         self._header = self._machine.table.header
         self._proposals: dict[int, Reply] = {}
         self._reads: deque[_Read] = deque()
-        self._expiry_index = self._commit_at_last_tick = 0
+        self._expiry_index = self._expiry_steps = self._commit_at_last_tick = 0
+        self._expiry_time = -math.inf
+        self._claims: dict[int, int] = {}
+        """The bytes that each unapplied proposal needs, which the room that the members have reported may include."""
+        self._claimed = 0
 
     def write(self, reply: Reply, request: Write, footprint: Footprint) -> None:
         """Append a transaction whose parts, if it has any, have been checked."""
         transaction, (earliest, latest) = request.transaction, self._time()
-        needed = footprint.size(self._machine.table)
+        needed = footprint.size(self._machine.table.size)
         data = pack(Commit(latest, transaction, needed))
         if len(data) > MAX_PART + 40 * len(transaction.parts):
             raise BadValue(f"a transaction of more than {MAX_PART:,} bytes must be split into parts")
@@ -88,7 +97,7 @@ class Leadership:
                 raise
         self._require_open()
         self._propose_expiry(earliest)
-        self._proposals[self.leader.append(data, request.values)] = reply
+        self._proposals[self._append(data, needed, request.values)] = reply
 
     def require_values(self, request: Write) -> None:
         """Raise NotFound unless a quorum has verified the large values of a transaction, with these sizes."""
@@ -172,8 +181,11 @@ class Leadership:
         """What `frees_space` may use half of the reserve. A client's word must not be enough to fill the disks."""
         wanted = size - self._directory.reserve // 2 if frees_space else size
         of_quorum = self._room_of_quorum()
-        if wanted <= min(self._exchange.room, of_quorum):
+        room = min(self._exchange.room, of_quorum)
+        if wanted <= room - self._claimed:
             return
+        if wanted <= room:
+            raise NotLeader("the disks are nearly full, so this write waits for the earlier ones")
         answers, _ = self._exchange.answers()
         roomy = {answer.sender.id for answer in answers if answer.sender.room > 2 * size}
         if wanted <= of_quorum and self.hand_over(roomy):
@@ -185,6 +197,9 @@ class Leadership:
         )
 
     def applied(self, index: int, result: Result | None) -> None:
+        self._claimed -= self._claims.pop(index, 0)
+        if index == self._expiry_index:
+            self._continue_expiry()
         if reply := self._proposals.pop(index, None):
             missing = self._retention.missing
             if missing and any(digest in missing for digest, _ in self._raft.log.entry(index).values):
@@ -197,7 +212,8 @@ class Leadership:
         """Answer the reads that may proceed. The table must not be in the middle of a transaction."""
         reads, applied = self._reads, self._header.applied.position
         while reads and reads[0].round <= self.leader.confirmed and reads[0].position <= applied:
-            if self._machine.next_due <= reads[0].time:  # expiry is a write, and precedes the read
+            # Expiry is a write, and precedes the read.
+            if self._machine.next_due <= reads[0].time and self._expiry_steps < _EXPIRY_STEPS:
                 self._propose_expiry(reads[0].time)
                 return
             answer = self._header.revision, reads[0].read()
@@ -280,16 +296,21 @@ class Leadership:
     def _propose_expiry(self, now: float) -> None:
         idle = self._expiry_index <= self._header.applied.position
         if self._machine.next_due <= now and idle and self.leader.successor is None:
-            self._expiry_index = self.leader.append(pack(self._expiry(now)))
+            room = max(_SMALL_REMOVAL, min(self._exchange.room, self._room_of_quorum()) - self._claimed)
+            due = islice(self._machine.due_keys(now), _EXPIRY_ROWS)
+            keys, needed = removals_within(room, due, self._machine.table)
+            self._expiry_index, self._expiry_time = self._append(pack(Expire(now, keys, needed)), needed), now
 
-    def _expiry(self, now: float) -> Expire:
-        """Return the command that removes the rows that are due, or as many as the disks have room to remove."""
-        footprint = Footprint.of_expiry(self._machine.table, now)
-        needed = footprint.size(self._machine.table)
-        room = max(_SMALL_REMOVAL, min(self._exchange.room, self._room_of_quorum()))
-        if needed <= room:
-            return Expire(now, MAX_REVISION, needed)
-        return Expire(now, footprint.writes_within(room), room)
+    def _continue_expiry(self) -> None:
+        is_unfinished = self._machine.next_due <= self._expiry_time
+        self._expiry_steps = self._expiry_steps + 1 if is_unfinished else 0
+        self._propose_expiry(self._expiry_time)
+
+    def _append(self, data: bytes, footprint: int, values: LargeValues = ()) -> int:
+        index = self.leader.append(data, values)
+        self._claims[index] = claim = len(data) + footprint
+        self._claimed += claim
+        return index
 
     def _has_quorum(self, voters: set[str]) -> bool:
         active = {id for id, progress in self.leader.followers.items() if progress.active}

@@ -128,13 +128,15 @@ class Member:
 
     def close(self, *, clean: bool) -> None:
         """Close the files. A `clean` close leaves a table that has every applied entry."""
+        verified = False
         try:
             self._end_work()
             if clean:
                 self.checkpoint()
+                verified = self._applying is None
         finally:
             self._wal.close()
-            self.machine.table.close(merge=clean)
+            self.machine.table.close(merge=verified)
 
     def _end_work(self) -> None:
         if self.leadership is not None:

@@ -74,6 +74,8 @@ class Replica:
         """Open the member, unless it is open. If that fails, `error` says why."""
         if self.member is None:
             self._guard(self._open)
+        if self.member is None and _is_full(self.error):  # the first attempt has given up the reserve
+            self._guard(self._open)
 
     def handle(self, request: Request, reply: Reply, role: Role = Role.NODE) -> None:
         """Answer a request of a caller with this role, now or later, exactly once."""
@@ -186,7 +188,7 @@ class Replica:
 
     def _fail(self, error: Exception) -> None:
         before, self.error, self.failed_at = self.error, self._translated(error), self._host.now()
-        if getattr(self.error, "reason", "") in ("ENOSPC", "EDQUOT"):
+        if _is_full(self.error):
             self.directory.keep_reserve(False)
         if str(before) != str(self.error):
             unexpected = not isinstance(error, LailaError | OSError | apsw.Error)
@@ -196,3 +198,7 @@ class Replica:
         if isinstance(error, LailaError):
             return error
         return storage_error(f"use the replica {self.directory.root}", as_os_error(error))
+
+
+def _is_full(error: LailaError) -> bool:
+    return getattr(error, "reason", "") in ("ENOSPC", "EDQUOT")

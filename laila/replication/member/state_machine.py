@@ -5,6 +5,7 @@ Applying is a generator that pauses often, so that a large transaction delays no
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections import OrderedDict, deque
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -121,6 +122,8 @@ class StateMachine:
         self.last_change = self._recent_floor = table.header.revision
         self._recent: deque[tuple[int, bytes]] = deque()
         self._recent_bytes = 0
+        self._released = OrderedDict.fromkeys(table.keepers())
+        """Includes each keeper that is gone and still holds rows. Marking those rows could take any amount of disk."""
         self.next_due = math.inf
         self._find_next_due()
 
@@ -155,6 +158,15 @@ class StateMachine:
                 break
             keys.add(key)
         return list(keys)
+
+    def due_keys(self, time: float) -> Iterator[bytes]:
+        """Yield the keys of the rows that may have to be removed at a Unix time."""
+        released = (keeper for keeper in self._released if not self._is_kept(keeper))
+        for keeper in itertools.chain(released, [None]):
+            for expires, key in self.table.deadlines(held_by=keeper):
+                if expires > time:
+                    break
+                yield key
 
     def _run(self, transaction: Transaction, revision: int, time: float) -> Steps[Result]:
         if earlier := self.sessions.earlier_result(transaction, revision):
@@ -219,8 +231,13 @@ class StateMachine:
         self._release(row.label)
 
     def _release(self, label: bytes | None) -> None:
-        if label is not None and not self._is_kept(label) and self.table.release(label):
-            self._find_next_due()
+        if (
+            label is not None
+            and (expires := self._first_deadline(label)) < math.inf
+            and not self._is_kept(label)
+        ):
+            self._released[label] = None
+            self.next_due = min(self.next_due, expires)
 
     def _is_kept(self, keeper: bytes | None) -> bool:
         return keeper is not None and next(self.table.labelled(keeper, keeper + b"\0"), None) is not None
@@ -243,19 +260,26 @@ class StateMachine:
             self._recent_bytes -= len(forgotten)
 
     def _expire(self, revision: int, command: Expire) -> Steps[None]:
-        count = 0
-        while count < command.limit and (due := self.table.next_due()) and due[0] <= command.time:
-            row = self.table.get(due[1])
-            if row is None:
-                raise TableDamaged("an index has a row that the table lacks")
-            if self._is_kept(row.keeper):
-                self.table.hold(row.key)
-            else:
-                self._delete(row, revision)
-            if not (count := count + 1) % _STEP:
+        for count, key in enumerate(command.keys, 1):
+            row = self.table.get(key)
+            if row is not None and row.expires is not None and row.expires <= command.time:
+                if self._is_kept(row.keeper):
+                    self.table.hold(key)
+                else:
+                    self._delete(row, revision)
+            if not count % _STEP:
                 yield
         self._find_next_due()
 
     def _find_next_due(self) -> None:
-        due = self.table.next_due()
-        self.next_due = math.inf if due is None else due[0]
+        """All held rows have expired, so the first released keeper that has any stands for the others."""
+        self.next_due = self._first_deadline(None)
+        while self._released:
+            keeper = next(iter(self._released))
+            if (expires := self._first_deadline(keeper)) < math.inf and not self._is_kept(keeper):
+                self.next_due = min(self.next_due, expires)
+                return
+            del self._released[keeper]
+
+    def _first_deadline(self, keeper: bytes | None) -> float:
+        return next((expires for expires, _ in self.table.deadlines(held_by=keeper)), math.inf)

@@ -63,6 +63,8 @@ class History:
         self._max_bytes, self._max_key_bytes = MAX_BYTES, MAX_KEY_BYTES
         self._copied = 0
         """The bytes of values that were copied here since the last `trim`."""
+        self._has_excess = False
+        """Whether the last `trim` has left work for the next one."""
 
     def resize(self, disk: int, *, keep_values: bool) -> bool:
         """Adapt the limits to a disk of this size. Return whether that lowers them."""
@@ -123,29 +125,40 @@ class History:
     def is_due(self, now: float) -> bool:
         """Whether the oldest version should be trimmed."""
         oldest = self._execute("SELECT time FROM history ORDER BY id LIMIT 1").fetchone()
-        return oldest is not None and not _is_recent(oldest[0], now)
+        return self._has_excess or (oldest is not None and not _is_recent(oldest[0], now))
 
-    def trim(self, revision: int, now: float) -> list[bytes]:
-        """Drop what is beyond the limits, and return the digests of the large values that this released."""
-        last, floor, self._copied = 0, self._floor, 0
-        oldest = self._execute("SELECT id, ended, time, keys FROM history ORDER BY id LIMIT ?", (_TRIM_ROWS,))
+    def trim(self, revision: int, now: float, rows: int) -> list[bytes]:
+        """Drop what is beyond the limits, in up to this many rows. Return the digests of the released large values."""
+        self._copied, rows = 0, min(rows, _TRIM_ROWS)
+        last, floor, dropped = self._last_to_drop(revision, now, rows)
+        emptied = max(self._emptied, last, self._end - self._max_bytes)
+        query = "SELECT id FROM history WHERE id > ? AND id <= ? AND digest IS NOT NULL LIMIT 1 OFFSET ?"
+        left_over = self._execute(query, (max(self._emptied, last), emptied, rows - dropped)).get
+        if left_over is not None:
+            emptied = left_over - 1
+        self._has_excess = dropped == rows or left_over is not None
+        if emptied == self._emptied and not dropped:
+            return []
+        span, with_value = (self._emptied, emptied), "id > ? AND id <= ? AND digest IS NOT NULL"
+        query = f"SELECT digest FROM history WHERE {with_value} AND value IS NULL"  # noqa: S608
+        released = [digest for (digest,) in self._execute(query, span)]
+        self._execute("DELETE FROM history WHERE id <= ?", (last,))
+        self._execute(f"UPDATE history SET digest = NULL, value = NULL WHERE {with_value}", span)  # noqa: S608
+        self._floor, self._emptied = floor, emptied
+        self._execute("UPDATE history_state SET floor = ?, emptied = ?", (floor, emptied))
+        return released
+
+    def _last_to_drop(self, revision: int, now: float, rows: int) -> tuple[int, int, int]:
+        """Return the id of the newest version to drop, the revision at which it ended, and the number to drop."""
+        last, floor, count = 0, self._floor, 0
+        oldest = self._execute("SELECT id, ended, time, keys FROM history ORDER BY id LIMIT ?", (rows,))
         for id, ended, time, keys in oldest:
             fits = ended > revision - MAX_REVISIONS and self._keys - keys < self._max_key_bytes
             if fits and _is_recent(time, now):
                 break
-            last, floor = id, ended
+            last, floor, count = id, ended, count + 1
         oldest.close()
-        emptied = max(self._emptied, last, self._end - self._max_bytes)
-        if (floor, emptied) == (self._floor, self._emptied) and not last:
-            return []
-        span = self._emptied, emptied
-        query = "SELECT digest FROM history WHERE id > ? AND id <= ? AND value IS NULL AND digest IS NOT NULL"
-        released = [digest for (digest,) in self._execute(query, span)]
-        self._execute("DELETE FROM history WHERE id <= ?", (last,))
-        self._execute("UPDATE history SET digest = NULL, value = NULL WHERE id > ? AND id <= ?", span)
-        self._floor, self._emptied = floor, emptied
-        self._execute("UPDATE history_state SET floor = ?, emptied = ?", (floor, emptied))
-        return released
+        return last, floor, count
 
 
 def _is_recent(time: float, now: float) -> bool:

@@ -22,6 +22,7 @@ _CHECKSUM = 4
 _BLANK = bytes(_CHECKSUM)
 _FRAME = 24 + PAGE
 """A page in the log, with its header."""
+_LOG_HEADER = 32
 _FILE_HEADER = 100
 """SQLite reads that much of the first page before it reads the whole."""
 
@@ -111,6 +112,20 @@ def private_index(path: Path, close: Callable[[], None]) -> Iterator[None]:
     except OSError:  # if it is missing, another thread was still closing an earlier connection
         close()
         raise
+
+
+def verify_log(database: apsw.Connection, path: Path) -> None:
+    """Check the pages in SQLite's log, outside a transaction. Raises PageDamaged.
+
+    A checkpoint that met a damaged page would stop after copying some of the others, and leave a mix of two states.
+    """
+    _, frames, _ = database.execute("PRAGMA wal_checkpoint(NOOP)").get
+    with Path(f"{path}-wal").open("rb", buffering=64 * _FRAME) as file:
+        file.seek(_LOG_HEADER)
+        for end in range(_LOG_HEADER + _FRAME, _LOG_HEADER + frames * _FRAME + 1, _FRAME):
+            frame = file.read(_FRAME)
+            if _checksum(frame[-PAGE:-_CHECKSUM], end - PAGE) != frame[-_CHECKSUM:]:
+                raise PageDamaged(f"the page at byte {end - PAGE} of its log does not match its checksum")
 
 
 def is_unreadable(error: BaseException) -> bool:

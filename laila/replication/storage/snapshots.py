@@ -25,7 +25,7 @@ from laila.replication.storage.table import (
 
 T = TypeVar("T")
 Page = Sequence[Sequence[Any]]
-"""Rows in the order of their keys. Each has the fields of a `Row`, its checksum, and when it is due."""
+"""Rows in the order of their keys. Each has the fields of a `Row`, and its checksum."""
 
 _SALVAGE_ROWS = 200
 FOREIGN = -1
@@ -76,7 +76,7 @@ class Snapshot:
 
     def _page(self, reader: Reader, after: bytes) -> Page:
         rows, size, hash = [], 0, 0
-        query = f"SELECT {COLUMNS}, due FROM rows WHERE key > ? ORDER BY key"  # noqa: S608
+        query = f"SELECT {COLUMNS} FROM rows WHERE key > ? ORDER BY key"  # noqa: S608
         for fields in reader.database.execute(query, (after,)):
             size += table.size_of(table.verified(fields))
             rows.append(fields)
@@ -145,8 +145,7 @@ def salvage(damaged: Path, path: Path) -> bool:
             writer = SnapshotWriter(path, reader.header, reader.sessions())
             with contextlib.ExitStack() as undo:
                 undo.callback(writer.discard)
-                # `due` has no checksum. A row that its keeper holds is held again by the next expiry.
-                rows = reader.database.execute(f"SELECT {COLUMNS}, expires FROM rows NOT INDEXED")  # noqa: S608
+                rows = reader.database.execute(f"SELECT {COLUMNS} FROM rows NOT INDEXED")  # noqa: S608
                 while page := list(itertools.islice(rows, _SALVAGE_ROWS)):
                     writer.add([_salvaged(fields) for fields in page])
                 writer.finish()

@@ -28,17 +28,18 @@ PAGE_BYTES = 2 << 20
 ROW_OVERHEAD = 150
 CACHE_KIB = 16384
 
-# `due` is `expires`, or NULL while a keeper holds the row.
+# `held` marks a row that has expired while its keeper existed. It is this member's own note, and not replicated. SQLite
+# stores 0 and 1 in the same number of bytes, so it changes them in place instead of writing the row's value again.
 _SCHEMA = f"""
 PRAGMA auto_vacuum = INCREMENTAL;
 BEGIN;
 CREATE TABLE rows (
     key BLOB NOT NULL UNIQUE, revision INTEGER, size INTEGER, digest BLOB, label BLOB, summary BLOB, expires REAL,
-    keeper BLOB, checksum INTEGER, due REAL, value BLOB
+    keeper BLOB, checksum INTEGER, held INTEGER DEFAULT 0, value BLOB
 );
 CREATE INDEX rows_by_label ON rows (label, key) WHERE label IS NOT NULL;
-CREATE INDEX rows_by_due ON rows (due, key) WHERE due IS NOT NULL;
-CREATE INDEX rows_held ON rows (keeper) WHERE keeper IS NOT NULL AND due IS NULL;
+CREATE INDEX rows_by_expiry ON rows (expires, key) WHERE expires IS NOT NULL AND held = 0;
+CREATE INDEX rows_held ON rows (keeper, expires, key) WHERE held = 1;
 CREATE INDEX rows_files ON rows (digest) WHERE value IS NULL;
 CREATE TABLE sessions (id BLOB PRIMARY KEY, state BLOB, checksum INTEGER) WITHOUT ROWID;
 CREATE TABLE unsynced_files (key BLOB PRIMARY KEY, revision INTEGER) WITHOUT ROWID;
@@ -49,7 +50,7 @@ COMMIT;
 _FIELDS = "key, revision, size, digest, label, summary, expires, keeper"
 COLUMNS = f"{_FIELDS}, value, checksum"
 _WITHOUT_VALUE = f"{_FIELDS}, NULL, checksum"
-INSERT = f"INSERT OR REPLACE INTO rows ({COLUMNS}, due) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"  # noqa: S608
+INSERT = f"INSERT OR REPLACE INTO rows ({COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"  # noqa: S608
 
 
 class TableDamaged(Exception):
@@ -75,9 +76,10 @@ def disk_errors() -> Iterator[None]:
 def as_os_error(error: Exception) -> OSError:
     if isinstance(error, OSError):
         return error
-    return OSError(
-        errno.ENOSPC if isinstance(error, apsw.FullError) else errno.EIO, f"{type(error).__name__}: {error}"
-    )
+    # SQLite reports a disk without room for the index of its log as an I/O error.
+    code = getattr(error, "extendedresult", None)
+    is_full = isinstance(error, apsw.FullError) or code == apsw.SQLITE_IOERR_SHMSIZE
+    return OSError(errno.ENOSPC if is_full else errno.EIO, f"{type(error).__name__}: {error}")
 
 
 @dataclass(slots=True)
@@ -244,33 +246,25 @@ class Table(Reader):
     def put(self, row: Row, replaced: Row | None) -> None:
         if replaced is not None:
             self._count(replaced, -1)
-        self._execute(INSERT, (*row, self._count(row, 1), row.expires))
+        self._execute(INSERT, (*row, self._count(row, 1)))
 
     def delete(self, row: Row) -> None:
         self._count(row, -1)
         self._execute("DELETE FROM rows WHERE key = ?", (row.key,))
 
-    def next_due(self) -> tuple[float, bytes] | None:
-        """Return the time and the key of the row that expires first."""
-        query = "SELECT due, key FROM rows WHERE due IS NOT NULL ORDER BY due, key LIMIT 1"
-        due: tuple[float, bytes] | None = self._execute(query).fetchone()
-        return due
+    def deadlines(self, *, held_by: bytes | None = None) -> Iterable[tuple[float, bytes]]:
+        """Yield the expiry time and the key of the rows that a keeper holds, or that none holds, the earliest first."""
+        if held_by is None:
+            return self._execute(_UNHELD)  # type: ignore[no-any-return]
+        return self._execute(_HELD, (held_by,))  # type: ignore[no-any-return]
 
-    def count_due(self, time: float) -> tuple[int, int]:
-        """Return the number of rows that are due at a Unix time, and the bytes of their keys."""
-        query = "SELECT count(*), total(length(key)) FROM rows WHERE due IS NOT NULL AND due <= ?"
-        rows, key_bytes = self._execute(query, (time,)).get
-        return rows, int(key_bytes)
+    def keepers(self) -> list[bytes]:
+        """Return the labels that hold a row."""
+        return [keeper for (keeper,) in self._execute("SELECT DISTINCT keeper FROM rows WHERE held = 1")]
 
     def hold(self, key: bytes) -> None:
-        """Keep a row from expiring until its keeper is released."""
-        self._execute("UPDATE rows SET due = NULL WHERE key = ?", (key,))
-
-    def release(self, keeper: bytes) -> bool:
-        """Let the rows expire that this label has held, and return whether there were any."""
-        query = "UPDATE rows SET due = expires WHERE keeper = ? AND keeper IS NOT NULL AND due IS NULL"
-        self._execute(query, (keeper,))
-        return self.database.changes() > 0
+        """Note that an expired row stays for as long as its keeper does."""
+        self._execute("UPDATE rows SET held = 1 WHERE key = ?", (key,))
 
     def uses(self, digest: bytes, *, history: bool = True) -> bool:
         """Whether a row has this large value, or else the history."""
@@ -305,6 +299,7 @@ class Table(Reader):
         sync_file(f"{self.path}-wal")
         unused = True
         if not is_read:
+            pages.verify_log(self.database, self.path)
             busy, *_ = self._execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()[0]
             unused = not shrink or busy or self._execute("PRAGMA freelist_count").get
         self._execute("BEGIN")
@@ -328,6 +323,8 @@ class Table(Reader):
 _GET = f"SELECT {COLUMNS} FROM rows WHERE key = ?"  # noqa: S608
 _STAT = f"SELECT {_WITHOUT_VALUE} FROM rows WHERE key = ?"  # noqa: S608
 _SCAN = f"SELECT {_WITHOUT_VALUE} FROM rows WHERE key >= ? AND key < ? ORDER BY key"  # noqa: S608
+_UNHELD = "SELECT expires, key FROM rows WHERE expires IS NOT NULL AND held = 0 ORDER BY expires, key"
+_HELD = "SELECT expires, key FROM rows WHERE keeper = ? AND held = 1 ORDER BY expires, key"
 _LABELLED = (
     f"SELECT {_WITHOUT_VALUE} FROM rows WHERE label IS NOT NULL AND (label, key) > (?, ?) AND label < ? "  # noqa: S608
     "ORDER BY label, key"

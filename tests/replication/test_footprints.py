@@ -1,0 +1,111 @@
+"""Work on a table takes no more disk than its member has, and never leaves the table between two states."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from laila.errors import NotLeader
+from laila.replication import protocol, timeouts
+from laila.replication.commands import Put, Row, Transaction
+from laila.replication.member.footprint import footprint_of, rows_within
+from laila.replication.protocol import ANY
+from laila.replication.storage import pages, table
+from laila.replication.storage.table import Header, Table
+from tests.replication.cluster import Cluster
+from tests.replication.scripts import digest, followers, head, member, read, write
+
+pytestmark = pytest.mark.linux
+
+MIB = 1 << 20
+
+
+@pytest.fixture
+def opened(tmp_path: Path) -> Iterator[Table]:
+    path = tmp_path / "table"
+    table.seal(table.create(path), path, Header())
+    with contextlib.closing(Table(path)) as new:
+        yield new
+
+
+def row(size: int) -> Row:
+    value = bytes(size)
+    return Row(b"e" + os.urandom(16), 1, size, digest(value), expires=1.0, keeper=b"keeper", value=value)
+
+
+def logged(opened: Table) -> int:
+    """Return the bytes that were written to SQLite's log since the last call."""
+    opened.commit()
+    size = opened.journal_size()
+    opened.checkpoint(is_read=False, shrink=0)
+    return size
+
+
+def test_holding_a_row_does_not_write_its_value_again(opened: Table) -> None:
+    opened.put(large := row(60_000), None)
+    logged(opened)
+    opened.hold(large.key)
+    assert logged(opened) < 5 * pages.PAGE
+
+
+@pytest.mark.parametrize("outdated", ["versions", "values"])
+def test_the_history_is_trimmed_as_fast_as_the_room_allows(opened: Table, outdated: str) -> None:
+    for revision in range(2, 5000):
+        opened.history.add(row(1000), revision, 0.0, removed=True)
+    logged(opened)
+    now = 2 * timeouts.HISTORY if outdated == "versions" else 0.0
+    opened.history.resize(1 << 40, keep_values=outdated == "versions")
+    for _ in range(100):
+        opened.history.trim(5000, now, rows_within(MIB, opened))
+        assert logged(opened) < MIB
+        if not opened.history.is_due(now):
+            break
+    assert not opened.database.execute("SELECT count(digest) FROM history").get
+
+
+def test_a_damaged_page_in_the_log_stops_a_checkpoint_before_it_begins(opened: Table) -> None:
+    for _ in range(100):
+        opened.put(row(1000), None)
+    opened.commit()
+    before = opened.path.read_bytes()
+    with Path(f"{opened.path}-wal").open("r+b") as log:
+        log.seek(-100, os.SEEK_END)
+        log.write(b"?")
+    with pytest.raises(pages.PageDamaged):
+        opened.checkpoint(is_read=False, shrink=0)
+    assert opened.path.read_bytes() == before
+
+
+@pytest.mark.parametrize("small", ["all disks", "the followers' disks"])
+def test_writes_that_arrive_together_share_the_room(
+    world: Cluster, monkeypatch: pytest.MonkeyPatch, small: str
+) -> None:
+    usage = SimpleNamespace(f_frsize=MIB, f_blocks=32, f_bavail=6)
+    for machine in world.machines.values() if small == "all disks" else followers(world):
+        monkeypatch.setattr(machine.disk, "usage", lambda: usage)
+    world.pass_time(2)
+    leader, answers, value = head(world), list[Any](), bytes(60_000)
+    log = member(leader).raft.log
+    first = log.last + 1
+    for number in range(100):
+        put = Put(b"e%d" % number, value, len(value), digest(value))
+        transaction = Transaction(os.urandom(16), 1, 0, 0, (put,))
+        leader.replica.handle(protocol.Write(ANY, transaction, (), False), answers.append)
+    assert 2 * MIB < sum(map(footprint_of, log.slice(first))) < 4 * MIB
+    assert all(isinstance(answer, NotLeader) for answer in answers), "the others are asked to try again"
+
+
+def test_reads_do_not_wait_for_the_end_of_a_long_expiry(world: Cluster) -> None:
+    write(world, {b"e%04d" % number: bytes(100) for number in range(2000)}, ttl=10.0)
+    for machine in world.machines.values():
+        machine.disk.full = "new files"
+    totals = member(head(world)).machine.table.header.totals
+    world.until(lambda: totals[b"e"][0] < 2000, "nothing expired")
+    assert read(world, b"e1999") is not None
+    world.until(lambda: not totals[b"e"][0], "the expiry did not end")
