@@ -16,6 +16,10 @@ class LailaThresholds(Thresholds):
     workers: int = 4
     load_duration: float = 2.0
     """The minimum time for which the load runs undisturbed before a node is killed, and again after it is back."""
+    load_pause: float = 0.02
+    """The pause between two rounds of a step's client. Those of a node that is about to be killed make none."""
+    election: float = 3.0
+    """The time in which members that are a majority elect a leader."""
     min_writes: int = 50
     """Durable writes that must have been acknowledged before the kill; with fewer there is no verdict."""
     min_ops_after_heal: int = 20

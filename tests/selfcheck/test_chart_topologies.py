@@ -27,7 +27,7 @@ def test_a_built_in_topology_is_the_chart_only_on_kubernetes(name: str) -> None:
     built_in = topologies.load(name, 4)
     pods = on("kubernetes", built_in)
     assert pods.all_names == ("laila-0", "laila-1", "laila-2", "laila-3")
-    assert (pods.kubernetes.set["topology"], pods.kubernetes.set["replicaCount"]) == (name, 4)
+    assert (pods.source.set["topology"], pods.source.set["replicaCount"]) == (name, 4)
     assert not any(node.command for node in pods.nodes)
     assert on("kubernetes", pods).completed() == pods
     assert on("docker", built_in) == built_in

@@ -45,12 +45,9 @@ pytestmark = pytest.mark.real
 
 
 @pytest.mark.long
-def test_correct_nodes_pass_every_drill_and_leave_only_the_report(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_correct_nodes_pass_every_drill_and_leave_only_the_report(tmp_path: Path) -> None:
     """The load has no time of its own here: as on a slow machine, it must go on until it has done enough."""
-    monkeypatch.setattr("laila.selfcheck.steps.members._ELECTION", 0.0)  # only a mutant needs that time
-    at_once = replace(QUICK, workers=1, load_duration=0.0, volume_check_duration=1.0)
+    at_once = replace(QUICK, workers=1, load_duration=0.0, volume_check_duration=1.0, election=0.0)
     topology = replace(replicated(), volumes=shared_volume().volumes).completed()
     topology = with_pools(topology, DEFAULT_POOLS[1:2])  # the main job works on the other pools too
     steps = (*LailaSystem().steps(topology), *LailaSystem().final_steps(topology))

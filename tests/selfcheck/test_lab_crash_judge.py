@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -14,8 +13,8 @@ from laila.lab.checkers.operations import FAIL, OK, Op
 from laila.lab.drivers.capabilities import Unsupported
 from laila.lab.drivers.client_connection import Outcome
 from laila.lab.run.steps import CheckFailed
-from laila.selfcheck.steps.crashes import CrashTimes, Load, _judge_executed, find_violation
-from tests.support.waiting import wait_until
+from laila.selfcheck.steps import crashes
+from laila.selfcheck.steps.crashes import CrashTimes, find_violation
 
 CRASH_TIMES = CrashTimes(killing=100.0, dead=100.2, starting=103.0, healed=105.0)
 
@@ -69,7 +68,7 @@ def judge_executed(there: bool, no_pause: str = "", **calls: Outcome) -> None:
 
     context: Any = SimpleNamespace(must=lambda *words, **more: {"exists": [there]}, fail_on=fail_on)
     context.driver = Mock(require=Mock(side_effect=Unsupported(no_pause) if no_pause else None))
-    _judge_executed(context, Load(context, unsent=["id"]), "victim", calls)
+    crashes.judge_executed(context, ["id"], "victim", calls)
 
 
 def test_a_write_that_cannot_have_run_must_not_be_there() -> None:
@@ -83,19 +82,3 @@ def test_without_a_call_that_was_sent_there_is_no_verdict() -> None:
     with pytest.raises(LabError, match="no call could be sent"):
         judge_executed(False)
     judge_executed(False, no_pause="this engine pauses no container")
-
-
-def test_two_loads_of_a_run_write_different_entries() -> None:
-    """Otherwise an entry of the first would be taken for a write of the second that was said not to have run."""
-    refused = Outcome(0.0, 0.0, error="PeerLost", executed="no")
-    session = SimpleNamespace(
-        rng=random.Random(1),  # noqa: S311  repeatable
-        history=SimpleNamespace(began=0.0),
-        victim="node2",
-        op=lambda *arguments, **fields: refused,
-    )
-    loads = [Load(session, "durable") for _ in range(2)]
-    for load in loads:
-        with load.work([("node1", ["node2"])]):
-            wait_until(lambda load=load: load.unsent)
-    assert set(loads[0].unsent).isdisjoint(loads[1].unsent)

@@ -48,6 +48,7 @@ IMPORTS = ("laila.cli.lab.check",)
 MUTANTS = Path(__file__).parents[1] / "selfcheck" / "mutants"
 PEERING_CHECK = (*READY, *PEERING, *FINAL_STEPS)
 QUICK = LailaThresholds(
+    load_pause=0.3,
     small=3,
     array_bytes=1 << 20,
     load_duration=0.8,

@@ -1,9 +1,9 @@
 """The fault journal: one file on disk for each fault that has not been healed, written before the injection.
 
-All faults go through `inject` and `heal` here. A killed controller leaves its files behind, and `healing.heal_all`
-undoes those faults from any process that can reach the same nodes. An entry names the process that injected the fault
-until `hand_over`; after that, only its end time counts. This is how `orphans` finds the faults that a killed command
-left in a lab.
+All faults go through `inject` and `heal` here, or through `scripted`. A killed controller leaves its files behind, and
+`healing.heal_all` undoes those faults from any process that can reach the same nodes. An entry names the process that
+injected the fault until `hand_over`; after that, only its end time counts. This is how `orphans` finds the faults that
+a killed command left in a lab.
 """
 
 from __future__ import annotations
@@ -12,13 +12,14 @@ import json
 import os
 import secrets
 import time
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from laila.errors import LailaError
+from laila.errors import LabError, LailaError
+from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.process_id import ProcessId
 from laila.lab.drivers.run_registry import Run
 from laila.lab.faults.base import Fault
@@ -27,6 +28,9 @@ from laila.system.files.durable_files import replace_durably
 _DIRECTORY = "faults"
 _ORPHAN_GRACE = 60.0
 """Seconds past its end time after which a fault counts as orphaned."""
+SCRIPTED = "scripted"
+"""The kind of the faults that a step makes itself."""
+_UNDO_TIMEOUT = 60.0
 KEEP_DOWN = ("kill", "new-address", "power-loss", "oom")
 """The kinds of faults whose nodes stay down until they are healed."""
 KEEP_UNREADY = (*KEEP_DOWN, "pause", "pids", "nofile")
@@ -78,11 +82,8 @@ class JournalEntry:
 
 def inject(fault: Fault, until: float = 0.0) -> JournalEntry:
     """Write an entry, inject the fault, and store the facts that undo it. A failed injection is undone."""
-    path = fault.driver.run.path / _DIRECTORY / f"{secrets.token_hex(4)}.json"
-    by = str(ProcessId.of(os.getpid()))
-    entry = JournalEntry(path, fault.kind, str(fault.spec), fault.nodes, until, fault.facts, by)
+    entry = _new_entry(fault.driver.run, fault.kind, str(fault.spec), fault.nodes, fault.facts, until)
     fault._write_journal = lambda facts: entry.save()
-    entry.save()
     try:
         fault.inject()
     except BaseException:
@@ -100,6 +101,47 @@ def heal(fault: Fault, entry: JournalEntry) -> None:
     """Heal the fault and remove its entry. If healing raises, the entry stays."""
     fault.heal()
     entry.path.unlink(missing_ok=True)
+
+
+@contextmanager
+def injected(fault: Fault) -> Iterator[None]:
+    """Keep a fault for the duration of the block, without its proofs. The step that aims it shows its effect."""
+    entry = inject(fault)
+    try:
+        yield
+    finally:
+        heal(fault, entry)
+
+
+@contextmanager
+def scripted(
+    driver: Driver, kind: str, node: str, undo: Mapping[str, Sequence[str]] | None = None
+) -> Iterator[None]:
+    """Journal a fault that the block makes itself. `undo` has a command for each node that must run one to heal it."""
+    entry = _new_entry(driver.run, SCRIPTED, f"{kind}@{node}", (node,), {"undo": dict(undo or {})})
+    try:
+        yield
+    finally:
+        undo_scripted(driver, entry.facts)
+        entry.path.unlink(missing_ok=True)
+
+
+def undo_scripted(driver: Driver, facts: Mapping[str, Any]) -> None:
+    for node, argv in facts["undo"].items():
+        if (
+            driver.state(node) is NodeState.RUNNING
+            and (output := driver.exec(node, argv, timeout=_UNDO_TIMEOUT)).code
+        ):
+            raise LabError(f"a fault could not be healed on {node}: {output}")
+
+
+def _new_entry(
+    run: Run, kind: str, spec: str, nodes: tuple[str, ...], facts: dict[str, Any], until: float = 0.0
+) -> JournalEntry:
+    path = run.path / _DIRECTORY / f"{secrets.token_hex(4)}.json"
+    entry = JournalEntry(path, kind, spec, nodes, until, facts, by=str(ProcessId.of(os.getpid())))
+    entry.save()
+    return entry
 
 
 def open_entries(run: Run) -> list[JournalEntry]:

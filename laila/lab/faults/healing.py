@@ -44,7 +44,10 @@ def heal_all(driver: Driver, ids: Sequence[str] | None = None) -> list[str]:
         if ids is not None and entry.id not in ids:
             continue
         try:
-            fault_class(FaultSpec(entry.kind)).undo(driver, entry.facts)
+            if entry.kind == fault_journal.SCRIPTED:
+                fault_journal.undo_scripted(driver, entry.facts)
+            else:
+                fault_class(FaultSpec(entry.kind)).undo(driver, entry.facts)
         except (LailaError, OSError) as error:
             left.append(f"{entry.spec}: {error}")
         else:

@@ -88,6 +88,8 @@ class Trial:
     settled: Callable[[], None] = lambda: None
     """Waits until the whole system has recovered."""
     alive: Callable[[str], bool] = lambda node: True
+    records_operations: bool = True
+    """Whether the history gets the operations. Those of a step's clients are in it already."""
     ops: dict[str, list[Op]] = field(default_factory=lambda: defaultdict(list))
     records: list[FaultRecord] = field(default_factory=list)
     """The scheduled and manual faults that have been injected."""
@@ -115,8 +117,9 @@ class Trial:
     def run(self) -> None:
         """Run the trial and judge its operations. Afterwards, raises an error if the trial proves nothing."""
         self._clients = list(self._make_clients())
-        for workload in self.workloads:
-            self.history.workload(workload.name, workload.settings())
+        if self.records_operations:
+            for workload in self.workloads:
+                self.history.workload(workload.name, workload.settings())
         try:
             with self.exits.watching():
                 self._set_up()
@@ -169,6 +172,10 @@ class Trial:
         """Before healing, wait briefly if network faults are active and none has hit the system's traffic yet."""
         wait_until(self._count_traffic, _TRAFFIC_WAIT, interval=0.2)
 
+    def wait_served(self, phase: str) -> None:
+        """Wait until the clients have made progress from now on. Raises LabError, which names the phase."""
+        self._wait_for_progress(phase, time.monotonic())
+
     def holders(self) -> dict[str, tuple[str, int]]:
         """Return the node and pid of each client that currently holds an exclusive lock, by client name."""
         return {
@@ -217,7 +224,8 @@ class Trial:
             if not client_id.observer:
                 self._starts[workload.name].append(op.start)
                 self._latest[workload.name, protocol.kind(op), op.ok] = op
-        self.history.invoke(workload.name, op)
+        if self.records_operations:
+            self.history.invoke(workload.name, op)
 
     def _check_answering_node(self, op: Op) -> None:
         if op.node != self.context.driver.topology.test_name:
@@ -329,7 +337,7 @@ class Trial:
             since = time.monotonic()
             time.sleep(self.plan.settling_time)
             self.exits.settle(self.progress_timeout)
-            self._wait_for_progress("at the end", time.monotonic())
+            self.wait_served("at the end")
             if self.active_faults or not self.exits.since(since):
                 return
         raise Unrecovered(

@@ -14,6 +14,7 @@ from typing import Any
 
 from laila.errors import LabError
 from laila.lab.drivers.client_connection import Outcome, RemoteClient
+from laila.lab.faults import fault_journal
 from laila.lab.faults.base import FaultRecord
 from laila.lab.report.result import Summary
 from laila.lab.run.client_programs import ProgramKey
@@ -138,12 +139,9 @@ class FileServerSession(SystemSession):
     @contextlib.contextmanager
     def partition(self, client: str) -> Iterator[FaultRecord]:
         """Cut a client off from the server. The caller writes the proof into the record."""
-        with self._fault("isolate", client) as record:
+        with self._fault("isolate", client, {SERVER: self._machine("heal", _number(client))}) as record:
             self._run("cut", _number(client))
-            try:
-                yield record
-            finally:
-                self._run("heal", _number(client))
+            yield record
 
     def restart_server(self) -> None:
         """Restart the server, and wait for the end of its grace period."""
@@ -159,12 +157,13 @@ class FileServerSession(SystemSession):
             record.proof = proof
 
     @contextlib.contextmanager
-    def _fault(self, kind: str, node: str) -> Iterator[FaultRecord]:
+    def _fault(self, kind: str, node: str, undo: dict[str, list[str]] | None = None) -> Iterator[FaultRecord]:
         self.context.set_status(f"{kind} {node}")
         began = time.monotonic()
         record = FaultRecord(f"{kind}@{node}", kind, (node,), injecting=began, injected=began)
         try:
-            yield record
+            with fault_journal.scripted(self.driver, kind, node, undo):
+                yield record
         finally:
             self.context.trial.faults.append(record.to_dict(self.context.history.began))
 

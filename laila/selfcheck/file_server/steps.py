@@ -4,25 +4,30 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import threading
+import random
 import time
 from collections import Counter
-from collections.abc import Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 
 from laila.errors import LabError
-from laila.lab.drivers.client_connection import Outcome
+from laila.lab.checkers import sets
+from laila.lab.checkers.operations import Op
+from laila.lab.checkers.verdict import Judgement
+from laila.lab.run.client import ClientResult, answer, fail, unknown
+from laila.lab.run.load import Load, under_load
+from laila.lab.workloads import protocol
+from laila.lab.workloads.base import ClientId, Invocation, Script, Workload
 from laila.locks.volumecheck import check
 from laila.locks.volumecheck.nodes import AgentNode
 from laila.selfcheck.clients.lists import ARTIFACT, ENTRY
 from laila.selfcheck.file_server.session import LEASE, SERVER_KINDS, FileServerSession
-from laila.system.concurrency import in_parallel, wait_until
+from laila.system.concurrency import in_parallel
 from laila.system.files.volume_verdict import BAD, SAFE, UNKNOWN
 
 FORMS = (ARTIFACT, ENTRY)
 _LATE = [(op, form) for op in ("add", "remove") for form in FORMS]
-_PROGRESS = 2
-"""Additions to each list that each client must complete between two faults."""
 _PAUSE = 0.2
 """Seconds between two additions of a client, so that the others get the lock too."""
 
@@ -129,96 +134,73 @@ def _cut_off_while_writing(session: FileServerSession, client: str) -> Iterator[
         )
 
 
-class _Load:
-    """Every client adds texts to two lists that all of them share."""
+@dataclass
+class _SharedLists(Workload):
+    """The key of an operation is the form of its list."""
 
-    def __init__(self, session: FileServerSession) -> None:
-        self._session = session
-        self.stopped = threading.Event()
-        self.writers = [(client, form) for client in session.clients for form in FORMS]
-        self.outcomes: dict[tuple[str, str], dict[str, Outcome]] = {writer: {} for writer in self.writers}
-        self.workers: list[Future[None]] = []
+    name = "lists"
+    summary = "every client adds texts to two lists that all of them share"
+    ops = ("add", "list")
 
-    def work(self, writer: tuple[str, str]) -> None:
-        client, form = writer
+    session: FileServerSession
+
+    def client_ids(self, nodes: Sequence[str], placement: Sequence[str], count: int | None) -> list[ClientId]:
+        return super().client_ids(nodes, self.session.clients, len(FORMS))
+
+    def script(self, client_id: ClientId, rng: random.Random) -> Script:
         for number in itertools.count():
-            if self.stopped.wait(_PAUSE):
-                return
-            text = f"{client}-{number}"
-            self.outcomes[writer][text] = self._session.op(
-                client, "add", form=form, key=f"all-{form}", value=text
-            )
+            yield Invocation("add", FORMS[client_id.number], f"{client_id.name}-{number}", pause=_PAUSE)
 
-    def acknowledged(self, writer: tuple[str, str]) -> int:
-        return sum(outcome.ok for outcome in self.outcomes[writer].copy().values())
+    def finish(self, client_id: ClientId) -> Script:
+        yield Invocation("list", FORMS[client_id.number])
 
-    def await_progress(self, moment: str) -> None:
-        wanted = {writer: self.acknowledged(writer) + _PROGRESS for writer in self.writers}
+    def invoke(self, client_id: ClientId, invocation: Invocation) -> ClientResult:
+        fields = protocol.request(invocation) | {"form": invocation.key, "key": f"all-{invocation.key}"}
+        outcome = self.session.op(client_id.node, invocation.op, **fields)
+        if outcome.ok:
+            return answer(invocation, outcome)
+        return fail(str(outcome)) if outcome.error in ("LockLost", "LockTimeout") else unknown(str(outcome))
 
-        def behind() -> list[str]:
-            for worker in self.workers:
-                if worker.done():
-                    worker.result()  # a program that does not start is the lab's error, not the volume's
-            return [
-                f"{client} on the {form}: {next(reversed(self.outcomes[client, form].values()), 'no answer')}"
-                for (client, form), count in wanted.items()
-                if self.acknowledged((client, form)) < count
-            ]
-
-        self._session.context.set_status(f"waiting for every client to write {moment}")
-        stuck = wait_until(
-            behind, self._session.thresholds.heal_within, interval=0.2, done=lambda left: not left
-        )
-        self._session.context.fail_on(stuck, f"some clients cannot write {moment}")
+    def judge(self, ops: Sequence[Op]) -> list[Judgement]:
+        return sets.judge_all(ops)
 
 
 def faults_lose_nothing(session: FileServerSession) -> str:
     """Kill holders, cut one off for longer than its lease, and restart the server, while all clients write."""
-    load = _Load(session)
-    with ThreadPoolExecutor(len(load.writers)) as pool:
-        load.workers = [pool.submit(load.work, writer) for writer in load.writers]
+
+    def disturb(load: Load) -> None:
         try:
             _inject_faults(session, load)
         finally:
-            load.stopped.set()
             session.context.each(lambda client: session.op(client, "resume"), session.clients)
-    for worker in load.workers:
-        worker.result()
-    findings, total = [], 0
-    for form, reader in itertools.product(FORMS, session.clients):
-        stored = Counter(session.must(reader, "list", form=form, key=f"all-{form}")["values"])
-        for text, outcome in (
-            item for client in session.clients for item in load.outcomes[client, form].items()
-        ):
-            allowed = (1,) if outcome.ok else (0,) if outcome.error in ("LockLost", "LockTimeout") else (0, 1)
-            if stored[text] not in allowed:
-                findings.append(f"{reader} finds {text} {stored[text]} times in the {form} ({outcome})")
-    session.context.fail_on(findings, "the lists do not hold what the clients were told")
-    total = session.findings["acknowledged"] = sum(map(load.acknowledged, load.writers))
-    failed = sum(map(len, load.outcomes.values())) - total
-    return f"{total} additions acknowledged and kept, {failed} failed"
+
+    workload = _SharedLists(session)
+    ops = under_load(session.context, workload, workload.invoke, disturb)
+    total = session.findings["acknowledged"] = _additions(ops)
+    return f"{total} additions acknowledged and kept, {sum(not op.ok for op in ops)} failed"
 
 
-def _inject_faults(session: FileServerSession, load: _Load) -> None:
-    load.await_progress("before the first fault")
+def _additions(ops: Sequence[Op]) -> int:
+    return sum(op.op == "add" and op.ok for op in ops)
+
+
+def _inject_faults(session: FileServerSession, load: Load) -> None:
     for client in session.clients:
         session.must(client, "pause", count=1)
         session.must(client, "await_paused")
         session.kill_program(client, "it held a lock, and was about to rename its file")
-        load.await_progress(f"after the holder on {client} was killed")
+        load.wait_served(f"after the holder on {client} was killed")
     session.must(client := session.clients[-1], "pause", count=len(FORMS))
     with _cut_off_while_writing(session, client) as proofs:
-        before = sum(map(load.acknowledged, load.writers))
+        before = _additions(load.ops)
         time.sleep(2.5 * LEASE)
-        proofs.append(
-            f"the others wrote {sum(map(load.acknowledged, load.writers)) - before} times meanwhile"
-        )
-    load.await_progress("after the partition")
+        proofs.append(f"the others wrote {_additions(load.ops) - before} times meanwhile")
+    load.wait_served("after the partition")
     session.must(client := session.clients[0], "pause", count=len(FORMS))
     session.must(client, "await_paused")
     session.restart_server()
     session.must(client, "resume")
-    load.await_progress("after the server has restarted")
+    load.wait_served("after the server has restarted")
 
 
 def unmount(session: FileServerSession) -> str:

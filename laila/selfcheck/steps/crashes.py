@@ -7,33 +7,36 @@ that was sent and "no" after the loss, and no write that ended with "no" is ther
 
 The refusal of the stranger has four proofs: the nodes count it, no node lists the stranger, the stranger lists no peer,
 and a client on the stranger gets AuthenticationFailed from every node. The nodes are undisturbed when no link went
-down or reconnected, and every operation between them succeeded while the stranger was there.
+down or reconnected, and every operation between them succeeded while the stranger was refused.
 """
 
 from __future__ import annotations
 
 import operator
 import random
-import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import ExitStack
 from dataclasses import dataclass, field
-from functools import partial
-from typing import Any
 
 from laila.errors import DeadlineExceeded, LabError
-from laila.lab.checkers.operations import FAIL, OK, Op
-from laila.lab.drivers.base import unsupported_reason
-from laila.lab.drivers.capabilities import Pausing
+from laila.lab.checkers.operations import Op
+from laila.lab.checkers.verdict import Explanation, Judgement, conclude
 from laila.lab.drivers.client_connection import Outcome
+from laila.lab.faults import fault_journal
+from laila.lab.faults.process_faults import Kill
+from laila.lab.faults.schedule import FaultSpec
+from laila.lab.run.client import ClientResult, fail, ok
+from laila.lab.run.load import Load, aimed_faults, under_load
+from laila.lab.workloads.base import ClientId, Invocation, Script, Workload
 from laila.pools.ids import nickname_id
 from laila.selfcheck.commands import command
 from laila.selfcheck.link_monitor import POLL_INTERVAL, Observation
 from laila.selfcheck.nodes import laila_node
 from laila.selfcheck.session import LailaSession
+from laila.selfcheck.steps import replicas
 from laila.system.concurrency import wait_until
-from laila.system.threads import in_threads
 
 LINK_ERRORS = frozenset({"PeerLost", "Unreachable", "UnknownPeer"})
 """The errors with which a call to a node that is down may end."""
@@ -44,80 +47,8 @@ _MEASURING_MARGIN = 2 * POLL_INTERVAL + 0.5
 _BATCH = 500
 _MAX_LISTED = 5
 """The maximum number of lost entries that are listed; the history has all of them."""
-
-
-@dataclass(slots=True)
-class Load:
-    """Steady writes and reads on the memory of other nodes; `done` grows meanwhile.
-
-    An entry is the `key` of its operations. Values are fingerprints: `value` is the written one, `result` the one that
-    was read. Any operation that ends with an error counts as failed.
-    """
-
-    session: LailaSession
-    pool: str = ""
-    """The pool to use; if empty, the first pool of each node."""
-    pause: float = 0.0
-    """Seconds between a worker's rounds."""
-    done: list[Op] = field(default_factory=list)
-    unsent: list[str] = field(default_factory=list)
-    """The ids of the writes whose errors say that they cannot have run."""
-    phase: str = ""
-    _stop: threading.Event = field(default_factory=threading.Event)
-
-    def work(self, workers: Sequence[tuple[str, Sequence[str]]]) -> AbstractContextManager[None]:
-        """Work for the duration of the block, with one thread for each client and the nodes that it works on."""
-        # An entry that an earlier step wrote too would pass for a write that has run, or that has survived.
-        series = self.session.rng.getrandbits(32)
-        tasks = {
-            f"load {client} {number}": partial(self._work, f"{series:x}-{client}-{number}", client, owners)
-            for number, (client, owners) in enumerate(workers)
-        }
-        return in_threads(tasks, self._stop)
-
-    def acknowledged(self, owner: str) -> dict[str, str]:
-        """The writes on a node that were acknowledged: id → fingerprint."""
-        written = (op for op in tuple(self.done) if op.op == "memorize" and op.ok)
-        return {op.key: op.value for op in written if op.node == owner}
-
-    def succeeded_since(self, owner: str, moment: float) -> int:
-        """The number of successful operations on a node that began after `moment`, in seconds of the run."""
-        return sum(op.ok and op.node == owner and op.start > moment for op in tuple(self.done))
-
-    def wait_for(self, enough: Callable[[], bool]) -> None:
-        """Wait for `load_duration` seconds, then for up to `heal_within` more until `enough()` is true."""
-        time.sleep(self.session.thresholds.load_duration)
-        wait_until(enough, self.session.thresholds.heal_within, interval=0.05)
-
-    def _work(self, name: str, client: str, owners: Sequence[str]) -> None:
-        """Alternate between writing a new entry and reading one that was acknowledged earlier."""
-        rng = random.Random(name)  # noqa: S311  repeatable on purpose
-        own_writes: list[Op] = []
-        while not self._stop.wait(self.pause):
-            value = {"kind": "small", "seed": rng.randrange(1 << 48)}
-            entry = {"nickname": f"load-{name}-{value['seed']}", "value": value}
-            written = self._do(client, rng.choice(owners), "memorize", entries=[entry])
-            if written.ok:
-                own_writes.append(written)
-            known = rng.choice(own_writes) if own_writes else written
-            read = self._do(client, known.node, "remember", known, ids=[known.key]) if own_writes else written
-            if not (written.ok and read.ok):
-                time.sleep(0.05)  # its node is down: try again, but do not use all of the CPU
-
-    def _do(self, client: str, target: str, op: str, known: Op | None = None, **fields: Any) -> Op:
-        pool = self.pool or laila_node(self.session.topology, target).pools[0].name
-        ended = self.session.op(client, op, at=target, pool=pool, phase=self.phase, **fields)
-        got = ended.result["prints"][0] if ended.ok else None
-        key = known.key if known else ended.result["ids"][0] if ended.ok else ""
-        if op == "memorize" and ended.executed == "no":
-            self.unsent.append(nickname_id(fields["entries"][0]["nickname"]))
-        outcome = OK if ended.ok else FAIL
-        value = known.value if known else got
-        start, end = (moment - self.session.history.began for moment in (ended.started, ended.ended))
-        error = "" if ended.ok else str(ended)
-        done = Op(client, target, op, key, value, got, start, end, outcome, error)
-        self.done.append(done)
-        return done
+_RETRY_PAUSE = 0.05
+"""Seconds after a failed operation. Its node is down, and trying at full speed would use all of the CPU."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,81 +61,189 @@ class CrashTimes:
     healed: float
 
 
-def kill_and_heal(session: LailaSession) -> str:
-    """Kill and restart the victim while the surviving nodes' workers use its durable pool through their own nodes.
+@dataclass
+class PeerMemory(Workload):
+    """Each entry is written once, so any other value for its id is wrong.
 
-    Each entry is written once, so any other value returned for its id is wrong.
+    An entry's id is the `key` of its operations. Their `result` is a fingerprint, and so is the `value` of a read: the
+    one that was written. Every error counts as `fail`, because this workload judges when and how a call ends.
     """
-    victim = session.rng.choice(session.names)
+
+    name = "memory"
+    summary = "clients write and read entries in the memory of other nodes"
+    ops = ("memorize", "remember")
+
+    session: LailaSession
+    workers: Sequence[tuple[str, Sequence[str]]]
+    """The node of each client, and the nodes that it works on."""
+    pool: str = ""
+    """The pool to use; if empty, the first pool of each node."""
+    victim: str = ""
+    crash: CrashTimes | None = None
+    """None while the victim is not back."""
+    phase: str = ""
+    unsent: list[str] = field(default_factory=list)
+    """The ids of the writes whose errors say that they cannot have run."""
+
+    def client_ids(self, nodes: Sequence[str], placement: Sequence[str], count: int | None) -> list[ClientId]:
+        return [
+            ClientId(f"{node}/{self.name}/{number}", node, number, len(self.workers), tuple(owners))
+            for number, (node, owners) in enumerate(self.workers)
+        ]
+
+    def script(self, client_id: ClientId, rng: random.Random) -> Script:
+        """Alternate between writing a new entry and reading one that was acknowledged earlier."""
+        usual_pause = 0.0 if self.victim in client_id.nodes else self.session.thresholds.load_pause
+        acknowledged, pause = list[Op](), 0.0
+        while True:
+            value = {"kind": "small", "seed": rng.randrange(1 << 48)}
+            nickname = f"load-{value['seed']}"
+            fields = {"at": rng.choice(client_id.nodes), "entries": [{"nickname": nickname, "value": value}]}
+            last = written = yield Invocation("memorize", nickname_id(nickname), fields=fields, pause=pause)
+            if written.ok:
+                acknowledged.append(written)
+            if acknowledged:
+                known = rng.choice(acknowledged)
+                last = yield Invocation(
+                    "remember", known.key, known.result, fields={"at": known.node, "ids": [known.key]}
+                )
+            pause = usual_pause if written.ok and last.ok else _RETRY_PAUSE
+
+    def invoke(self, client_id: ClientId, invocation: Invocation) -> ClientResult:
+        owner = invocation.fields["at"]
+        pool = self.pool or laila_node(self.session.topology, owner).pools[0].name
+        outcome = self.session.op(
+            client_id.node, invocation.op, pool=pool, phase=self.phase, **invocation.fields
+        )
+        if outcome.ok:
+            return ok(outcome.result["prints"][0], node=owner)
+        if invocation.op == "memorize" and outcome.executed == "no":
+            self.unsent.append(invocation.key)
+        return fail(str(outcome), node=owner)
+
+    def judge(self, ops: Sequence[Op]) -> list[Judgement]:
+        findings: dict[str, list[Explanation]] = defaultdict(list)
+        for op in ops:
+            if finding := find_violation(op, self.victim, self.crash):
+                findings[finding].append(Explanation.of(finding, str(op), [op], op))
+        return [conclude("calls", f"({len(found)} times)", len(ops), found) for found in findings.values()]
+
+
+def kill_and_heal(session: LailaSession) -> str:
+    """Kill and restart the victim while the surviving nodes' workers use its durable pool through their own nodes."""
+    victim, thresholds = session.rng.choice(session.names), session.thresholds
     if laila_node(session.topology, victim).pool("durable") is None:
         raise LabError(f"{victim} has no pool named durable, so its death cannot be judged")
     survivors = [name for name in session.names if name != victim]
-    load = Load(session, "durable", phase="before")
-    session.victim = victim
-    workers = [(name, [victim]) for name in survivors for _ in range(session.thresholds.workers)]
+    workers = [(name, [victim]) for name in survivors for _ in range(thresholds.workers)]
     if len(survivors) > 1:  # and one of them works on another survivor
         workers += [(name, [survivors[number - 1]]) for number, name in enumerate(survivors)]
-    with ExitStack() as stack:
-        # Record the acknowledged writes even if this step fails.
-        stack.callback(lambda: session.acknowledged.update(load.acknowledged(victim)))
-        stack.enter_context(load.work(workers))
-        times, lost, calls = _kill_and_restart(session, victim, survivors, load)
-        load.phase = "after"
-        session.set_status(f"{victim} is back; the load continues")
-        load.wait_for(
-            lambda: load.succeeded_since(victim, times.healed) >= session.thresholds.min_ops_after_heal
-        )
-    slowest, healed = max(lost.values()), times.healed - times.starting
-    cut = sum(op.error.startswith("PeerLost") for op in load.done)
-    session.findings["crash"] = {"victim": victim, "lost_seen": lost, "healed": healed}
-    _judge(session, load, victim, times)
-    _judge_executed(session, load, victim, calls)
+    session.victim, workload = victim, PeerMemory(session, workers, "durable", victim, phase="before")
+    crash = _Crash(session, victim, survivors, workload)
+    ops = under_load(session.context, workload, workload.invoke, crash.run)
+    assert workload.crash is not None
+    lost = [op for op in ops if op.error.startswith("PeerLost")]
+    session.findings["cut_calls"] = in_flight = sum(op.start < workload.crash.dead for op in lost)
+    if not in_flight:
+        raise LabError("no call was in flight when the node died, so there is no verdict; use more workers")
+    judge_executed(session, workload.unsent, victim, crash.calls)
     return (
-        f"{victim} killed under {len(load.done)} operations: loss seen in {slowest:.2f} s (allowed "
-        f"{session.topology.dead_after:g}), {cut} PeerLost errors, healed {healed:.1f} s after its restart"
+        f"{victim} killed under {len(ops)} operations: loss seen in {max(crash.seen.values()):.2f} s (allowed "
+        f"{session.topology.dead_after:g}), {len(lost)} PeerLost errors, healed "
+        f"{workload.crash.healed - workload.crash.starting:.1f} s after its restart"
     )
 
 
-def _kill_and_restart(
-    session: LailaSession, victim: str, survivors: Sequence[str], load: Load
-) -> tuple[CrashTimes, dict[str, float], dict[str, Outcome]]:
-    """Return the times, the seconds until each survivor saw the loss, and two calls keyed by their expected `executed`.
+@dataclass(slots=True)
+class _Crash:
+    """The death and the return of one node under load."""
 
-    The victim is paused just before the kill, if the driver can, so that one call is sent and certainly not answered.
-    """
-    thresholds, caller = session.thresholds, survivors[0]
-    session.set_status(f"{len(survivors) * thresholds.workers} workers write to and read from {victim}")
-    load.wait_for(lambda: len(load.acknowledged(victim)) >= thresholds.min_writes)
-    if (count := len(load.acknowledged(victim))) < thresholds.min_writes:
-        raise LabError(
-            f"only {count} durable writes were acknowledged in "
-            f"{thresholds.load_duration + thresholds.heal_within:g} s; "
-            f"{thresholds.min_writes} are needed for a verdict"
-        )
-    load.phase = "down"
-    pausing = time.monotonic()
-    in_flight = False
-    if not unsupported_reason(session.driver, Pausing):
-        session.driver.require(Pausing).pause(victim)
-        sent = session.op(caller, "send", at=victim, pool="durable", nickname="sent-to-a-dying-node")
-        in_flight = sent.ok and not sent.result["ended"]
-    killing = time.monotonic()
-    session.driver.kill(victim)
-    dead = time.monotonic()
-    session.history.event("kill", f"{victim} killed with SIGKILL under load", node=victim, at=killing)
-    session.detach(victim)
-    lost = _detection_times(session, victim, survivors, killing)
-    calls = {"maybe": session.op(caller, "wait")} if in_flight else {}
-    calls["no"] = session.op(caller, "exists", at=victim, pool="durable", ids=[nickname_id("after-the-loss")])
-    time.sleep(0.5)  # some calls after all peers have seen the loss
-    session.set_status(f"{victim} is dead and its peers know; starting it again")
-    starting = time.monotonic()
-    session.driver.start(victim)
-    session.history.event("up", f"{victim} started again on the same state", node=victim, at=starting)
-    session.join(victim)
-    session.wait_for_links(thresholds.heal_within, f" after {victim} was back", victim)
-    times = (moment - session.history.began for moment in (pausing, dead, starting, time.monotonic()))
-    return CrashTimes(*times), lost, calls
+    session: LailaSession
+    victim: str
+    survivors: Sequence[str]
+    workload: PeerMemory
+    seen: dict[str, float] = field(default_factory=dict)
+    """The seconds until each survivor saw the loss."""
+    calls: dict[str, Outcome] = field(default_factory=dict)
+    """Up to two calls to the victim, by the `executed` that they must end with."""
+    _pausing: float = 0.0
+    _killing: float = 0.0
+    _has_call_in_flight: bool = False
+
+    def run(self, load: Load) -> None:
+        session, victim, thresholds = self.session, self.victim, self.session.thresholds
+
+        def writes() -> list[Op]:
+            return [op for op in load.ops if op.op == "memorize" and op.ok and op.node == victim]
+
+        def since_healing() -> list[Op]:
+            return [op for op in load.ops if op.ok and op.node == victim and op.start > times.healed]
+
+        try:
+            session.set_status(
+                f"{len(self.survivors) * thresholds.workers} workers write to and read from {victim}"
+            )
+            self._wait_for(thresholds.min_writes, writes, "durable writes were acknowledged")
+            self.workload.phase = "down"
+            self.workload.crash = times = self._kill_and_restart()
+            session.findings["crash"] = {
+                "victim": victim,
+                "lost_seen": self.seen,
+                "healed": times.healed - times.starting,
+            }
+            self.workload.phase = "after"
+            session.set_status(f"{victim} is back; the load continues")
+            load.wait_served(f"after {victim} was back")
+            self._wait_for(
+                thresholds.min_ops_after_heal, since_healing, f"operations succeeded after {victim} was back"
+            )
+        finally:  # the next step looks for them even if this one fails
+            session.acknowledged.update({op.key: op.result for op in writes()})
+
+    def _wait_for(self, needed: int, ops: Callable[[], Sequence[Op]], what: str) -> None:
+        """Let the load run for its duration, and then until there are enough of these operations. Raises LabError."""
+        thresholds = self.session.thresholds
+        time.sleep(thresholds.load_duration)
+        if not wait_until(lambda: len(ops()) >= needed, thresholds.heal_within, interval=0.05):
+            seconds = thresholds.load_duration + thresholds.heal_within
+            raise LabError(f"only {len(ops())} {what} in {seconds:g} s; {needed} are needed for a verdict")
+
+    def _kill_and_restart(self) -> CrashTimes:
+        session, victim, caller = self.session, self.victim, self.survivors[0]
+        with ExitStack() as until_restart:
+            with ExitStack() as until_dead:
+                faults = aimed_faults(session.context, before_kill=lambda _: self._send_last_call(until_dead))
+                kill = Kill(faults, FaultSpec(Kill.kind, groups=((victim,),)))
+                until_restart.enter_context(fault_journal.injected(kill))
+                dead = time.monotonic()
+            session.history.event(
+                "kill", f"{victim} killed with SIGKILL under load", node=victim, at=self._killing
+            )
+            session.detach(victim)
+            self.seen = _detection_times(session, victim, self.survivors, self._killing)
+            if self._has_call_in_flight:
+                self.calls["maybe"] = session.op(caller, "wait")
+            unknown_id = nickname_id("after-the-loss")
+            self.calls["no"] = session.op(caller, "exists", at=victim, pool="durable", ids=[unknown_id])
+            time.sleep(0.5)  # some calls after all peers have seen the loss
+            session.set_status(f"{victim} is dead and its peers know; starting it again")
+            starting = time.monotonic()
+        session.history.event("up", f"{victim} started again on the same state", node=victim, at=starting)
+        session.join(victim)
+        session.wait_for_links(session.thresholds.heal_within, f" after {victim} was back", victim)
+        moments = self._pausing, dead, starting, time.monotonic()
+        return CrashTimes(*(moment - session.history.began for moment in moments))
+
+    def _send_last_call(self, until_dead: ExitStack) -> None:
+        """Pause the victim if the driver can, so that one call is sent and certainly not answered."""
+        session, self._pausing = self.session, time.monotonic()
+        if replicas.can_pause(session):
+            until_dead.enter_context(replicas.paused(session, [self.victim]))
+            sent = session.op(
+                self.survivors[0], "send", at=self.victim, pool="durable", nickname="sent-to-a-dying-node"
+            )
+            self._has_call_in_flight = sent.ok and not sent.result["ended"]
+        self._killing = time.monotonic()
 
 
 def _detection_times(
@@ -222,30 +261,9 @@ def _detection_times(
     return {name: max(0.0, seen[name, victim].seen - killing) for name in survivors if (name, victim) in seen}
 
 
-def _judge(session: LailaSession, load: Load, victim: str, times: CrashTimes) -> None:
-    findings: dict[str, list[Op]] = {}
-    for op in load.done:
-        if finding := find_violation(op, victim, times):
-            findings.setdefault(finding, []).append(op)
-    if findings:
-        wrong = [op for ops in findings.values() for op in ops]
-        lines = [f"{len(ops)} times {finding}; the first: {ops[0]}" for finding, ops in findings.items()]
-        first = min(wrong, key=lambda op: op.end)
-        session.history.event(
-            "bad", f"the first: {first}", node=first.node, at=session.history.began + first.end
-        )
-        session.fail(f"{len(wrong)} of {len(load.done)} operations had a wrong outcome", lines)
-    on_victim = [op for op in load.done if op.node == victim]
-    cut = sum(op.start < times.dead and op.error.startswith("PeerLost") for op in on_victim)
-    after = load.succeeded_since(victim, times.healed)
-    if not cut:
-        raise LabError("no call was in flight when the node died, so there is no verdict; use more workers")
-    if after < session.thresholds.min_ops_after_heal:
-        raise LabError(f"only {after} operations succeeded after {victim} was back: too few to judge")
-    session.findings["cut_calls"] = cut
-
-
-def _judge_executed(session: LailaSession, load: Load, victim: str, calls: Mapping[str, Outcome]) -> None:
+def judge_executed(
+    session: LailaSession, unsent: Sequence[str], victim: str, calls: Mapping[str, Outcome]
+) -> None:
     """Callers retry calls that cannot have run, so a wrong "no" runs one twice, and a wrong "maybe" abandons it."""
     when = {
         "maybe": f"that was sent to {victim} and not answered",
@@ -256,24 +274,24 @@ def _judge_executed(session: LailaSession, load: Load, victim: str, calls: Mappi
         for expected, call in calls.items()
         if call.error == "PeerLost" and call.executed != expected
     ]
-    for begin in range(0, len(load.unsent), _BATCH):
-        ids = load.unsent[begin : begin + _BATCH]
+    for begin in range(0, len(unsent), _BATCH):
+        ids = unsent[begin : begin + _BATCH]
         exists = session.must(victim, "exists", ids=ids, pool="durable")["exists"]
         stored = [entry_id for entry_id, present in zip(ids, exists, strict=True) if present]
         wrong += [
             f"the write of {entry_id} ended with executed='no', and {victim} has it" for entry_id in stored
         ]
     session.fail_on(wrong[:_MAX_LISTED], f"PeerLost.executed was wrong for {len(wrong)} calls")
-    if "maybe" not in calls and not unsupported_reason(session.driver, Pausing):
+    if "maybe" not in calls and replicas.can_pause(session):
         raise LabError(
             f"no call could be sent to {victim} just before its death; the machine may be too busy"
         )
 
 
-def find_violation(op: Op, victim: str, times: CrashTimes) -> str:
-    """Describe what is wrong with an outcome; empty if nothing is."""
+def find_violation(op: Op, victim: str, times: CrashTimes | None) -> str:
+    """Describe what is wrong with an outcome; empty if nothing is. `times` is None if the victim did not come back."""
     error = op.error.partition(":")[0]
-    if op.ok and op.result != op.value:
+    if op.ok and op.op == "remember" and op.result != op.value:
         return "a wrong value"
     if error == "NoAnswer":
         return "a hang"
@@ -281,6 +299,8 @@ def find_violation(op: Op, victim: str, times: CrashTimes) -> str:
         return "an acknowledged entry was not there"
     if op.node != victim:
         return "" if op.ok else "work between survivors was disturbed"
+    if times is None:
+        return ""
     if op.ok:
         dead_all_along = op.start > times.dead and op.end < times.starting
         return "an answer for a dead node" if dead_all_along else ""
@@ -336,22 +356,26 @@ def stranger_is_refused(session: LailaSession) -> str:
     name = session.stranger
     links_before = _settled(session)
     refused_before = {node: refusals(session, node) for node in session.names}
-    load = Load(session, pause=0.02)
+    workers = [(node, [other for other in session.names if other != node]) for node in session.names]
+    workload = PeerMemory(session, workers)
+
+    def dial(load: Load) -> None:
+        _dial_with_wrong_secret(session, name)
+        time.sleep(session.thresholds.stranger_duration)
+        _check_not_listed(session, name)
+
     session.driver.start(name)
     session.history.event("up", f"{name} started, with another secret", node=name)
-    with load.work([(node, [other for other in session.names if other != node]) for node in session.names]):
-        try:
-            session.join(name)
-            times = _wait_until_counted(session, name, refused_before)
-            _dial_with_wrong_secret(session, name)
-            time.sleep(session.thresholds.stranger_duration)
-            _check_not_listed(session, name)
-        finally:
-            session.detach(name)
+    try:
+        session.join(name)
+        times = _wait_until_counted(session, name, refused_before)
+        ops = under_load(session.context, workload, workload.invoke, dial)
+    finally:
+        session.detach(name)
     session.driver.stop(name, grace=5)
     session.history.event("down", f"{name} stopped", node=name)
-    _check_undisturbed(session, links_before, load.done)
-    return f"refused {times} times, listed by no node; {len(load.done)} operations succeeded meanwhile"
+    _check_undisturbed(session, links_before)
+    return f"refused {times} times, listed by no node; {len(ops)} operations succeeded meanwhile"
 
 
 def _settled(session: LailaSession) -> dict[tuple[str, str], Observation]:
@@ -431,16 +455,11 @@ def _lists(session: LailaSession, node: str, name: str) -> bool:
     return any(item.get("peer_name") == name for item in session.must(node, "peers")["peers"])
 
 
-def _check_undisturbed(
-    session: LailaSession, before: Mapping[tuple[str, str], object], work: Sequence[Op]
-) -> None:
+def _check_undisturbed(session: LailaSession, before: Mapping[tuple[str, str], object]) -> None:
     now = session.links.matrix()
     wrong = [
         f"the link {a}→{b} changed while the stranger was there"
         for (a, b), was in before.items()
         if now.get((a, b)) != was
     ]
-    wrong += [f"an operation failed: {done}" for done in work if not done.ok or done.result != done.value][:5]
     session.fail_on(wrong, "the stranger disturbed the others")
-    if len(work) < len(before):
-        session.fail(f"only {len(work)} operations ran while the stranger was present")

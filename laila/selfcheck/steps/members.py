@@ -3,157 +3,134 @@
 from __future__ import annotations
 
 import itertools
-import math
 import operator
-import threading
+import random
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import ExitStack, contextmanager
-from functools import partial
+from contextlib import ExitStack
+from dataclasses import dataclass
 
 from laila.errors import LabError
 from laila.lab.checkers import atomic, swaps
-from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
-from laila.lab.checkers.verdict import Verdict
-from laila.lab.run.client import ProgramClient
+from laila.lab.checkers.operations import Op
+from laila.lab.checkers.verdict import Explanation, Judgement, conclude
+from laila.lab.faults import fault_journal
+from laila.lab.run.client import ClientResult, answer
+from laila.lab.run.load import Load, under_load
 from laila.lab.workloads import protocol
-from laila.lab.workloads.base import Invocation
+from laila.lab.workloads.base import ClientId, Invocation, Script, Workload
 from laila.selfcheck.nodes import ENTRY
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.steps import replicas
 from laila.system.concurrency import wait_until
-from laila.system.threads import in_threads
-
-_PAUSE = 0.02
-"""Seconds between two operations of a client."""
-_ELECTION = 3.0
-"""Seconds in which members that are a majority elect a leader."""
 
 
-class _Load:
-    """A client on each node writes and reads one artifact, and also swaps and deletes one entry."""
+@dataclass
+class _ArtifactAndEntry(Workload):
+    name = "store"
+    summary = "clients write and read one artifact, and also swap and delete one entry"
+    ops = ("read", "write", "cas")
 
-    def __init__(self, session: LailaSession) -> None:
-        self.session, self.key = session, f"{session.context.step}-load-{session.rng.getrandbits(32):08x}"
-        self.entry = ENTRY + self.key
-        self.done: list[Op] = []
-        self.stop = threading.Event()
+    artifact: str
+    pause: float
 
-    def work(self, node: str) -> None:
-        run = partial(self._run, replicas.store_at(self.session, node))
+    def script(self, client_id: ClientId, rng: random.Random) -> Script:
+        entry = ENTRY + self.artifact
         for turn in itertools.count():
-            value = f"{node}.{turn}"
-            run(Invocation("read", self.key) if turn % 3 else Invocation("write", self.key, value))
+            value = f"{client_id.name}.{turn}"
+            if turn % 3:
+                yield Invocation("read", self.artifact, pause=self.pause)
+            else:
+                yield Invocation("write", self.artifact, value, pause=self.pause)
             if turn % 4 == 3:  # every other one is a delete
-                run(Invocation("write", self.entry, value if turn % 8 == 3 else None))
-            elif (read := run(Invocation("read", self.entry))).ok:
-                run(Invocation("cas", self.entry, [read.result, value]))
-            if self.stop.wait(_PAUSE):
-                return
+                yield Invocation("write", entry, value if turn % 8 == 3 else None)
+            elif (read := (yield Invocation("read", entry))).ok:
+                yield Invocation("cas", entry, [read.result, value])
 
-    def _run(self, program: ProgramClient, invocation: Invocation) -> Op:
-        session, op, key = self.session, invocation.op, invocation.key
-        response = session.op(
-            program, op, timeout=replicas.op_timeout(session), **protocol.request(invocation)
-        )
-        outcome = OK if response.ok else FAIL if op == "read" else UNKNOWN
-        start, end = (moment - session.history.began for moment in (response.started, response.ended))
-        times = start, math.inf if outcome == UNKNOWN else end
-        result, error = (protocol.result(op, response.result), "") if response.ok else (None, str(response))
-        done = Op(
-            program.name, program.client.node, op, key, invocation.value, result, *times, outcome, error
-        )
-        self.done.append(done)
-        return done
-
-    def wait_served(self, when: str) -> None:
-        """Wait until every client has completed a new write, read and swap; the step fails if one does not."""
-        since, within = self.session.history.now(), self.session.thresholds.heal_within
-
-        def waiting() -> list[str]:
-            ops = tuple(self.done)
-            good = {(op.node, op.op) for op in ops if op.ok and op.start > since}
-            errors = {op.node: f": {op.error}" for op in ops if op.error}
-            wanted = itertools.product(self.session.names, ("write", "read", "cas"))
-            return [
-                f"no {op} on {node}{errors.get(node, '')}" for node, op in wanted if (node, op) not in good
-            ]
-
-        self.session.fail_on(
-            wait_until(waiting, within, interval=0.02, done=operator.not_),
-            f"the store did not work for {within:g} s {when}",
-        )
-
-    def judge(self) -> None:
-        judged = atomic.judge_all([op for op in self.done if op.key == self.key])
-        judged += swaps.judge_all(op for op in self.done if op.key == self.entry)
-        wrong = [str(judgement) for judgement in judged if judgement.verdict is Verdict.ILLEGAL]
-        wrong += [str(op) for op in self.done if op.error.startswith("RolledBack")][:1]
-        self.session.fail_on(wrong, "the answers to the load were not linearizable")
-        if undecided := [str(judgement) for judgement in judged if judgement.verdict is Verdict.UNKNOWN]:
-            raise LabError(undecided[0])
+    def judge(self, ops: Sequence[Op]) -> list[Judgement]:
+        rollbacks = [
+            Explanation.of("a rollback", str(op), [op], op) for op in ops if op.error.startswith("RolledBack")
+        ]
+        return [
+            *atomic.judge_all([op for op in ops if op.key == self.artifact]),
+            *swaps.judge_all(op for op in ops if op.key != self.artifact),
+            conclude("revisions", self.artifact, len(ops), rollbacks),
+        ]
 
 
-@contextmanager
-def _under_load(session: LailaSession) -> Iterator[_Load]:
-    """Run the load during the block and a little longer, then judge it."""
-    load = _Load(session)
-    session.each(lambda node: replicas.store_at(session, node))
-    with in_threads({f"load {node}": partial(load.work, node) for node in session.names}, load.stop):
-        load.wait_served("before the step began")
-        yield load
-        load.wait_served("afterwards")
-    load.judge()
+def _under_load(session: LailaSession, during: Callable[[Load], object]) -> int:
+    """Return the number of operations, once they are judged and the replicas are equal."""
+
+    def invoke(client_id: ClientId, invocation: Invocation) -> ClientResult:
+        outcome = replicas.op(session, client_id.node, invocation.op, **protocol.request(invocation))
+        return answer(invocation, outcome)
+
+    artifact = f"{session.context.step}-load-{session.rng.getrandbits(32):08x}"
+    ops = under_load(
+        session.context, _ArtifactAndEntry(artifact, session.thresholds.load_pause), invoke, during
+    )
+    replicas.equal_digests(session)
+    return len(ops)
 
 
 def change_under_load(session: LailaSession) -> str:
     """The leader leaves the store and joins it again. The store stays available, and the replicas end up equal."""
-    with _under_load(session) as load:
-        node = replicas.leader(session)
+    node = replicas.leader(session)
+
+    def change(load: Load) -> None:
         for op, count in (("remove_member", len(session.names) - 1), ("add_member", len(session.names))):
             session.set_status(f"{op} {node}")
             replicas.must(session, node, op, node=node)
             _wait_for_voters(session, node, count, f"after {op} of {node}")
             session.history.event("note", f"the store has {count} members", node=node)
             load.wait_served(f"after {op} of {node}")
-    replicas.equal_digests(session)
-    return f"{node}, the leader, left and joined again during {len(load.done)} linearizable operations"
+
+    count = _under_load(session, change)
+    return f"{node}, the leader, left and joined again during {count} linearizable operations"
 
 
 def replace_disk_under_load(session: LailaSession) -> str:
-    """The leader's replica is replaced by an empty directory. It counts only once it is rebuilt.
+    """The leader's replica is replaced by an empty directory. It counts only once it is rebuilt."""
+    victim, seconds = replicas.leader(session), 0.0
 
-    A bare majority has acknowledged a write. Then the leader loses its disk, and the rest of that majority is paused.
+    def replace_disk(load: Load) -> None:
+        nonlocal seconds
+        _lose_disk_of_bare_majority(session, victim)
+        resumed = time.monotonic()
+        _wait_for_voters(session, victim, len(session.names), f"after the disk of {victim} was replaced")
+        seconds = time.monotonic() - resumed
+
+    count = _under_load(session, replace_disk)
+    return f"{victim} was rebuilt in {seconds:.1f} s, during {count} linearizable operations"
+
+
+def _lose_disk_of_bare_majority(session: LailaSession, victim: str) -> None:
+    """A bare majority acknowledges a write. Then the leader loses its disk, and the rest of that majority is paused.
+
     The empty member must not help those that missed the write to elect a leader.
     """
-    victim = replicas.leader(session)
     others = session.rng.sample([node for node in session.names if node != victim], len(session.names) - 1)
     holders, behind = others[: len(session.names) // 2], others[len(session.names) // 2 :]
     if not replicas.can_pause(session):
         holders = behind = []
     reader, key = (behind or others)[0], f"{ENTRY}before-the-disk-{session.rng.getrandbits(32):08x}"
-    with _under_load(session) as load, ThreadPoolExecutor(1) as background:
-        with ExitStack() as until_read:
-            with replicas.paused(session, behind):
-                for value in ("older", "newer"):  # the first write may still reach a paused node
-                    replicas.must(session, victim, "write", key=key, value=value)
-                until_read.enter_context(replicas.paused(session, holders))
+    with ThreadPoolExecutor(1) as background, ExitStack() as until_read:
+        with replicas.paused(session, behind):
+            for value in ("older", "newer"):  # the first write may still reach a paused node
+                replicas.must(session, victim, "write", key=key, value=value)
+            until_read.enter_context(replicas.paused(session, holders))
+            with fault_journal.scripted(session.driver, "replace-disk", victim):
                 if not (replaced := replicas.op(session, victim, "replace_disk")).ok:
                     raise LabError(f"the disk of {victim} cannot be replaced: {replaced}")
-                session.history.event("damage", f"{victim}: its replica is now empty", node=victim)
-            read = background.submit(replicas.must, session, reader, "read", key=key)
-            wait([read], _ELECTION)
-        if (read_value := read.result()["value"]) != "newer":
-            session.fail(
-                f"the empty disk of {victim} counted before it was rebuilt",
-                [f"{reader} read {read_value!r} after the write of 'newer' was acknowledged"],
-            )
-        resumed = time.monotonic()
-        _wait_for_voters(session, victim, len(session.names), f"after the disk of {victim} was replaced")
-        seconds = time.monotonic() - resumed
-    replicas.equal_digests(session)
-    return f"{victim} was rebuilt in {seconds:.1f} s, during {len(load.done)} linearizable operations"
+            session.history.event("damage", f"{victim}: its replica is now empty", node=victim)
+        read = background.submit(replicas.must, session, reader, "read", key=key)
+        wait([read], session.thresholds.election)
+    if (read_value := read.result()["value"]) != "newer":
+        session.fail(
+            f"the empty disk of {victim} counted before it was rebuilt",
+            [f"{reader} read {read_value!r} after the write of 'newer' was acknowledged"],
+        )
 
 
 def _wait_for_voters(session: LailaSession, node: str, count: int, when: str) -> None:

@@ -18,7 +18,11 @@ from laila.lab.checkers.operations import short
 from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.capabilities import Pausing
 from laila.lab.drivers.client_connection import Outcome
+from laila.lab.faults import fault_journal
+from laila.lab.faults.process_faults import Pause
+from laila.lab.faults.schedule import FaultSpec
 from laila.lab.run.client import ProgramClient
+from laila.lab.run.load import aimed_faults
 from laila.lab.run.steps import SkipStep
 from laila.selfcheck.nodes import ENTRY, STORE, laila_node
 from laila.selfcheck.session import PATIENT, LailaSession
@@ -75,9 +79,8 @@ def paused(session: LailaSession, nodes: Sequence[str]) -> Iterator[None]:
     """Freeze these nodes and their programs during the block."""
     with ExitStack() as resume:
         for node in nodes:
-            pausing = session.driver.require(Pausing)
-            pausing.pause(node)
-            resume.callback(pausing.resume, node)
+            pause = Pause(aimed_faults(session.context), FaultSpec(Pause.kind, groups=((node,),)))
+            resume.enter_context(fault_journal.injected(pause))
             session.history.event("note", f"{node} is paused", node=node)
         yield
 
