@@ -70,7 +70,7 @@ def await_store(client: Client, *, create: bool, restoring: bool = False) -> Non
         transport.warn_of_outsiders()
 
 
-class Connection:
+class ForkSafeClient:
     """A client that is opened at once, and again in a forked child. Raises like `open_client` and `await_store`.
 
     A client that is passed in place of the replicas is used as it is, and stays its caller's.

@@ -56,7 +56,7 @@ from laila.replication.addresses import Location
 from laila.replication.admin import Admin
 from laila.replication.client import Batch, Client, Value
 from laila.replication.commands import ABSENT, PRESENT, Row
-from laila.replication.opening import Connection
+from laila.replication.opening import ForkSafeClient
 from laila.replication.protocol import ANY, GetStatus
 from laila.system.buffers import same
 from laila.system.clock import Clock
@@ -198,7 +198,7 @@ class ReplicatedPool(Pool):
         policy: Policy | None = None,
     ) -> None:
         super().__init__(
-            ReplicatedBackend(Connection(replicas, cluster_keyring(secret), policy, timeout)), nickname
+            ReplicatedBackend(ForkSafeClient(replicas, cluster_keyring(secret), policy, timeout)), nickname
         )
 
     @property
@@ -214,16 +214,16 @@ class ReplicatedPool(Pool):
 class ReplicatedBackend(Backend, Transactional, Shared, GroupCommitting):
     recheck_interval = math.inf
 
-    def __init__(self, connection: Connection) -> None:
-        self._connection = connection
-        self.where = connection().transport.store
+    def __init__(self, client: ForkSafeClient) -> None:
+        self._current_client = client
+        self.where = client().transport.store
         self.clock = ServerClock.of(self._server_time)
 
     @property
     def client(self) -> Client:
         if self.closed:
             require_open(self)
-        return self._connection()
+        return self._current_client()
 
     # -- conditions and transactions --
 
@@ -369,7 +369,7 @@ class ReplicatedBackend(Backend, Transactional, Shared, GroupCommitting):
         return float(self.client.request(GetStatus(ANY))["time"])
 
     def close(self) -> None:
-        self._connection.close()
+        self._current_client.close()
 
 
 class _Transaction(Transaction):

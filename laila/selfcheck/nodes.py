@@ -65,7 +65,7 @@ class PoolSpec:
     def text(self, directories: Mapping[str, str]) -> str:
         """The pool in the syntax of the node's configuration: `durable=sqlite:/var/lib/laila/durable.sqlite`."""
         path = _fill(f"pool {self.name!r}", self.path, directories)
-        return f"{self.name}={self.kind}{':' * bool(path)}{path}"
+        return f"{self.name}={self.kind}:{path}" if path else f"{self.name}={self.kind}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -43,6 +43,7 @@ from laila.errors import (
 )
 from laila.peering.transport.identity import Identity
 from tests.artifacts import independent
+from tests.artifacts.forgery import sealed
 from tests.support.effort import amount
 
 
@@ -217,12 +218,6 @@ def forge(identity: Identity, text: str = "one") -> bytes:
 
 def parts(data: bytes) -> tuple[int, int, int]:
     return struct.unpack(">QQQ", data[128:152])
-
-
-def sealed(data: bytes) -> bytes:
-    """With a footer that fits: what anybody can do."""
-    body = data[:-48]
-    return body + b"FIAM" + struct.pack(">Q", len(data)) + hashlib.sha256(body).digest() + bytes(4)
 
 
 def with_section(data: bytes, name: str, content: bytes) -> bytes:

@@ -255,7 +255,7 @@ def test_every_help_has_examples(command: str) -> None:
 
 
 NEVER = "asyncio numpy http docker rich prometheus_client sqlite3 apsw laila.node.daemon laila.lab.run.plan"
-LIGHT = "ssl _ssl cryptography logging email concurrent msgpack laila.peering laila.lab"
+LIGHT = "ssl _ssl cryptography logging email concurrent msgpack laila.peering.wire laila.pools laila.lab"
 UNNEEDED = {
     "health": LIGHT,
     "peers": LIGHT,

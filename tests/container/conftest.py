@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from typing import Any
 
@@ -11,21 +10,14 @@ import pytest
 from laila.lab.drivers.docker import engine as docker_engine
 from laila.lab.drivers.docker import fault_agents
 from laila.selfcheck.topologies import replicated
+from tests.container.requirements import need
 from tests.support.lab_home import lab_home  # noqa: F401  an autouse fixture
-
-
-def _need(image: str) -> None:
-    why_not = docker_engine.unavailable_reason(image)
-    if why_not:
-        if os.environ.get("CI"):
-            pytest.fail(f"container tests must run in CI, but {why_not}")
-        pytest.skip(why_not)
 
 
 @pytest.fixture(scope="session")
 def engine() -> Iterator[Any]:
     """A client of the engine, which has the node image."""
-    _need(replicated().image)
+    need(replicated().image)
     client = docker_engine.connect()
     yield client
     client.close()
@@ -35,14 +27,14 @@ def engine() -> Iterator[Any]:
 def volumes_image(engine: Any) -> str:
     """The name of the image for network volumes, which the engine has."""
     image = replicated().volumes_image
-    _need(image)
+    need(image)
     return image
 
 
 @pytest.fixture(scope="session")
 def faults_image(engine: Any) -> str:
     """The name of the image for side containers of fault agents, which the engine has."""
-    _need(fault_agents.IMAGE)
+    need(fault_agents.IMAGE)
     return fault_agents.IMAGE
 
 

@@ -13,7 +13,7 @@ from laila import ReplicatedStore
 from laila.peering.transport.identity import Identity
 from laila.system.secret import new_secret, read_secrets
 from tests.node.replicated_nodes import content, text
-from tests.node.test_node_rotation import writing
+from tests.node.writers import writing
 from tests.support import pages
 from tests.support.ssh_machines import Machine, machines
 from tests.support.waiting import wait_until

@@ -186,7 +186,7 @@ def steps(block: Block, fixture: dict[str, dict]) -> Iterator[tuple[str, str, st
 @pytest.mark.parametrize(
     "page",
     [
-        pytest.param(page, marks=[DATA_PACKAGES] * ("import torch" in pages.read(page)))
+        pytest.param(page, marks=DATA_PACKAGES if "import torch" in pages.read(page) else ())
         for page in sorted({block.page for block in marked("run")})
     ],
 )
@@ -204,7 +204,7 @@ def test_the_page_runs_from_top_to_bottom(page: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "block",  # beside other tests, one operation on GlusterFS took over 90 s
     [
-        pytest.param(block, marks=[pytest.mark.alone] * ("glusterfs" in block.text))
+        pytest.param(block, marks=pytest.mark.alone if "glusterfs" in block.text else ())
         for block in marked("thorough")
     ],
     ids=str,
@@ -259,7 +259,10 @@ def load_history(text: str, folder: Path) -> None:
 
 @pytest.mark.parametrize(
     "block",
-    [pytest.param(one, marks=[pytest.mark.container] * ("compose =" in one.text)) for one in marked("load")],
+    [
+        pytest.param(one, marks=pytest.mark.container if "compose =" in one.text else ())
+        for one in marked("load")
+    ],
     ids=str,
 )
 def test_a_configuration_is_accepted(block: Block, tmp_path: Path) -> None:

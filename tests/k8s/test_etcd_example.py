@@ -9,7 +9,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from tests.testing.test_examples import pytest_in
+from tests.testing.examples import pytest_in
 
 EXAMPLE = Path(__file__).parents[2] / "docs" / "examples" / "etcd"
 

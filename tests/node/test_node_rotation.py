@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import shutil
-import threading
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -19,7 +16,7 @@ from laila.peering.transport.identity import Identity
 from laila.system.keyring import Keyring, Secret
 from laila.system.secret import new_secret, read_secret, read_secrets
 from tests.node.replicated_nodes import content, open_store, places, text
-from tests.support.effort import amount
+from tests.node.writers import writing
 from tests.support.running_nodes import Nodes, Running, laila
 from tests.support.waiting import wait_until
 
@@ -42,27 +39,6 @@ def rotate(cluster: Sequence[Running], *flags: str, code: int = 0) -> str:
     done = laila("secret", "rotate", "--local", *ports, *flags, env=state, timeout=200)
     assert done.returncode == code, done.stderr.decode()
     return (done.stdout + done.stderr).decode()
-
-
-@contextlib.contextmanager
-def writing(write: Callable[[str], object]) -> Iterator[list[str]]:
-    """Call `write` with new names during the block. A failed call fails the test."""
-    names: list[str] = []
-    stop = threading.Event()
-
-    def run() -> None:
-        while not stop.wait(amount(0.4, 0.05)):
-            write(name := f"name{len(names)}")
-            names.append(name)
-
-    with ThreadPoolExecutor(1) as thread:
-        writer = thread.submit(run)
-        try:
-            yield names
-        finally:
-            stop.set()
-        writer.result()
-    assert names
 
 
 @pytest.mark.parametrize("rotations", [1, pytest.param(2, marks=pytest.mark.thorough)])

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
 from laila.macros.defaults import DefaultPolicy, DefaultPool, DefaultTCPIPProtocol
 from laila.peering.limits import Limits
+from laila.peering.transport.reactor import Reactor
 from tests.support.forked import Forked
 
 SECRET = "4f1c9a7e0b2d4c8f9e3a6b5d7c1f0e2a"  # noqa: S105  of nodes that live for seconds
@@ -70,3 +73,15 @@ def child(
         if process.poll() is None:
             process.kill()
         process.communicate()
+
+
+@contextlib.contextmanager
+def held_up(reactor: Reactor) -> Iterator[None]:
+    """This I/O thread does nothing meanwhile, however long a busy machine lets the test's own thread wait."""
+    begun, over = threading.Event(), threading.Event()
+    reactor.call_soon(lambda: (begun.set(), over.wait()))
+    try:
+        assert begun.wait(60)
+        yield
+    finally:
+        over.set()

@@ -28,10 +28,9 @@ from laila.peering.wire.messages import (
     pack_error,
 )
 from laila.pools import MemoryPool, SqlitePool
-from tests.peering.support import SECRET, node
-from tests.peering.test_calls import held_up
-from tests.peering.test_slow_links import QUIET, HandMovedPeer, hand_moved
-from tests.peering.wire.test_session import drained, opened
+from tests.peering.hand_moved import QUIET, HandMovedPeer, hand_moved
+from tests.peering.support import SECRET, held_up, node
+from tests.peering.wire.sessions import drained, opened
 from tests.support.waiting import wait_until
 
 Pair = tuple[DefaultPolicy, Peer]

@@ -41,7 +41,7 @@ from laila.peering.verbs.call_future import CallFuture
 from laila.peering.verbs.keyed_executor import EntryOrder, PendingCall, _OrderedCall
 from laila.peering.wire.messages import Opcode, pack
 from laila.pools import MemoryPool
-from tests.peering.support import FAST, IMPATIENT, SECRET, child, node
+from tests.peering.support import FAST, IMPATIENT, SECRET, child, held_up, node
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
 
@@ -64,18 +64,6 @@ def peer(limits: Limits) -> Iterator[Peer]:
 
 def ask(peer: Peer) -> CallFuture:
     return peer.remember(nickname="x", pool_nickname="store")
-
-
-@contextlib.contextmanager
-def held_up(reactor: Reactor) -> Iterator[None]:
-    """This I/O thread does nothing meanwhile, however long a busy machine lets the test's own thread wait."""
-    begun, over = threading.Event(), threading.Event()
-    reactor.call_soon(lambda: (begun.set(), over.wait()))
-    try:
-        assert begun.wait(60)
-        yield
-    finally:
-        over.set()
 
 
 def prompt(took: list[float]) -> bool:

@@ -24,8 +24,8 @@ from laila.peering.transport.reactor import Patrol, Reactor, Spinner
 from laila.peering.verbs.call_future import CallFuture
 from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import pack
+from tests.peering.hand_moved import QUIET, HandMovedPeer, hand_moved
 from tests.peering.support import SECRET, node
-from tests.peering.test_slow_links import QUIET, HandMovedPeer, hand_moved
 from tests.support.waiting import wait_until
 
 Pair = tuple[DefaultPolicy, DefaultPolicy, Peer]

@@ -6,8 +6,7 @@ import os
 import pickle
 import signal
 import threading
-import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -21,24 +20,10 @@ from laila.maif import create_maif
 from laila.peering.peer import Peer
 from laila.pools import FilesystemPool, MemoryPool
 from tests.peering.support import SECRET, node
+from tests.support.children import in_child
 
 pytestmark = [pytest.mark.real, pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")]
 FORKED = "this process was forked"
-
-
-def in_child(check: Callable[[], object]) -> None:
-    """Run `check` in a forked child. The test fails if it raises or hangs."""
-    if not (pid := os.fork()):
-        try:
-            signal.signal(signal.SIGALRM, signal.SIG_DFL)
-            signal.alarm(30)
-            check()
-            os._exit(0)
-        except BaseException:
-            traceback.print_exc()
-        finally:
-            os._exit(1)
-    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
 
 
 @contextmanager

@@ -25,8 +25,8 @@ from laila.peering.limits import MIB
 from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import pack
 from laila.system.display import progress
+from tests.peering.hand_moved import QUIET, hand_moved
 from tests.peering.support import node
-from tests.peering.test_slow_links import QUIET, hand_moved
 from tests.support.waiting import wait_until
 
 CLEARED = "\r\x1b[1A\x1b[2K"

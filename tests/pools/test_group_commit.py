@@ -220,7 +220,7 @@ def test_a_call_that_fails_in_a_group_fails_alone(
 def test_no_call_of_a_group_succeeds_when_its_names_are_not_durable(
     caller: str, pool: FilesystemPool, calls: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(syncfs, "_function", lambda: lambda directory: errno.EIO * ("rename" in calls))
+    monkeypatch.setattr(syncfs, "_function", lambda: lambda directory: errno.EIO if "rename" in calls else 0)
     with serving(pool, caller) as (node, memory):
         calls.clear()
         futures = memorize_each(node, memory, entries("new"))

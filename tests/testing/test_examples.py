@@ -16,11 +16,10 @@ from laila.lab.drivers import run_registry
 from laila.lab.report import evidence_page, run_folder
 from laila.lab.run.plan import Plan
 from tests.support.compose_projects import ROOT, need_engine, need_testcontainers, redis_image
-from tests.support.inner_pytest import run_pytest
+from tests.testing.examples import IMAGE, pytest_in
 
 EXAMPLE = ROOT / "docs" / "examples" / "keyvalue"
 SENTINEL = ROOT / "docs" / "examples" / "sentinel"
-IMAGE = "laila-base:3.13"
 
 
 def run(folder: Path, reads: str) -> subprocess.CompletedProcess[str]:
@@ -29,10 +28,6 @@ def run(folder: Path, reads: str) -> subprocess.CompletedProcess[str]:
     test = folder / "keyvalue" / "test_app.py"
     test.write_text(test.read_text().replace("time=20", "time=1, duration=2"))  # each fault strikes once
     return pytest_in(folder / "keyvalue", PYTHON_IMAGE=IMAGE, READS=reads)
-
-
-def pytest_in(example: Path, timeout: float = 240, **variables: str) -> subprocess.CompletedProcess[str]:
-    return run_pytest(example, "-W", "error", "--rootdir", ".", timeout=timeout, **variables)
 
 
 @pytest.mark.container

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.compose_projects import ROOT
-from tests.testing.test_examples import pytest_in
+from tests.testing.examples import pytest_in
 
 TESTS = """
 import functools

@@ -13,7 +13,7 @@ from laila.lab.drivers import run_registry
 from tests.support.compose_projects import ROOT, need_engine
 from tests.support.labs import lab
 from tests.support.ssh_machines import machines
-from tests.testing.test_examples import IMAGE, pytest_in
+from tests.testing.examples import IMAGE, pytest_in
 
 pytestmark = pytest.mark.real
 KEEPS_TORN_RECORDS = ("self.log.truncate(len(complete) + bool(complete))", "pass")

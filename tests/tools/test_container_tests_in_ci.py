@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.container.conftest import _need
+from tests.container.requirements import need
 
 
 @pytest.mark.parametrize(("ci", "outcome"), [("", pytest.skip.Exception), ("true", pytest.fail.Exception)])
@@ -14,5 +14,5 @@ def test_without_an_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ci: 
     monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/no-engine.sock")
     monkeypatch.setenv("CI", ci)
     with pytest.raises(BaseException, match="no container engine answers") as raised:
-        _need("any-image")
+        need("any-image")
     assert raised.type is outcome

@@ -110,9 +110,11 @@ def inject(options: argparse.Namespace) -> None:
         faults.validate_spec(context := _context(driver, seed), spec)
         with _reapplying_faults(driver):
             entry, proof = _inject_persistent(driver, seed, Roles(context).resolved(spec), seconds)
-    until = (
-        f" for {seconds:g} s" if seconds else "; heal it with `laila lab fault heal`" * (spec.kind != HOOK)
-    )
+    until = ""
+    if seconds:
+        until = f" for {seconds:g} s"
+    elif spec.kind != HOOK:
+        until = "; heal it with `laila lab fault heal`"
     output = {"id": entry.id, "fault": entry.spec, "nodes": entry.nodes, "proof": proof}
     print_result(options, output, f"{entry.id}: {entry.spec} on {', '.join(entry.nodes)}{until}\n{proof}")
 

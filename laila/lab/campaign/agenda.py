@@ -79,7 +79,8 @@ class Agenda:
     def finish(self, candidate: Candidate, *, passed: bool) -> None:
         """Note that a candidate was tried. Unless it has passed, the next campaign tries it again."""
         self._tried.add(str(candidate))
-        self._passed.update([str(candidate)] * passed)
+        if passed:
+            self._passed.add(str(candidate))
         if not self.left:
             self.path.unlink(missing_ok=True)
             return

@@ -110,7 +110,7 @@ class Coverage:
     def sentence(self) -> str:
         agenda = self.agenda
         tried = len(agenda.planned) - len(agenda.left)
-        remarks = [f"{agenda.inherited} in earlier campaigns"] * bool(agenda.inherited)
+        remarks = [f"{agenda.inherited} in earlier campaigns"] if agenda.inherited else []
         if missed := sum(map(len, self.not_covered().values())) - len(agenda.left):
             remarks.append(f"{missed} without effect")
         return (
@@ -127,12 +127,10 @@ class Coverage:
             f"{kind} ({count})"
             for kind, count in Counter(candidate.kind for candidate in self.agenda.left).items()
         )
-        return [
-            *_lines("covered", self.covered()),
-            *_lines("not covered", gaps),
-            *[f"{_NOT_REACHED}: {left}"] * bool(left),
-            *(f"not covered: {', '.join(what)}: {reason}" for reason, what in reasons.items()),
-        ]
+        lines = [*_lines("covered", self.covered()), *_lines("not covered", gaps)]
+        if left:
+            lines.append(f"{_NOT_REACHED}: {left}")
+        return lines + [f"not covered: {', '.join(what)}: {reason}" for reason, what in reasons.items()]
 
 
 def _grouped(pairs: Iterable[tuple[str, str]]) -> dict[str, list[str]]:

@@ -116,7 +116,8 @@ def learn(trials: Sequence[Sequence[ObservedCall]]) -> list[InjectionPoint]:
     for (source, target, port), calls in sorted(links.items()):
         by_port = (("port", str(port)),) if ports[source, target] > 1 else ()
         for (label, selector), group in _kinds(calls, stable).items():
-            label += f" on port {port}" * bool(label and by_port)
+            if label and by_port:
+                label += f" on port {port}"
             counts[_point(group, by_port + selector, label)] = len(group)
     return [replace(point, repeated=_is_repeated(point, counts)) for point in counts]
 

@@ -85,7 +85,7 @@ class CampaignReport:
             f"Only {quantity(accepted, 'known failure')} occurred" if accepted else "No rule was violated"
         )
         unread = sorted({point.link for point in self.points if point.encrypted})
-        caveat = f" The TLS of {', '.join(unread)} was not read." * bool(unread)
+        caveat = f" The TLS of {', '.join(unread)} was not read." if unread else ""
         return Summary(f"{verdict}: {sentence}.{caveat}", tiles, {DETAILS: details})
 
     def _describe(self, failure: Failure, directory: Path) -> dict[str, Any]:
@@ -170,11 +170,11 @@ def _lines(failure: Mapping[str, Any], label: str = "found") -> list[str]:
     if failure["accepted"]:
         return [f"known: {failure['headline']} ({failure['accepted']})"]
     log = next((f"{log['node']}: {log['lines'][0]}" for log in failure["logs"] if log["has_errors"]), "")
-    replays = f"fails in {failure['failed_replays']} of {failure['replays']} replays" * bool(
-        failure["replays"]
-    )
-    others = len(failure["other_schedules"])
-    remarks = (failure["violation"], replays, f"also with {quantity(others, 'other fault')}" * bool(others))
+    remarks = [failure["violation"]]
+    if failure["replays"]:
+        remarks.append(f"fails in {failure['failed_replays']} of {failure['replays']} replays")
+    if others := len(failure["other_schedules"]):
+        remarks.append(f"also with {quantity(others, 'other fault')}")
     facts = {
         "calls": diagram.as_text(failure["diagram"]),
         "log": "; ".join(filter(None, (log, failure["exits"]))),

@@ -415,9 +415,10 @@ class Campaign:
         sentence, left = self._coverage.sentence(), len(self._agenda.left)
         if left:
             tried = len(self._agenda.planned) - left - self._agenda.inherited
-            rest = left * (self._searched - self._searching_since) / tried if tried else 0.0
-            estimate = f"; the rest would take about {math.ceil(rest / 60)} min" * bool(tried)
-            sentence = f"incomplete: {sentence}{estimate}. The next campaign continues from here"
+            if tried:
+                rest = left * (self._searched - self._searching_since) / tried
+                sentence += f"; the rest would take about {math.ceil(rest / 60)} min"
+            sentence = f"incomplete: {sentence}. The next campaign continues from here"
         if self.failures.unexpected:
             return sentence
         problems = self._coverage.problems()[:3]

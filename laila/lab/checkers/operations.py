@@ -171,7 +171,8 @@ def describe(op: Op) -> str:
         outcome = "found nothing" if op.result is None else f"returned {short(op.result)}"
         return f"the {op.op} by {op.client} that {outcome} {when}"
     if op.op == "txn":
-        return f"the {'aborted ' * (op.outcome == FAIL)}transaction by {op.client} {when}"
+        noun = "aborted transaction" if op.outcome == FAIL else "transaction"
+        return f"the {noun} by {op.client} {when}"
     if op.op == "balances":
         return f"the read by {op.client} that returned {tail(op.result, 10)} {when}"
     if op.op == "list":
@@ -195,7 +196,8 @@ def times(op: Op) -> str:
 
 def tail(values: Sequence[Any], most: int = 3) -> str:
     """Show a list by its last values: `[…, 4, 5, 7]`."""
-    return f"[{', '.join(['…'] * (len(values) > most) + [short(value) for value in values[-most:]])}]"
+    last = ", ".join(short(value) for value in values[-most:])
+    return f"[…, {last}]" if len(values) > most else f"[{last}]"
 
 
 def describe_compound(op: str, value: Any, result: Any) -> str:
@@ -206,12 +208,13 @@ def describe_compound(op: str, value: Any, result: Any) -> str:
     if op == "balances":
         return "reads the balances" + ("" if result is None else f" {tail(result, 10)}")
     steps = (result or value) if op == "txn" else ()
-    return ", ".join(
-        f"appends {short(what)} to {key}"
-        if step == "append"
-        else f"reads {key}{f' {tail(what or ())}' * bool(result)}"
-        for step, key, what in steps
-    )
+    parts = []
+    for step, key, what in steps:
+        if step == "append":
+            parts.append(f"appends {short(what)} to {key}")
+        else:
+            parts.append(f"reads {key} {tail(what or ())}" if result else f"reads {key}")
+    return ", ".join(parts)
 
 
 def hashable(value: Any) -> Hashable:

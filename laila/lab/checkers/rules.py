@@ -89,7 +89,8 @@ def _overdue(name: str, within: float, attempts: Sequence[Op], ops: Sequence[Op]
         )
         if held is not None:
             title = f"{name} is late: it holds after {waited:.0f} s instead of {within:g} s"
-            title += ", and only when more operations follow" * (held.value != value)
+            if held.value != value:
+                title += ", and only when more operations follow"
         elif waited >= 2 * within > 0:
             title += f", nor after {waited:.0f} s"
         return _violation(EVENTUALLY, name, title, broken[:1], ops)

@@ -292,7 +292,7 @@ class Damage(NodeFault):
             if name in masked:
                 return f"{name} cannot be measured during {masked[name]}"
             states = ", ".join(f"{edit.path} of {name} is {state}" for edit, state in self._states(name))
-            return states + f", but {name} was down throughout" * (name in self._not_started)
+            return f"{states}, but {name} was down throughout" if name in self._not_started else states
 
         return "; ".join(map(proof, self.nodes))
 

@@ -66,7 +66,7 @@ class _Signals:
         line = next(self._lines, None)
         if line is None:
             message = self._channel.stderr().strip()[-200:]
-            raise LabError(f"the shell on {self.node} exited{': ' * bool(message)}{message}")
+            raise LabError(f"the shell on {self.node} exited" + (f": {message}" if message else ""))
         return ProcessInfo.parse(line)
 
     def close(self) -> None:

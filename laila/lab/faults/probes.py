@@ -97,7 +97,8 @@ def process_tree(driver: Driver, name: str) -> list[ProcessInfo]:
     main = seen.get(driver.main_pid(name))
     if main is None:
         stderr = output.stderr.decode("utf-8", "replace").strip()
-        raise LabError(f"the main process of {name} is not visible on the node{': ' * bool(stderr)}{stderr}")
+        detail = f": {stderr}" if stderr else ""
+        raise LabError(f"the main process of {name} is not visible on the node{detail}")
     processes = [main]
     for process in processes:  # the list grows in the loop
         processes += [

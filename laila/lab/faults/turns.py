@@ -234,8 +234,9 @@ class _Turn:
                     wait.record.proof += f"; {text}"
                 wait.event, wait.since = "", now
             elif asked > wait.since + (timeout := timeout_of(self.context, wait.spec)):
+                nobody = "no other node" if wait.known else "no node"
                 raise Unrecovered(
-                    f"{wait.spec}: no {'other ' * bool(wait.known)}node took the role {role} within {timeout:g} s "
+                    f"{wait.spec}: {nobody} took the role {role} within {timeout:g} s "
                     f"({self.roles.answers(role)})"
                 )
             elif len(wait.known) > 1:  # a deposed leader has stepped down, and may be elected again
@@ -316,7 +317,8 @@ class _Turn:
         finally:  # some faults choose their nodes only then
             record.nodes, record.proof = fault.nodes, fault.partial_proof
             record.idle = fault.idle
-            self.context.last_injected |= dict.fromkeys(fault.nodes * (spec.kind != HOOK), record.injecting)
+            if spec.kind != HOOK:
+                self.context.last_injected |= dict.fromkeys(fault.nodes, record.injecting)
             self.on_inject(record)
             for node in paused:  # the kill may have been interrupted
                 resume_if_paused(self.context.driver, node)

@@ -155,8 +155,10 @@ def _is_native(line: bytes) -> bool:
 def _native_operations(path: Path, saved: saved_history.SavedHistory, model: HistoryModel) -> list[Op]:
     """Return the operations of the model's workload, or of the only one."""
     if saved.damaged:
-        cut = "; the history is incomplete: its run was killed, or the file was truncated" * saved.incomplete
-        raise BadConfig(f"{path}, line {saved.damaged[0][0]}: {saved.damaged[0][1]}{cut}")
+        line, problem = saved.damaged[0]
+        if saved.incomplete:
+            problem += "; the history is incomplete: its run was killed, or the file was truncated"
+        raise BadConfig(f"{path}, line {line}: {problem}")
     if not saved.ops:
         raise _no_operations(path)
     if len(saved.ops) > 1 and model.workload not in saved.ops:

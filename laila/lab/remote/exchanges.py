@@ -16,7 +16,7 @@ from .interference import INTERFERENCES, Action, Interference
 from .protocols.base import REPLY, REQUEST, Call, Reader, UnreadableError, is_named
 from .protocols.raw import Raw
 from .recording import Recording
-from .relay import Connection, End
+from .relay import End, RelayedConnection
 from .tls import TlsBridge, TlsHandshake
 
 _EXIT_DURATION = 0.005
@@ -154,7 +154,12 @@ class Exchanges:
     """
 
     def __init__(
-        self, rules: RequestRules, connection: Connection, source: Callable[[], str], target: str, port: int
+        self,
+        rules: RequestRules,
+        connection: RelayedConnection,
+        source: Callable[[], str],
+        target: str,
+        port: int,
     ) -> None:
         self.source, self.target, self.port = source, target, port
         self._rules, self._connection = rules, connection

@@ -21,7 +21,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from .exchanges import Exchanges, RequestRules
-from .relay import Connection, Direction
+from .relay import Direction, RelayedConnection
 
 CHAINS = "relayin", "relaylo", "relayout", "relayold", "relaynew"
 """The names of the interceptor's chains, by which any agent can remove them."""
@@ -58,7 +58,7 @@ class Interceptor:
         self._loopback_ports: set[int] = set()
         self._marks: dict[str, int] = {}
         self._rejected: list[str] = []
-        self._connections: set[Connection] = set()
+        self._connections: set[RelayedConnection] = set()
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
         dual = socket.has_dualstack_ipv6()
@@ -185,7 +185,7 @@ class Interceptor:
             client.close()
             return
         self._add_sources([peer])
-        connection = Connection(
+        connection = RelayedConnection(
             client, destination, (Direction(), Direction()), self._connections.discard, mark=self._marks[peer]
         )
         self._connections.add(connection)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from .protocols.base import CANCELLED, REPLY, REQUEST, Call
 
 if TYPE_CHECKING:  # faults import this module, and short commands must not load asyncio
-    from .relay import Connection
+    from .relay import RelayedConnection
 
 GAVE_UP = "the client gave up after"
 LONGEST_WAIT = 5.0
@@ -49,7 +49,7 @@ class Interference(abc.ABC):
     def __init__(
         self,
         action: Action,
-        connection: Connection,
+        connection: RelayedConnection,
         call: Call,
         subject: str,
         send: Callable[[str, bytes | None], None],

@@ -57,7 +57,8 @@ class Recording:
         is_rare = self._counts[kind] < _PER_NAME
         if not (is_needed or is_selected or is_rare or self._counts[link] < _PER_LINK):
             return
-        if len(self.samples) >= _MAX_CALLS + _PER_LINK * is_rare:
+        limit = _MAX_CALLS + _PER_LINK if is_rare else _MAX_CALLS
+        if len(self.samples) >= limit:
             self.is_complete = False
             return
         self._counts.update((link, kind))

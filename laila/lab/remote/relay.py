@@ -61,7 +61,7 @@ class End(asyncio.Protocol):
 
     other: End
 
-    def __init__(self, connection: Connection, direction: Direction, reverse: Direction) -> None:
+    def __init__(self, connection: RelayedConnection, direction: Direction, reverse: Direction) -> None:
         self.connection, self.direction, self.reverse = connection, direction, reverse
         self.transport: asyncio.Transport | None = None
         self.eof_sent = self.write_paused = self._ended = False
@@ -219,7 +219,7 @@ class End(asyncio.Protocol):
         self.transport.abort()
 
 
-class Connection:
+class RelayedConnection:
     """An accepted connection, and the onward connection to its target, which is opened once nothing is dropped."""
 
     def __init__(
@@ -227,7 +227,7 @@ class Connection:
         client: socket.socket,
         target: tuple[str, int],
         directions: tuple[Direction, Direction],
-        ended: Callable[[Connection], None],
+        ended: Callable[[RelayedConnection], None],
         *,
         is_probe: bool = False,
         mark: int = 0,

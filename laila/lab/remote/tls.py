@@ -127,7 +127,8 @@ class TlsBridge:
         self._incoming[side].write(data)
         try:
             if not self._established:
-                self._hello += data * (side == REQUEST)
+                if side == REQUEST:
+                    self._hello += data
                 self._handshake()
             self._read(REQUEST, self._writers[REPLY])
             self._read(REPLY, self._writers[REQUEST])

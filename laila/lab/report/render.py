@@ -88,9 +88,7 @@ def _plain(data: Mapping[str, Any]) -> str:
     ]
     lines += [group["text"] for group in data["affected"]]
     lines += [f"client error: {error}" for error in data["clientErrors"]]
-    lines += [
-        f"not checked: {row['what']}{': ' * bool(row['why'])}{row['why']}" for row in data["notChecked"]
-    ]
+    lines += [": ".join(filter(None, ("not checked", row["what"], row["why"]))) for row in data["notChecked"]]
     return "".join(f"<li>{html.escape(line)}</li>" for line in lines)
 
 

@@ -21,7 +21,6 @@ from laila.lab.topology import (
     Topology,
     node_name,
 )
-from laila.lab.workloads import user_code
 from laila.system.secret import read_text
 from laila.system.tables import build, parse_toml
 
@@ -137,6 +136,8 @@ def _resolve_paths(table: Table, directory: Path) -> dict[str, Any]:
     fields["compose"] = [str((directory / file).resolve()) for file in files]
     fields["profiles"] = _strings(fields.get("profiles", ()), "`profiles` must be a list of strings")
     if "workloads" in fields:
+        from laila.lab.workloads import user_code  # it loads the checkers
+
         workloads = _strings(fields["workloads"], "`workloads` must be a list of strings")
         if wrong := [workload for workload in workloads if not user_code.is_reference(workload)]:
             raise BadConfig(f"write each of `workloads` as FILE.py:CLASS, not {wrong[0]!r}")

@@ -78,7 +78,7 @@ class Mode(enum.Enum):
     IMMUTABLE = "mode=ro&immutable=1"
 
 
-class _Connection(sqlite3.Connection):
+class _PoolDatabase(sqlite3.Connection):
     """A connection that knows its file."""
 
     file: tuple[int, int]
@@ -120,7 +120,7 @@ class Database:
         self.path = path
         self._log = path.parent / f"{path.name}-wal"
         self._writing = threading.Lock()
-        self._idle: list[_Connection] = []
+        self._idle: list[_PoolDatabase] = []
         self._opened_as = (0, 0, False)
         self._refusal = ""
         self._closed = False
@@ -199,7 +199,7 @@ class Database:
         if self._closed:
             self._drop_idle()
 
-    def _take_idle(self) -> _Connection | None:
+    def _take_idle(self) -> _PoolDatabase | None:
         with contextlib.suppress(IndexError):
             while True:
                 connection = self._idle.pop()
@@ -213,14 +213,14 @@ class Database:
             while True:
                 self._idle.pop().end(self.path)
 
-    def _connect(self, mode: Mode) -> _Connection:
+    def _connect(self, mode: Mode) -> _PoolDatabase:
         connection = sqlite3.connect(
             f"{self.path.as_uri()}?{mode.value}",
             uri=True,
             timeout=WAIT_SECONDS,
             isolation_level=None,
             check_same_thread=False,
-            factory=_Connection,
+            factory=_PoolDatabase,
         )
         try:
             if mode is Mode.WRITABLE:

@@ -78,14 +78,14 @@ class _Vfs(apsw.VFS):
 _VERIFYING, _TRUSTING = _Vfs("laila-verifying", verifies=True), _Vfs("laila-trusting", verifies=False)
 
 
-class _Connection(apsw.Connection):
+class _TableDatabase(apsw.Connection):
     file: os.stat_result | None = None
 
 
 def connect(path: Path, *, create: bool = False, verify: bool = True) -> apsw.Connection:
     """Open a database. With `verify`, its statements raise PageDamaged. All raise apsw.Error."""
     flags = apsw.SQLITE_OPEN_READWRITE | (apsw.SQLITE_OPEN_CREATE if create else 0)
-    database = _Connection(os.fspath(path), flags, (_VERIFYING if verify else _TRUSTING).name)
+    database = _TableDatabase(os.fspath(path), flags, (_VERIFYING if verify else _TRUSTING).name)
     database.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
     database.file = path.stat()
     if create:
@@ -103,7 +103,7 @@ def private_index(path: Path, close: Callable[[], None]) -> Iterator[None]:
     """
     index, file = Path(f"{path}-shm"), path.stat()
     for database in apsw.connections():
-        if isinstance(database, _Connection) and database.file and os.path.samestat(database.file, file):
+        if isinstance(database, _TableDatabase) and database.file and os.path.samestat(database.file, file):
             database.close(True)
     index.unlink(missing_ok=True)
     yield

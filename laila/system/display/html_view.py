@@ -55,6 +55,7 @@ def _value(label: str, value: object) -> str:
 
 def _text(value: object) -> str:
     text = str(value)
-    text = escape(plain(text[:_MAX_TEXT]) + "…" * (len(text) > _MAX_TEXT))
+    ellipsis = "…" if len(text) > _MAX_TEXT else ""
+    text = escape(plain(text[:_MAX_TEXT]) + ellipsis)
     # Notebooks read `$…$` and `\(…\)` as a formula, unless its characters are in different elements.
     return text.replace("$", "<span>$</span>").replace("\\", "<span>\\</span>")

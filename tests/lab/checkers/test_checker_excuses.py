@@ -124,7 +124,8 @@ def queue_run(
                 held = survivors(held) if len(ops) == 330 else held
                 outcome, result, seconds = error if 130 <= len(ops) < 330 else OK, None, 0.05
                 if asked.op == "enqueue":
-                    held += [asked.value] * (outcome == OK)
+                    if outcome == OK:
+                        held.append(asked.value)
                 elif outcome == OK:
                     result = held.pop(0) if held else None
                 elif takes:

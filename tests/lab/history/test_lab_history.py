@@ -32,7 +32,7 @@ def op(number: int, outcome: str = "ok") -> Op:
         float(number),
         end,
         outcome,
-        "why" * (outcome != "ok"),
+        "" if outcome == "ok" else "why",
     )
 
 

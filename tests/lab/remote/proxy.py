@@ -10,13 +10,13 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from laila.lab.remote.exchanges import Exchanges, RequestRules
-from laila.lab.remote.relay import Connection, Direction
+from laila.lab.remote.relay import Direction, RelayedConnection
 
 
 class Proxy:
     def __init__(self, stack: ExitStack) -> None:
         self.stack, self.rules, self.loop = stack, RequestRules(), asyncio.new_event_loop()
-        self.connections: set[Connection] = set()
+        self.connections: set[RelayedConnection] = set()
 
     def inside(self, function: Callable[[], Any]) -> Any:
         async def call() -> Any:
@@ -54,7 +54,7 @@ class Proxy:
 
     def _relay(self, near: socket.socket, port: int, source: str = "api", latency: float = 0) -> None:
         directions = Direction(delay=latency), Direction()
-        connection = Connection(near, ("127.0.0.1", port), directions, self.connections.discard)
+        connection = RelayedConnection(near, ("127.0.0.1", port), directions, self.connections.discard)
         self.connections.add(connection)
         Exchanges(self.rules, connection, lambda: source, "db", 5432)
         connection.pump()

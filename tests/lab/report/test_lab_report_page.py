@@ -15,8 +15,7 @@ from laila.lab.report import render as report
 from laila.lab.report.result import RunResult, StepResult
 from laila.lab.report.run_folder import SavedRun
 from laila.lab.report.run_folder import read as read_run
-from tests.lab.report import test_lab_report as plain_runs
-from tests.lab.report import test_lab_volume_page as volume_runs
+from tests.lab.report import plain_runs, volume_runs
 from tests.support.browser import Browser
 from tests.support.effort import amount
 from tests.support.reports import (

@@ -10,31 +10,9 @@ import pytest
 from laila.lab.checkers.operations import Op
 from laila.lab.history.record import History, HistorySummary
 from laila.lab.report import evidence_page
-from laila.lab.report.result import RunResult, RunVerdict, StepResult
+from laila.lab.report.result import RunVerdict
 from laila.lab.report.run_folder import SavedRun
-from laila.selfcheck.summary import summarize
-
-VERDICT = {
-    "name": "shared",
-    "answer": "SAFE",
-    "reason": "they took turns",
-    "one_kernel": True,
-    "mount": {"fstype": "ext4"},
-    "evidence": [{"check": "flock", "outcome": "ok", "text": "refused <while> held", "numbers": {}}],
-}
-CASE = {
-    "what": "a bit of the header is flipped (byte 12)",
-    "proof": "sha256 of other bytes",
-    "said": {
-        "a": [{"how": "load", "said": "ArtifactCorrupt", "good": True}],
-        "b": [{"how": "load", "said": "served: other content", "good": False}],
-    },
-    "served": 1,
-}
-FACTS: dict[str, Any] = {
-    "volume": VERDICT,
-    "damage": {"cases": [{**CASE, "served": 0}], "wrong": 0},
-}
+from tests.lab.report.volume_runs import CASE, VERDICT, result
 
 
 def test_the_holds_of_locks_are_drawn_between_their_operations(tmp_path: Path) -> None:
@@ -66,28 +44,6 @@ def test_a_topology_without_a_shared_volume_says_nothing_of_one(tmp_path: Path) 
     data = evidence_page.page_data(SavedRun(tmp_path, result(), HistorySummary(), {}))
     assert (data["volume"], data["damage"]) == (None, [])
     assert data["tiles"] == []
-
-
-def result(**facts: Any) -> RunResult:
-    steps = (
-        StepResult("volume", "locks on the volume are exclusive", "ok", "SAFE", 0.0, 1.0),
-        StepResult("full", "a full volume loses nothing", "skipped", "no root", 1.0, 0.0, excused=True),
-    )
-    summary = summarize(facts, ("a", "b"), (), "judgements" in facts)
-    return RunResult(
-        "r",
-        "shared-volume",
-        "process",
-        "t",
-        ("a", "b"),
-        7,
-        "repeat",
-        0.0,
-        3.0,
-        steps,
-        facts.get("judgements", ()),
-        summary=summary,
-    )
 
 
 def test_a_step_that_cannot_be_done_here_is_named_in_the_verdict() -> None:

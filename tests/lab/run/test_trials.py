@@ -10,7 +10,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
@@ -36,10 +36,10 @@ from laila.lab.run.steps import CheckFailed
 from laila.lab.run.trial import Trial, Unrecovered
 from laila.lab.workloads.base import ClientId, Invocation, Script, Workload
 from laila.lab.workloads.builtin import Register
+from tests.lab.run.trials import NODES, trial
 from tests.support.clock import ManualClock
 from tests.support.labs import no_exits
 
-NODES = ("east", "west")
 PROGRAM = """
 import json, sys
 data = {}
@@ -123,38 +123,6 @@ class FaultyStore(Store):
         output = super().do(asked)
         self.writes += asked.op == "write"
         return fail("not now") if asked.op == "write" and self.writes % 3 == 0 else output
-
-
-def trial(
-    tmp_path: Path,
-    start: Callable[[Workload, ClientId], Client],
-    *names: str,
-    seconds: float = 0.3,
-    **more: Any,
-) -> Iterator[Trial]:
-    """One without faults, which no driver is needed for."""
-    running = tuple(workloads.make(name) for name in names or ("register",))
-    context = FaultContext(None, NODES, random.Random(3))  # type: ignore[arg-type]  # noqa: S311
-    with History(tmp_path / "history.jsonl") as history:
-        yield Trial(
-            running,
-            (),
-            context,
-            history,
-            start,
-            no_exits(),
-            seed=3,
-            plan=Plan(
-                seconds=seconds,
-                settle=0.1,
-                duration=1.0,
-                clients=more.pop("clients", 2),
-                during=more.pop("during", None),
-            ),
-            warmup=0.1,
-            progress_timeout=more.pop("progress_timeout", 5.0),
-            **more,
-        )
 
 
 def play(tmp_path: Path, system: Any, *names: str, **more: Any) -> Trial:

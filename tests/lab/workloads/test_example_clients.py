@@ -21,7 +21,7 @@ from laila.lab.drivers.clients import LocalPrograms
 from laila.lab.history.read import judge_history
 from laila.lab.run.client import Client, ObjectClient, ProgramClient
 from laila.lab.workloads.base import ClientId, Workload
-from tests.lab.run.test_trials import trial
+from tests.lab.run.trials import trial
 from tests.locks.servers import PASSWORD, PostgresServer, RedisServer, running
 from tests.support.histories import kind_of
 

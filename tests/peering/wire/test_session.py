@@ -9,31 +9,9 @@ from hypothesis import strategies as st
 from laila.errors import ProtocolError
 from laila.peering.wire import frames as wire
 from laila.peering.wire.frames import HEADER, MAX_CHUNK, MAX_FRAME, MAX_INLINE, Flag, FrameKind, frame
-from laila.peering.wire.messages import Hello
+from tests.peering.wire.sessions import drained, hello, opened
 from tests.support.effort import amount
 from tests.support.sessions import FedSession
-
-
-def hello(name: str) -> Hello:
-    return Hello(node_id=f"id-{name}", name=name, instance=f"start-{name}")
-
-
-def drained(session: FedSession) -> bytes:
-    """All that the session has to send now."""
-    out = b""
-    while pieces := session.output():
-        out += b"".join(pieces)
-    return out
-
-
-def opened() -> tuple[FedSession, FedSession]:
-    """Two sessions that have greeted each other."""
-    left, right = FedSession(hello("left")), FedSession(hello("right"))
-    left.send_hello()
-    right.send_hello()
-    assert right.feed(drained(left)) == [hello("left")]
-    assert left.feed(drained(right)) == [hello("right")]
-    return left, right
 
 
 def pump(left: FedSession, right: FedSession, step: int = 0) -> tuple[list[wire.Event], list[wire.Event]]:

@@ -39,7 +39,7 @@ from laila.replication.addresses import Location, address_of, is_node
 from laila.replication.admin import Admin
 from laila.replication.client import Batch, Client, Value
 from laila.replication.commands import ABSENT, FILE, Row
-from laila.replication.opening import Connection
+from laila.replication.opening import ForkSafeClient
 from laila.system.closable import Closable
 from laila.system.keyring import Secret, cluster_keyring
 from laila.system.name_rules import check_name, refuse_case_clash
@@ -120,7 +120,7 @@ class ReplicatedStore(Closable):
     ) -> None:
         identity, secret = identity or default_identity(), cluster_keyring(secret)
         self._signer = Signer.of(identity, secret)
-        self._client = Connection(replicas, secret, policy, timeout)
+        self._client = ForkSafeClient(replicas, secret, policy, timeout)
         trust = trust or TrustSet.default(identity, secret)
         self._trust = trust.with_certificate_source(lambda: rows.certificates(self._client()))
         self._subscriptions = Subscriptions()
@@ -301,7 +301,8 @@ class ReplicatedStore(Closable):
         self._subscriptions.close()
 
     def __repr__(self) -> str:
-        return f"<ReplicatedStore {self._client.store[:8]}…{' closed' * self._client.closed}>"
+        state = " closed" if self._client.closed else ""
+        return f"<ReplicatedStore {self._client.store[:8]}…{state}>"
 
     # -- saving --
 

@@ -138,7 +138,7 @@ class Baseline:
                 is_hit = any(
                     self._kind(write.call) == kind and write.was_hit for write in writes_in(trace.calls)
                 )
-                due = len(usual.after) * sum(run.passed for run in trace.runs) * is_hit
+                due = len(usual.after) * sum(run.passed for run in trace.runs) if is_hit else 0
             if len(writes.get(kind, ())) < due and usual.target not in trace.gaps and usual.write != EXPIRING:
                 text = "never took effect, although the command was told of success"
                 anomalies.append(Anomaly(" ".join(kind), text, self._doubt_about_loss(kind, usual, trace)))

@@ -93,7 +93,8 @@ def command_plan(lab: LabController, learning: Learning, plan: Plan, outcome: Ou
         partial(trial_steps.verdict_of, WORKLOAD, ""),
         always=True,
     )
-    steps = (Step("trial", "run the command under faults", run), *[verdict] * bool(plan.schedule()))
+    trial = Step("trial", "run the command under faults", run)
+    steps = (trial, verdict) if plan.schedule() else (trial,)
     return Plan(faults=plan.faults, trial=False, steps=steps)
 
 
@@ -145,8 +146,10 @@ class _CommandTrial:
         # Before the next run, whose work could wake up what is stuck.
         lost = self._wait_for_writes(self._patience * (1 + OVERTIME * self._plan.overtime), WITHOUT_LOAD)
         self._recover()
-        is_missed = any(not anomaly.doubt for anomaly in lost)
-        lost = self._wait_for_writes(_SHORT_WAIT if is_missed else self._patience, None) or lost * is_missed
+        if any(not anomaly.doubt for anomaly in lost):  # a write that arrives only now is still a violation
+            lost = self._wait_for_writes(_SHORT_WAIT, None) or lost
+        else:
+            lost = self._wait_for_writes(self._patience, None)
         repeated = self._baseline.repeated(self._trace())
         self._evaluated(_REPEATED, AT_END, repeated, None)
         self._outcome.anomalies += [*lost, *repeated]
@@ -236,7 +239,9 @@ class _CommandTrial:
     def _evaluated(self, rule: str, kind: str, anomalies: Sequence[Anomaly], value: object) -> float:
         """Add the evaluation of a rule to the history, and return its time."""
         texts = [f"{anomaly.subject} {anomaly.text}" for anomaly in anomalies if not anomaly.doubt]
-        proven = "".join(texts[:1]) + f" (and {quantity(len(texts) - 1, 'other write')})" * (len(texts) > 1)
+        proven = texts[0] if texts else ""
+        if len(texts) > 1:
+            proven += f" (and {quantity(len(texts) - 1, 'other write')})"
         now = round(self._context.history.now(), 6)
         self._add(
             Op(f"{WORKLOAD}/rules", self._caller, f"{rule}()", kind, value, not proven, now, now, OK, proven)

@@ -115,7 +115,7 @@ def _ping(connection: socket.socket) -> None:
         response.read()
 
 
-class _Connection(HTTPConnection):
+class _HttpOverSsh(HTTPConnection):
     def __init__(self, dialer: SshDialer) -> None:
         super().__init__("localhost")
         self._dialer = dialer
@@ -130,7 +130,7 @@ class _Pool(HTTPConnectionPool):
         self._dialer = dialer
 
     def _new_conn(self) -> Any:
-        return _Connection(self._dialer)
+        return _HttpOverSsh(self._dialer)
 
 
 class SshAdapter(UnixHTTPAdapter):  # type: ignore[misc]  # the SDK publishes no types

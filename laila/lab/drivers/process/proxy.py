@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.lab.remote.exchanges import Exchanges, RequestRules
-from laila.lab.remote.relay import Connection, Direction, End
+from laila.lab.remote.relay import Direction, End, RelayedConnection
 from laila.system.json_lines import LineServer
 
 CONTROL = "control"
@@ -148,7 +148,7 @@ class Forwarder:
     node: NodePorts
     forward: Direction
     reverse: Direction
-    on_accept: Callable[[Forwarder, Connection], None]
+    on_accept: Callable[[Forwarder, RelayedConnection], None]
     """Called for every accepted connection."""
     probes: Mapping[int, tuple[object, int]]
     """The source ports of the lab's own test connections. Each has its control client, and the port to which its
@@ -160,7 +160,7 @@ class Forwarder:
     """
     refuse: bool = False
     reset: bool = False
-    connections: set[Connection] = field(default_factory=set)
+    connections: set[RelayedConnection] = field(default_factory=set)
     _reserved: socket.socket = field(default_factory=reserve)
     _state: Forwarding = Forwarding.CLOSED
     _listener: socket.socket | None = None
@@ -239,7 +239,7 @@ class Forwarder:
     def _forward(self, client: socket.socket, port: int) -> None:
         owner, target = self.probes.get(port, (None, self.node.ports[0]))
         directions, is_probe = (self.forward, self.reverse), owner is not None
-        connection = Connection(client, (HOST, target), directions, self._ended, is_probe=is_probe)
+        connection = RelayedConnection(client, (HOST, target), directions, self._ended, is_probe=is_probe)
         self.connections.add(connection)
         self.on_accept(self, connection)
         if self.reset:
@@ -247,7 +247,7 @@ class Forwarder:
         else:
             connection.pump()
 
-    def _ended(self, connection: Connection) -> None:
+    def _ended(self, connection: RelayedConnection) -> None:
         self.connections.discard(connection)
         if not connection.is_probe:
             self.node.on_disconnect()
@@ -272,7 +272,7 @@ class ProxyRule:
     _watched: list[tuple[Pair, End, int]] = field(default_factory=list)
     """The ends of the nodes' own connections whose bytes it affects, and the bytes that had arrived there before."""
 
-    def watch(self, forwarder: Forwarder, connection: Connection) -> None:
+    def watch(self, forwarder: Forwarder, connection: RelayedConnection) -> None:
         """Count a connection at a listener that the rule touches."""
         self.connections += 1
         forward = (forwarder.source, forwarder.node.name)
@@ -424,7 +424,7 @@ class ProxyProgram:
             for connection in list(forwarder.connections):
                 connection.pump()
 
-    def _on_accept(self, forwarder: Forwarder, connection: Connection) -> None:
+    def _on_accept(self, forwarder: Forwarder, connection: RelayedConnection) -> None:
         if not connection.is_probe:
             source, node = forwarder.source or "a client", forwarder.node
             Exchanges(self.requests, connection, lambda: source, node.name, node.ports[0])

@@ -54,7 +54,8 @@ class Amqp(Reader):
         if self._has_preface:
             return self._read(REQUEST, unread)
         self._has_preface = len(unread) >= _PREFACE
-        self._pass(REQUEST, _PREFACE * self._has_preface)
+        if self._has_preface:
+            self._pass(REQUEST, _PREFACE)
         return self._has_preface
 
     def _read_reply(self, unread: bytearray) -> bool:

@@ -108,7 +108,9 @@ class Http1(Reader):
     def _fail(self, call: Call, *, closes: bool) -> None:
         status = HTTPStatus(call.error_status)
         lines = [f"HTTP/1.1 {status.value} {status.phrase}", "Content-Type: text/plain"]
-        lines += [f"Content-Length: {len(status.phrase)}", *["Connection: close"] * closes]
+        lines.append(f"Content-Length: {len(status.phrase)}")
+        if closes:
+            lines.append("Connection: close")
         body = "" if call.name.startswith("HEAD ") else status.phrase
         self._observer.forward(REPLY, "\r\n".join([*lines, "", body]).encode(), call)
         self._end(call, str(status.value))

@@ -66,10 +66,11 @@ def _next_frame(unread: bytearray) -> _Frame | None:
     first = last = _frame_at(unread, 0)
     if first is None or last is None or first.kind != _HEADERS:
         return first
-    padded, length = bool(first.flags & _PADDED), first.length
-    block = first.payload[
-        padded + 5 * bool(first.flags & _PRIORITY) : len(first.payload) - (padded and first.payload[0])
-    ]
+    block, length = first.payload, first.length
+    if first.flags & _PADDED:
+        block = block[1 : len(block) - block[0]]
+    if first.flags & _PRIORITY:
+        block = block[5:]
     while not last.flags & _END_HEADERS:
         if (last := _frame_at(unread, length)) is None:
             return None
@@ -87,7 +88,8 @@ def _pack_headers(stream: int, headers: Iterable[tuple[bytes, bytes]], flags: in
     )
     frames, kind = [], _HEADERS
     for at in range(0, len(block), _MAX_PAYLOAD):
-        flags |= _END_HEADERS * (at + _MAX_PAYLOAD >= len(block))
+        if at + _MAX_PAYLOAD >= len(block):
+            flags |= _END_HEADERS
         frames.append(_pack(kind, flags, stream, block[at : at + _MAX_PAYLOAD]))
         kind, flags = _CONTINUATION, 0
     return b"".join(frames)
@@ -113,7 +115,8 @@ class Http2(Reader):
     def _read_request(self, unread: bytearray) -> bool:
         if not self._has_preface:
             self._has_preface = len(unread) >= _PREFACE
-            self._pass(REQUEST, _PREFACE * self._has_preface)
+            if self._has_preface:
+                self._pass(REQUEST, _PREFACE)
             return self._has_preface
         if (frame := _next_frame(unread)) is None:
             return False
@@ -138,7 +141,8 @@ class Http2(Reader):
         call = self._calls[frame.stream] = Call(name, text, failable=(REQUEST, REPLY))
         if not (is_grpc and _GRPC_READ.search(name)):
             call.write = http_write(fields[b":method"], headers)
-        self._grpc.update([frame.stream] * is_grpc)
+        if is_grpc:
+            self._grpc.add(frame.stream)
         self._observer.began(call)
         if call.fails_at == REQUEST:
             self._fail(frame.stream, call)

@@ -124,7 +124,8 @@ class Postgres(Reader):
         if not self._has_started:
             length = int.from_bytes(unread[:4], "big")
             self._has_started = len(unread) >= max(4, length)
-            self._pass(REQUEST, length * self._has_started)
+            if self._has_started:
+                self._pass(REQUEST, length)
             return self._has_started
         executed, last, length = [], b"", 0
         for last, body, length in _messages(unread):  # noqa: B007  the last values are used
@@ -172,8 +173,9 @@ class Postgres(Reader):
         call = Call("; ".join(names[:3]), b" ".join([*(text for _, text in executed), data]))
         call.write = _write_of(names, call.text)
         if names[0] in (*_COMMITS, *_ROLLBACKS) and self._transaction:
-            others = f" in {fingerprint(str(sorted(self._transaction)))}" * (len(self._transaction) > 1)
-            call.context = self._transaction[-1] + others
+            call.context = self._transaction[-1]
+            if len(self._transaction) > 1:
+                call.context += f" in {fingerprint(str(sorted(self._transaction)))}"
         for name in names:
             if name not in (*_BEGINS, *self._transaction):
                 self._transaction.append(name)

@@ -154,7 +154,9 @@ class Redis(Reader):
             writes = not all(map(_READS.fullmatch, verbs))
             write = next((write for write in WRITES if write in self._queued_writes), "")
             return Call(
-                " ".join(["MULTI", *queued[:1], *verbs[1:6]]), failable=(REQUEST,) * writes, write=write
+                " ".join(["MULTI", *queued[:1], *verbs[1:6]]),
+                failable=(REQUEST,) if writes else (),
+                write=write,
             )
         if verb == "MULTI":
             self._queued_writes.clear()
@@ -163,9 +165,8 @@ class Redis(Reader):
             self._queued_writes.add(_write_of(words))
         if queued is not None or verb in _SETUP:
             return None
-        return Call(
-            command_name(words), failable=(REQUEST,) * (verb not in _NOT_FAILABLE), write=_write_of(words)
-        )
+        failable = () if verb in _NOT_FAILABLE else (REQUEST,)
+        return Call(command_name(words), failable=failable, write=_write_of(words))
 
     def _read_reply(self, unread: bytearray) -> bool:
         if (parsed := _parse(unread, 0)) is None:

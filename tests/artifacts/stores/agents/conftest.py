@@ -9,9 +9,8 @@ from typing import Any
 
 import pytest
 
-from laila.artifacts import TrustSet
 from laila.artifacts.stores.agents import DistributedAgent
-from laila.peering.transport.identity import Identity
+from tests.artifacts.stores.agents.support import Nodes
 
 
 @pytest.fixture(autouse=True)
@@ -41,18 +40,6 @@ def make(shared: Path) -> Iterator[Callable[..., DistributedAgent]]:
             )
 
         yield make_one
-
-
-class Nodes:
-    """Identities that trust each other, and strangers."""
-
-    def __init__(self, count: int) -> None:
-        self.identities = [Identity.ephemeral() for _ in range(count)]
-        self.trust = TrustSet(self.identities)
-
-    def options(self, number: int) -> dict[str, Any]:
-        """What makes an agent one of node `number`."""
-        return {"identity": self.identities[number], "trust": self.trust}
 
 
 @pytest.fixture

@@ -8,6 +8,9 @@ from typing import Any
 
 import pytest
 
+from laila.artifacts import TrustSet
+from laila.peering.transport.identity import Identity
+
 ROOT = Path(__file__).parents[4]
 SEED = ROOT / "tests" / "seeds" / "multi_node.py"
 WAIT_TIMEOUT = 60.0
@@ -47,3 +50,15 @@ def flip(path: Path, at: int) -> None:
         byte = file.read(1)[0]
         file.seek(at)
         file.write(bytes([byte ^ 0x41]))
+
+
+class Nodes:
+    """Identities that trust each other, and strangers."""
+
+    def __init__(self, count: int) -> None:
+        self.identities = [Identity.ephemeral() for _ in range(count)]
+        self.trust = TrustSet(self.identities)
+
+    def options(self, number: int) -> dict[str, Any]:
+        """What makes an agent one of node `number`."""
+        return {"identity": self.identities[number], "trust": self.trust}

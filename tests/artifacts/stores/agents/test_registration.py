@@ -36,8 +36,7 @@ from laila.locks.volumecheck.probe_directory import keep
 from laila.peering.transport.identity import Identity
 from laila.system.files.volume_verdict import UNSAFE, VolumeVerdict, assess
 from laila.system.secret import new_secret
-from tests.artifacts.stores.agents.conftest import Nodes
-from tests.artifacts.stores.agents.support import flip, ids, mounts, seed_class
+from tests.artifacts.stores.agents.support import Nodes, flip, ids, mounts, seed_class
 from tests.artifacts.stores.shared.child import at_once, run
 from tests.artifacts.stores.shared.mounts import mounted
 from tests.support.waiting import wait_until

@@ -32,8 +32,7 @@ from laila.errors import (
     UntrustedSigner,
 )
 from laila.peering.transport.identity import Identity
-from tests.artifacts.stores.agents.conftest import Nodes
-from tests.artifacts.stores.agents.support import flip, mounts, seed_class
+from tests.artifacts.stores.agents.support import Nodes, flip, mounts, seed_class
 from tests.artifacts.stores.shared.child import Child, at_once, run
 from tests.artifacts.stores.shared.mounts import with_mounts
 

@@ -26,7 +26,7 @@ from laila.replication.client import Batch, Value
 from laila.replication.links import Links
 from laila.system.keyring import Role
 from tests.artifacts.stores.replicated.support import Cluster, artifact, url
-from tests.peering.test_other_processes import in_child
+from tests.support.children import in_child
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
 

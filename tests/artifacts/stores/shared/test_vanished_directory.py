@@ -44,7 +44,7 @@ def registration(root: Path, stack: contextlib.ExitStack) -> Write:
 
 
 def pool(root: Path, stack: contextlib.ExitStack) -> Write:
-    return stack.enter_context(FilesystemPool(root))._unfinished
+    return stack.enter_context(FilesystemPool(root)).backend._unfinished
 
 
 @pytest.mark.parametrize("prepare", [removal, certificates, fencing, clock, registration, pool])
