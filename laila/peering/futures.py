@@ -127,8 +127,11 @@ class Future(Waitable):
     @property
     def result(self) -> Any:
         """The remembered entry or entries; for other calls, the same as `data`. Blocks until the call has finished."""
-        if (error := self.exception) is not None:
-            raise error
+        if not self.done:
+            self.finish(None)
+        self._observed = True
+        if self._error is not None:
+            raise self._error
         return self._to_result(self._value)
 
     @property

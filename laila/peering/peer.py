@@ -150,10 +150,10 @@ class RemoteMemory(MemoryApi):
     ) -> None:
         if future.persist:
             future.keep = self.communication.keep
-        if self._failover is None:
+        if self._failover is None and len(future.ids) == 1:
             link, route = self._route()
             future.driver = link
-            if route is None and len(future.ids) == 1 and link.collect(future, pool, arguments):
+            if route is None and link.collect(future, pool, arguments):
                 return
         if self.communication.forked:
             raise Closed(FORKED)
@@ -170,7 +170,7 @@ class RemoteMemory(MemoryApi):
     def _submit(
         self, future: CallFuture, op: Opcode, pool: str | None, arguments: Any, buffers: Sequence[Buffer]
     ) -> None:
-        ids = resolve_ids(future.ids, nicknames=future.op is not MEMORIZE)
+        ids = future.ids and resolve_ids(future.ids, nicknames=future.op is not MEMORIZE)
         timeout = self.communication.limits.request_timeout
         if (failover := self._failover) is not None and future.op not in _NODE_OPS:
             envelope = pack_call(op, pool, arguments, None)

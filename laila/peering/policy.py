@@ -18,6 +18,7 @@ import weakref
 from collections.abc import Callable, Collection, ItemsView, Iterator, Mapping, Sequence, ValuesView
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from laila.codec import Encoded
@@ -316,12 +317,11 @@ class Policy(MemoryApi, Closable):
         if may_block(store) or future.persist:
             ids = resolve_ids(future.ids, nicknames=future.op is not Opcode.MEMORIZE)
             keys = [("", store.global_id, key) for key in ids]
-            grouped = store.commits_groups and future.op is Opcode.MEMORIZE and len(keys) == 1
+            grouped = future.op is Opcode.MEMORIZE and len(keys) == 1 and store.commits_groups
             put = Put(store, future.ids[0], arguments[1][0], future.stored) if grouped else None
             future.driver = self._worker_calls
-            self.executor().submit(
-                lambda: self._run(future, store, nickname, arguments), keys, put, defer=store.transactional
-            )
+            call = partial(self._run, future, store, nickname, arguments)
+            (self._executor or self.executor()).submit(call, keys, put, defer=store.transactional)
         else:
             self._run(future, store, nickname, arguments)
 

@@ -20,9 +20,8 @@ def nickname_id(nickname: str) -> str:
     """The id for a nickname, the same in every process: `nickname_id("remote-entry")[:8] == "f69bf63a"`."""
     import hashlib  # imported only for nicknames
 
-    digits = hashlib.sha1(
-        _NAMESPACE_BYTES + nickname.encode(), usedforsecurity=False
-    ).hexdigest()  # uuid5, in a third of its time
+    # This is uuid5, in a third of its time.
+    digits = hashlib.sha1(_NAMESPACE_BYTES + nickname.encode(), usedforsecurity=False).hexdigest()
     variant = _VARIANT[digits[16]]
     return f"{digits[:8]}-{digits[8:12]}-5{digits[13:16]}-{variant}{digits[17:20]}-{digits[20:32]}"
 
@@ -58,9 +57,9 @@ DIGEST, COPY = "@manifest_digest=", "@manifest_copy="
 """Select an entry by the digest of its record: see `Entry.content_reference`."""
 MEMBERS, NAMED_VERSION, LOCK = "@manifest_members", "@manifest_version=", "@manifest_lock"
 NAMED_ID = "@manifest_id"
-"""The records of pooling/manifest_index.py."""
+"""The records of manifest_index.py."""
 EXPIRY = "@expiry"
-"""The record of pooling/expiry.py."""
+"""The record of expiry.py."""
 MAX_ID = 255
 """The maximum number of characters in the id of a variable with a history."""
 MAX_NICKNAMES = 10_000
@@ -110,8 +109,9 @@ def resolve_global_id(reference: str, *, evolution: int | None = None) -> str:
             "ENTRY:weights@evolution=2".
         evolution: The version to select, instead of the one in `reference`.
     """
-    name, selector = split_reference(reference)
-    name = without_scope(name)
+    name, selector = split_reference(reference) if "@" in reference else (reference, "")
+    if ":" in name:
+        name = without_scope(name)
     if not _is_uuid(name):
         name = nickname_id(name.encode(errors="replace").decode())
     return name + (selector if evolution is None else f"{EVOLUTION}{evolution}")
@@ -129,6 +129,9 @@ def is_random_id(text: str) -> bool:
 
 def resolve_ids(references: Sequence[str], *, nicknames: bool) -> Sequence[str]:
     """Return the references and the ids they may resolve to. Calls that share any of these run in order."""
+    if len(references) == 1 and "@" not in (only := references[0]):  # the most frequent case
+        entry_id = resolve_global_id(only) if nicknames else only
+        return references if entry_id == only else [only, entry_id]
     names = [split_reference(reference)[0] for reference in references if "@" in reference]
     if nicknames and len(references) <= MAX_NICKNAMES:
         others = (split_reference(reference)[0] for reference in references if not _is_uuid(reference))

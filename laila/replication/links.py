@@ -96,7 +96,9 @@ class Links:
                 return _connected(self.communication.peers.named(node), None)
             dialer = self._dialer(address, *split_address(node))
         peer = self.communication.peers.get(dialer.peer_id)
-        if (peer is None or not peer.connected) and self._is_due(address, timeouts.RETRY):
+        if peer is not None and peer.connected:
+            return peer
+        if self._is_due(address, timeouts.RETRY):
             dialer.redial()
         return _connected(peer, dialer)
 

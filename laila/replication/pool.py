@@ -82,7 +82,7 @@ def record_of(row: Row) -> Encoded:
 
 
 def _value_of(record: Encoded, clock: Clock) -> Value:
-    return Value(list(record_format.pack(b"", dated(record, clock))))
+    return Value(record_format.pack(b"", dated(record, clock)))
 
 
 def _lifetime(record: Encoded) -> tuple[float | None, float | None]:

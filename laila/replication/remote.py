@@ -45,6 +45,7 @@ from laila.system.timers import call_later
 
 OWN = "laila://self/"
 """The address of a node's own member, which it reaches without a link."""
+_NOT_EXCLUSIVE = contextlib.nullcontext()
 _PERMANENT = (AuthenticationFailed, AccessDenied, BadConfig, UnknownService, VersionMismatch)
 _ELSEWHERE = (LinkError, Closed, Busy, DeadlineExceeded, MixedReplicas, UnknownPeer, UnknownService)
 """The errors after which a request may succeed at another member, or later."""
@@ -158,7 +159,7 @@ class RemoteTransport:
         return next((address for address, view in others.items() if view["revision"] > own > 0), None)
 
     def exclusive(self) -> contextlib.AbstractContextManager[None]:
-        return contextlib.nullcontext()
+        return _NOT_EXCLUSIVE
 
     def close(self) -> None:
         with self._changed:

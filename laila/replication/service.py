@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import queue
 import random
 import threading
@@ -187,9 +186,11 @@ class ReplicaService:
         replica, events, busy = self._replica, self._events, True
         next_tick = time.monotonic() + timeouts.TICK
         while not self._stopping:
-            with contextlib.suppress(queue.Empty):
+            try:
                 if not busy:
                     events.get(timeout=max(0.0, next_tick - time.monotonic()))()
+            except queue.Empty:
+                pass
             for _ in range(min(events.qsize(), _BATCH)):
                 events.get()()
             if (now := time.monotonic()) >= next_tick:

@@ -117,6 +117,8 @@ class _KeyOrder(Generic[Call]):
             if self.last.get(key) is call:
                 del self.last[key]
         followers, call.followers, call.keys = call.followers, [], ()
+        if not followers:
+            return []
         for follower in followers:
             follower.behind -= 1
         return [follower for follower in followers if not follower.behind]  # type: ignore[misc]  # calls of one kind
@@ -138,7 +140,8 @@ class KeyedExecutor:
     def __init__(self, workers: int, name: str) -> None:
         self._workers = _Threads(workers, f"laila-worker-{name}", may_wait=False)
         self._waiting = _Threads(workers, f"laila-waiting-{name}", may_wait=True)
-        self._idle = threading.Condition()
+        self._lock = threading.RLock()
+        self._idle = threading.Condition(self._lock)
         self._running = 0
         self._order: _KeyOrder[_Task] = _KeyOrder()
         self._count = workers
@@ -169,7 +172,7 @@ class KeyedExecutor:
         task = _Task(keys, call)
         if self._deferred is not None:
             self.release_deferred()
-        with self._idle:
+        with self._lock:
             if self._draining:
                 raise PeerLost("this node is stopping; the call was not run", executed="no")
             if self._closed:
@@ -181,7 +184,7 @@ class KeyedExecutor:
                 defer
                 and self._running == 1
                 and self._waiter == threading.get_ident()
-                and self._start_patrol()
+                and (self._patrolled or self._start_patrol())
             ):
                 self._deferred = task
                 return
@@ -210,20 +213,19 @@ class KeyedExecutor:
                 self._run(task)
 
     def _take_deferred(self) -> _Task | None:
-        with self._idle:
+        with self._lock:
             task, self._deferred = self._deferred, None
         return task
 
     def _start_patrol(self) -> bool:
-        """Return whether a patrol is scheduled. Call it with the lock."""
+        """Schedule a patrol, and return whether that was possible. Call it with the lock."""
         with suppress(Busy):
-            if not self._patrolled:
-                call_later(_PATROL_INTERVAL, self._patrol)
-                self._patrolled = True
+            call_later(_PATROL_INTERVAL, self._patrol)
+            self._patrolled = True
         return self._patrolled
 
     def _patrol(self) -> None:
-        with self._idle:
+        with self._lock:
             self._patrolled = False
         self.release_deferred()
 
@@ -247,7 +249,7 @@ class KeyedExecutor:
     def _commit(self, pool: Pool, queue: deque[tuple[_Task, Put]]) -> None:
         """Store the next group of a queue, and answer its calls."""
         while True:
-            with self._idle:
+            with self._lock:
                 group = [queue.popleft() for _ in range(min(len(queue), MAX_GROUP))]
             if not group:
                 return
@@ -256,7 +258,7 @@ class KeyedExecutor:
                 stored = pool.put_group([(put.key, put.record) for _, put in group])
             except Exception as error:  # the waiting callers get the error
                 failure = error
-            with self._idle:
+            with self._lock:
                 if not queue and self._groups.get(pool) is queue:
                     del self._groups[pool]
                 # The next group waits behind the other calls, so that a stream of puts does not keep a worker.
@@ -331,26 +333,27 @@ class KeyedExecutor:
 
     def _finished(self, task: _Task) -> list[_Task]:
         """Submit the calls that waited for this one. Return those that the workers do not take."""
-        with self._idle:
+        with self._lock:
             free = self._forget(task)
-        return [follower for follower in free if not self._try_submit(partial(self._run, follower))]
+        return free and [follower for follower in free if not self._try_submit(partial(self._run, follower))]
 
     def _forget(self, task: _Task) -> list[_Task]:
         self._running -= 1
-        self._idle.notify_all()
+        if self._draining or self._closed:  # only then does a thread wait
+            self._idle.notify_all()
         return self._order.leave(task)
 
     def drain(self, timeout: float) -> None:
         """Refuse new calls as if their link had ended, and wait up to `timeout` seconds for the submitted ones."""
         self.release_deferred()
-        with self._idle:
+        with self._lock:
             self._draining = True
             self._idle.wait_for(lambda: self._running == 0, timeout)
 
     def close(self, timeout: float | None = None) -> None:
         """Refuse new calls, and wait for the submitted ones, at most `timeout` seconds."""
         self.release_deferred()
-        with self._idle:
+        with self._lock:
             self._closed = True
             done = self._idle.wait_for(lambda: self._running == 0, timeout)
         self._workers.close(done)

@@ -43,11 +43,13 @@ _PLAIN = b"abcdefghijklmnopqrstuvwxyz0123456789-_"
 _BYTE_ESCAPES = [chr(byte) if byte in _PLAIN else f"={byte:02x}" for byte in range(256)]
 
 
-def pack(key: bytes, record: Encoded) -> Iterator[bytes | memoryview]:
-    """Yield the parts of a record's file."""
+def pack(key: bytes, record: Encoded) -> list[bytes | memoryview]:
+    """Return the parts of a record's file."""
     views = [memoryview(buffer) for buffer in record.buffers]
-    lengths = struct.pack(f"<{len(views)}Q", *(view.nbytes for view in views))
-    front = struct.pack("<IIQ", len(key), len(views), len(record.head)) + lengths + key + record.head
+    front = struct.pack("<IIQ", len(key), len(views), len(record.head))
+    if views:
+        front += struct.pack(f"<{len(views)}Q", *(view.nbytes for view in views))
+    front += key + record.head
     position = _CHECKED_FROM + len(front)
     pieces: list[bytes | memoryview] = [front]
     for view in views:
@@ -57,8 +59,7 @@ def pack(key: bytes, record: Encoded) -> Iterator[bytes | memoryview]:
     checksum = 0
     for piece in pieces:
         checksum = zlib.crc32(piece, checksum)
-    yield struct.pack("<8sHHI", _MAGIC, _FORMAT, 0, checksum)
-    yield from pieces
+    return [struct.pack("<8sHHI", _MAGIC, _FORMAT, 0, checksum), *pieces]
 
 
 def unpack(data: Buffer, key: bytes, path: Path | str) -> Encoded:

@@ -212,7 +212,7 @@ class S3Backend(Backend, Shared):
         return self._replace_if(encoded, before, after)
 
     def _replace_if(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
-        pieces = list(pack(key, after))
+        pieces = pack(key, after)
         supported = self._conditions(pieces)
         self._require(supported.creates if before is None else bool(supported.form), pieces)
         name = self._locate(key)

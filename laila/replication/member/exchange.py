@@ -25,6 +25,7 @@ from laila.replication.raft.messages import (
     Heartbeat,
     HeartbeatResponse,
     MemberInfo,
+    Membership,
     Message,
     VoteResponse,
 )
@@ -41,6 +42,15 @@ class Answer(NamedTuple):
     asked_at: float
     answered_at: float
     sender: Sender
+
+
+class _Roster(NamedTuple):
+    """What each message needs to know about a membership."""
+
+    membership: Membership
+    own_address: str
+    ids: frozenset[str]
+    other_voters: tuple[str, ...]
 
 
 class Superseded(Exception):
@@ -87,6 +97,7 @@ class Exchange:
         self._unanswered: list[tuple[str, Reply]] = []
         self._responses: dict[str, list[Message]] = {}
         self._appending: set[str] = set()
+        self._roster = _Roster((), "", frozenset(), ())
 
     def address_of(self, id: str) -> str:
         known = [member.address for member in self._raft.log.membership if member.id == id]
@@ -131,9 +142,11 @@ class Exchange:
 
     def answer(self) -> None:
         """Reply to the requests that have been received."""
+        if not (self._unanswered or self._responses):
+            return
         unanswered, self._unanswered, log = self._unanswered, [], self._raft.log
         for id, reply in unanswered:
-            outside = log.membership_index <= log.commit and all(member.id != id for member in log.membership)
+            outside = log.membership_index <= log.commit and id not in self._members().ids
             reply(
                 Delivered(self._sender(), self._responses.pop(id, []), log.membership_index if outside else 0)
             )
@@ -144,20 +157,24 @@ class Exchange:
 
         Older ones are included as far as the quorum needs them.
         """
-        others = [
-            member.id for member in self._raft.log.membership if member.voter and member.id != self._raft.id
-        ]
-        answers = sorted(
-            [self._answers[id] for id in others if id in self._answers], key=_ASKED_AT, reverse=True
-        )
+        others = self._members().other_voters
+        answers = sorted(filter(None, map(self._answers.get, others)), key=_ASKED_AT, reverse=True)
         needed, oldest = (len(others) + 1) // 2, self._host.now() - timeouts.LAG
         while len(answers) > needed and answers[-1].asked_at < oldest:
             answers.pop()
         return answers, needed
 
+    def _members(self) -> _Roster:
+        membership, own = self._raft.log.membership, self._raft.id
+        if membership is not self._roster.membership:
+            addresses = {member.id: member.address for member in membership}
+            others = tuple(member.id for member in membership if member.voter and member.id != own)
+            self._roster = _Roster(membership, addresses.get(own, ""), frozenset(addresses), others)
+        return self._roster
+
     def _sender(self) -> Sender:
         identity, host, log = self._directory.identity, self._host, self._raft.log
-        address = next((member.address for member in log.membership if member.id == identity.member), "")
+        address = self._members().own_address
         return Sender(
             identity.store, identity.epoch, identity.member, address, host.advertised, host.node, self.room,
             host.wall(), log.commit, log.last, self._agreement.applied, self._agreement.hash, self.behind, self.stuck,

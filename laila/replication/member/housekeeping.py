@@ -77,7 +77,7 @@ class Housekeeping:
         """Account for entries that were added to the log."""
         for entry in entries:
             self._pending += footprint_of(entry)
-        if self._is_tight or self._pending > self._free // 4:
+        if self._pending > self._free // 4 or self._is_tight:
             self._measure()
 
     def claim_room(self, entry: LogEntry) -> bool:

@@ -106,7 +106,7 @@ class Member:
     def flush(self) -> bool:
         """Write, send and apply what is due. Return whether there is more to do at once."""
         self._follow_role()
-        if self.leadership is not None:
+        if self.leadership is not None and self.raft.log.last > self.raft.log.stable:
             self._apply()  # the clients of committed entries need not wait for the next fsync
         self._persist()
         self.exchange.answer()
@@ -156,14 +156,16 @@ class Member:
 
     def _persist(self) -> None:
         ready = self.raft.ready()
-        self.exchange.send(ready.early)
+        if ready.early:
+            self.exchange.send(ready.early)
         if ready.state is not None:
             self._wal.append(ready.state, self.raft.log.commit, ready.first, ready.entries)
             self._state = ready.state
             self.housekeeping.wrote(ready.entries)
             self.catch_up.stored(ready.entries)
         self.raft.persisted(ready)
-        self.exchange.send(ready.messages)
+        if ready.messages:
+            self.exchange.send(ready.messages)
 
     def _apply(self) -> bool:
         """Apply committed entries for a short while, and serve reads. Return whether there is more to do at once."""

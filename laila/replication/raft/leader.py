@@ -125,6 +125,8 @@ class Leader:
                 progress.next, progress.waiting = earlier, None
 
     def advance_commit(self) -> None:
+        if self._log.commit == self._log.last:
+            return
         matches = [self._log.stable, *[self.followers[id].match for id in self._voters]]
         index = sorted(matches)[-self._quorum]
         # An entry of an earlier term can be replaced even after a majority has stored it (3.6.2).

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import laila
-from laila import ReplicatedPool
+import laila.pools
 
 from .replica_contender import SERVERS, Place, ReplicaContender, Update
 
@@ -45,7 +45,9 @@ class Laila(ReplicaContender):
 
     def connect(self) -> None:
         self.await_nodes()
-        self.pool = ReplicatedPool(self.addresses, secret=self.place.secret)
+        # A build that is given with --against may be from before the class moved.
+        kind = getattr(laila.pools, "ReplicatedPool", None) or laila.ReplicatedPool
+        self.pool = kind(self.addresses, secret=self.place.secret)
 
     def put(self, name: str, value: bytes) -> None:
         laila.memorize(laila.constant(value, nickname=name), pool=self.pool).wait()
