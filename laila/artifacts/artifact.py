@@ -5,6 +5,11 @@ byte. Saving with another key verifies everything and signs it all again, becaus
 
 The public MAIF library has two versions of its simple interface: the one in its documentation, and the one in its
 `maif_api` module. The methods here accept the arguments of both; *Coming from MAIF* in the docs lists the differences.
+
+`Artifact` is one long class in one file. Its methods are MAIF's interface, and adding, encrypting and saving all use
+the same state. An owned list of items would need a second, forwarding copy of every method.
+
+`anonymize=True` is refused. Patterns find numbers, but not names, and partly masked text looks safe.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 An encrypted item is stored as a BINA block, and signed like any other. So every MAIF reader verifies the file without
 the key, and none mistakes the ciphertext for text. The format's flag "encrypted" is not set: it names no cipher and no
 key, and earlier releases of laila refuse a file that has it.
+
+The key of encrypted items does not come from the cluster's secret. A cluster changes that secret, and the items would
+become unreadable. The key comes from the writer's identity, or from a secret that the caller gives.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ another core hashes it.
 
 A file is written under a temporary name, in the directory where it will be published: by fsync, rename, and fsync of
 the directory. A crash at any instruction leaves the old version or the new one.
+
+Old blocks keep their signatures when the key is the same. The footer and the Merkle root are verified first, so damage
+is not signed.
 """
 
 from __future__ import annotations

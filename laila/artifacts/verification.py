@@ -30,7 +30,7 @@ UNSIGNED, UNTRUSTED = "unsigned", "untrusted"
 """Kinds of findings about the signer, not about damage."""
 UNUSUAL = "unusual"
 """The kind of findings that are not errors."""
-_prefixes = PrefixCache()
+verified_prefixes = PrefixCache()
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ class Finding:
 
 def verify(document: ParsedFile) -> tuple[list[Finding], list[Finding]]:
     """Return the findings and the unusual features of a document."""
-    if (prefix := _prefixes.find(document)) is not None:
+    if (prefix := verified_prefixes.find(document)) is not None:
         check = Verification(document, prefix)
         if not check.run():
             return [], check.unusual
@@ -106,7 +106,7 @@ class Verification:
         if len(self._summary.versions) < MIN_VERSIONS or doc.header.provenance_at > MAX_BODY:
             return
         if (prefix := self._prefix.extended(doc, self._summary, self._last_entry)) is not None:
-            _prefixes.keep(doc, prefix)
+            verified_prefixes.keep(doc, prefix)
 
     def content(self) -> list[Finding]:
         """Only the checks that are needed before a new version is signed over the content.

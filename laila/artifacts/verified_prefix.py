@@ -4,6 +4,10 @@ Each version of an artifact begins with the blocks and the provenance of the ver
 and identity as one that passed verification, and its blocks and provenance begin with the same bytes (by SHA-256), the
 checks of those bytes would give the same result again. Verification then resumes after them. Every byte is still read
 and hashed, and the header, the footer and the trust in the signer are checked for each file.
+
+A long history is remembered, not compacted. MAIF's provenance must describe every block from the first, and dropping
+entries would drop who added what. Verification resumes after a prefix that is recognized by the hash of its bytes. The
+Merkle root would not do: it covers neither the signatures nor the provenance.
 """
 
 from __future__ import annotations

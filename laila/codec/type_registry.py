@@ -39,7 +39,7 @@ class RegisteredClass(NamedTuple):
 _lock = threading.Lock()
 by_class: dict[type, RegisteredClass] = {}
 by_name: dict[str, RegisteredClass] = {}
-_written: dict[tuple[str, tuple[str, ...]], type] = {}
+written_classes: dict[tuple[str, tuple[str, ...]], type] = {}
 """Name and fields -> the named tuple or model that this process has encoded without registering it."""
 _OF_EVERY_NAMEDTUPLE = {"__repr__", "__getnewargs__", "__replace__", "__annotate__", "__annotate_func__"}
 
@@ -155,7 +155,7 @@ def name_for_writing(cls: type, fields: tuple[str, ...]) -> str:
     if known is not None:
         return known.name
     name = _describe(cls)
-    _written[name, fields] = cls
+    written_classes[name, fields] = cls
     return name
 
 
@@ -170,7 +170,7 @@ def class_for_reading(name: str, kind: Kind, fields: dict[Any, Any]) -> type[Any
     if known is not None and (known.kind, known.fields) == (kind, names):
         return known.cls
     is_kind = is_namedtuple if kind == "namedtuple" else is_model
-    written, current = _written.get((name, names)), _imported(name)
+    written, current = written_classes.get((name, names)), _imported(name)
     # The module's class comes first, because it is newer if a cell ran twice.
     for cls in (current if written or (current and _is_plain(current)) else None, written):
         if cls is not None and is_kind(cls) and _fields(cls) == names:

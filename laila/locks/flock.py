@@ -16,6 +16,10 @@ the lock; on one host no other process gets it. Limits:
 - While a file server does not respond, acquiring keeps its timeout, plus at most RESPONSE_TIME. A lock that is granted
   after that is released. `check` and `release` wait for the server, like any other use of the volume.
 - A wait without a timeout happens in the kernel: Ctrl-C in the main thread ends it, closing the service does not.
+
+Waiters block in the kernel's queue and show themselves in a second file, so a holder that comes back at once does not
+overtake them. A third file keeps a ceiling for tokens, so they still increase after a lock file was truncated. It is
+apart from the second, because a lock on SMB also keeps others from writing.
 """
 
 from __future__ import annotations

@@ -12,6 +12,9 @@ Rules
 
 Limit: when a Lease object is deleted, its lock is lost without notice. Then two processes can hold it at once, until
 the first one asks (`lost`, `check`) or renews, which happens three times per lease. Tokens still increase.
+
+In Kubernetes the fencing token is the Lease's `resourceVersion`. `leaseTransitions` begins at 0 again when somebody
+deletes the object. Since Kubernetes 1.35 clients may compare a resourceVersion as a number.
 """
 
 from __future__ import annotations

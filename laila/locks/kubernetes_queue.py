@@ -12,7 +12,9 @@ join at the end. A reader holds the lock as soon as it has its turn; a writer ho
 token. A member changes its `beat` to show that it is alive; the times are for people and are never compared.
 
 The fencing token is the object's resourceVersion at which the writer took its turn.
-docs/internals/decisions.md has the reasons.
+
+No other machine's clock is trusted. A member of the queue is dead when its heartbeat has not changed for a whole lease
+by the reader's own monotonic clock.
 """
 
 from __future__ import annotations

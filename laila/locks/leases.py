@@ -10,6 +10,8 @@ the same rate. The holder's clock keeps running while its machine is suspended.
 
 A response can be lost after the server has granted the lock. The renewer thread releases such a lock as soon as it can,
 and the lease expires in any case. A wait lasts at most the caller's timeout plus one request.
+
+A request whose answer was lost is released later: the server may have executed it.
 """
 
 from __future__ import annotations

@@ -83,18 +83,18 @@ def _open(path: str, create: bool, flags: int = 0) -> tuple[int, int]:
             raise unavailable(path, error) from error
 
 
-_by_device: dict[int, str] = {}
+fstype_by_device: dict[int, str] = {}
 
 
 def _fstype(device: int, path: str) -> str:
     """Return the type of this file system, or "" when that is not known."""
-    known = _by_device.get(device)
+    known = fstype_by_device.get(device)
     if known is None:
         try:
             known = mount_of(path).fstype
         except OSError:
             known = ""
-        _by_device[device] = known
+        fstype_by_device[device] = known
     return known
 
 

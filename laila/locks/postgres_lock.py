@@ -121,12 +121,12 @@ class PostgresService(LockService):
     def _prepare(self, session: PostgresSession) -> None:
         """Claim the backend of a new session; only then change its settings, which a pooler would pass on to others."""
         if _claim_backend(session) != session.announced_pid and not self._pooler_tested:
-            self._test_pooler(session)
+            self.check_pooler(session)
             self._pooler_tested = True
         milliseconds = str(int(self.settings.ttl * 1000))
         session.execute(_SETTINGS, milliseconds, milliseconds, *map(str, keepalives(self.settings.ttl)))
 
-    def _test_pooler(self, session: PostgresSession) -> None:
+    def check_pooler(self, session: PostgresSession) -> None:
         """Refuse a pooler in transaction mode before the first lock, which might never be released there.
 
         Such a pooler gives the idle backend of `session` to a second client, or gives `session` another one.

@@ -228,8 +228,8 @@ class RedisService(LockService):
     def _after_fork(self) -> None:
         self.leases = LeaseKeeper(self)
         self._milliseconds = int(self.ttl * 1000)
-        self._max_timeout = max(self.settings.timeout, self.poll_interval * 2)
-        self._client = RedisClient(self._url, self._max_timeout)
+        self.max_timeout = max(self.settings.timeout, self.poll_interval * 2)
+        self._client = RedisClient(self._url, self.max_timeout)
         self.server = self._client.server
 
     @property
@@ -241,7 +241,7 @@ class RedisService(LockService):
         from redis import RedisError
 
         try:
-            return self._client.execute(*commands, timeout=timeout or self._max_timeout)
+            return self._client.execute(*commands, timeout=timeout or self.max_timeout)
         except UnsuitableServerError as error:
             failure = self.server.cannot_lock(error, advice=error.advice)
         except (RedisError, OSError) as error:

@@ -1,6 +1,8 @@
 """Aliases for the internal modules of the public LAILA library that its tutorials import.
 
 It also explains, for each part of that library that laila leaves out, what to use instead.
+
+The deep modules of the public library are a table, not fifteen nearly empty packages.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A node is ready only while its members are voters that have caught up, because an orchestrator stops the next node as
 soon as this one is ready. A blank replica cannot tell a new cluster from a lost disk, so the node asks its peers.
+
+A node's replicated pool lists its initial members, like etcd's `initial-cluster`. `peers` cannot serve as that list: it
+differs between nodes, and a `dns:` name may have only one address so far.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 The daemon fills `NodeStatus` during the start. The threads of the status port read it at any time, so each field is
 replaced as a whole and never changed in place. A node is ready when it is usable and its replicas count, so that
 another node may be stopped.
+
+A node that all its peers reject is not ready. So a rollout with a wrong secret stops at the first pod. Peers that
+cannot be reached do not count, because at the first start every node waits for another one.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 Two nodes must not both get a yes by counting on each other. So a node that reserves its turn first marks itself as
 stopping, and only then asks the others. Of two that do this at once, at least one sees the other's mark; it withdraws
 its own and asks again later. Marks expire, so a caller that goes away blocks nobody for long.
+
+A stop hook protects the quorum, not `OnDelete` with a job. The hook also covers `kubectl delete pod`, `kubectl rollout
+restart` and GitOps tools, needs no right to delete pods, and is the same command under systemd. It cannot cancel a
+stop, so it holds the pod only for its grace period.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Link events arrive in the thread that reads the link. `PeerTable` updates the list of peers; requests go to the
 `RequestHandler`.
+
+Everything unauthenticated is cheap: at most 128 connections that have not proved the secret, no TLS object before the
+first byte, no session memory before the first frame.
 """
 
 from __future__ import annotations
@@ -57,13 +60,13 @@ from laila.version import VERSION
 
 _NO_FILES = "this process is near its limit of open files; raise its hard limit (ulimit -Hn, LimitNOFILE)"
 _INTERNAL_BUDGET = 32 << 20
-_DRAIN_TIMEOUT = 5.0
+DRAIN_TIMEOUT = 5.0
 """Seconds without progress after which an exiting process stops waiting for the answers to its calls."""
 _LINGER_TIMEOUT = 2.0
 """Seconds, within the grace period, that peers get to read what the kernel still buffers for them."""
-_GOODBYE_TIMEOUT = 2.0
+GOODBYE_TIMEOUT = 2.0
 """Seconds, within the grace period, that peers get to answer a goodbye."""
-_HANDSHAKE_GRACE = 1.0
+HANDSHAKE_GRACE = 1.0
 """Seconds that a connection gets to prove the secret before it may be closed to make room for another."""
 _listening: weakref.WeakValueDictionary[str, Communication] = weakref.WeakValueDictionary()
 """The nodes of this process that have listened, by id."""
@@ -343,11 +346,11 @@ class Communication(Completable):
         if not self.forked:
             self._server.long_polls.close()
             for failover in self._failovers():
-                failover.close(_DRAIN_TIMEOUT if grace is None else grace)
+                failover.close(DRAIN_TIMEOUT if grace is None else grace)
         for link in list(self._links):
             link.end_long_polls()
         if grace is None:
-            finish_calls(self._links, _DRAIN_TIMEOUT)
+            finish_calls(self._links, DRAIN_TIMEOUT)
         self._closed = True
         if self._reactor is None:
             return
@@ -359,7 +362,7 @@ class Communication(Completable):
         for link in list(self._links):
             link.retire("closing", "it is stopping")
         # A request may be on its way until the other side has said goodbye too, and it must get an answer.
-        soon = min(end, time.monotonic() + _GOODBYE_TIMEOUT)
+        soon = min(end, time.monotonic() + GOODBYE_TIMEOUT)
         while time.monotonic() < soon and any(link.expects_requests for link in list(self._links)):
             time.sleep(0.002)
         while time.monotonic() < end and any(not link.idle for link in list(self._links)):
@@ -583,12 +586,12 @@ class Communication(Completable):
         """Return whether another connection may be accepted.
 
         When too many connections are unauthenticated, one is closed to make room, provided that it has sent nothing or
-        has had `_HANDSHAKE_GRACE` seconds to prove the secret.
+        has had `HANDSHAKE_GRACE` seconds to prove the secret.
         """
         waiting = [link for link in self._links if not link.dialed and link.state is not LinkState.OPEN]
         if len(waiting) < self.limits.max_unauthenticated:
             return True
-        overdue = waiting[0] if time.monotonic() - waiting[0].since > _HANDSHAKE_GRACE else None
+        overdue = waiting[0] if time.monotonic() - waiting[0].since > HANDSHAKE_GRACE else None
         chosen = next((link for link in waiting if link.silent), overdue)
         if chosen is None:
             return False

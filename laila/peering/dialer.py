@@ -23,7 +23,7 @@ from laila.system.host_port import format_address
 
 _STABLE_AFTER = 5.0
 """Seconds after which a link counts as stable; when it is lost, the pauses start again from the shortest."""
-_MAX_DOUBLINGS = 4
+MAX_DOUBLINGS = 4
 """Of the pause after a first handshake that the other side has dropped, as a busy node may."""
 _MIN_REDIAL_INTERVAL = 0.1
 """Minimum seconds between a failed attempt and one that a caller asks for."""
@@ -207,7 +207,7 @@ class Dialer:
             return
         if dropped and self._first is not None:
             self._drops += 1
-            pause = random.uniform(0.05, 0.1) * 2 ** min(self._drops, _MAX_DOUBLINGS)  # noqa: S311  jitter
+            pause = random.uniform(0.05, 0.1) * 2 ** min(self._drops, MAX_DOUBLINGS)  # noqa: S311  jitter
             if time.monotonic() + pause < self._until:
                 self.last_error = error
                 self._attempt_later(pause)

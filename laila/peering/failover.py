@@ -5,6 +5,8 @@ stopping refuses new calls in that way, so a planned restart fails no call. Call
 later ones are held behind it, and none goes to another link until the previous link has answered all of its calls.
 
 A node that reports no quorum may be cut off from the others. Its link is given up, so that the address is dialed again.
+
+Failover between nodes is opt-in. Most pools belong to one node, and silently switching nodes would look like data loss.
 """
 
 from __future__ import annotations

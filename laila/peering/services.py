@@ -11,6 +11,9 @@ allows. A peer proves its id but chooses its name, so only `deny` accepts a name
 A service is a function. It takes one map of plain values (the types of msgpack) and buffers, and returns the same;
 buffers are sent without a copy. Services run in their own worker threads, so that a slow service delays no pool. Access
 rules apply to them under the name `service:NAME`, as a write.
+
+An `allow` rule refuses a name instead of ignoring it, so that nobody relies on a rule that any peer can satisfy.
+Commands get a persistent id only on request, because two processes cannot connect with one key at the same time.
 """
 
 from __future__ import annotations

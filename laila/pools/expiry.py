@@ -77,6 +77,8 @@ class Expiry:
 
     def __init__(self, pool: ExpiringStore, *, in_memory: bool) -> None:
         self._needs_notice = not in_memory
+        self.in_background = True
+        """Whether a thread reclaims expired entries. Otherwise only `Pool.remove_expired` does."""
         self._backend = pool.backend
         self.in_use = False
         """Whether this process has written an expiring record to the pool."""
@@ -262,7 +264,7 @@ class Expiry:
 
     def _wake(self) -> None:
         self._changed.notify()
-        if self._thread is None:
+        if self._thread is None and self.in_background:
             thread = threading.Thread(target=self._run, name="laila-expiry", daemon=True)
             with contextlib.suppress(RuntimeError):  # Python is exiting; a later scan does the work
                 thread.start()

@@ -1,4 +1,8 @@
-"""Listings with nicknames, sizes and times, which are read from the beginning of each record."""
+"""Listings with nicknames, sizes and times, which are read from the beginning of each record.
+
+`keys()` without a prefix returns bare ids, because details cost a read of each entry. An index of nicknames or
+deadlines would cost every write a second one. Only a replicated pool has one, as part of the same write.
+"""
 
 from __future__ import annotations
 

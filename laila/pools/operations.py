@@ -1,6 +1,12 @@
 """What the verbs do with a pool, on encoded records. Each is one transaction if the backend has those.
 
 A *reference* is a key, a nickname, or either with a selector such as `@evolution=3`.
+
+Without transactions, a conditional write stores a variable's id first, and then its history. In the other order, a
+loser would overwrite the winner's version. A crash between the two leaves a gap, but loses no update.
+
+The node resolves nicknames and versions, and only after a miss. A caller cannot know whether a string is an id of that
+pool, and a call with an id pays nothing.
 """
 
 from __future__ import annotations

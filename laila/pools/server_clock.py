@@ -1,4 +1,8 @@
-"""The clock of a pool's server, as its client knows it. This machine's wall clock plays no part."""
+"""The clock of a pool's server, as its client knows it. This machine's wall clock plays no part.
+
+Deadlines are compared with the server's clock. Reads carry a reading forward with the monotonic clock, so they cost no
+request. A deletion and a manifest's pin each take a new reading, because their order decides who wins.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,15 @@ The same swap bounds the history: it moves the least recently stored versions fr
 once the new version is stored, and the next swap drops them from the index. So a writer that dies leaks nothing. A
 manifest pins a version before it reads the index, and a writer changes the index before it looks for pins. So either
 the version stays, or the manifest is refused. The index also holds the bound, for versions that name none.
+
+A variable is stored twice: under its id, and as a numbered version. So batches, caches and `pool[key]` find the latest
+one without an index. The price is a second copy; `history=False` avoids it.
+
+A history keeps the versions that were stored last, not the highest ones. Otherwise a program that starts again at 0
+would lose each version as it writes it. A variable that was stored without a bound keeps having none.
+
+A variable's index holds its bound, and a record holds only an explicit one. A new `laila.variable` knows nothing of the
+stored history, so its default must not replace the bound.
 """
 
 from __future__ import annotations
@@ -39,7 +48,7 @@ from laila.pools.ids import (
 )
 from laila.system.buffers import counted
 
-_PER_CALL = 2 * MAX_VERSIONS
+MAX_PER_CALL = 2 * MAX_VERSIONS
 """The maximum number of versions that one call may process. For a pool in memory the I/O thread does this work."""
 _CHUNK = 16
 _TRIES = 1000
@@ -79,16 +88,16 @@ class VariableIndex:
 
     def __init__(self, pool: RecordStore) -> None:
         self._pool, self._backend = pool, pool.backend
-        self._budget = _PER_CALL
+        self._budget = MAX_PER_CALL
 
     def candidates(self, global_id: str) -> list[str]:
         """Return the keys of a variable's stored versions, oldest first."""
-        self._budget = _PER_CALL
+        self._budget = MAX_PER_CALL
         return list(self._versions(global_id))[::-1]
 
     def latest(self, global_id: str) -> str | None:
         """The key of the version with the highest evolution, or None."""
-        self._budget = _PER_CALL
+        self._budget = MAX_PER_CALL
         return next(self._versions(global_id), None)
 
     def find(
@@ -180,7 +189,7 @@ class VariableIndex:
             self._change(global_id, add)
             additions[global_id] = (keys, add)
         yield
-        self._budget = _PER_CALL
+        self._budget = MAX_PER_CALL
         for global_id, (keys, add) in additions.items():
             versions = self._read(global_id)[1]
             unlisted = [key for number, key in keys.items() if not _has(versions.listed, number)]
@@ -237,7 +246,7 @@ class VariableIndex:
 
     def include(self, keys: Iterable[str]) -> None:
         """List the versions among these keys, before a restore writes them, as the least recently stored ones."""
-        self._budget = _PER_CALL
+        self._budget = MAX_PER_CALL
         for global_id, numbers in self._numbers(keys).items():
             self._change(global_id, partial(_included, list(numbers)))
 
@@ -325,8 +334,8 @@ class VariableIndex:
         self._budget -= versions
         if self._budget < 0:
             raise LimitExceeded(
-                f"this call works on more than {_PER_CALL} versions of variables; name fewer variables in one call",
-                limit="max_versions", allowed=_PER_CALL, got=_PER_CALL - self._budget,
+                f"this call works on more than {MAX_PER_CALL} versions of variables; name fewer variables in one call",
+                limit="max_versions", allowed=MAX_PER_CALL, got=MAX_PER_CALL - self._budget,
             )  # fmt: skip
 
 

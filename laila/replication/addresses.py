@@ -1,4 +1,8 @@
-"""The locations of replicas: directories, and `laila://NODE/STORE` for those that nodes serve."""
+"""The locations of replicas: directories, and `laila://NODE/STORE` for those that nodes serve.
+
+Directories and nodes do not mix. One path is a different directory on each machine, so that member would exist several
+times.
+"""
 
 from __future__ import annotations
 

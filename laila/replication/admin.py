@@ -1,4 +1,11 @@
-"""Operating a store: creating it, changing its members, inspecting and scrubbing them, and recovering it."""
+"""Operating a store: creating it, changing its members, inspecting and scrubbing them, and recovering it.
+
+A store is created only when all listed nodes answer, and a lost majority takes a command. Two blank nodes and a silent
+one look the same at a first start and after a loss of two disks. Only an operator knows which it is.
+
+The membership has the advertised addresses, and only a command changes them, as with `etcdctl member update`. If nodes
+did so automatically, a copy of a node that somebody starts for a test would take the member's place.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,10 @@
 A process takes a *turn*: it locks the directories, delivers the members' messages until its request is answered, and
 unlocks them. The lock files say who had the last turn. If that was another process, the members are opened again, and
 one is elected at once.
+
+Programs take turns on directories, and run the members in the calling thread. That needs no port, background thread or
+wait for an election. The price is that a program opens the members again after another one's turn, and that a file
+system which hangs blocks the call beyond its timeout.
 """
 
 from __future__ import annotations

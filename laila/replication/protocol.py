@@ -2,6 +2,8 @@
 
 Every request passes through `parse` where it arrives, also within one process. So a handler can trust the types and
 bounds of its fields, and checks only what depends on the member's state.
+
+Requests are msgspec records. Decoding one validates it, in less time than msgpack takes without any check.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 Each member holds a long poll for its view, so the client learns of a new leader or membership at once, also while it is
 idle. Requests go straight to the leader. If there is no link to it, as behind a tunnel, another member relays them.
+
+Clients hold a long poll for each member's view, instead of following redirects. So an idle client is not stranded when
+all members are replaced, and a call leaves a leader that is cut off as soon as there is another. A client that cannot
+reach the leader, as behind a forwarded port, uses another member as a relay.
 """
 
 from __future__ import annotations

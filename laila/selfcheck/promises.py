@@ -2,6 +2,10 @@
 
 The nodes have both a shared volume and replicas, so one trial tests all three promises under the same faults. None of
 these faults needs a disk or a clock of the lab's own, so plain processes without root get the same check.
+
+The three promises share one trial. Nodes with both a volume and replicas pay for each fault once, and leave one report.
+A `Promise` only names steps, so the lab knows nothing about laila's. Power loss stays in the long check, because it
+needs root.
 """
 
 from __future__ import annotations

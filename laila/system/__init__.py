@@ -1,5 +1,5 @@
 """What the other packages need of the machine: files, servers, processes, threads, clocks and the terminal.
 
 It knows nothing of entries, peers or labs, and may import only `codec` and `errors`. Its modules are largely
-independent of each other; `files/durable_files.py` is the one that every acknowledged write passes through.
+independent of each other. Start reading at `files/durable_files.py`, which every acknowledged write passes through.
 """

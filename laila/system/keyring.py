@@ -2,6 +2,9 @@
 
 Listeners, dialers, signers and trust sets keep a keyring instead of a string, and ask it each time. So they follow a
 changed secret file without a restart.
+
+A string that equals the content of `LAILA_SECRET_FILE` follows that file. Programs written for the public library read
+the file themselves.
 """
 
 from __future__ import annotations

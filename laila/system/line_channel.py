@@ -137,7 +137,7 @@ class LocalProgram(Program):
         while rest:
             if self._ending.is_set():
                 raise BrokenPipeError
-            if _ready({self._stdin.fileno()}, select.POLLOUT):
+            if ready_files({self._stdin.fileno()}, select.POLLOUT):
                 rest = rest[os.write(self._stdin.fileno(), rest) :]
             elif time.monotonic() > deadline:
                 raise TimeoutError
@@ -154,7 +154,7 @@ class LocalProgram(Program):
             return STDOUT, data
         while self._open and not self._unblocked.is_set():
             ended = self.process.poll() is not None  # checked first, so that its last output is read too
-            ready = _ready(self._open, select.POLLIN)
+            ready = ready_files(self._open, select.POLLIN)
             for number in sorted(ready, key=lambda number: -self._outputs[number][0]):  # stderr first
                 if data := os.read(number, 1 << 16):
                     return (STDERR, data) if number == self._stderr else self._after_stderr(data)
@@ -212,7 +212,7 @@ class LocalProgram(Program):
             output.close()
 
 
-def _ready(numbers: set[int], what: int) -> list[int]:
+def ready_files(numbers: set[int], what: int) -> list[int]:
     """The files that can be read or written, or have ended. Waits up to POLL_INTERVAL seconds."""
     poll = select.poll()
     for number in numbers:

@@ -1,4 +1,8 @@
-"""Builds dataclasses from parsed JSON and TOML tables."""
+"""Builds dataclasses from parsed JSON and TOML tables.
+
+msgspec is not used here. msgspec 0.23 ignores an unknown key when it fills a dataclass, so a misspelled option would
+pass, and a table of settings needs a remedy for each key anyway.
+"""
 
 from __future__ import annotations
 

@@ -176,7 +176,7 @@ def test_only_a_version_that_follows_is_written(me: Identity) -> None:
 
 
 def test_the_lineage_must_follow(me: Identity, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Artifact, "_version", lambda artifact, signer: artifact._next_version)
+    monkeypatch.setattr(Artifact, "version", None)  # a writer that does not know the version before
 
     def history(*versions: tuple[str, int, str | None]) -> list[str]:
         artifact = create_maif("agent")

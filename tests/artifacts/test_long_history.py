@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -106,22 +107,22 @@ def test_a_mapped_file_that_changes_after_its_check_is_not_remembered(
     signer: Signer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data, path = long_history(signer), tmp_path / "journal.maif"
-    changed, remember = sealed(data.replace(b"addition", b"ADDITION")), Verification._remember
+    changed, run_jobs = sealed(data.replace(b"addition", b"ADDITION")), verification.run_jobs
     path.write_bytes(data)
 
-    def change_first(check: Verification) -> None:
+    def change_afterwards(*jobs: Any, **options: Any) -> None:
+        run_jobs(*jobs, **options)
         with path.open("r+b") as file:
             file.write(changed)
-        remember(check)
 
-    monkeypatch.setattr(Verification, "_remember", change_first)
+    monkeypatch.setattr(verification, "run_jobs", change_afterwards)
     assert Artifact.load(path, read_up_to=0).verify()
     assert not Artifact.from_bytes(changed).verify()
 
 
 def test_the_oldest_prefix_is_evicted(signer: Signer, monkeypatch: pytest.MonkeyPatch) -> None:
     blocks = 2 * MIN_VERSIONS + 1
-    monkeypatch.setattr(verification, "_prefixes", PrefixCache())
+    monkeypatch.setattr(verification, "verified_prefixes", PrefixCache())
     monkeypatch.setattr(verified_prefix, "MAX_BLOCKS", 2 * blocks)
     a, b, c = (long_history(signer) for _ in range(3))
     assert [blocks_checked(data) for data in (a, b, a, c, a, b)] == [blocks, blocks, 0, blocks, 0, blocks]

@@ -48,7 +48,7 @@ class Hashed(NamedTuple):
 
 @pytest.fixture(autouse=True)
 def _nothing_written(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(type_registry, "_written", {})
+    monkeypatch.setattr(type_registry, "written_classes", {})
     yield
     CALLED.clear()
 

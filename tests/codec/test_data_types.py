@@ -98,15 +98,6 @@ def corrupt(message: str, *parts: Any) -> None:
 # ---- torch ----
 
 
-@pytest.fixture
-def plain_torch(torch: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Spare optimizers and `assert_close` the imports of the compiler and of distributed tensors, which take 4 s."""
-    compiler = SimpleNamespace(disable=lambda function, *_, **__: function, graph_break=lambda: None)
-    monkeypatch.setitem(sys.modules, "torch._dynamo", compiler)
-    monkeypatch.setitem(vars(torch), "_dynamo", compiler)
-    monkeypatch.setattr("torch.testing._comparison._HAS_DTENSOR", False, raising=False)
-
-
 def same_tensor(torch: Any, back: Any, tensor: Any) -> None:
     assert (type(back), back.dtype, back.shape) == (type(tensor), tensor.dtype, tensor.shape)
     assert (back.requires_grad, back.is_leaf, back._base) == (tensor.requires_grad, True, None)
@@ -124,7 +115,6 @@ def test_a_tensor_of_every_dtype_keeps_its_bytes(torch: Any) -> None:
                     assert (back.dtype, back.view(torch.uint8).tolist()) == (dtype, raw.tolist())
 
 
-@pytest.mark.usefixtures("plain_torch")
 def test_tensors_come_back_with_their_kind_and_strides(torch: Any) -> None:
     cube = torch.randn(8, 3, 20, 20)
     dense = [
@@ -150,7 +140,6 @@ def test_tensors_come_back_with_their_kind_and_strides(torch: Any) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:Sparse .* (beta state|implicitly disabled)")
-@pytest.mark.usefixtures("plain_torch")
 def test_sparse_tensors_come_back(torch: Any) -> None:
     grid = torch.randn(60, 80).relu()
     repeated = torch.sparse_coo_tensor([[0, 0]], [1.0, 2.0], (10**12,), check_invariants=True)
@@ -200,7 +189,6 @@ def network(torch: Any) -> Any:
     return model
 
 
-@pytest.mark.usefixtures("plain_torch")
 def test_training_continues_from_a_checkpoint_at_a_peer(torch: Any, tmp_path: Path) -> None:
     def trainer() -> list[Any]:
         model = network(torch)
@@ -232,7 +220,6 @@ def test_training_continues_from_a_checkpoint_at_a_peer(torch: Any, tmp_path: Pa
 
 
 @pytest.mark.parametrize("rows", [2, N])
-@pytest.mark.usefixtures("plain_torch")
 def test_tied_weights_are_stored_once_and_stay_tied(torch: Any, rows: int) -> None:
     weight = torch.randn(rows, 3)
     value = {"a": weight.detach(), (1,): weight.t(), "part": weight[:1], "equal": weight.clone()}
@@ -698,8 +685,8 @@ def test_images_come_back_with_pixels_palette_and_info(image: Any) -> None:
 @pytest.fixture
 def unwritten(monkeypatch: pytest.MonkeyPatch) -> dict[Any, type]:
     """The classes that this process has written; a test clears them to play a reader."""
-    monkeypatch.setattr(type_registry, "_written", {})
-    return type_registry._written
+    monkeypatch.setattr(type_registry, "written_classes", {})
+    return type_registry.written_classes
 
 
 def test_a_model_comes_back_as_it_was_and_no_validator_runs(

@@ -30,7 +30,7 @@ def test_the_main_job_in_containers(engine: Any, tmp_path: Path, monkeypatch: py
     slow_clients(monkeypatch.setattr, 0.3, only=("register", "cas", "convergence"))
     monkeypatch.setattr("laila.selfcheck.link_monitor.POLL_INTERVAL", 0.4)
     # Each of these looks asks the engine about the nodes.
-    monkeypatch.setattr("laila.lab.run.trial._POLL_INTERVAL", 0.1)
+    monkeypatch.setattr("laila.lab.run.trial.POLL_INTERVAL", 0.1)
     monkeypatch.setattr("laila.lab.run.exits.POLL_INTERVAL", 2.0)
     monkeypatch.setattr("laila.lab.faults.restarts.POLL_INTERVAL", 2.0)
     done = lab("check", "--driver", "docker", "--out", str(tmp_path))

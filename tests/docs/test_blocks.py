@@ -1,4 +1,8 @@
-"""Every block of README.md and docs/ is run, loaded, or marked with the reason why it cannot run."""
+"""Every block of README.md and docs/ is run, loaded, or marked with the reason why it cannot run.
+
+Marks for the tests are comments, which neither the site nor a repository's page shows. A block without a mark runs, so
+a new example is tested unless its author gives a reason.
+"""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ REAL = fcntl.flock
 def service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FlockService]:
     mount = replace(mount_of(tmp_path), fstype="nfs4")
     monkeypatch.setattr(lockfile, "mount_of", lambda path: mount)
-    monkeypatch.setattr(lockfile, "_by_device", {})
+    monkeypatch.setattr(lockfile, "fstype_by_device", {})
     with FlockService(tmp_path) as opened:
         yield opened
 

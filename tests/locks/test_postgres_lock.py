@@ -52,9 +52,11 @@ class TestPostgresLock(ServedLock):
 
     def lift_timeout(self, service: Any, patch: pytest.MonkeyPatch) -> None:
         super().lift_timeout(service, patch)
-        results = PostgresSession._results  # a session keeps the timeout with which it was opened
+        results = PostgresSession.read_results  # a session keeps the timeout with which it was opened
         patch.setattr(
-            PostgresSession, "_results", lambda session, most, stop: results(session, max(most, SOON), stop)
+            PostgresSession,
+            "read_results",
+            lambda session, most, stop: results(session, max(most, SOON), stop),
         )
         patch.setitem(service.sessions._parameters, "connect_timeout", int(SOON))
 

@@ -41,7 +41,7 @@ class TestRedisLock(LeasedLock):
 
     def lift_timeout(self, service: Any, patch: pytest.MonkeyPatch) -> None:
         super().lift_timeout(service, patch)
-        patch.setattr(service, "_max_timeout", SOON)
+        patch.setattr(service, "max_timeout", SOON)
 
     def waiters(self, server: Any, service: Any) -> int:
         with closing(redis.Redis.from_url(server.url)) as client:

@@ -20,6 +20,8 @@ from laila.node.config import load
 from laila.node.replicas import ServedReplica
 from laila.node.settings import ListenAddress
 from laila.replication.links import submit
+from laila.replication.raft.leader import Leader
+from laila.replication.raft.messages import Membership
 from tests.node.replicated_nodes import content, text
 from tests.support.ports import free_port
 from tests.support.running_nodes import Nodes
@@ -181,7 +183,12 @@ def test_a_pod_says_that_it_waits_for_a_pending_one(pods: Pods, nodes: Nodes) ->
 def test_a_learner_is_not_ready_and_is_removed_if_the_scale_goes_back(
     pods: Pods, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("laila.replication.member.leadership.Leadership._repaired_membership", lambda _: None)
+    reconfigure = Leader.reconfigure
+
+    def never_promote(leader: Leader, members: Membership, data: bytes = b"") -> int:
+        return 0 if sum(member.voter for member in members) > 3 else reconfigure(leader, members, data)
+
+    monkeypatch.setattr(Leader, "reconfigure", never_promote)
     for ordinal in pods.running:
         pods.replica(ordinal).client.timeout = 1.0  # after which the leader gives up on the larger scale
     pods.start(3)

@@ -9,10 +9,14 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from typing import Any
+
+import pytest
 
 from laila.macros.defaults import DefaultPolicy, DefaultPool, DefaultTCPIPProtocol
 from laila.peering.limits import Limits
 from laila.peering.transport.reactor import Reactor
+from laila.peering.wire.messages import Hello
 from tests.support.forked import Forked
 
 SECRET = "4f1c9a7e0b2d4c8f9e3a6b5d7c1f0e2a"  # noqa: S105  of nodes that live for seconds
@@ -85,3 +89,12 @@ def held_up(reactor: Reactor) -> Iterator[None]:
         yield
     finally:
         over.set()
+
+
+def misstate(monkeypatch: pytest.MonkeyPatch, liar: str, **fields: Any) -> None:
+    """Have the node with this name introduce itself with other fields."""
+
+    def hello(**own: Any) -> Hello:
+        return Hello(**(own | fields if own["name"] == liar else own))
+
+    monkeypatch.setattr("laila.peering.communication.Hello", hello)

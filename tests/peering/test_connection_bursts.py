@@ -22,7 +22,7 @@ CLIENTS = amount(20, 60)
 def test_all_who_know_the_secret_get_in_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """More of them than may be half-way in: the others wait at the port."""
     # On a busy machine, a dialer may get no processor for so long that the hub takes it for an idle stranger.
-    monkeypatch.setattr("laila.peering.communication._HANDSHAKE_GRACE", 600.0)
+    monkeypatch.setattr("laila.peering.communication.HANDSHAKE_GRACE", 600.0)
     limits = replace(FAST, max_unauthenticated=4, connect_timeout=600.0)
     with node("hub", limits=limits) as (hub, port), ExitStack() as stack:
         clients = [stack.enter_context(DefaultPolicy(name=f"n{n}", limits=limits)) for n in range(CLIENTS)]
@@ -38,7 +38,7 @@ def test_all_who_know_the_secret_get_in_at_once(monkeypatch: pytest.MonkeyPatch)
 def test_a_dropped_handshake_is_repeated_until_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """A very busy node drops some, because it takes them for idle strangers."""
     drops = iter(range(12))
-    monkeypatch.setattr("laila.peering.dialer._MAX_DOUBLINGS", 0)
+    monkeypatch.setattr("laila.peering.dialer.MAX_DOUBLINGS", 0)
     monkeypatch.setattr(
         "laila.peering.communication.leaves_room_for_files", lambda _: next(drops, None) is None
     )

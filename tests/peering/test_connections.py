@@ -23,10 +23,9 @@ from laila.peering.dialer import DialerState
 from laila.peering.transport import tls
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.reactor import Patrol, Reactor
-from laila.peering.wire.messages import Hello
 from laila.system.secret import new_secret
 from tests.peering.slow_line import slow_line
-from tests.peering.support import FAST, SECRET, node
+from tests.peering.support import FAST, SECRET, misstate, node
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
@@ -34,10 +33,10 @@ from tests.support.waiting import wait_until
 def test_a_dialed_node_must_prove_its_id(monkeypatch: pytest.MonkeyPatch) -> None:
     with (
         node("victim") as (victim, _),
-        node("liar") as (impostor, at_impostor),
+        node("liar") as (_, at_impostor),
         DefaultPolicy(limits=FAST) as policy,
     ):
-        monkeypatch.setattr(impostor.communication, "_hello", lambda: Hello(victim.global_id, "victim", "x"))
+        misstate(monkeypatch, "liar", node_id=victim.global_id)
         with pytest.raises(LinkError, match="authenticated as"):
             policy.communication.add_tcpip_peer("127.0.0.1", at_impostor.port, SECRET)
         assert dict(policy.peers) == {}

@@ -93,7 +93,7 @@ def test_a_write_that_may_have_run_is_not_repeated(client: Policy, address: str,
 def test_a_call_that_crosses_the_goodbye_is_answered(
     client: Policy, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("laila.peering.communication._GOODBYE_TIMEOUT", 60.0)
+    monkeypatch.setattr("laila.peering.communication.GOODBYE_TIMEOUT", 60.0)
     server, release = Policy(), threading.Event()
     server.listen(address, SECRET)
     peer = client.peers[client.add_peer(address, SECRET, failover=True)]

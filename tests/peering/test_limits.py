@@ -34,7 +34,7 @@ CASES = {
 @pytest.mark.parametrize("case", CASES)
 def test_limits_follow_the_memory_of_the_control_group(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
     files, expected = CASES[case]
-    monkeypatch.setattr(limits, "_lines", lambda path: files.get(str(Path(path)), "").splitlines())
+    monkeypatch.setattr(Path, "read_text", lambda path, **_: files.get(str(path), ""))
     limits.memory.cache_clear()
     try:
         found = Limits()

@@ -245,18 +245,18 @@ def test_a_manifest_that_is_memorized_during_the_forget_of_another_program_is_wh
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shared, listed, go_on = laila.constant("shared"), threading.Event(), threading.Event()
-    lists, waiting = manifest_index._lists, threading.Event()
+    waiting = threading.Event()
 
-    def paused(pool: Pool) -> dict[str, list[str]]:
-        found = lists(pool)
+    def paused() -> list[str]:
+        found = list(keys())
         listed.set()
         assert go_on.wait(60)
         return found
 
     with SqlitePool(tmp_path / "pool") as janitor, SqlitePool(tmp_path / "pool") as trainer:
         old = save("old", janitor, shared=shared)
-        monkeypatch.setattr(manifest_index, "_lists", paused)
-        monkeypatch.setattr(manifest_index, "_POLL", 0.001)
+        keys = janitor.backend.keys
+        monkeypatch.setattr(janitor.backend, "keys", paused)
         forgetting = old.forget(pool=janitor)
         assert listed.wait(60)
         get_many = trainer.backend.read
@@ -288,11 +288,14 @@ def test_the_lock_of_a_dead_program_expires(tmp_path: Path, monkeypatch: pytest.
 
 @pytest.mark.usefixtures("local")
 def test_a_forget_that_lost_its_lock_removes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    lists = manifest_index._lists
-    monkeypatch.setattr(
-        manifest_index, "_lists", lambda pool: pool.delete(manifest_index.LOCK_KEY) and lists(pool)
-    )
     with FilesystemPool(tmp_path) as pool:
+        keys = pool.backend.keys
+
+        def lose_the_lock() -> Any:
+            pool.delete(manifest_index.LOCK_KEY)
+            return keys()
+
+        monkeypatch.setattr(pool.backend, "keys", lose_the_lock)
         with pytest.raises(errors.Busy, match="forget the manifest again"):
             save("first", pool, w=laila.constant(1)).forget(pool=pool).wait()
         assert load("first", pool) == {"w": 1}

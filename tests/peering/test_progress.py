@@ -7,6 +7,7 @@ import io
 import os
 import re
 import select
+import socket
 import sys
 import threading
 import time
@@ -73,7 +74,8 @@ def test_a_wait_ends_in_time_while_bytes_come_without_a_pause(monkeypatch: pytes
         call, link, end = peer.keys(), peer.link, time.monotonic() + 30
         with monkeypatch.context() as patch:
             patch.setattr(link._spinner, "spin", lambda poll: time.monotonic() < end)
-            patch.setattr(type(link), "_read", lambda link: True)
+            patch.setattr(socket.socket, "recv_into", lambda *_: 1)
+            patch.setattr(link._stream, "put", lambda _: None)  # so that no frame is ever complete
             with pytest.raises(DeadlineExceeded):
                 call.wait(0.05)
         assert time.monotonic() < end

@@ -24,6 +24,7 @@ from laila.peering.peer import Peer, RemoteMemory
 from laila.peering.transport import tcp
 from laila.peering.transport.authorities import authority_key, credential
 from laila.peering.transport.identity import Identity
+from laila.peering.wire.messages import pack_call
 from laila.system.keyring import Keyring, Role, Secret
 from laila.system.secret import new_secret
 from tests.support.waiting import wait_until
@@ -99,7 +100,8 @@ def test_a_reader_cannot_write(connect: Callable[[str], RemoteMemory]) -> None:
 def test_a_route_cannot_raise_the_role(new: NewPolicy, role: Role, monkeypatch: pytest.MonkeyPatch) -> None:
     server = node(new, "server")
     peer = dial(new(), server, credential(SECRET, role))
-    monkeypatch.setattr(peer, "_route", lambda: (peer.link, ["from", server.global_id, "server", 3]))
+    forged = ["from", server.global_id, "server", 3]
+    monkeypatch.setattr("laila.peering.peer.pack_call", lambda *call: pack_call(*call[:3], forged))
     assert peer.ask("role", {}) == {"role": role}
 
 

@@ -18,9 +18,8 @@ from laila.errors import AuthenticationFailed, LinkError, Unreachable, VersionMi
 from laila.macros.defaults import DefaultPolicy
 from laila.peering.transport import tls
 from laila.peering.transport.identity import Identity
-from laila.peering.wire import messages
 from laila.system.secret import check_secret
-from tests.peering.support import FAST, OTHER_SECRET, SECRET, node
+from tests.peering.support import FAST, OTHER_SECRET, SECRET, misstate, node
 from tests.support.waiting import wait_until
 
 
@@ -91,13 +90,7 @@ def test_another_protocol_version_is_told_apart(
 ) -> None:
     """Both sides hear which versions the other one speaks."""
     with node("a") as (a, at_a), DefaultPolicy(name="future", limits=FAST) as future:
-        plain = future.communication._hello
-
-        def later() -> messages.Hello:
-            hello = plain()
-            return messages.Hello(hello.node_id, "future", hello.instance, first=first, last=last)
-
-        monkeypatch.setattr(future.communication, "_hello", later)
+        misstate(monkeypatch, "future", first=first, last=last)
         with pytest.raises(VersionMismatch, match=f"2 to 2.*{first} to {last}.*upgrade"):
             future.communication.add_tcpip_peer("127.0.0.1", at_a.port, SECRET)
         wait_until(lambda: a.communication.stats.refused["VersionMismatch"] == 1)
@@ -106,11 +99,7 @@ def test_another_protocol_version_is_told_apart(
 
 def test_an_identity_that_was_not_proved_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     with node("a") as (a, at_a), DefaultPolicy(name="liar", limits=FAST) as impostor:
-        plain = impostor.communication._hello
-        victim = str(uuid.uuid4())
-        monkeypatch.setattr(
-            impostor.communication, "_hello", lambda: messages.Hello(victim, "victim", plain().instance)
-        )
+        misstate(monkeypatch, "liar", node_id=str(uuid.uuid4()))
         with pytest.raises(LinkError, match="authenticated as"):
             impostor.communication.add_tcpip_peer("127.0.0.1", at_a.port, SECRET)
         assert dict(a.peers) == {}

@@ -90,7 +90,7 @@ def test_a_call_waits_for_a_free_place_while_the_others_make_progress() -> None:
 
 @pytest.mark.thorough
 def test_a_program_that_ends_waits_until_its_upload_has_arrived(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(communication, "_DRAIN_TIMEOUT", 2.0)
+    monkeypatch.setattr(communication, "DRAIN_TIMEOUT", 2.0)
     with linked() as (client, _, peer, line):
         line.up = RATE
         upload = peer.memorize(laila.constant(os.urandom(SIZE)))

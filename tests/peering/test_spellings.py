@@ -7,8 +7,10 @@ import logging
 import os
 import signal
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -262,10 +264,8 @@ def test_a_variable_keeps_its_versions(place: tuple[MemoryApi, Pool]) -> None:
 def test_a_version_is_found_by_its_timestamp(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     for number, seconds in enumerate((86400.25, 86401.5)):
         with monkeypatch.context() as patch:
-            patch.setattr(
-                "laila.pools.entries._timestamp",
-                lambda _, own=laila.pools.entries._timestamp, at=seconds: own(at),
-            )
+            clock = SimpleNamespace(time=lambda at=seconds: at, strftime=time.strftime, gmtime=time.gmtime)
+            patch.setattr("laila.pools.entries.time", clock)
             variable = laila.variable(0, nickname="v") if not number else laila.remember("v").wait().evolve(1)
         laila.memorize(variable).wait()
     found = laila.remember("v@creation_timestamp=1970-01-02T00:00:00.250+00:00").wait()
@@ -305,7 +305,7 @@ def test_a_copy_of_a_variable_has_the_versions_that_are_named(place: tuple[Memor
 
 
 def test_a_call_works_on_a_bounded_number_of_versions(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(variable_index, "_PER_CALL", 100)
+    monkeypatch.setattr(variable_index, "MAX_PER_CALL", 100)
     pool = pair[1].alpha_pool
     pool["v"], pool["v@evolution=5000"] = 1, "highest"
     pool.put("v@index", encode(["constant", None, 0, [[0, 5000]]]))

@@ -105,10 +105,8 @@ class PoolConformance:
         assert (raw, raw.nickname, raw.size, raw.created, raw.expires) == ("run/raw", None, 12, None, None)
         assert sorted(pool.keys(prefix="")) == sorted(pool.keys())
 
-    def test_an_expired_entry_is_absent_before_it_is_reclaimed(
-        self, pool: Pool, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        monkeypatch.setattr(pool.expiry, "_wake", lambda: None)
+    def test_an_expired_entry_is_absent_before_it_is_reclaimed(self, pool: Pool) -> None:
+        pool.expiry.in_background = False
         pool["j"] = pool["k"] = constant("old", ttl=3600)
         old, version = pool.get_versioned("k")
         assert (pool["k"], "k" in pool, len(pool)) == ("old", True, 2)
@@ -138,15 +136,15 @@ class PoolConformance:
     def test_reclaiming_spares_a_write_that_overtakes_it(
         self, pool: Pool, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(pool.expiry, "_wake", lambda: None)
+        pool.expiry.in_background = False
         pool["k"] = constant("old", ttl=3600)
         pool.backend.clock = ManualClock(time.time() + 3601)
 
-        def overtaken(keys: list[str]) -> list[str]:
+        def overtaken(pins: list[str]) -> list[bool]:
             pool["k"] = "new"
-            return keys
+            return [False] * len(pins)
 
-        monkeypatch.setattr(pool.expiry, "_unpinned", overtaken)
+        monkeypatch.setattr(pool.backend, "find", overtaken)
         assert (pool.remove_expired(), pool["k"]) == (0, "new")
 
     def test_neither_expiry_nor_the_bound_removes_what_a_manifest_names(self, pool: Pool) -> None:

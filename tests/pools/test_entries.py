@@ -42,10 +42,12 @@ def test_random_ids_are_uuids_of_version_4() -> None:
 
 def test_a_nested_value_of_few_items_is_packed_without_the_encoder(monkeypatch: pytest.MonkeyPatch) -> None:
     value = {"tags": ["a", b"b"], "more": [{"deep": [2**70, None, "x" * 100_000]}]}
-    encode_tree = codec._encode_tree
-    monkeypatch.delattr(codec, "_encode_tree")
+    monkeypatch.delattr(codec, "Encoder")
     record = laila.constant(value).record
-    assert record == encode_tree(["constant", None, 0, codec.decode(record)[3], value])
+    monkeypatch.undo()
+    assert record.head == codec.msgpack_head.pack(
+        codec.Encoder().tree(["constant", None, 0, codec.decode(record)[3], value], 0)
+    )
 
 
 def test_a_constant_is_one() -> None:

@@ -9,7 +9,9 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -55,8 +57,8 @@ def meminfo(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Let syncfs be used, whatever this machine's kernel and file system are, and whatever other tests write."""
     file = tmp_path / "meminfo"
     file.write_text("Dirty:   12 kB\nWriteback:   0 kB\nWritebackTmp:   0 kB\n")
-    monkeypatch.setattr(syncfs, "_MEMINFO", file)
-    monkeypatch.setattr(syncfs, "_KERNEL", (0, 0))
+    monkeypatch.setattr(syncfs, "MEMINFO", file)
+    monkeypatch.setattr(syncfs, "OLDEST_KERNEL", (0, 0))
     monkeypatch.setattr(syncfs, "FILE_SYSTEMS", syncfs.FILE_SYSTEMS | {mount_of(tmp_path).fstype})
     return file
 
@@ -66,7 +68,7 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Notes syncs and renames. The syncs are not made: they would wait for the data of all other tests."""
     noted: list[str] = []
     real = os.replace
-    monkeypatch.setattr(syncfs, "_function", lambda: lambda directory: noted.append("syncfs") or 0)
+    monkeypatch.setattr(syncfs, "system_call", lambda: lambda directory: noted.append("syncfs") or 0)
     monkeypatch.setattr(os, "fsync", lambda descriptor: noted.append("fsync"))
     monkeypatch.setattr(os, "replace", lambda *names, **more: (noted.append("rename"), real(*names, **more)))
     return noted
@@ -131,10 +133,10 @@ def test_each_file_is_fsynced_where_syncfs_is_unsafe_or_slow(
 ) -> None:
     {
         "file system": lambda: monkeypatch.setattr(syncfs, "FILE_SYSTEMS", {"another"}),
-        "kernel": lambda: monkeypatch.setattr(syncfs, "_KERNEL", (999, 0)),
+        "kernel": lambda: monkeypatch.setattr(syncfs, "OLDEST_KERNEL", (999, 0)),
         "other data": lambda: meminfo.write_text("Dirty:   20000 kB\nWriteback:   20000 kB\n"),
         "no meminfo": meminfo.unlink,
-        "no function": lambda: monkeypatch.setattr(syncfs, "_function", lambda: None),
+        "no function": lambda: monkeypatch.setattr(syncfs, "system_call", lambda: None),
     }[why]()
     with FilesystemPool(tmp_path / "pool") as pool:
         pool.put_many(items(b"old"))
@@ -145,7 +147,7 @@ def test_each_file_is_fsynced_where_syncfs_is_unsafe_or_slow(
 
 
 def test_a_failed_sync_changes_nothing(pool: FilesystemPool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(syncfs, "_function", lambda: lambda directory: errno.EIO)
+    monkeypatch.setattr(syncfs, "system_call", lambda: lambda directory: errno.EIO)
     with pytest.raises(errors.StorageError, match="EIO"):
         pool.put_many(items(b"new"))
     assert pool.count() == 0
@@ -220,7 +222,9 @@ def test_a_call_that_fails_in_a_group_fails_alone(
 def test_no_call_of_a_group_succeeds_when_its_names_are_not_durable(
     caller: str, pool: FilesystemPool, calls: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(syncfs, "_function", lambda: lambda directory: errno.EIO if "rename" in calls else 0)
+    monkeypatch.setattr(
+        syncfs, "system_call", lambda: lambda directory: errno.EIO if "rename" in calls else 0
+    )
     with serving(pool, caller) as (node, memory):
         calls.clear()
         futures = memorize_each(node, memory, entries("new"))
@@ -289,12 +293,15 @@ def test_an_answer_that_fails_does_not_stop_the_others(
 def test_a_put_that_is_interrupted_while_it_begins_a_group_is_stored(
     pool: FilesystemPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def interrupt() -> None:
+    submit = ThreadPoolExecutor.submit
+
+    def interrupt(*arguments: Any) -> None:
+        submit(*arguments)
         raise KeyboardInterrupt
 
     with serving(pool) as (node, _):
         with busy(node), monkeypatch.context() as patch:
-            patch.setattr(node.executor()._workers._executor, "_adjust_thread_count", interrupt)
+            patch.setattr(ThreadPoolExecutor, "submit", interrupt)
             with pytest.raises(KeyboardInterrupt):
                 node.memorize(entries("new")[0], pool_nickname="disk")
         assert node.remember(nickname=KEYS[0], pool_nickname="disk").wait(30).data == "new"

@@ -142,8 +142,8 @@ def test_an_invalid_listing_from_a_peer_is_refused(answer: object) -> None:
 # ---- expiry ----
 
 
-def test_the_clock_of_the_node_decides(peer: Peer, pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pool.expiry, "_wake", lambda: None)
+def test_the_clock_of_the_node_decides(peer: Peer, pool: Pool) -> None:
+    pool.expiry.in_background = False
     key = peer.memorize(laila.constant(1, nickname="n", ttl=HOUR)).data
     assert peer.remember(key).data == 1
     two_hours_later(pool)
@@ -190,10 +190,8 @@ def test_a_manifest_of_an_old_backup_names_a_record_with_its_deadline() -> None:
     assert Entry.from_record(f"id{COPY}{record_digest(record)}", record).data == "kept"
 
 
-def test_conditions_and_waits_take_an_expired_entry_for_absent(
-    peer: Peer, pool: Pool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(pool.expiry, "_wake", lambda: None)
+def test_conditions_and_waits_take_an_expired_entry_for_absent(peer: Peer, pool: Pool) -> None:
+    pool.expiry.in_background = False
     peer.memorize(
         [make(5, nickname=make.__name__, ttl=HOUR) for make in (laila.constant, laila.variable)]
     ).wait()

@@ -75,10 +75,15 @@ def test_a_shared_custom_pool_without_that_time_reclaims_nothing(monkeypatch: py
         assert "k" in pool.store
 
 
-def test_the_server_is_asked_rarely_and_only_for_entries_that_expire(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_server_is_asked_rarely_and_only_for_entries_that_expire() -> None:
     asked: list[float] = []
-    monkeypatch.setattr(TimedDictPool, "_server_time", lambda _: asked.append(1) or time.time())
-    with TimedDictPool(store={}) as pool:
+
+    class Counting(TimedDictPool):
+        def _server_time(self) -> float:
+            asked.append(1)
+            return time.time()
+
+    with Counting(store={}) as pool:
         for ttl, expected in ((None, 0), (HOUR, 1)):
             for key in "abc":
                 pool[key] = laila.constant(1, ttl=ttl)

@@ -280,7 +280,7 @@ class Cluster(Scheduler):
                     "write": remember_members,
                 },
             ),
-            (directory, {"_RESERVE_FILE": 1}),
+            (directory, {"RESERVE_FILE": 1}),
             (Raft, {"step": step}),
             (syncfs, {"is_faster": lambda _: False}),
             (client, {"time": clock}),

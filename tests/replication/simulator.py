@@ -49,13 +49,13 @@ def small_limits(chance: random.Random) -> Iterator[None]:
     choice = chance.choice
     piece, page = choice((100, 1000)), choice((300, 1 << 20))
     limits: list[tuple[Any, dict[str, Any]]] = [
-        (wal, {"_PADDING": bytes(choice((0, 300)))}),
+        (wal, {"PADDING": bytes(choice((0, 300)))}),
         (leader, {"MAX_APPEND_BYTES": choice((1, 1, 300, 1 << 20))}),
         (retention, {"STALLED_BYTES": choice((0, 2000)), "MOVING_BYTES": 4000}),
         (table, {"CACHE_KIB": choice((8, 2000))}),
         (table.Table, {"journal_size": lambda _: 0}),
         (history, {"MAX_BYTES": 2 * LARGE}),
-        (state_machine, {"MAX_SESSIONS": choice((2, 100, 100)), "_STEP": choice((1, 500))}),
+        (state_machine, {"MAX_SESSIONS": choice((2, 100, 100)), "OPERATIONS_PER_STEP": choice((1, 500))}),
         (timeouts, {"CHECKPOINT": choice((0.3, 1.0)), "NO_PROGRESS": 6.0, "HISTORY": 2.0}),
         (
             client,

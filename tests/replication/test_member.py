@@ -114,7 +114,7 @@ def test_a_new_leader_does_not_take_members_for_down_before_it_has_asked_them(wo
 def test_a_large_transaction_causes_no_election_and_is_read_whole(
     world: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(state_machine, "_STEP", 1)  # each pause takes a millisecond here
+    monkeypatch.setattr(state_machine, "OPERATIONS_PER_STEP", 1)  # each pause takes a millisecond here
     term, counts = member(head(world)).raft.term, set()
     for tenth in range(50):
         world.after(

@@ -23,7 +23,7 @@ def read(directory: Path) -> StoredLog:
 @pytest.fixture(autouse=True)
 def no_padding(monkeypatch: pytest.MonkeyPatch) -> None:
     """So that every byte is part of a record. The simulator covers the padding."""
-    monkeypatch.setattr("laila.replication.storage.wal._PADDING", b"")
+    monkeypatch.setattr("laila.replication.storage.wal.PADDING", b"")
 
 
 @pytest.fixture

@@ -175,7 +175,7 @@ def test_programs_get_more_time_to_start_where_nodes_do(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, seconds: int
 ) -> None:
     limits: list[float] = []
-    monkeypatch.setattr(Programs, "_start", lambda _, key, timeout: limits.append(timeout))
+    monkeypatch.setattr(Programs, "at", lambda *arguments: limits.append(arguments[-1]))
     driver: Any = SimpleNamespace(topology=shared_volume(kind=kind))
     with History(tmp_path / "history.jsonl") as history:
         session = open_context(driver, history, Mock(), 1).session

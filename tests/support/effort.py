@@ -23,11 +23,11 @@ def slow_clients(
     """
     from laila.lab.run.client import ClientProcess
 
-    pause = ClientProcess._pause
+    pause = ClientProcess.pause_before
 
     def longer(client: ClientProcess, seconds: float, refused: bool) -> None:
         if not only or client.workload.name in only:
             seconds, refused = seconds + extra, True
         pause(client, seconds, refused)
 
-    patch("laila.lab.run.client.ClientProcess._pause", longer)
+    patch("laila.lab.run.client.ClientProcess.pause_before", longer)

@@ -58,7 +58,7 @@ def tiny(nodes: int = 2, **changes: Any) -> Topology:
 def shorten_waits(patch: Callable[[str, Any], object]) -> None:
     """Shorten the fixed waits that give a real system time to work. `patch` is the `setattr` of a MonkeyPatch."""
     patch("laila.lab.faults.link_faults.SILENCE_TIMEOUT", 0.25)
-    patch("laila.lab.faults.power._QUIET_PERIOD", 0.1)
+    patch("laila.lab.faults.power.QUIET_PERIOD", 0.1)
     patch("laila.lab.run.trial_steps.Trial", partial(Trial, warmup=0.1))
 
 

@@ -103,7 +103,7 @@ def test_stderr_comes_before_later_output_also_when_the_poll_missed_it(
     program = line_channel.LocalProgram(["/bin/sh", "-c", "echo reason >&2; echo line"], {})
     try:
         assert program.wait(60)
-        monkeypatch.setattr(line_channel, "_ready", lambda numbers, event: numbers - {program._stderr})
+        monkeypatch.setattr(line_channel, "ready_files", lambda numbers, event: numbers - {program._stderr})
         assert [program.receive()[1] for _ in range(2)] == [b"reason\n", b"line\n"]
     finally:
         program.end_input()

@@ -198,7 +198,7 @@ def test_an_older_build_does_the_same_work_with_its_own_code(
 def test_every_bar_is_measured_in_every_repetition_and_the_builds_take_turns(
     group: Group, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(command_group, "_has_image", lambda: False)
+    monkeypatch.setattr(command_group, "has_image", lambda: False)
     done: list[tuple[tuple[str, ...], bool]] = []
 
     def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, float]:

@@ -1,6 +1,12 @@
 """How a rotation reaches the nodes and the copies of their secret: locally, or through docker, ssh or kubectl.
 
 The user's own tools are called, so that their logins and settings apply. Secrets pass only through pipes.
+
+Outside Kubernetes, a rotation puts both secrets in one file. Two files cannot be swapped atomically. A local file is
+written in place, because compose mounts its inode. The two keys of a Secret do change together.
+
+The rotation asks nodes through exec, not through a link. Access rules may refuse its link. The status port tells only
+which inode and modification time were loaded, since a hash would let anyone test guesses.
 """
 
 from __future__ import annotations

@@ -3,6 +3,17 @@
 The systematic part follows Filibuster (Meiklejohn and others, SoCC 2021) and lineage-driven fault injection (Alvaro and
 others, SIGMOD 2015): only what a successful run relied on can break it. What a run relied on to survive one fault gets
 a second one.
+
+Campaigns never lose volumes. The lab cannot know whether a system promises to survive that.
+
+A trial has one fault, or one pair. Several independent faults in one trial would be faster, but one can hide another: a
+restart sweeps up the job that a lost reply has stranded. Copies and slower clients save the time instead.
+
+SIGTERM is aimed at the moment at which a node gets work. A plain `restart` comes at the start of its trial, and found a
+worker idle, so a campaign passed a system that drops its jobs at a shutdown.
+
+A campaign cannot tell a mock from a stateless service, as neither has a volume. It kills both, unless `keep_alive`
+names one: losing acknowledged state in a kill is otherwise a bug that it must find.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Every attempt is an ordinary trial of `LabController.run`. If any fails, the campaign's directory is that of the
 smallest trial of the first failure, with the campaign's own steps added. So the report and `recheck` work as usual.
+
+A campaign is many short trials, not one long one. Each has its own keys and its own verdict, so a violation has one
+suspect, and checkers never see a growing history. Only trials that fail or have no verdict write a report.
 """
 
 from __future__ import annotations

@@ -7,6 +7,10 @@ committed if a read has one of its elements; otherwise it is ignored.
 
 Most levels allow stale reads, so a store that keeps nothing violates none of them. Only the lab's final reads prove a
 loss. Without them, appends that later reads lack are excused and counted.
+
+The strongest isolation level may be two levels, because serializability and the strong variants of snapshot isolation
+do not imply each other. All levels share one dependency graph, so naming it adds less than half to the time of a
+passing check.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The results of checkers: verdicts, explanations and judgements."""
+"""The results of checkers: verdicts, explanations and judgements.
+
+Lost writes belong to a judgement, not to its explanation. Only the first violation is explained, and that may be a
+stale read. They are saved with the result, so the report marks them even if it draws only a sample of operations.
+"""
 
 from __future__ import annotations
 

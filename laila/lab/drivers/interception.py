@@ -3,6 +3,11 @@
 A container's relay stays until the lab closes, because ending it would break the connections that run through it. When
 its node restarts, a new one begins just after the node. It would have to reset the connections that came in between,
 which is a fault that nobody has declared. So to the other nodes, the node's address stays silent until then.
+
+Request faults intercept at the server, with the link proxy's relay. One redirect there covers other containers,
+published ports and the test, and no address in the user's configuration changes. It begins just after the node, and
+until then the other nodes drop their SYNs to it, so that no connection has to be reset. Patterns are globs, because a
+regular expression could stall every connection of the node.
 """
 
 from __future__ import annotations
@@ -121,7 +126,7 @@ class Interception:
 
             def intercept(node: str) -> int:
                 try:
-                    return self._intercept(node, packets, names)
+                    return self.intercept_node(node, packets, names)
                 except LabError:
                     if driver.state(node) in ALIVE:
                         raise
@@ -129,7 +134,7 @@ class Interception:
 
             return sum(in_parallel(intercept, targets).values())
 
-    def _intercept(self, node: str, packets: Packets, names: dict[str, str]) -> int:
+    def intercept_node(self, node: str, packets: Packets, names: dict[str, str]) -> int:
         if node in self._agents and self._agents[node].stale:
             if self._recorded is not None:
                 self._collect(node, self._recorded)

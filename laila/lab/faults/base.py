@@ -3,6 +3,11 @@
 A fault is injected, proven, proven again at its end, healed, and proven to be healed. A fault without a measured effect
 is an error of the lab, never a pass. Every change is written to the journal before it is made, so it can be undone even
 if this process is killed.
+
+A fault is three classes deep (`Fault`, `NodeFault` or `NetworkFault`, the kind), and owns its helpers, such as
+`NodeProcesses`. Four families have one more level: pod faults, mount faults, file damage, and network faults that are
+proven by a number. Each family is in one file, and its kinds differ in a method name, a script or a measurement. A
+helper object would only add forwarding methods there.
 """
 
 from __future__ import annotations

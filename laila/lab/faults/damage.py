@@ -9,6 +9,9 @@ created meanwhile is not touched. The node need not be running.
 Only a region of a file is compared, so that a log may keep growing: `span` bytes from the offset `from`, or everything
 up to the end if there is no `span`. The damage begins at the offset `at`. `.laila-lab-kept/FAULT/NUMBER/` in the node's
 state directory holds these numbers (`place`), the file's `path`, and the region before and after (`good`, `bad`).
+
+Damage is compared in a region of the file, not by the digest of all of it, so that a log may grow meanwhile. The same
+scripts run for a stopped container in a temporary one, because the engine's archive API replaces whole files.
 """
 
 from __future__ import annotations

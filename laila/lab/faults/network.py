@@ -9,6 +9,14 @@ including those for paths through published ports. On a link with the test's own
 both directions, and the test's agent only measures.
 
 `ProxyControl` works with drivers that route links through a proxy.
+
+The test's links are broken by rules in the container, not by a proxy in front of it. The application keeps its
+addresses and its open connections, and the host needs no root. The price is that `test` means all addresses of its
+machine. They are listed one by one, because "everything outside the subnet" would cut the node off the internet too.
+
+Faults on the test's links are refused where the test reaches only published ports, as on Docker Desktop. A running
+container cannot publish another port for the proof, and a proof from a stand-in container would measure a different
+path.
 """
 
 from __future__ import annotations

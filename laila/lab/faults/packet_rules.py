@@ -9,6 +9,9 @@ pod answers. The rules for the ports behind a Service, in both directions, are t
 
 The lab changes nothing in the test's own network, so the rules for a link with the test are all at the node.
 A forwarded connection reaches a pod from the pod's own loopback address, so only the port tells its directions apart.
+
+The system's packets are distinguished from probes by port. All sinks listen in one small range, so the rules of one
+agent also know the probes of another. A mark would not leave the node, and networks may clear a DSCP value.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ data.
 The nodes are frozen together while clients write, so that they send nothing more. Then their disks are cut off at once,
 and only then are the nodes killed. For the proof, test files are written to each disk just before. When the disk is
 mounted again, the data written with fsync must be intact, and the data written without fsync must be gone.
+
+Power loss stops the node's file system at once (`EXT4_IOC_SHUTDOWN`, without the journal) while the nodes are frozen.
+The test file that is fsynced is written two seconds before, because an fsync also flushes the writes of others.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from laila.lab.faults.schedule import FaultSpec
 from laila.system.concurrency import in_parallel
 from laila.system.files.durable_files import sync_directory
 
-_QUIET_PERIOD = 2.0
+QUIET_PERIOD = 2.0
 """Seconds in which the nodes write and the lab does not fsync, because that would also save the nodes' data."""
 _TEST_FILE = ".lab-witness"
 _SIZE = 65536
@@ -64,7 +67,7 @@ class PowerLoss(NodeFault, kind="power-loss"):
         self.save_facts(nodes=list(self.nodes), disks=list(disks))
         for place in disks.values():
             _write_test_files(place, ("over", "kept"), self._fsynced, fsync=True)
-        time.sleep(_QUIET_PERIOD)
+        time.sleep(QUIET_PERIOD)
         with self._processes.under_load():
             in_parallel(
                 driver.require(Pausing).pause,

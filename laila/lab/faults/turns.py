@@ -6,6 +6,8 @@ fault is proven only when no fault of the turn is active, because another fault 
 must a restarted node of another system be ready, because its health check may need a quorum.
 
 An active fault is reapplied when its nodes restart (`restarts`), and is proven again before it is healed.
+
+A fault that is gone at its end is an error, and is not injected again: there is no way to know when it disappeared.
 """
 
 from __future__ import annotations

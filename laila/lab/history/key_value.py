@@ -2,6 +2,9 @@
 
 `put` and `append` have their string in `value`, and `get` has it in `result`. Every key begins with the empty string.
 No workload has these operations; they only come from files.
+
+The key-value model is in `history/`, not in `checkers/`, because only files have its operations. It treats all strings
+that no get can show as one state, or else the search would try every order of concurrent appends.
 """
 
 from __future__ import annotations

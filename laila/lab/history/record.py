@@ -12,6 +12,9 @@ clock is used only where it is known to be the same clock. `what` is one of:
 
 Events are flushed immediately, and operations within FLUSH_INTERVAL seconds, because thousands of system calls per
 second would slow the clients down. A killed controller therefore loses at most that interval.
+
+A history of the lab announces its last line. So a killed run is known from the file alone, and a history that another
+program wrote needs no such line.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ PORT_PROBE = b"GET / HTTP/1.0\r\nUser-Agent: laila-lab\r\n\r\n"
 """What `faults.probes.connect_probe` sends. It is not the user's traffic."""
 _MATCH_WINDOW = 4096
 """How many earlier bytes of a request a pattern can span."""
-_TICKET_WAIT, _TICKET_GAP = 0.1, 0.02
+TICKET_WAIT, _TICKET_GAP = 0.1, 0.02
 """Seconds to wait for the first session ticket of a TLS 1.3 server, and then for the others."""
 
 
@@ -375,7 +375,7 @@ class _OpaqueTls:
             length = handshake.consume(data)
             self._transmit(side, data[:length])
             if handshake.done and handshake.expects_tickets and self._is_watched():
-                self._wait_for_tickets(_TICKET_WAIT)
+                self._wait_for_tickets(TICKET_WAIT)
             if data[length:]:
                 self.receive(side, data[length:])
         else:

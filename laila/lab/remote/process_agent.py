@@ -10,6 +10,9 @@ actions leaves a *holder* behind, which is the tracer of the container's process
 The kernel ends both when the holder exits for any reason, so a crash cannot leave a container paused or down.
 
 It prints its result as JSON, or an error on stderr.
+
+Kill and pause use ptrace. A tracer that does not collect an exit keeps the kubelet from restarting the container, so
+`kill` lasts as it does with every other driver. Unlike SIGSTOP and the freezer, tracing ends with the helper.
 """
 
 from __future__ import annotations

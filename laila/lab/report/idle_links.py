@@ -2,6 +2,9 @@
 
 A proof shows that a fault works on the lab's probes. A link that the system did not use during the fault, or
 reached by a path that the lab does not know, has not been tested.
+
+One packet of the system is enough for a verdict; other idle links are listed. Many correct systems leave links idle,
+such as those between the followers of a leader.
 """
 
 from __future__ import annotations

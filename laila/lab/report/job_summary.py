@@ -2,6 +2,9 @@
 
 GitHub renders the Markdown in the file that `GITHUB_STEP_SUMMARY` names. Results contain text from the system under
 test, so all text goes into HTML blocks, escaped: there it cannot become a link, an image or a heading.
+
+The command and the plugin write the job summary, not `LabController`. Only they know a run's title and whether its
+report is kept. The summary is HTML, because GitHub would interpret Markdown in a node's log.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The result of a run, as data that can be saved and loaded again."""
+"""The result of a run, as data that can be saved and loaded again.
+
+A `RunResult` has typed fields, but its judgements, faults and causes are JSON objects. The report and `recheck` then
+work on the same data whether it comes from a live run or from `result.json`.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@ workload's script until the trial ends, even if the client or its node fails.
 
 After an unknown outcome the client continues under a new name, so that each name in the history stands for a process
 that does one thing at a time. A program that has exited is restarted once its node is running.
+
+Only the error of `node.address` becomes `fail`, not a refused connection: libraries reconnect and retry requests on
+their own, and a wrong `fail` blames a correct system.
 """
 
 from __future__ import annotations
@@ -453,7 +456,7 @@ class ClientProcess:
             invocation, refused = next(script), False
             held = ""
             while rng is None or not self.over.is_set():
-                self._pause(invocation.pause, refused)
+                self.pause_before(invocation.pause, refused)
                 while self.workload.paused and not (client_id.observer or self.over.wait(REFUSAL_DELAY)):
                     pass
                 op = yield from self._perform(invocation, client_id)
@@ -487,7 +490,7 @@ class ClientProcess:
             self.holding = ""
         return True
 
-    def _pause(self, seconds: float, refused: bool) -> None:
+    def pause_before(self, seconds: float, refused: bool) -> None:
         if refused:
             seconds = max(seconds, REFUSAL_DELAY)
         elif self.workload.full_speed and seconds <= MAX_SKIPPED_PAUSE:

@@ -10,15 +10,18 @@ import math
 import threading
 import time
 
-_FRACTION, _LONGEST = 0.4, 0.6
-"""After each operation, a client waits for this fraction of the time since the latest event, up to these seconds."""
+_FRACTION = 0.4
+"""After each operation, a client waits for this fraction of the time since the latest event."""
 
 
 class Pace:
-    """The pace of all clients of one trial. Until `restart` is first called, it slows nobody down. Thread-safe."""
+    """The pace of all clients of one trial. Until `restart` is first called, it slows nobody down. Thread-safe.
 
-    def __init__(self, *, slows_down: bool = False) -> None:
-        self._slows_down = slows_down
+    No pause takes more than `longest` seconds.
+    """
+
+    def __init__(self, *, slows_down: bool = False, longest: float = 0.6) -> None:
+        self._slows_down, self._longest = slows_down, longest
         self._event_at = math.inf
         self._changed = threading.Condition()
 
@@ -39,5 +42,5 @@ class Pace:
         """Hold a client back after an operation, but not beyond the next event. `now` is on the monotonic clock."""
         if (event_at := self._event_at) < now:
             with self._changed:
-                seconds = min(_LONGEST, (now - event_at) * _FRACTION)
+                seconds = min(self._longest, (now - event_at) * _FRACTION)
                 self._changed.wait_for(lambda: self._event_at != event_at, seconds)

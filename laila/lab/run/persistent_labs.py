@@ -95,7 +95,7 @@ def collect(*, everything: bool = False) -> list[Collected]:
     run_registry.sweep()
     done: list[Collected] = []
     runs = list(labelled())
-    job_ended = _other_jobs()  # afterwards, so that it knows the job of each run that was found
+    job_ended = other_jobs()  # afterwards, so that it knows the job of each run that was found
 
     def abandoned(run: run_registry.Run) -> bool:
         return run.state == "working" and job_ended.get(run.run_id, run.abandoned)
@@ -181,7 +181,7 @@ def _containers() -> Labels:
         return engine.labelled_runs(client), {}
 
 
-def _other_jobs() -> dict[str, bool]:
+def other_jobs() -> dict[str, bool]:
     """See `engine.runs_of_other_jobs`; empty when no engine answers."""
     from laila.lab.drivers.docker import engine
 

@@ -1,4 +1,8 @@
-"""Record which nodes have which roles during a trial, for the report's timeline. No verdict depends on it."""
+"""Record which nodes have which roles during a trial, for the report's timeline. No verdict depends on it.
+
+Roles are polled during the whole trial, not only when a fault needs them. Otherwise the report would miss an unplanned
+failover, and the moment at which a deposed primary steps down. Polling does not use the seeded generator.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""What the lab needs to know about the software under test."""
+"""What the lab needs to know about the software under test.
+
+`System` is a base class whose defaults follow the topology file, not a protocol with a second implementation for
+compose files. A user overrides one method. It has no state; a `SystemSession` holds that of a run. Both are in
+`lab/run/`, because they use steps and clients.
+"""
 
 from __future__ import annotations
 

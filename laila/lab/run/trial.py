@@ -14,7 +14,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Any
 
@@ -44,19 +44,9 @@ PROGRESS_TIMEOUT = 60.0
 """Seconds to wait for clients to make progress: enough to give up on one that does not start, and start another."""
 _MIN_OPERATIONS_IN_FAULT = 3
 """Lower than `Trial.min_operations`, because a client that waits for a paused node starts no other operation."""
-_REFUSAL_TIMEOUT = 20.0
-"""Seconds for which a system may still refuse operations after a turn of faults. Counted from a client's first
-refusal, because on a busy machine a client has taken 20 s to restart.
-"""
-_SHORT_FINAL_READS = 10.0
-"""Timeout in seconds for the final reads when some of them are known to be impossible."""
-_POLL_INTERVAL = 0.02
+POLL_INTERVAL = 0.02
 _TEARDOWN_TIMEOUT = 2.0
 """Seconds for which a failing teardown is retried."""
-_TRAFFIC_WAIT = 5.0
-"""Maximum seconds by which a network fault is extended while none has hit the system's traffic. Nodes may exchange
-only heartbeats, laila's every 2 s, and a short fault would miss them by chance.
-"""
 RECOVERY_GRACE = 5.0
 """Seconds after a fault in which it may still cause client failures, except for clients that have worked since."""
 _SETTLE_ATTEMPTS = 3
@@ -85,6 +75,18 @@ class Trial:
     """The operations of each workload that must start before, between and after faults."""
     progress_timeout: float = PROGRESS_TIMEOUT
     """The timeout for these operations, the setup and the final reads."""
+    refusal_timeout: float = 20.0
+    """For how long a system may still refuse operations after a turn of faults. Counted from a client's first refusal,
+    because on a busy machine a client has taken 20 s to restart.
+    """
+    short_final_reads: float = 10.0
+    """The timeout for the final reads when some of them are known to be impossible."""
+    traffic_wait: float = 5.0
+    """The most by which a network fault is extended while none has hit the system's traffic. Nodes may exchange only
+    heartbeats, laila's every 2 s, and a short fault would miss them by chance.
+    """
+    run_turn: Callable[..., AbstractContextManager[Sequence[FaultRecord]]] = run_turn
+    """Injects and heals the faults of one turn; see `faults.turns.run_turn`."""
     settled: Callable[[], None] = lambda: None
     """Waits until the whole system has recovered."""
     alive: Callable[[str], bool] = lambda node: True
@@ -98,7 +100,7 @@ class Trial:
     """The times a client exited or hung, or failed to start although its node was running."""
     invalid_answers: list[str] = field(default_factory=list)
     _defects: Defects = field(default_factory=Defects)
-    _clients: list[ClientProcess] = field(default_factory=list)
+    clients: list[ClientProcess] = field(default_factory=list)
     _starts: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
     """By workload, when each of its operations began. Those of observers are left out."""
     _latest: dict[tuple[str, str, bool], Op] = field(default_factory=dict)
@@ -116,7 +118,7 @@ class Trial:
 
     def run(self) -> None:
         """Run the trial and judge its operations. Afterwards, raises an error if the trial proves nothing."""
-        self._clients = list(self._make_clients())
+        self.clients = list(self._make_clients())
         if self.records_operations:
             for workload in self.workloads:
                 self.history.workload(workload.name, workload.settings())
@@ -124,7 +126,7 @@ class Trial:
             with self.exits.watching():
                 self._set_up()
                 began = time.monotonic()
-                with in_threads({client.client_id.name: client.run for client in self._clients}, self._over):
+                with in_threads({client.client_id.name: client.run for client in self.clients}, self._over):
                     try:
                         self._inject_faults(began)
                     finally:
@@ -135,7 +137,7 @@ class Trial:
                 self._count_traffic()
         finally:
             teardown_errors = self._tear_down()
-            for client in self._clients:
+            for client in self.clients:
                 client.close()
             self._note_healed()
             self._judge()
@@ -170,7 +172,7 @@ class Trial:
 
     def wait_for_traffic(self) -> None:
         """Before healing, wait briefly if network faults are active and none has hit the system's traffic yet."""
-        wait_until(self._count_traffic, _TRAFFIC_WAIT, interval=0.2)
+        wait_until(self._count_traffic, self.traffic_wait, interval=0.2)
 
     def wait_served(self, phase: str) -> None:
         """Wait until the clients have made progress from now on. Raises LabError, which names the phase."""
@@ -180,7 +182,7 @@ class Trial:
         """Return the node and pid of each client that currently holds an exclusive lock, by client name."""
         return {
             client.client_id.name: (client.client_id.node, client.pid)
-            for client in self._clients
+            for client in self.clients
             if client.holding and client.pid
         }
 
@@ -188,7 +190,7 @@ class Trial:
         """Return the node and pid of each client that has a write in flight, by client name."""
         return {
             client.client_id.name: (client.client_id.node, client.pid)
-            for client in self._clients
+            for client in self.clients
             if client.writing and client.pid
         }
 
@@ -238,7 +240,7 @@ class Trial:
         idle = self.idle()
         return [
             client
-            for client in self._clients
+            for client in self.clients
             if client.client_id.observer or client.client_id.node not in idle
         ]
 
@@ -258,7 +260,7 @@ class Trial:
     def _tear_down(self) -> list[str]:
         """Run the teardown of each workload on its first client. Returns the errors, so that they hide no others."""
         errors = []
-        for name, client in {client.workload.name: client for client in reversed(self._clients)}.items():
+        for name, client in {client.workload.name: client for client in reversed(self.clients)}.items():
             done = not client.workload.needs_teardown
             with suppress(LabError):  # the client has a defect, which `refusal` describes
                 done = done or client.once(client.workload.teardown, "teardown", _TEARDOWN_TIMEOUT)
@@ -277,7 +279,7 @@ class Trial:
         for workload in self.workloads:
             workload.faults_active = bool(self.active_faults)
         clients, best_effort = self._reachable_clients(), bool(self._aborted or self.active_faults)
-        within = _SHORT_FINAL_READS if best_effort else self.progress_timeout
+        within = self.short_final_reads if best_effort else self.progress_timeout
         pool = ThreadPoolExecutor(len(clients) or 1)
         try:
             read = pool.map(lambda client: client.once(client.workload.finish, "closing", within), clients)
@@ -350,7 +352,7 @@ class Trial:
 
         `duration` is the duration in seconds of a fault without `for`.
         """
-        with run_turn(self.context, specs, self.fault_injected, duration, self._worked) as records:
+        with self.run_turn(self.context, specs, self.fault_injected, duration, self._worked) as records:
             pass
         if is_last and not (self.plan.settling_time or self.active_faults):
             self._check_without_load()
@@ -416,9 +418,9 @@ class Trial:
         for workload in self.workloads:
             while True:
                 count = self._begun(workload.name, since - self.history.began)
-                needed = (
-                    _MIN_OPERATIONS_IN_FAULT if self.active_faults or self.plan.brief else self.min_operations
-                )
+                needed = self.min_operations
+                if self.active_faults or self.plan.brief:
+                    needed = min(needed, _MIN_OPERATIONS_IN_FAULT)
                 if count >= needed or (
                     self.active_faults and (self.exits.exits or not self._any_client_works(workload))
                 ):
@@ -429,23 +431,23 @@ class Trial:
                         f"{self.progress_timeout:g} s, and {needed} are needed for a verdict"
                         f"{self._last_failure()}"
                     )
-                time.sleep(_POLL_INTERVAL)
+                time.sleep(POLL_INTERVAL)
 
     def _any_client_works(self, workload: Workload) -> bool:
-        nodes = {client.client_id.node for client in self._clients if client.workload is workload}
+        nodes = {client.client_id.node for client in self.clients if client.workload is workload}
         return any(map(self.alive, nodes - self.idle()))
 
     def _all_served(self, phase: str, since: float) -> None:
         """Wait until every client has completed an operation that started after `since`. Raises NotServed."""
         began = time.monotonic()
-        for client in (client for client in self._clients if not client.client_id.observer):
+        for client in (client for client in self.clients if not client.client_id.observer):
             first_refusal = math.inf
             while client.served < since and not self.active_faults:
                 self._defects.check()
                 now, timeout = time.monotonic(), self.progress_timeout
                 late = now > began + timeout
                 if self.records and client.refusal and not client.waits_for_lock:
-                    first_refusal, timeout = min(first_refusal, now), min(timeout, _REFUSAL_TIMEOUT)
+                    first_refusal, timeout = min(first_refusal, now), min(timeout, self.refusal_timeout)
                     late = late or now > first_refusal + timeout
                 if late or any(map(self.exits.down, self.context.names)):
                     self._raise_if_refused([client], timeout)
@@ -453,7 +455,7 @@ class Trial:
                         f"{phase}: {client.client_id.name} completed no operation in {timeout:g} s "
                         f"with no fault active{self._last_failure()}"
                     )
-                time.sleep(_POLL_INTERVAL)
+                time.sleep(POLL_INTERVAL)
         self._defects.check()
 
     def _every_kind_served(self, since: float) -> None:
@@ -466,7 +468,7 @@ class Trial:
             # Another client holds the lock.
             waits_for_lock = all(op.op == "acquire" and op.outcome == FAIL for op in refused)
             seconds = (
-                self.progress_timeout if waits_for_lock else min(self.progress_timeout, _REFUSAL_TIMEOUT)
+                self.progress_timeout if waits_for_lock else min(self.progress_timeout, self.refusal_timeout)
             )
             if time.monotonic() > began + seconds:
                 op = max(refused, key=lambda op: op.start)
@@ -477,7 +479,7 @@ class Trial:
                     f"the system does not {'recover' if self.records else 'work'}: for {seconds:g} s no client could "
                     f"{protocol.kind(op)}, which worked before; {op.client} was refused with {op.error}"
                 )
-            time.sleep(_POLL_INTERVAL)
+            time.sleep(POLL_INTERVAL)
 
     def _only_refused(self, since: float) -> list[Op]:
         """Return the last refusal of each kind of operation that succeeded before `since` but not after."""

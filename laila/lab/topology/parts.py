@@ -1,4 +1,8 @@
-"""The parts of a topology: nodes, their files, hosts and clients, volumes and limits."""
+"""The parts of a topology: nodes, their files, hosts and clients, volumes and limits.
+
+A secret is a file with a random token, which the driver generates. The topology holds only its name, because it is
+written into every report.
+"""
 
 from __future__ import annotations
 

@@ -56,7 +56,7 @@ class Limited(Workload):
                 )
 
 
-_FAST_WRITE = 0.05
+FAST_WRITE = 0.05
 """A write that takes at most this many seconds is not followed by extra reads."""
 
 
@@ -130,7 +130,7 @@ class Register(RegisterWorkload):
 
     def _watch(self, write: Op) -> Script:
         """Read for as long as a slow write took. Otherwise all clients would soon be waiting on writes."""
-        last, until = write, write.end + (write.end - write.start) - _FAST_WRITE
+        last, until = write, write.end + (write.end - write.start) - FAST_WRITE
         for key in itertools.islice(itertools.cycle(self.key_names), self.watch):
             if last.end >= until or self.full_speed:
                 return

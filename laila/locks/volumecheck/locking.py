@@ -6,6 +6,8 @@ process releases it. So a process must not open a file with an `fcntl` lock twic
 Run as a standalone program that needs only the standard library, `locking.py DIRECTORY-DESCRIPTOR NAME HOW` is the
 holder that dies in the check: it takes a lock, prints "held" or the name of the error, and keeps the lock until it is
 killed, its input ends, or a minute is over.
+
+The check of a volume needs no common clock: a counter that loses increments shows that locks do not exclude.
 """
 
 from __future__ import annotations

@@ -14,6 +14,14 @@ Every thread may write: frames are queued in the session and flushed under the l
 at once is flushed by the reading thread, or by the I/O thread if there is none.
 
 Rules: `lock` guards the session and TLS and is never held while waiting. Events are handled without the lock.
+
+The waiting thread drives the socket. A hop to another thread costs more than the round trip. A thread that sends a
+request claims the channel, so the I/O thread does not take the answer before it. The I/O thread watches again after the
+wait, at an `await`, or after 5 to 20 ms without either. Both poll for at most 100 µs before they block (`Limits.spin`),
+as long as polling finds events that were not there at once.
+
+A signal in the middle of a read or a write ends the link: only a new link is sure to be in a consistent state. Ctrl-C
+in the usual wait costs nothing.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 It has three layers. `Channel` moves bytes, `Multiplexer` handles requests and their answers, and `Link` the hello,
 keepalive and the end.
+
+`Link` inherits from `Multiplexer` and `Channel`, and `Session` from `Outbox`. Elsewhere a large class owns its parts.
+These layers share one lock and their state on the path of every request, where each further object adds attribute
+lookups and calls.
 """
 
 from __future__ import annotations

@@ -4,6 +4,14 @@ Each call is removed from `pending` exactly once, and the code that removes it c
 
 A call fails after `request_timeout` without progress. It makes progress while its body or that of its answer moves,
 while the other side reports that its work advances, and while it may still be on its way (round_trips.py).
+
+Each item of a batch is a request with its own id. One `remember` of many ids would need no new frame. But a missing
+entry would fail the others, and a slow or large one would delay them. The peer answers in one frame only what is small
+and in memory. An item that fails there runs a second time by itself, which gives it its error.
+
+A read after a burst of calls is not sent at once. It waits for further calls, for its caller's wait, or for the patrol.
+Sent alone, the first of 32 calls would double their round trips. A write with no call in flight is sent at once,
+because its caller may never wait.
 """
 
 from __future__ import annotations

@@ -3,6 +3,13 @@
 Each process issues a short-lived leaf certificate for its own identity key under the authority of its role
 (authorities.py), and both sides verify strictly. A listener accepts all three authorities, and a dialer only that of
 the nodes. Of the data derived from the secret, only *public* keys and signatures leave the process.
+
+TLS through memory buffers, not `SSLSocket`. One system call moves up to 64 KiB. An `SSLSocket` reads twice and writes
+once for each record of 16 KiB. OpenSSL objects are not thread safe before Python 3.13, so one lock per channel guards
+TLS and session.
+
+The TLS key is loaded from a file in memory, because the ssl module accepts only paths. conda-forge's Python has no
+`os.memfd_create`, so laila calls the C library there. A pipe could block if another thread forked at that moment.
 """
 
 from __future__ import annotations

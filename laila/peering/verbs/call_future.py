@@ -1,4 +1,8 @@
-"""The future of a call. It parses the answer, and logs a failure that the program never observed."""
+"""The future of a call. It parses the answer, and logs a failure that the program never observed.
+
+`wait()` after `.data` returns entries without their large payloads. `.data` hands out the received memory, which its
+holder may change. A copy for a later `wait()` would slow down every large `remember`.
+"""
 
 from __future__ import annotations
 

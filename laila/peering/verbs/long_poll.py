@@ -1,4 +1,8 @@
-"""Long polls: requests that are answered when something happens, and occupy no thread until then."""
+"""Long polls: requests that are answered when something happens, and occupy no thread until then.
+
+A wait is a long poll of at most 20 seconds. So a wait whose cancellation was lost ends by itself, and a node keeps no
+subscription that would have to be restored after a lost link.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 A single id, entry or nickname gives a single result in `.data`, and a list gives a list. `remember(entry_ids=x)` gives
 a list even for one id, as in the public library. A list of entries is one call with one future.
+
+`update` and `wait_for` block, unlike the other verbs. The user's function must not run in an I/O thread, and a
+`wait_for` whose future was dropped would not wait.
 """
 
 from __future__ import annotations

@@ -2,6 +2,12 @@
 
 `update` and `wait_for` take several calls. Each is a generator of *steps*, which yields the futures to wait for. So one
 implementation serves threads and coroutines, and a user's function always runs in its caller.
+
+Conditions and waits are calls of a built-in service, not operations of the link. So a relay passes them on without
+knowing them.
+
+An entry has a version only with `versioned=True`. Most pools must hash the record for it, and batches have no room for
+it. Otherwise `entry.version` raises, because a None could turn a conditional write into a plain one.
 """
 
 from __future__ import annotations

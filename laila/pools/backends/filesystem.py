@@ -96,7 +96,7 @@ _MAX_CTIMES = 10_000
 _MAX_CTIME_BATCH = (
     1000  # in a larger batch, reading each ctime costs more than the few fsyncs that it spares readers
 )
-_WAIT_SECONDS = 30.0  # for other writers to finish; after that the write fails with EBUSY
+LOCK_TIMEOUT = 30.0  # for other writers to finish; after that the write fails with EBUSY
 _NO_LOCK_ERRNOS = (errno.ENOLCK, errno.ENOTSUP, errno.ENOSYS)
 
 
@@ -605,7 +605,7 @@ class FilesystemBackend(Backend, Shared, GroupCommitting):
 
 def _lock_within(try_lock: Callable[[], bool], path: Path, *, exclusive: bool) -> None:
     """Wait for the lock. On a file system without locks, writers continue without one, and a swap is refused."""
-    until = time.monotonic() + _WAIT_SECONDS
+    until = time.monotonic() + LOCK_TIMEOUT
     pause = 0.0005
     while True:
         try:
@@ -617,7 +617,7 @@ def _lock_within(try_lock: Callable[[], bool], path: Path, *, exclusive: bool) -
             raise
         if time.monotonic() > until:
             raise StorageError(
-                f"cannot write in {path}: other writers kept it locked for {_WAIT_SECONDS:g} s (EBUSY)",
+                f"cannot write in {path}: other writers kept it locked for {LOCK_TIMEOUT:g} s (EBUSY)",
                 reason="EBUSY",
             )
         time.sleep(pause)

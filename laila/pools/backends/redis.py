@@ -42,7 +42,7 @@ from laila.system.servers.server_address import UnsuitableServerError, client_li
 MAX_VALUE = 512 << 20
 """Maximum bytes of one value, by the server's default setting."""
 _GROUP = 1000  # fields per command
-_GROUP_BYTES = 64 << 20  # about the maximum bytes per command
+MAX_COMMAND_BYTES = 64 << 20  # about the maximum bytes per command
 _SWAP = """
 local found = redis.call('HGET', KEYS[1], ARGV[1])
 if (found or '') ~= ARGV[2] then return 0 end
@@ -326,7 +326,7 @@ def _parts(values: dict[bytes, bytes]) -> Iterator[dict[bytes, bytes]]:
     part: dict[bytes, bytes] = {}
     size = 0
     for key, value in values.items():
-        if part and size + len(value) > _GROUP_BYTES:
+        if part and size + len(value) > MAX_COMMAND_BYTES:
             yield part
             part, size = {}, 0
         part[key] = value

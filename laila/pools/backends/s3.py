@@ -10,6 +10,9 @@ Rules
   whether the first one had succeeded.
 - A new object's name has at most 255 bytes after the pool's prefix; a longer key is named by its hash. Objects that
   were stored under a longer name keep it, so an entry has one object, on which a swap is atomic.
+
+S3 pools do not report themselves as durable, not even at AWS. The API does not show whether a server syncs, and boto3
+can take another endpoint from the environment.
 """
 
 from __future__ import annotations
@@ -421,7 +424,7 @@ class S3Backend(Backend, Shared):
                 if parts in self._supported:
                     continue
                 try:
-                    supported = self._probe_conditions(parts)
+                    supported = self.probe_conditions(parts)
                 except StorageError as error:
                     if error.reason not in _UNKNOWN:
                         raise
@@ -433,7 +436,7 @@ class S3Backend(Backend, Shared):
                 self._supported[parts] = supported
             return self._supported[large]
 
-    def _probe_conditions(self, large: bool) -> _Conditions:
+    def probe_conditions(self, large: bool) -> _Conditions:
         place = {"Bucket": self.bucket, "Key": f"{self._prefix}{secrets.token_hex(8)}.probe"}
 
         def put(**condition: str) -> bool:

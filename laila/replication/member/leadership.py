@@ -1,4 +1,8 @@
-"""The requests that only a leader answers, and what it does by itself: expiry, and keeping the membership whole."""
+"""The requests that only a leader answers, and what it does by itself: expiry, and keeping the membership whole.
+
+A member that lost data gets a new id, and the leader replaces it without a command. Under its old id it could vote
+twice. Waiting for an operator would leave a store of three without a spare.
+"""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ Steps = Generator[None, None, T]
 MAX_SESSIONS = 4096
 MAX_RESULTS = 1 << 16
 """In all sessions together."""
-_STEP = 500
+OPERATIONS_PER_STEP = 500
 """The operations between two pauses."""
 _RECENT_CHANGES = 10_000
 
@@ -204,7 +204,7 @@ class StateMachine:
             elif row := self.table.get(operation.key):
                 self._delete(row, revision)
                 deleted += 1
-            if not count % _STEP:
+            if not count % OPERATIONS_PER_STEP:
                 yield
         return Result(Status.COMMITTED, revision, deleted)
 
@@ -267,7 +267,7 @@ class StateMachine:
                     self.table.hold(key)
                 else:
                     self._delete(row, revision)
-            if not count % _STEP:
+            if not count % OPERATIONS_PER_STEP:
                 yield
         self._find_next_due()
 

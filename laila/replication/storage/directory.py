@@ -56,7 +56,7 @@ from laila.system.files.revalidation import SMB
 log = logging.getLogger("laila.replication")
 
 _TABLE_FILES = ("table-wal", "table-shm", "table")
-_RESERVE_FILE = 512 << 10
+RESERVE_FILE = 512 << 10
 _MIN_RESERVE, _MAX_RESERVE = 2 << 20, 64 << 20
 
 
@@ -230,7 +230,7 @@ class Directory:
             if not wanted:
                 path.unlink()
             elif not path.exists():
-                path.write_bytes(os.urandom(_RESERVE_FILE))
+                path.write_bytes(os.urandom(RESERVE_FILE))
 
     def _prepare(self) -> None:
         self.require_format()

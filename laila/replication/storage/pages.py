@@ -4,6 +4,9 @@ SQLite has none of its own: one flipped bit in an index hides a row, and no quer
 cover the pages in the write-ahead log (findings/sqlite-cksumvfs-skips-the-wal.sh). So this VFS keeps a CRC-32 in the
 last bytes of each page, which the file format reserves for that purpose, both in the database and in its log. SQLite
 itself always sees zeros there, so the checksums of its own frames hold. Other programs can read a cleanly closed table.
+
+The table uses APSW, not the standard library's `sqlite3`, which cannot have a VFS. The checksums must be below SQLite
+to cover its indexes, and its own extension skips the write-ahead log (`findings/sqlite-cksumvfs-skips-the-wal.sh`).
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ from laila.system.files.revalidation import drop_pages
 _HEADER = struct.Struct("<8sII")
 _MARK = struct.Struct("<QQ")
 _SEGMENT = re.compile(r"([0-9]{12})-([0-9a-f]{16})")
-_PADDING = bytes(128 << 10)
+PADDING = bytes(128 << 10)
 """Follows a record that extends its segment. An fsync that changes no file size needs no commit of the journal."""
 _FLAGS = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
 _decode = msgspec.msgpack.Decoder(tuple[HardState, int, int, list[LogEntry], bool]).decode
@@ -118,7 +118,7 @@ class WriteAheadLog:
         """Durably replace the hard state, and the entries from the index `first` on."""
         segment, payload = self._segments[-1], pack((state, commit, first, entries, new_log))
         record = _HEADER.pack(segment.salt, len(payload), zlib.crc32(payload)) + payload
-        data = record + _PADDING if entries and segment.size + len(record) > self._file_size else record
+        data = record + PADDING if entries and segment.size + len(record) > self._file_size else record
         try:
             written = 0
             while written < len(record):

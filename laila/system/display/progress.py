@@ -2,6 +2,11 @@
 
 The waiting thread draws, and only the main thread does: no thread or timer exists while nobody waits. All calls that it
 waits for share one line, which is cleared at the end. `LAILA_PROGRESS=0` in the environment turns it off.
+
+The progress bars are not tqdm's. With tqdm 4.70, the notebook bar raises ImportError without ipywidgets, a bar starts a
+monitor thread and a `multiprocessing` lock, and nothing stops a background job from drawing over the shell's prompt.
+Working around that would keep most of our code and add a dependency. The bars of transfers and of `laila replicas`
+share their drawing code.
 """
 
 from __future__ import annotations

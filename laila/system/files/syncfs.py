@@ -19,8 +19,8 @@ from pathlib import Path
 FILE_SYSTEMS = frozenset({"ext4", "xfs"})
 MIN_FSYNCS = 4
 """The minimum number of fsyncs worth replacing. One sync of the file system took as long as two or three of them."""
-_KERNEL = (5, 17)
-_MEMINFO = Path("/proc/meminfo")
+OLDEST_KERNEL = (5, 17)
+MEMINFO = Path("/proc/meminfo")
 _KIB_PER_FSYNC = 256  # a disk writes about this much in the time of one fsync
 _MAX_DIRTY_KIB = 256 << 10
 
@@ -28,15 +28,15 @@ _MAX_DIRTY_KIB = 256 << 10
 def is_safe(fstype: str) -> bool:
     """Whether `sync` is as durable as fsync on this kind of file system."""
     release = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
-    return fstype in FILE_SYSTEMS and release >= _KERNEL
+    return fstype in FILE_SYSTEMS and release >= OLDEST_KERNEL
 
 
 def is_faster(fsyncs: int) -> bool:
     """Whether `sync` is available and is currently likely to be faster than the given number of fsyncs."""
-    if fsyncs < MIN_FSYNCS or _function() is None:
+    if fsyncs < MIN_FSYNCS or system_call() is None:
         return False
     try:
-        unwritten = re.findall(rb"^(?:Dirty|Writeback): +(\d+) kB", _MEMINFO.read_bytes(), re.MULTILINE)
+        unwritten = re.findall(rb"^(?:Dirty|Writeback): +(\d+) kB", MEMINFO.read_bytes(), re.MULTILINE)
     except OSError:
         return False
     return len(unwritten) == 2 and sum(map(int, unwritten)) <= min(fsyncs * _KIB_PER_FSYNC, _MAX_DIRTY_KIB)
@@ -47,7 +47,7 @@ def sync(directory: int) -> None:
 
     Raises OSError if any write to the file system has failed since the directory was opened; so open it first.
     """
-    function = _function()
+    function = system_call()
     assert function is not None
     if number := function(directory):
         raise OSError(number, os.strerror(number))
@@ -56,7 +56,7 @@ def sync(directory: int) -> None:
 
 
 @functools.cache
-def _function() -> Callable[[int], int] | None:
+def system_call() -> Callable[[int], int] | None:
     """syncfs of the C library, as a function that returns 0 or the errno. None if it is missing or forbidden."""
     try:
         import ctypes  # Python has no os.syncfs

@@ -3,6 +3,9 @@
 A check stores its verdict at `PATH/.laila/volume.json`, together with the identities of the checked mounts; a store on
 another mount ignores it. Without a check, only file systems that a single kernel uses count as SAFE. An unreadable file
 counts as no verdict.
+
+Stale reads are refused with any lock service: a writer that reads an old version under a perfect lock overwrites the
+newer one.
 """
 
 from __future__ import annotations
@@ -198,7 +201,7 @@ def _read(parent: Path, *, above: bool) -> VolumeVerdict:
     return VolumeVerdict.from_dict(json.loads(data))
 
 
-_warned: set[tuple[str, ...]] = set()
+warned_mounts: set[tuple[str, ...]] = set()
 _mutex = unlocked_in_child(threading.Lock())
 
 
@@ -244,9 +247,9 @@ def check_volume(
             f"{path} is a volume on which locks do not exclude ({verdict.reason}); {remedy}", reason="UNSAFE"
         )
     with _mutex:
-        if verdict.answer != UNKNOWN or verdict.mount.identity in _warned:
+        if verdict.answer != UNKNOWN or verdict.mount.identity in warned_mounts:
             return verdict
-        _warned.add(verdict.mount.identity)
+        warned_mounts.add(verdict.mount.identity)
     warnings.warn(
         f"it is not known whether {'' if has_lock_service else 'locks exclude other nodes and '}files of other nodes "
         f"appear at once on {path} ({verdict.mount}): run `laila volume check {path} --with NODE`",

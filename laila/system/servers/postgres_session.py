@@ -46,7 +46,7 @@ SYNCHRONOUS_COMMIT = (
 """An SQL expression that makes the commit of its transaction wait for the disk, and keeps stricter settings. It is part
 of each transaction, because a reload changes open sessions and a pooler swaps them."""
 _USE_PRIMARY = "connect to the primary; behind a proxy, turn off load balancing for this user"
-_TO_PRIMARY = b"/*NO LOAD BALANCE*/ "
+TO_PRIMARY = b"/*NO LOAD BALANCE*/ "
 """pgpool-II sends a statement that starts with this comment to the primary."""
 
 Result = TypeVar("Result")
@@ -187,19 +187,19 @@ class PostgresSession:
         from psycopg.pq import Format
 
         adapter = Transformer(self._connection)
-        statement = _TO_PRIMARY + sql.encode()
+        statement = TO_PRIMARY + sql.encode()
         try:
             if values:  # the results are binary too, because bytes as text are twice as long
                 raw = adapter.dump_sequence(values, [PyFormat.AUTO] * len(values))
                 self._pg.send_query_params(statement, raw, adapter.types, adapter.formats, Format.BINARY)
             else:
                 self._pg.send_query(statement)
-            results = self._results(self._timeout if timeout is None else timeout, stop)
+            results = self.read_results(self._timeout if timeout is None else timeout, stop)
             return _answer(adapter, results, allowed)
         except self._failures as error:
             raise Failed(error) from error
 
-    def _results(self, timeout: float, stop: Callable[[], bool]) -> list[PGresult]:
+    def read_results(self, timeout: float, stop: Callable[[], bool]) -> list[PGresult]:
         """Return all results; the time limit starts again whenever data was sent or received."""
         self.broken = True  # until all results are here
         results: list[PGresult] = []

@@ -19,7 +19,7 @@ from laila.artifacts.stores.agents import DistributedAgent
 from laila.artifacts.stores.shared import SharedArtifactStore
 from laila.codec import decode, encode
 from laila.errors import ArtifactNotFound, LockLost, StorageError
-from laila.locks.flock import FlockHold
+from laila.locks.lock_file_state import LockFileState
 from laila.maif import load_maif
 from laila.pools import FilesystemPool
 from laila.system.files import mounts, volume_verdict
@@ -185,11 +185,11 @@ def network_volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[
     mount = replace(mounts.mount_of(tmp_path), fstype="ceph")
     for module in (mounts, volume_verdict):
         monkeypatch.setattr(module, "mount_of", lambda path: mount)
-    monkeypatch.setattr(FlockHold, "_check_loss", lambda hold: "")
+    monkeypatch.setattr(LockFileState, "check_loss", lambda *_: "")
     monkeypatch.setenv("LAILA_STATE_DIR", str(tmp_path / "state"))
     monkeypatch.delenv("LAILA_SECRET_FILE", raising=False)
     yield
-    volume_verdict._warned.discard(mount.identity)
+    volume_verdict.warned_mounts.discard(mount.identity)
 
 
 RACES = addition, creation, removal, locked_block, registration, swap, swap_and_put, conditional_removal

@@ -2,6 +2,9 @@
 
 It is a client program of the lab. Each operation is one call with laila's default settings, and nothing is retried.
 A key that starts with `artifact` is in a `ReplicatedStore`; any other is an entry, reached through the Service.
+
+Drills use an application in its own pod, not laila's lab clients. Those run in the nodes' pods and stop with them, so
+they cannot show that no call fails.
 """
 
 import json

@@ -19,7 +19,7 @@ from laila.cli.main import main
 from laila.errors import BadConfig, LabError
 from laila.lab.campaign.command.learning import Learning
 from laila.lab.campaign.command.program import Command
-from laila.lab.campaign.search import Campaign
+from laila.lab.campaign.coverage import Coverage
 from laila.lab.drivers import run_registry
 from laila.lab.drivers.compose.file import detach_resources
 from laila.lab.faults.schedule import format_schedule
@@ -73,9 +73,9 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PORT", str(port))
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    for name, value in (("QUIET", 0.05), ("_IDLE", 0.05), ("RUNS", 2)):
+    for name, value in (("QUIET", 0.05), ("IDLE", 0.05), ("RUNS", 2)):
         monkeypatch.setattr(f"laila.lab.campaign.command.learning.{name}", value)
-    monkeypatch.setattr("laila.lab.campaign.command.trial._SHORT_WAIT", 0.0)
+    monkeypatch.setattr("laila.lab.campaign.command.trial.SHORT_WAIT", 0.0)
     subprocess.run(["docker", "volume", "create", volume], check=True, capture_output=True)
     yield volume
     subprocess.run(["docker", "volume", "rm", volume], check=True, capture_output=True)
@@ -83,15 +83,9 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 def campaign(monkeypatch: pytest.MonkeyPatch, schedules: list[str], command: list[str]) -> int:
     """Run a campaign that tries only these of its systematic faults."""
-    begin = Campaign._next_systematic
-
-    def only_those(self: Campaign, context: object) -> object:
-        while (candidate := begin(self, context)) and format_schedule((candidate.turn,)) not in schedules:
-            self._agenda.finish(candidate, passed=True)
-            self._running -= 1
-        return candidate
-
-    monkeypatch.setattr(Campaign, "_next_systematic", only_those)
+    monkeypatch.setattr(
+        Coverage, "skips", lambda _, candidate: format_schedule((candidate.turn,)) not in schedules
+    )
     return main(
         ["lab", "campaign", "compose.yaml", "--settle", "0.1", "--shrink", "0", "--json", "--", *command]
     )

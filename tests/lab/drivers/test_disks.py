@@ -146,7 +146,7 @@ def test_a_process_that_uses_it_in_another_namespace_is_named_and_stops_no_remov
 
 def impatient(other_disks: LoopDisks) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(disks, "_TIMEOUT", 0.3)
+        patch.setattr(disks, "UNMOUNT_TIMEOUT", 0.3)
         other_disks.unmount("a")
 
 

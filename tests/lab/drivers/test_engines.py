@@ -45,7 +45,7 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.fixture
 def start(config: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     """Starts fake engines. The last one is the default engine of this machine, which has no firewall."""
-    monkeypatch.setattr(podman, "_firewall_rules", list)
+    monkeypatch.setattr(podman, "firewall_rules", list)
     with ExitStack() as stack:
 
         def started(kind: str = "docker", **info: Any) -> FakeEngine:
@@ -247,7 +247,7 @@ def test_internal_networks_behind_dockers_firewall_are_refused(
     start: Start, monkeypatch: pytest.MonkeyPatch, kind: str, rootless: bool, rules: list[str], blocked: bool
 ) -> None:
     start(kind, Rootless=rootless)
-    monkeypatch.setattr(podman, "_firewall_rules", lambda: rules)
+    monkeypatch.setattr(podman, "firewall_rules", lambda: rules)
     assert ("iptables -I FORWARD" in drivers.choose("auto", replicated()).reason) is blocked
     with closing(engine.connect()) as client:
         compose_project.adapt_to_engine({"services": {}, "networks": {"open": None}}, client)

@@ -91,7 +91,7 @@ def test_gc_leaves_runs_whose_controllers_finish_while_it_asks_the_engine(
         return {}
 
     monkeypatch.setattr(persistent_labs, "labelled", lambda: list(in_engine))
-    monkeypatch.setattr(persistent_labs, "_other_jobs", finish)
+    monkeypatch.setattr(persistent_labs, "other_jobs", finish)
     assert persistent_labs.collect() == []
     assert [run.state for run in run_registry.runs()] == ["persistent"]
 

@@ -150,7 +150,7 @@ def test_without_a_compiler_nodes_start_with_straight_clocks(
     class Bare(ClockFaults):
         driver_name = "process"
 
-    monkeypatch.setattr(clock_shift, "_compiler", lambda: None)
+    monkeypatch.setattr(clock_shift, "find_compiler", lambda: None)
     clock_shift.library.cache_clear()
     with Bare.make() as driver:
         driver.prepare()
@@ -271,5 +271,5 @@ def test_the_library_needs_nothing(library: Path) -> None:
 
 def test_the_source_compiles_without_a_warning(tmp_path: Path) -> None:
     strict = (*clock_shift._FLAGS, "-Wall", "-Wextra", "-Werror")
-    args = [str(clock_shift._compiler()), *strict, "-o", str(tmp_path / "it"), str(SOURCE)]
+    args = [str(clock_shift.find_compiler()), *strict, "-o", str(tmp_path / "it"), str(SOURCE)]
     assert subprocess.run(args, capture_output=True, check=False).stderr == b""

@@ -255,20 +255,22 @@ class TestDamageToProcesses(DamageFaults):
         self, driver: Driver, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """As when a node moves the damaged file to quarantine at once, and then gets it from a peer again."""
-        file, ask = Path(driver.files.state_path("node1"), ONE), damage._run_script
+        file, ask = Path(driver.files.state_path("node1"), ONE), damage.run_script
         away, moves = file.with_name("away"), [damage._APPLY, damage._LIST]
 
-        def moving(driver: Driver, node: str, script: str, *args: str) -> list[str]:
+        def moving(
+            driver: Driver, node: str, what: str, script: str, *args: str, at_state: bool
+        ) -> list[str]:
             if not (moves and script.endswith(moves[0])):
-                return ask(driver, node, script, *args)
+                return ask(driver, node, what, script, *args, at_state=at_state)
             if moves.pop(0) == damage._APPLY:
                 file.rename(away)
-            message = ask(driver, node, script, *args)
+            message = ask(driver, node, what, script, *args, at_state=at_state)
             if not moves:
                 away.rename(file)
             return message
 
-        monkeypatch.setattr(damage, "_run_script", moving)
+        monkeypatch.setattr(damage, "run_script", moving)
         fault = self.fault(driver, f"flip:files={ONE}@node1")
         fault_journal.inject(fault)
         assert ("flipped" in fault.prove(), moves) == (True, [])

@@ -266,10 +266,9 @@ class Client:
 
 
 @pytest.mark.thorough
-def test_a_trial_passes_only_if_the_fault_hit_its_clients(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_trial_passes_only_if_the_fault_hit_its_clients(lab: Lab) -> None:
     hit = lab.run("register", client=Client, faults="partition@test/db+kill@api:delay=1", duration=1).check()
     assert hit.faults[0]["traffic"][0]["link"] == ["db", "test"]
-    monkeypatch.setattr("laila.lab.run.trial._TRAFFIC_WAIT", 0.0)
     missed = lab.run("register", client=Client, faults="partition@test/api+kill@api:delay=1", duration=1)
     assert missed.verdict == "unknown"
     assert "no network fault met the system's own traffic (partition on api-test)" in missed.error

@@ -131,8 +131,7 @@ def test_a_broken_store_behind_published_ports_does_not_pass(lab: Lab) -> None:
     assert ran.result.idle_links == {"partition": [["leader", "spare"]]}
 
 
-def test_a_partition_that_a_proxy_bypasses_shows_nothing(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("laila.lab.run.trial._TRAFFIC_WAIT", 0.0)
+def test_a_partition_that_a_proxy_bypasses_shows_nothing(lab: Lab) -> None:
     request(lab.nodes["leader"], "PUT", "follower", [f"proxy:{PORT}/via/follower:{PORT}", 30])
     ran = lab.run("register", client=Client, faults="partition@leader/follower", duration=0.1, clients=1)
     assert ran.verdict == "unknown"

@@ -107,7 +107,7 @@ def test_a_restart_resets_no_connection_to_the_new_process(
 
 def test_a_node_may_exit_while_the_relays_begin(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     interception = lab.controller.interception
-    intercept = interception._intercept
+    intercept = interception.intercept_node
 
     def exit_first(node: str, *arguments: Any) -> int:
         if node == "redial":
@@ -115,7 +115,7 @@ def test_a_node_may_exit_while_the_relays_begin(lab: Lab, monkeypatch: pytest.Mo
             wait_until(lambda: interception._agents[node].stale)
         return intercept(node, *arguments)
 
-    monkeypatch.setattr(interception, "_intercept", exit_first)
+    monkeypatch.setattr(interception, "intercept_node", exit_first)
     assert interception.begin(lab.nodes) == 0
 
 

@@ -147,7 +147,7 @@ def test_the_labs_own_probe_is_never_hit(proxy: Proxy) -> None:
 def test_positions_under_tls_begin_after_the_handshake(
     proxy: Proxy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: ssl.TLSVersion, mutual: bool
 ) -> None:
-    monkeypatch.setattr("laila.lab.remote.exchanges._TICKET_WAIT", 60)
+    monkeypatch.setattr("laila.lab.remote.exchanges.TICKET_WAIT", 60)
     command = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=db -keyout key -out certificate"
     subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)
     dialing, serving = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

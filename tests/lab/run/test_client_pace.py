@@ -11,9 +11,8 @@ from laila.lab.run.pace import Pace
 
 
 @pytest.mark.parametrize("event", [Pace.restart, Pace.end])
-def test_an_event_ends_a_long_pause(event, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("laila.lab.run.pace._LONGEST", 3600.0)
-    pace = Pace(slows_down=True)
+def test_an_event_ends_a_long_pause(event) -> None:
+    pace = Pace(slows_down=True, longest=3600.0)
     pace.restart()
     client = threading.Thread(target=pace.wait, args=(time.monotonic() + 3600,), daemon=True)
     client.start()

@@ -5,8 +5,10 @@ from __future__ import annotations
 import random
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +21,6 @@ from laila.lab.checkers.verdict import Verdict
 from laila.lab.faults.base import FaultContext, FaultRecord
 from laila.lab.faults.schedule import schedule
 from laila.lab.history.record import History
-from laila.lab.run import trial
 from laila.lab.run.client import Client, ClientResult, ok, unknown
 from laila.lab.run.plan import Plan
 from laila.lab.run.trial import Trial, Unrecovered
@@ -65,23 +66,23 @@ class Program(Client):
     def close(self) -> None: ...
 
 
-def inject_fault(running: Trial, specs: Sequence[Any], hold: float, *, is_last: bool) -> None:
+@contextmanager
+def inject_fault(
+    context: FaultContext, specs: Sequence[Any], on_inject: Callable[[FaultRecord], None], *_: Any
+) -> Iterator[list[FaultRecord]]:
     """Breaks nothing, and says that it did: no driver is needed."""
     began = time.monotonic()
     NOW.update(faults=NOW["faults"] + 1, broken=True)
     time.sleep(LASTS)
     NOW["broken"] = False
     healed = time.monotonic()
-    running.records.append(FaultRecord("pause@east", "pause", ("east",), began, began, healed, healed))
-    running._wait_for_progress("after pause", healed)
+    on_inject(record := FaultRecord("pause@east", "pause", ("east",), began, began, healed, healed))
+    yield [record]
 
 
 @pytest.fixture
-def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial]:
+def play(tmp_path: Path) -> Callable[..., Trial]:
     """A trial with a dense schedule, whose client beside west dies, or is refused, when it is told to."""
-    monkeypatch.setattr(Trial, "_turn", inject_fault)
-    monkeypatch.setattr(trial, "_REFUSAL_TIMEOUT", 1.0)
-    monkeypatch.setattr(trial, "_SHORT_FINAL_READS", 0.5)
     NOW.update(faults=0, broken=False)
 
     def played(
@@ -89,6 +90,7 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial
         refused: Callable[[str], bool] = lambda op: False,
         everywhere: bool = False,
         progress_timeout: float = 2.0,
+        refusal_timeout: float = 1.0,
     ) -> Trial:
         data: dict[str, Any] = {}
         lock = threading.Lock()
@@ -109,6 +111,9 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial
                 plan=Plan(clients=1, settle=0.2, duration=1.0),
                 warmup=0.2,
                 progress_timeout=progress_timeout,
+                refusal_timeout=refusal_timeout,
+                short_final_reads=0.5,
+                run_turn=inject_fault,
             )
             new_trial.run()
         return new_trial
@@ -166,14 +171,11 @@ def test_a_system_that_only_reads_after_a_fault_has_not_recovered(play: Any) -> 
         play(refused=lambda op: op == "write" and NOW["faults"] > 0, everywhere=True)
 
 
-def test_a_store_whose_transactions_can_only_read_has_not_recovered(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(trial, "_REFUSAL_TIMEOUT", 0.0)
+def test_a_store_whose_transactions_can_only_read_has_not_recovered(tmp_path: Path) -> None:
     workload = workloads.make("transactions")
     context = FaultContext(None, ("east",), random.Random(3))  # type: ignore[arg-type]  # noqa: S311  repeatable
     with History(tmp_path / "history.jsonl") as history:
-        running = Trial((workload,), (), context, history, None, no_exits(), seed=3)  # type: ignore[arg-type]  # no clients
+        running = Trial((workload,), (), context, history, None, no_exits(), seed=3, refusal_timeout=0.0)  # type: ignore[arg-type]  # no clients
         for at, (what, outcome) in enumerate([("append", "ok"), ("append", "fail"), ("r", "ok")]):
             (client_id,) = workload.client_ids(["east"], (), 1)
             running._sink(
@@ -185,10 +187,8 @@ def test_a_store_whose_transactions_can_only_read_has_not_recovered(
             running._every_kind_served(history.began + 0.5)
 
 
-def test_a_system_that_refuses_for_a_moment_after_a_fault_has_recovered(
-    play: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(trial, "_REFUSAL_TIMEOUT", 20.0)  # a busy machine makes a second of a moment
+def test_a_system_that_refuses_for_a_moment_after_a_fault_has_recovered(play: Any) -> None:
+    play = partial(play, refusal_timeout=20.0)  # a busy machine makes a second of a moment
     healed: dict[Any, float] = {}
 
     def refused(op: str) -> bool:

@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -148,11 +148,13 @@ def test_turns_are_repeated_until_the_time_is_over(
     """Each turn takes 10 s here."""
     clock, turns = ManualClock(), []
     monkeypatch.setattr(trials, "time", SimpleNamespace(monotonic=clock.now, sleep=clock.advance))
-    monkeypatch.setattr(Trial, "_wait_for_progress", lambda *_: None)
-    monkeypatch.setattr(
-        Trial, "_turn", lambda _, turn, hold, is_last: (turns.append(turn), clock.advance(10))
-    )
-    for running in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), seconds=seconds):
+
+    def run_turn(context: object, turn: str, *_: object) -> AbstractContextManager[list[FaultRecord]]:
+        turns.append(turn)
+        clock.advance(10)
+        return nullcontext([FaultRecord(turn, turn, ())])
+
+    for running in trial(tmp_path, None, seconds=seconds, min_operations=0, run_turn=run_turn):
         running.turns = ("a", "b")
         running._inject_faults(clock.now())
     assert "".join(turns) == expected
@@ -219,7 +221,7 @@ def test_a_client_that_says_refused_of_what_was_done_is_seen(tmp_path: Path) -> 
 
 
 def test_the_same_seed_asks_for_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("laila.lab.workloads.builtin._FAST_WRITE", 600.0)  # a busy machine makes writes slow
+    monkeypatch.setattr("laila.lab.workloads.builtin.FAST_WRITE", 600.0)  # a busy machine makes writes slow
     asked = []
     for turn in (1, 2):
         (tmp_path / str(turn)).mkdir()
@@ -310,7 +312,7 @@ def test_the_time_for_refusals_counts_from_the_first_one(
     monkeypatch.setattr(trials, "time", SimpleNamespace(monotonic=clock.now, sleep=sleep))
     for running in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), progress_timeout=60.0):
         running.records.append(FaultRecord("kill", "kill", ("west",), 0.0, 0.0, 0.1, 0.1))
-        monkeypatch.setattr(running, "_clients", [client])
+        running.clients = [client]
         with pytest.raises(Unrecovered, match="west/0 with QuorumLost") if fails_at else nullcontext():
             running._all_served("after kill", 0.0)
     assert round(clock.now()) == (fails_at or served_at)
@@ -347,7 +349,7 @@ def test_links_that_were_idle_in_every_fault_of_a_kind_are_listed(tmp_path: Path
     }
 
 
-def test_a_short_network_fault_waits_for_a_heartbeat(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_short_network_fault_waits_for_a_heartbeat(tmp_path: Path) -> None:
     counts = iter((0, 0, 1))
 
     class Quiet(FaultRecord):
@@ -356,17 +358,14 @@ def test_a_short_network_fault_waits_for_a_heartbeat(tmp_path: Path, monkeypatch
         def count_traffic(self) -> None:
             self.traffic = {("east", "west"): next(counts)}
 
-    monkeypatch.setattr(trials, "_TRAFFIC_WAIT", 60.0)
-    monkeypatch.setattr(trials, "_MIN_OPERATIONS_IN_FAULT", 0)
-    for running in trial(tmp_path, lambda workload, client_id: ObjectClient(Store())):
+    for running in trial(tmp_path, None, traffic_wait=60.0, min_operations=0):
         running.records.append(record := Quiet("isolate", "isolate", ("west",)))
         running._worked([record])
     assert record.traffic == {("east", "west"): 1}
 
 
-def test_a_lock_that_others_have_is_no_dead_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_lock_that_others_have_is_no_dead_system(tmp_path: Path) -> None:
     """Most clients are refused, also after a fault, and each gets it now and then."""
-    monkeypatch.setattr(trials, "_REFUSAL_TIMEOUT", 0.0)
 
     class Locks(Store):
         turn, taken = 0, False
@@ -384,7 +383,11 @@ def test_a_lock_that_others_have_is_no_dead_system(tmp_path: Path, monkeypatch: 
 
     system = Locks()
     for found in trial(
-        tmp_path, lambda workload, client_id: ObjectClient(system), "lock", progress_timeout=30.0
+        tmp_path,
+        lambda workload, client_id: ObjectClient(system),
+        "lock",
+        progress_timeout=30.0,
+        refusal_timeout=0.0,
     ):
         found.records.append(FaultRecord("pause", "pause", ("east",), 0.0, 0.0, 0.1, 0.1))
         found.run()
@@ -449,11 +452,8 @@ def test_an_answer_that_is_none_is_unknown_and_told(tmp_path: Path) -> None:
     ],
     ids=["right", "dies", "rubbish", "lies", "text", "ok is text", "deep", "other words", "hangs"],
 )
-def test_client_programs_of_all_sorts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wrong: str, output: str
-) -> None:
+def test_client_programs_of_all_sorts(tmp_path: Path, wrong: str, output: str) -> None:
     """One process is the whole system, so that it is right as long as it works."""
-    monkeypatch.setattr(trials, "_SHORT_FINAL_READS", 0.1)
     script = tmp_path / "client.py"
     script.write_text(PROGRAM.replace("WRONG", wrong or "pass"))
     programs = LocalPrograms("a-test")
@@ -465,7 +465,9 @@ def test_client_programs_of_all_sorts(
 
     try:
         program.must("read", key="any", timeout=60)  # on a busy machine its start uses up the timeout
-        for running in trial(tmp_path, start, progress_timeout=progress_timeout, op_timeout=0.3, seconds=0.3):
+        for running in trial(
+            tmp_path, start, progress_timeout=progress_timeout, op_timeout=0.3, short_final_reads=0.1
+        ):
             if output:
                 with pytest.raises(LabError, match=f"(?s){output}"):
                     running.run()
@@ -601,7 +603,7 @@ def test_an_interrupt_does_not_wait_for_final_reads(tmp_path: Path) -> None:
         trial = Trial(
             (), (), context, history, lambda workload, client_id: ObjectClient(Store()), no_exits(), seed=1
         )
-        trial._clients = [reader]
+        trial.clients = [reader]
         threading.Timer(0.3, os.kill, [os.getpid(), signal.SIGINT]).start()
         began = time.monotonic()
         try:

@@ -13,13 +13,16 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from laila import errors
 from laila.pools import FilesystemPool
 from laila.pools.backends import filesystem as filesystem_module
+from laila.pools.backends import unfinished_files
 from laila.system.buffers import MAP_FROM
+from laila.system.files.format_file import FormatFile
 from tests.pools.durable_conformance import DurablePoolConformance
 from tests.pools.pool_conformance import content, record
 
@@ -127,10 +130,14 @@ def test_a_fill_that_comes_second_does_not_replace_and_leaves_no_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with FilesystemPool(tmp_path) as pool:
-        pool.put("k", record(b"written"))
-        monkeypatch.setattr(
-            pool.backend, "_is_stored", lambda key: False
-        )  # as it was an instant before that write
+        pack = unfinished_files.pack
+
+        def overtaken(*arguments: Any) -> Any:
+            monkeypatch.undo()
+            pool.put("k", record(b"written"))
+            return pack(*arguments)
+
+        monkeypatch.setattr(unfinished_files, "pack", overtaken)
         pool.put_many([("k", record(b"filled"))], replace=False)
         assert content(pool.get("k")) == content(record(b"written"))
         assert len(list(tmp_path.glob(".tmp/*"))) == 1  # the one that is locked while this writer lives
@@ -195,7 +202,7 @@ def test_strangers_files_are_not_entries_and_are_left_alone(tmp_path: Path) -> N
 
 def test_writers_wait_for_a_swap_and_a_swap_for_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """So nothing changes between its look and its rename; who waits for too long says so, and nothing has changed."""
-    monkeypatch.setattr(filesystem_module, "_WAIT_SECONDS", 0.1)
+    monkeypatch.setattr(filesystem_module, "LOCK_TIMEOUT", 0.1)
     with FilesystemPool(tmp_path) as pool:
         pool.put("k", record(b"old"))
         changes = [
@@ -235,9 +242,15 @@ def test_where_nothing_can_be_locked_a_swap_is_refused_and_writers_go_on(
 def test_threads_begin_once_on_an_exchanged_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A second time would remove the unfinished files of the first thread."""
     with FilesystemPool(tmp_path / "pool") as pool:
-        begin, times = pool.backend._begin, []
+        times: list[Path] = []
         monkeypatch.setattr(pool.backend._disk, "exchanged", lambda: True)
-        monkeypatch.setattr(pool.backend, "_begin", lambda: (times.append(1), time.sleep(0.2), begin()))
+
+        def begin_slowly(root: Path, *more: Any) -> FormatFile:
+            times.append(root)
+            time.sleep(0.2)
+            return FormatFile(root, *more)
+
+        monkeypatch.setattr(filesystem_module, "FormatFile", begin_slowly)
         pool.backend._identity = (0, 0)
         with ThreadPoolExecutor(4) as threads:
             list(threads.map(lambda number: pool.put(str(number), record()), range(4)))

@@ -176,7 +176,7 @@ def test_a_pooler_that_passed_the_test_still_cannot_grant_a_lock_twice(
     server: PostgresServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its mode may be changed later, or other clients may have hidden the mode."""
-    monkeypatch.setattr(postgres_lock.PostgresService, "_test_pooler", lambda service, session: None)
+    monkeypatch.setattr(postgres_lock.PostgresService, "check_pooler", lambda service, session: None)
     for pooler in running(PgBouncer, server, pool_mode="transaction", default_pool_size=1):
         with (
             connect(pooler.url) as first,
@@ -222,7 +222,7 @@ def test_a_standby_is_refused(pgpool: Pgpool) -> None:
 def test_a_proxy_that_sends_reads_to_a_standby_anyway_is_refused(
     pgpool: Pgpool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(postgres_session, "_TO_PRIMARY", b"")
+    monkeypatch.setattr(postgres_session, "TO_PRIMARY", b"")
     with PostgresPool(pgpool.at(pool="balanced")) as pool, connect(pgpool.url) as service:
         pool.backend._prepared = True
         for key in ("k", "absent"):

@@ -95,7 +95,7 @@ def test_what_is_longer_than_a_value_may_be_is_refused(
 
 
 def test_large_batches_go_in_parts(server: RedisServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(redis_module, "_GROUP_BYTES", 5000)
+    monkeypatch.setattr(redis_module, "MAX_COMMAND_BYTES", 5000)
     with RedisPool(server.at(pool="parts")) as pool:
         pool.put_many([(f"k{i}", record(bytes(1000))) for i in range(50)])
         assert pool.count() == 50

@@ -112,12 +112,12 @@ def test_a_prefix_of_other_objects_is_not_an_entry() -> None:
 
 def test_a_server_without_conditions_is_refused_for_parts_too(monkeypatch: pytest.MonkeyPatch) -> None:
     """Swift answers 501 to a put on a condition. It knows one for uploads in parts, but five at one moment succeed."""
-    tried = S3Backend._probe_conditions
+    tried = S3Backend.probe_conditions
 
     def of_swift(pool: S3Pool, large: bool) -> Any:
         return s3_module._Conditions(creates=True) if large else tried(pool, large)
 
-    monkeypatch.setattr(S3Backend, "_probe_conditions", of_swift)
+    monkeypatch.setattr(S3Backend, "probe_conditions", of_swift)
     monkeypatch.setattr(s3_module, "PART", 1000)
     with small_server(conditions="unknown") as url, closing(S3Pool(url)) as pool:
         for size in (1, 5000):

@@ -41,7 +41,7 @@ TABLES: dict[str, tuple[Table, ...]] = {
 
 def steps(plan: Plan, results: Results) -> Iterator[Step]:
     """Yield each workload for each repetition, skipping the container workload if the image is missing."""
-    missing = "image" in results.works and not _has_image()
+    missing = "image" in results.works and not has_image()
     if missing:
         results.remarks.append(f"the container was skipped: {IMAGE} is missing; tools/image node builds it")
     return (
@@ -49,7 +49,7 @@ def steps(plan: Plan, results: Results) -> Iterator[Step]:
     )
 
 
-def _has_image() -> bool:
+def has_image() -> bool:
     asking = ["docker", "image", "inspect", IMAGE]
     return bool(shutil.which("docker")) and subprocess.run(asking, capture_output=True).returncode == 0
 

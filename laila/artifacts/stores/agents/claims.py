@@ -7,6 +7,9 @@ committed its result before the takeover, or cannot commit it at all. Heartbeats
 
 A committed result is then linked to the names that readers use. If its agent dies first, the next one that tries to
 claim the task does that.
+
+A claim of a task is not a lock. A paused holder would keep a flock, and could publish after losing a lease. Instead,
+its result and a takeover compete for one file name, so exactly one of them happens.
 """
 
 from __future__ import annotations

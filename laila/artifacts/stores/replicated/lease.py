@@ -19,7 +19,7 @@ from laila.replication import timeouts
 from laila.replication.client import Batch, Client, Value
 from laila.replication.commands import ABSENT
 
-_RENEWALS = 4
+RENEWALS = 4
 _random = random.SystemRandom()
 
 
@@ -68,7 +68,7 @@ class Lease:
             self._write(keep=False)
 
     def _renew(self) -> None:
-        while not self._released.wait(timeouts.LEASE / _RENEWALS):
+        while not self._released.wait(timeouts.LEASE / RENEWALS):
             with contextlib.suppress(LailaError):
                 self._write(keep=True)
 

@@ -3,6 +3,9 @@
 The comparison follows Sieve (Sun and others, OSDI 2022), with writes in the place of states. A write *always follows*
 if every run without faults has it equally often, and an idle system does not. It is *due* in a trial once the command
 has had success with all the calls that came before that write in those runs.
+
+A POST that comes twice is only a suspicion. A retry with the order's id in its path looks the same whether the receiver
+recognizes it or not. The command's own assertions decide.
 """
 
 from __future__ import annotations

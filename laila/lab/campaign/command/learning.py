@@ -23,7 +23,7 @@ READY_WITHIN = 60.0
 """Seconds for which a first run is repeated while the services do not answer: they may lack a health check."""
 QUIET = 1.0
 """Seconds without a write after which a command's work is taken to be done."""
-_IDLE = 2.0
+IDLE = 2.0
 """Seconds for which an idle system is observed."""
 _MAX_QUIET_WAITS = 5
 _TESTS_TRIED = 2
@@ -51,7 +51,7 @@ class Learning:
         if (baseline := self._baselines.get("")) is None:
             assert first is not None
             with self._lab.interception.recording(self._lab.topology.test_name) as samples:
-                time.sleep(_IDLE)
+                time.sleep(IDLE)
             self.idle = calls_of(samples, self._lab.topology)
             traces = [first, *(self._trace(self._command) for _ in range(RUNS - 1))]
             if failed := [run for trace in traces for run in trace.runs if not run.passed]:

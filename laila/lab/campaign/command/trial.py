@@ -2,6 +2,9 @@
 
 The runs and the evaluations of its two rules are operations in the history, as those of a `RuleBasedWorkload` are. So
 the report, `recheck` and the distinction of late from lost are the same.
+
+A command has a trial of its own. The clients of other trials work without a pause, and their progress shows a recovery.
+A command takes seconds, and its calls can be compared only if each run begins after its fault is ready.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ WORKLOAD = "command"
 PATIENCE = 30.0
 """The default for the seconds that a write may be late."""
 _LOST, _REPEATED = "no_effect_is_lost", "no_effect_is_repeated"
-_SHORT_WAIT = 3.0
+SHORT_WAIT = 3.0
 """Seconds to wait for a write whose absence would prove nothing, or that has been missed already."""
 _POLL_INTERVAL = 0.1
 _MIN_RETRIES = 3
@@ -147,7 +150,7 @@ class _CommandTrial:
         lost = self._wait_for_writes(self._patience * (1 + OVERTIME * self._plan.overtime), WITHOUT_LOAD)
         self._recover()
         if any(not anomaly.doubt for anomaly in lost):  # a write that arrives only now is still a violation
-            lost = self._wait_for_writes(_SHORT_WAIT, None) or lost
+            lost = self._wait_for_writes(SHORT_WAIT, None) or lost
         else:
             lost = self._wait_for_writes(self._patience, None)
         repeated = self._baseline.repeated(self._trace())
@@ -232,7 +235,7 @@ class _CommandTrial:
             lost = self._baseline.lost(self._trace())
             now = self._evaluated(_LOST, EVENTUALLY, lost, value)
             began = began or now
-            if not lost or now >= began + (min(seconds, _SHORT_WAIT) if lost[0].doubt else seconds):
+            if not lost or now >= began + (min(seconds, SHORT_WAIT) if lost[0].doubt else seconds):
                 return lost
             time.sleep(interval := min(1.0, 1.5 * interval))
 

@@ -2,6 +2,9 @@
 
 A base may have neither iptables nor a package manager that works. The context therefore includes this machine's
 iptables, which a Docker engine on Linux depends on. With its own loader and libraries it runs on any base.
+
+The fault image falls back to a copy of the host's iptables. Docker depends on it, so it exists where no mirror does.
+Debian's package comes first, because scanners recognize it.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 The nodes are then sibling containers. The lab reaches them only on networks that its container has joined, and the
 engine cannot see the lab's files (see `compose.bind_mounts`).
+
+A job's container joins the network of the nodes, instead of using published ports as testcontainers does. Then every
+port is reachable, even on internal networks, and a test needs no change for CI.
 """
 
 from __future__ import annotations

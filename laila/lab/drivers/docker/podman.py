@@ -81,7 +81,7 @@ def blocked_networks(client: Any) -> str:
     """
     if not client.endpoint.socket or not version(client) or client.info().get("Rootless"):
         return ""
-    rules = _firewall_rules()
+    rules = firewall_rules()
     if "-P FORWARD DROP" not in rules or any("podman" in rule and "-j ACCEPT" in rule for rule in rules):
         return ""
     return (
@@ -90,7 +90,7 @@ def blocked_networks(client: Any) -> str:
     )
 
 
-def _firewall_rules() -> list[str]:
+def firewall_rules() -> list[str]:
     """The rules of iptables, if they apply to packets on bridges and this user may read them."""
     program = shutil.which("iptables", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")
     try:

@@ -2,6 +2,9 @@
 
 The pods run as their manifests say, and the cluster starts and restarts them. Whatever else the lab needs in the
 cluster runs in helper pods.
+
+On Kubernetes the lab builds no workloads. Probes, budgets and hooks decide whether data survives, so it runs the user's
+manifests, through `helm` and `kubectl`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Forwards local ports to nodes through the API server, like `kubectl port-forward`.
 
 Each connection goes to the pod that the node has at that moment, so an address stays valid when the pod is replaced.
+
+Faults on forwarded ports are packet rules on the pod's loopback interface. The lab's forwarder could spare sidecars,
+but it cannot lose packets, and a fault that names both the test and a node would need two mechanisms.
 """
 
 from __future__ import annotations

@@ -52,7 +52,7 @@ def unavailable_reason() -> str:
         return (
             f"the clock shift library can be built only on Linux on {machines}; this is {system} on {machine}"
         )
-    if _compiler() is None:
+    if find_compiler() is None:
         return "there is no C compiler here to build the clock shift library; install gcc"
     return ""
 
@@ -85,7 +85,7 @@ def library() -> bytes:
         tempfile.TemporaryDirectory() as directory,
     ):
         target = Path(directory) / LIBRARY
-        command = [str(_compiler()), *_FLAGS, "-o", str(target), str(source)]
+        command = [str(find_compiler()), *_FLAGS, "-o", str(target), str(source)]
         result = run_program(command, 60)
         if result.returncode:
             last = last_line(result.stderr, "it printed nothing")
@@ -93,5 +93,5 @@ def library() -> bytes:
         return target.read_bytes()
 
 
-def _compiler() -> str | None:
+def find_compiler() -> str | None:
     return next((path for name in _COMPILERS if (path := shutil.which(name))), None)

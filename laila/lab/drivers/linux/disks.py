@@ -43,7 +43,7 @@ VOLUME_MIB = 1024
 _SHUTDOWN = 0x8004587D  # EXT4_IOC_SHUTDOWN, Linux 4.11
 _NO_LOG_FLUSH = 2  # EXT4_GOING_FLAGS_NOLOGFLUSH: neither data nor journal is written from now on
 _BLOCKS = Path("/sys/block")
-_TIMEOUT = 30.0
+UNMOUNT_TIMEOUT = 30.0
 
 
 def unavailable_reason() -> str:
@@ -136,7 +136,7 @@ class LoopDisks:
             return not self._devices()
 
         left = unmount(self.directory)
-        wait_until(detached, _TIMEOUT, interval=0.1)
+        wait_until(detached, UNMOUNT_TIMEOUT, interval=0.1)
         left += self._devices()
         if left:
             return left
@@ -189,7 +189,7 @@ class LoopDisks:
             return not _in_use(device)
 
         try:
-            wait_until(free, _TIMEOUT, what=f"the disk of {name} ({device}) to be unmounted")
+            wait_until(free, UNMOUNT_TIMEOUT, what=f"the disk of {name} ({device}) to be unmounted")
         except DeadlineExceeded as error:
             raise LabError(f"{error}; it is held by {_holders(self.number(name))}") from None
 

@@ -1,4 +1,7 @@
-"""The base class of cluster faults. Their proofs come from the API server, so images need nothing for them."""
+"""The base class of cluster faults. Their proofs come from the API server, so images need nothing for them.
+
+A cluster that gets stuck is the system's failure, not an error of the lab, so the final reads still look for lost data.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""Faults that take individual pods away, with or without their volumes."""
+"""Faults that take individual pods away, with or without their volumes.
+
+A node-pool upgrade waits only for the disruption budget. Any wait of the lab's own would hide the mistakes that the
+fault is for: a missing budget, or a probe that is ready too early.
+
+The eviction comes before the deletion of the claim, which cannot be revoked. A successor that is quick enough to get
+the old claim is deleted.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""The interface of all readers, and the names of calls."""
+"""The interface of all readers, and the names of calls.
+
+The relay parses protocols. Guessing from the direction of bytes merged all COMMITs into one point, and took a PING for
+a gRPC reply. A reader gives up on anything it does not know, and the bytes then pass as before.
+
+An injected error is backed by the real server. PostgreSQL gets a statement that raises, Redis a DISCARD, and a broker a
+message that leads nowhere, so their state agrees with what the client is told.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,14 @@
 
 Its clients perform the operations. One more client, the observer, runs the setup and evaluates the rules, so that a
 rule that waits for a broken node does not hold up the load.
+
+A client repeats the arguments of an operation that is held up. Two clients seldom choose the same key by chance, and
+the relay cannot duplicate a request without inventing an operation that the history lacks.
+
+The evaluations of a rule are operations in the history. So the report draws them, and `recheck` needs none of the
+user's code. Only a model is imported again, and only from the user's own directory.
+
+`eventually` rules run once the clients have stopped. Under load, "every order is charged" is never true.
 """
 
 from __future__ import annotations

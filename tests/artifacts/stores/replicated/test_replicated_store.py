@@ -197,7 +197,7 @@ def test_an_edit_saves_only_what_was_added_to_the_current_version(store: Replica
 def test_an_edit_names_the_holder_that_it_waited_for(
     store: ReplicatedStore, places: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("laila.artifacts.stores.replicated.lease._RENEWALS", 100)
+    monkeypatch.setattr("laila.artifacts.stores.replicated.lease.RENEWALS", 100)
     with (
         ReplicatedStore(places) as other,
         store.edit("plan"),

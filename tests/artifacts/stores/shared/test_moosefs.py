@@ -40,7 +40,7 @@ def test_what_is_written_and_locked_is_synced_on_network_volumes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """MooseFS 3.0 takes up to 30 s to unlock a file that two nodes wrote without fsync."""
-    monkeypatch.setattr(lockfile, "_fstype", lambda device, path: "fuse.mfs")
+    monkeypatch.setattr(lockfile, "fstype_by_device", {tmp_path.stat().st_dev: "fuse.mfs"})
     real = os.fdatasync
     synced: set[int] = set()
     monkeypatch.setattr(os, "fdatasync", lambda file: (synced.add(os.fstat(file).st_ino), real(file)))

@@ -87,7 +87,7 @@ def test_a_volume_that_nobody_checked_is_warned_of_once(shared: Path) -> None:
 
 
 def test_a_verdict_of_unknown_warns_too(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(volume_verdict, "_warned", set())
+    monkeypatch.setattr(volume_verdict, "warned_mounts", set())
     judge(shared, UNKNOWN)
     with pytest.warns(UserWarning, match="laila volume check"), SharedArtifactStore(shared) as store:
         store.create("doc", "one")
@@ -95,7 +95,7 @@ def test_a_verdict_of_unknown_warns_too(shared: Path, monkeypatch: pytest.Monkey
 
 @pytest.mark.parametrize("kind", [FilesystemPool, SqlitePool])
 def test_pools_obey_the_verdict_too(shared: Path, monkeypatch: pytest.MonkeyPatch, kind: type) -> None:
-    monkeypatch.setattr(volume_verdict, "_warned", set())
+    monkeypatch.setattr(volume_verdict, "warned_mounts", set())
     judge(shared, UNSAFE)
     with pytest.raises(UnsafeVolume, match="both nodes held the lock at once.*another volume"):
         kind(shared / "pool")

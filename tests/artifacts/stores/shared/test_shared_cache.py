@@ -411,14 +411,15 @@ def test_a_copy_that_is_evicted_before_it_is_read_is_made_again(
 ) -> None:
     """After three attempts the error names the cache: the artifact is not missing."""
     store.create("there", "text")
-    checked, left = Cache._load_verified, iter(range(evictions))
+    load, left = Artifact.load, iter(range(evictions))
 
-    def evicted_first(cache: Cache, path: Path, *rest: Any) -> Artifact | None:
-        if path.exists() and next(left, None) is not None:
+    def evicted_first(path: Path, **options: Any) -> Artifact:
+        if Path(path).name != "there.maif" and next(left, None) is not None:
             path.unlink()
-        return checked(cache, path, *rest)
+            path.lstat()
+        return load(path, **options)
 
-    monkeypatch.setattr(Cache, "_load_verified", evicted_first)
+    monkeypatch.setattr(Artifact, "load", evicted_first)
     if evictions < 3:
         assert store.load_cached("there").get_content_list()[0]["text"] == "text"
     else:

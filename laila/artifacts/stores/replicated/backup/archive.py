@@ -13,6 +13,9 @@ named `entry:KEY`, or `entry:#sha256=HASH` if its key is long. Its digest is the
 Other names that begin with `entry:#` are skipped. The summary is JSON with the SHA-256 of everything before it, so its
 one signature covers the entries and the list of names too. The signed message begins with the first line, so that
 nothing else that a trusted key has signed, such as an artifact, can pass for a summary.
+
+The file is not a tar archive. That would add about a kilobyte to each entry, and tar accepts an archive that is cut
+between two members. One signature at the end covers everything, including the unsigned entries.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Taking a backup: all artifacts and entries of one snapshot, which is the store at one revision."""
+"""Taking a backup: all artifacts and entries of one snapshot, which is the store at one revision.
+
+A backup reads a snapshot of the leader, and a restore writes through the log. A copy of a replica's files belongs to
+one membership and one format, and could not be merged into a store or moved to another pool.
+"""
 
 from __future__ import annotations
 

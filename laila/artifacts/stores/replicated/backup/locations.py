@@ -1,4 +1,8 @@
-"""Where backups are kept: in a directory, or under a prefix in S3. A backup gets its name only once it is complete."""
+"""Where backups are kept: in a directory, or under a prefix in S3. A backup gets its name only once it is complete.
+
+A restore never picks the newest backup, and `--keep` counts per store. After a loss, the schedule goes on to back up
+the new, empty store.
+"""
 
 from __future__ import annotations
 

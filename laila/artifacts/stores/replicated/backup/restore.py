@@ -2,6 +2,9 @@
 
 An artifact that the store does not have gets the very bytes of the backup, with their version number and signatures.
 One that it has is never rolled back: to overwrite it, the backup's content becomes its next version.
+
+A restored store has a new id, as in etcd. A surviving disk or program of the old one is refused, instead of mixing two
+histories.
 """
 
 from __future__ import annotations

@@ -1,0 +1,49 @@
+"""The tree and the tests keep the shape that docs/design.md describes."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+from laila.pools.backend import Backend
+
+ROOT = Path(__file__).parents[2]
+PRIVATE = re.compile(r"(^|\.)_[A-Za-z]")
+
+
+def nodes_of(pattern: str) -> Iterator[tuple[str, ast.AST]]:
+    for path in sorted(ROOT.glob(pattern)):
+        for node in ast.walk(ast.parse(path.read_bytes())):
+            yield f"{path.relative_to(ROOT)}:{getattr(node, 'lineno', 0)}", node
+
+
+def test_a_newcomer_sees_few_packages_and_each_says_where_to_start() -> None:
+    packages = [path for path in ROOT.glob("laila/*/__init__.py") if path.parent.name != "macros"]
+    assert len(packages) <= 12
+    assert len(list(ROOT.glob("laila/*.py"))) <= 5
+    for path in packages:
+        summary = " ".join((ast.get_docstring(ast.parse(path.read_bytes())) or "").lower().split())
+        assert "start reading" in summary, path
+        assert (ROOT / "tests" / path.parent.name).is_dir()
+
+
+def test_a_backend_has_at_most_ten_methods() -> None:
+    methods = [name for name, value in vars(Backend).items() if inspect.isfunction(value) and name[0] != "_"]
+    assert len(methods) <= 10
+
+
+def test_tests_import_no_other_tests_and_patch_no_private_names() -> None:
+    wrong = []
+    for place, node in nodes_of("tests/**/test_*.py"):
+        if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("tests"):
+            names = [*(node.module or "").split("."), *(alias.name for alias in node.names)]
+            if any(name.startswith("test_") or name == "conftest" for name in names):
+                wrong.append(place)
+        elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith((".setattr", ".delattr")):
+            texts = [argument.value for argument in node.args[:2] if isinstance(argument, ast.Constant)]
+            if any(PRIVATE.search(str(text)) for text in texts):
+                wrong.append(place)
+    assert not wrong
