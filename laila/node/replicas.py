@@ -284,7 +284,12 @@ def _member_view(status: dict[str, Any], id: str, address: str, voter: bool) -> 
     """Describe a member as this node sees it. Only the leader knows how far the others are behind."""
     follower = status["followers"].get(id, {})
     lag, error = follower.get("lag"), follower.get("problem") or status["cannot_reach"].get(address)
-    state = UNREACHABLE if error else REBUILDING if not voter else BEHIND if follower.get("behind") else OK
+    if error:
+        state = UNREACHABLE
+    elif not voter:
+        state = REBUILDING
+    else:
+        state = BEHIND if follower.get("behind") else OK
     if id == status["id"]:
         state, lag, error = status["state"], status["lag"], status["reason"]
     flags = {"here": id == status["id"], "leader": id == status["leader"], "voter": voter}

@@ -201,8 +201,10 @@ def generalized(names: Collection[str], stable: Collection[object]) -> dict[str,
     general = {name: name for name in names}
     for pattern, members in variants.items():
         passing = [name for name in members if name not in stable]
-        merged = members if len(members) > _MAX_VARIANTS else passing if len(passing) >= _MIN_REPEATS else ()
-        general |= dict.fromkeys(merged, pattern)
+        if len(members) > _MAX_VARIANTS:
+            general |= dict.fromkeys(members, pattern)
+        elif len(passing) >= _MIN_REPEATS:
+            general |= dict.fromkeys(passing, pattern)
     return general
 
 

@@ -159,13 +159,9 @@ class Plan:
         """Return the requested schedule, or None if the lab chooses the faults. Raises BadConfig if it is invalid."""
         if self.faults is None or self.faults == ALL:
             return None
-        turns = (
-            ()
-            if self.faults == NONE
-            else schedule(self.faults)
-            if isinstance(self.faults, str)
-            else self.faults
-        )
+        if self.faults == NONE:
+            return ()
+        turns = schedule(self.faults) if isinstance(self.faults, str) else self.faults
         for spec in (spec for turn in turns for spec in turn):
             faults.fault_class(spec)
         return turns

@@ -270,11 +270,10 @@ class Leadership:
 
     def _change_members(self, membership: Membership) -> int:
         data = b""
-        if (
-            sum(member.voter for member in membership)
-            == 1
-            < sum(one.voter for one in self._raft.log.membership)
-        ):
+        before, after = (
+            sum(one.voter for one in members) for members in (self._raft.log.membership, membership)
+        )
+        if after == 1 < before:
             own, bounds = self._host.wall(), time_bounds(self._exchange, self._host, self._header)
             errors = [own - bound for bound in bounds if bound > -math.inf]
             data = pack(Adjust(clock_error=bounded(max(errors, key=abs))))
