@@ -123,6 +123,12 @@ class Pool(HtmlRepr, Closable):
     _unlisted = (
         "atomically atomically_if backend changes commits_groups expiry next_change put_group transactional"
     )
+    _wraps_batches: ClassVar[bool] = False
+    """Whether a subclass overrides `get_many` or `put_many`, so that single records must pass through them too."""
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        cls._wraps_batches = cls.get_many is not Pool.get_many or cls.put_many is not Pool.put_many
 
     def __init__(self, backend: Backend, nickname: str | None = None) -> None:
         self.nickname = nickname
@@ -136,7 +142,7 @@ class Pool(HtmlRepr, Closable):
         self.changes = Changes(backend)
         expiry = ExpiryByBackend if isinstance(backend, Transactional | Transaction) else Expiry
         self.expiry = expiry(self, in_memory=not self.capabilities.blocking)
-        backend.owner = repr(self)
+        backend.owner = Pool.__repr__(self)  # that of a subclass may need attributes that it has not set yet
 
     # -- reading -----------------------------------------------------------------------------------------
 
@@ -148,6 +154,8 @@ class Pool(HtmlRepr, Closable):
             StorageError: The backend cannot be read.
             PoolClosed: The pool was closed.
         """
+        if self._wraps_batches:
+            return self.get_many((key,))[0]
         (record,) = records = self.backend.read((key,))
         if record is None or record[0][:1] == EXPIRING:
             return self._read_through((key,), records)[0]
@@ -224,7 +232,7 @@ class Pool(HtmlRepr, Closable):
     def _fill(self, items: Sequence[tuple[str, Encoded]]) -> None:
         try:
             with self.index.storing(dict(items)):
-                self.put_many(items, replace=False)
+                Pool.put_many(self, items, replace=False)  # an override need not know `replace`
         except LailaError as error:
             self.fill_failures += 1
             self.last_fill_failure = error.with_traceback(None)
@@ -347,7 +355,7 @@ class Pool(HtmlRepr, Closable):
             StorageError: The backend cannot be written. The old record is intact.
             PoolClosed: The pool was closed.
         """
-        if record[0][:1] == EXPIRING or type(key) is not str:
+        if record[0][:1] == EXPIRING or type(key) is not str or self._wraps_batches:
             self.put_many([(key, record)])
             return
         self.backend.write({key: record})
@@ -360,6 +368,7 @@ class Pool(HtmlRepr, Closable):
         Without `replace`, a key that has a record keeps it.
         """
         require_open(self.backend)
+        items = list(items)
         for key, _ in items:
             if type(key) is not str:
                 check_key(key)
@@ -383,8 +392,9 @@ class Pool(HtmlRepr, Closable):
         The other records are unchanged, and `put` stores each or raises its own error. A pool without `commits_groups`
         stores none. Raises StorageError if records were replaced but could not be made durable.
         """
-        # A subclass may check or change records in `put`.
-        if not isinstance(self.backend, GroupCommitting) or type(self).put is not Pool.put:
+        # A subclass may check or change records in `put` or `put_many`.
+        is_wrapped = self._wraps_batches or type(self).put is not Pool.put
+        if is_wrapped or not isinstance(self.backend, GroupCommitting):
             return set()
         try:
             items = self.expiry.before_write(items)
@@ -497,6 +507,7 @@ class Pool(HtmlRepr, Closable):
 
     def delete_many(self, keys: Sequence[str]) -> int:
         """Remove several records from this pool only, and return how many existed."""
+        keys = list(keys)
         encode_keys(self.backend, keys)
         return self.backend.remove(list(dict.fromkeys(keys))) if keys else 0
 
@@ -517,7 +528,7 @@ class Pool(HtmlRepr, Closable):
         if isinstance(self.backend, Shared):
             self.backend.probe()
         else:
-            self.backend.measure(sizes=False)
+            self.count()
 
 
 class _View(Pool):

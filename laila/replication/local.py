@@ -407,7 +407,8 @@ class LocalTransport:
         known, deadline = self._changes, time.monotonic() + timeouts.LONG_POLL
         while self._last_change <= revision and not self._closed and time.monotonic() < deadline:
             time.sleep(timeouts.TICK / 2)
-            if any(member.machine.next_due <= time.time() for _, member in self._members()):
+            # A follower may not know yet that a keeper holds an expired row.
+            if any(one.raft.leader and one.machine.next_due <= time.time() for _, one in self._members()):
                 break
             with contextlib.suppress(OSError):
                 paths = (Path(address, ".laila", "lock") for address in list(self._open))

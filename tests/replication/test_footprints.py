@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,14 +12,17 @@ from typing import Any
 
 import pytest
 
+from laila import ReplicatedPool
 from laila.errors import NotLeader
 from laila.replication import protocol, timeouts
-from laila.replication.commands import Put, Row, Transaction
+from laila.replication.client import Batch, Value
+from laila.replication.commands import ABSENT, Put, Row, Transaction
 from laila.replication.member.footprint import footprint_of, rows_within
 from laila.replication.protocol import ANY
 from laila.replication.storage import pages, table
 from laila.replication.storage.table import Header, Table
 from tests.replication.cluster import Cluster
+from tests.replication.programs import put
 from tests.replication.scripts import digest, followers, head, member, read, write
 
 pytestmark = pytest.mark.linux
@@ -109,3 +113,24 @@ def test_reads_do_not_wait_for_the_end_of_a_long_expiry(world: Cluster) -> None:
     world.until(lambda: totals[b"e"][0] < 2000, "nothing expired")
     assert read(world, b"e1999") is not None
     world.until(lambda: not totals[b"e"][0], "the expiry did not end")
+
+
+@pytest.mark.parametrize("then", ["read", "create"])
+@pytest.mark.parametrize(("rows", "length"), [(2100, 8), (280, 60_000)])
+def test_requests_wait_for_all_steps_of_an_expiry_on_a_roomy_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rows: int, length: int, then: str
+) -> None:
+    keys, deadline = [b"e%0*d" % (length, number) for number in range(rows)], time.time() + 3600
+    now = [time.time()]
+    monkeypatch.setattr(time, "time", lambda: now[0])
+    with ReplicatedPool([tmp_path]) as pool:
+        client = pool.backend.client
+        put(client, dict.fromkeys(keys, b""), expires=deadline)
+        now[0] = deadline + 1
+        if then == "read":
+            assert client.get(keys[-1:]) == [None]
+        else:
+            batch = Batch()
+            batch.require(keys[-1], ABSENT)
+            batch.put(keys[-1], Value([b"new"]))
+            assert client.commit(batch) is not None

@@ -17,7 +17,7 @@ from typing import Any
 
 from laila.errors import LabError
 from laila.lab.checkers.operations import Op
-from laila.lab.checkers.verdict import Verdict
+from laila.lab.checkers.verdict import Judgement, Verdict
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import FaultContext, NotServed
 from laila.lab.run.client import Client, ClientResult
@@ -43,7 +43,7 @@ class Load:
         return [op for ops in list(self._trial.ops.values()) for op in ops[:]]
 
     def wait_served(self, phase: str) -> None:
-        """Wait until each client, and each kind of operation, has succeeded again. Otherwise the step fails."""
+        """Wait until each client has succeeded again, and each kind of operation for some client."""
         self._trial.wait_served(phase)
 
 
@@ -84,13 +84,15 @@ def under_load(
     )
     try:
         trial.run()
-    except NotServed as error:
+    except (LabError, CheckFailed) as error:
         if not has_begun:
             raise LabError(f"{error}; working clients are needed for a verdict") from error
-        if trial.invalid_answers:
-            raise
-        _require_no_violation(trial)  # it says more
-        raise CheckFailed(str(error)) from error
+        if isinstance(error, CheckFailed):
+            raise CheckFailed(str(error), [*error.evidence, *map(str, _violations(trial))]) from error
+        _require_no_violation(trial)
+        if isinstance(error, NotServed) and not trial.invalid_answers:
+            raise CheckFailed(str(error)) from error
+        raise
     _require_no_violation(trial)
     if undecided := [judgement for judgement in trial.judgements if judgement.verdict is Verdict.UNKNOWN]:
         raise LabError(str(undecided[0]))
@@ -102,8 +104,12 @@ def aimed_faults(context: StepContext, **callbacks: Any) -> FaultContext:
     return FaultContext(context.driver, context.names, context.rng, **callbacks)
 
 
+def _violations(trial: Trial) -> list[Judgement]:
+    return [judgement for judgement in trial.judgements if judgement.verdict is Verdict.ILLEGAL]
+
+
 def _require_no_violation(trial: Trial) -> None:
-    if illegal := [judgement for judgement in trial.judgements if judgement.verdict is Verdict.ILLEGAL]:
+    if illegal := _violations(trial):
         wrong = sum(judgement.violations for judgement in illegal)
         message = f"{wrong} of {len(Load(trial).ops)} operations had a wrong outcome"
         raise CheckFailed(message, [str(judgement) for judgement in illegal])

@@ -56,11 +56,9 @@ class KeyValuePool(Pool):
 
     def __init__(self, *, nickname: str | None = None, **settings: Any) -> None:
         self.__lock = unlocked_in_child(threading.RLock())
-        super().__init__(_KeyValueBackend(self), nickname)
+        super().__init__(_KeyValueBackend(self, self.__lock), nickname)
         own = [cls for cls in type(self).__mro__ if cls not in KeyValuePool.__mro__]
         for name in {name for cls in own for name in inspect.get_annotations(cls)}:
-            if name in ("backend", "changes", "expiry", "transactional"):
-                raise BadConfig(f"every pool has an attribute {name}; rename that of {type(self).__name__}")
             declared: Any = getattr(type(self), name, None)
             if name in settings:
                 setattr(self, name, settings.pop(name))
@@ -69,6 +67,11 @@ class KeyValuePool(Pool):
                 setattr(self, name, factory() if factory else deepcopy(declared.default))
         if settings:
             raise BadConfig(f"{type(self).__name__} has no setting {min(settings)}; annotate it in the class")
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name in ("backend", "changes", "expiry", "transactional") and name in vars(self):
+            raise BadConfig(f"every pool has an attribute {name}; rename that of {type(self).__name__}")
+        super().__setattr__(name, value)
 
     def atomic(self) -> AbstractContextManager[object]:
         """The pool's reentrant lock, for a `with` block. laila holds it during each call of the methods below."""
@@ -123,7 +126,8 @@ class KeyValuePool(Pool):
 class _KeyValueBackend(Backend):
     """Calls the methods that a subclass of `KeyValuePool` implements."""
 
-    def __init__(self, pool: KeyValuePool) -> None:
+    def __init__(self, pool: KeyValuePool, lock: AbstractContextManager[object]) -> None:
+        self._lock = lock
         self._pool: KeyValuePool = weakref.proxy(pool)
         self._kind = kind = type(pool)
         if kind._server_time is not KeyValuePool._server_time:
@@ -195,9 +199,8 @@ class _KeyValueBackend(Backend):
     def _calling(self, doing: str, keys: Iterable[str] = ()) -> Iterator[KeyValuePool]:
         """Check the keys, take the pool's lock, and raise the errors of the block as StorageError."""
         encode_keys(self, keys)
-        lock = self._pool.atomic()
         try:
-            with lock:
+            with self._lock:
                 yield self._pool
         except LailaError:
             raise

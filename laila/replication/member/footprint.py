@@ -10,6 +10,7 @@ import functools
 import sys
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from laila.replication.commands import FILE, MAX_PART, Adjust, Delete, Operation, Put, decode_command
 from laila.replication.raft.messages import LogEntry
@@ -50,10 +51,17 @@ class Footprint:
         return 2 * self.added + (changed if self.writes <= _FEW_WRITES else min(changed, table_size()))
 
 
-def removals_within(room: int, keys: Iterable[bytes], table: Table) -> tuple[tuple[bytes, ...], int]:
-    """Return as many of the keys as can be removed in this room, but at least one, and the bytes that they need."""
+class Removals(NamedTuple):
+    keys: tuple[bytes, ...]
+    footprint: int
+    lacks_room: bool
+    """Whether more keys would have been taken on a larger disk."""
+
+
+def removals_within(room: int, keys: Iterable[bytes], table: Table) -> Removals:
+    """Return as many of the keys as can be removed in this room and by one command, but at least one."""
     footprint, table_size = Footprint(), functools.cache(table.size)
-    taken, needed = list[bytes](), 0
+    taken, needed, size = list[bytes](), 0, 0
     for key in keys:
         footprint.add(Delete(key))
         size = footprint.size(table_size)
@@ -61,7 +69,7 @@ def removals_within(room: int, keys: Iterable[bytes], table: Table) -> tuple[tup
             break
         taken.append(key)
         needed = size
-    return tuple(taken), needed
+    return Removals(tuple(taken), needed, size > room)
 
 
 def rows_within(room: int, table: Table) -> int:

@@ -14,13 +14,14 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
-from laila.errors import BadValue, MembershipBusy, NotFound, NotLeader, QuorumLost, StorageError
+from laila.errors import BadValue, LailaError, MembershipBusy, NotFound, NotLeader, QuorumLost, StorageError
 from laila.replication.commands import (
     MAX_PART,
     Adjust,
     Commit,
     Expire,
     LargeValues,
+    Put,
     Result,
     Transaction,
     pack,
@@ -50,7 +51,7 @@ _SMALL_REMOVAL = 256 << 10
 _EXPIRY_ROWS = 2000
 """The most rows in one step of expiry."""
 _EXPIRY_STEPS = 32
-"""Reads wait for this many steps in a row. A full disk allows only small ones, which may go on for minutes."""
+"""Requests wait for this many steps in a row that a full disk has kept small. Those may go on for minutes."""
 
 
 class _Read(NamedTuple):
@@ -59,6 +60,13 @@ class _Read(NamedTuple):
     time: float
     read: Callable[[], Any]
     reply: Reply
+
+
+class _PostponedWrite(NamedTuple):
+    time: float
+    reply: Reply
+    request: Write
+    footprint: Footprint
 
 
 class Leadership:
@@ -78,6 +86,7 @@ class Leadership:
         self._proposals: dict[int, Reply] = {}
         self._reads: deque[_Read] = deque()
         self._expiry_index = self._expiry_steps = self._commit_at_last_tick = 0
+        self._postponed: deque[_PostponedWrite] = deque()
         self._expiry_time = -math.inf
         self._claims: dict[int, int] = {}
         """The bytes that each unapplied proposal needs, which the room that the members have reported may include."""
@@ -85,7 +94,16 @@ class Leadership:
 
     def write(self, reply: Reply, request: Write, footprint: Footprint) -> None:
         """Append a transaction whose parts, if it has any, have been checked."""
-        transaction, (earliest, latest) = request.transaction, self._time()
+        earliest, latest = self._time()
+        if self._waits_for_expiry(earliest) and _depends_on_rows(request.transaction):
+            self._require_open()
+            self._postponed.append(_PostponedWrite(earliest, reply, request, footprint))
+            self._propose_expiry(earliest)
+        else:
+            self._propose_write(reply, request, footprint, latest)
+
+    def _propose_write(self, reply: Reply, request: Write, footprint: Footprint, latest: float) -> None:
+        transaction = request.transaction
         needed = footprint.size(self._machine.table.size)
         data = pack(Commit(latest, transaction, needed))
         if len(data) > MAX_PART + 40 * len(transaction.parts):
@@ -100,7 +118,6 @@ class Leadership:
             if not (request.frees_space and self._is_small_removal(transaction, len(data) + needed)):
                 raise
         self._require_open()
-        self._propose_expiry(earliest)
         self._proposals[self._append(data, needed, request.values)] = reply
 
     def require_values(self, request: Write) -> None:
@@ -203,7 +220,9 @@ class Leadership:
     def applied(self, index: int, result: Result | None) -> None:
         self._claimed -= self._claims.pop(index, 0)
         if index == self._expiry_index:
-            self._continue_expiry()
+            if self._machine.next_due > self._expiry_time:
+                self._expiry_steps = 0
+            self._propose_expiry(self._expiry_time)
         if reply := self._proposals.pop(index, None):
             missing = self._retention.missing
             if missing and any(digest in missing for digest, _ in self._raft.log.entry(index).values):
@@ -213,11 +232,12 @@ class Leadership:
                 reply(result)
 
     def serve_reads(self) -> None:
-        """Answer the reads that may proceed. The table must not be in the middle of a transaction."""
+        """Answer the reads that may proceed, and append such writes. The table must be between two transactions."""
+        if self._postponed:
+            self._resume_writes()
         reads, applied = self._reads, self._header.applied.position
         while reads and reads[0].round <= self.leader.confirmed and reads[0].position <= applied:
-            # Expiry is a write, and precedes the read.
-            if self._machine.next_due <= reads[0].time and self._expiry_steps < _EXPIRY_STEPS:
+            if self._waits_for_expiry(reads[0].time):
                 self._propose_expiry(reads[0].time)
                 return
             answer = self._header.revision, reads[0].read()
@@ -237,10 +257,11 @@ class Leadership:
         """Fail all waiting requests, which their clients then send to the next leader."""
         for reply in self._proposals.values():
             reply(NotLeader("this member no longer leads", executed="maybe"))
-        for read in self._reads:
-            read.reply(NotLeader("this member no longer leads"))
+        for reply in [read.reply for read in self._reads] + [write.reply for write in self._postponed]:
+            reply(NotLeader("this member no longer leads"))
         self._proposals.clear()
         self._reads.clear()
+        self._postponed.clear()
 
     def _room_of_quorum(self) -> int:
         answers, needed = self._exchange.answers()
@@ -301,13 +322,23 @@ class Leadership:
         if self._machine.next_due <= now and idle and self.leader.successor is None:
             room = max(_SMALL_REMOVAL, min(self._exchange.room, self._room_of_quorum()) - self._claimed)
             due = islice(self._machine.due_keys(now), _EXPIRY_ROWS)
-            keys, needed = removals_within(room, due, self._machine.table)
+            keys, needed, lacks_room = removals_within(room, due, self._machine.table)
+            self._expiry_steps = self._expiry_steps + 1 if lacks_room else 0
             self._expiry_index, self._expiry_time = self._append(pack(Expire(now, keys, needed)), needed), now
 
-    def _continue_expiry(self) -> None:
-        is_unfinished = self._machine.next_due <= self._expiry_time
-        self._expiry_steps = self._expiry_steps + 1 if is_unfinished else 0
-        self._propose_expiry(self._expiry_time)
+    def _waits_for_expiry(self, time: float) -> bool:
+        """Expiry is a write. It precedes each request whose answer depends on rows that were due when it arrived."""
+        return self._machine.next_due <= time and self._expiry_steps < _EXPIRY_STEPS
+
+    def _resume_writes(self) -> None:
+        while self._postponed and not self._waits_for_expiry(self._postponed[0].time):
+            _, reply, request, footprint = self._postponed.popleft()
+            try:
+                self._propose_write(reply, request, footprint, self._time()[1])
+            except LailaError as error:
+                reply(error)
+        if self._postponed:
+            self._propose_expiry(self._postponed[0].time)
 
     def _append(self, data: bytes, footprint: int, values: LargeValues = ()) -> int:
         index = self.leader.append(data, values)
@@ -337,3 +368,10 @@ class Leadership:
                 continue
             return (*membership[:position], changed, *membership[position + 1 :])
         return None
+
+
+def _depends_on_rows(transaction: Transaction) -> bool:
+    """Whether its result would differ if a row were gone."""
+    return bool(transaction.parts) or not all(
+        type(one) is Put and one.replace for one in transaction.operations
+    )

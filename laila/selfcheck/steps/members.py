@@ -84,7 +84,7 @@ def change_under_load(session: LailaSession) -> str:
             replicas.must(session, node, op, node=node)
             _wait_for_voters(session, node, count, f"after {op} of {node}")
             session.history.event("note", f"the store has {count} members", node=node)
-            load.wait_served(f"after {op} of {node}")
+            _wait_for_all_operations(session, load, f"after {op} of {node}")
 
     count = _under_load(session, change)
     return f"{node}, the leader, left and joined again during {count} linearizable operations"
@@ -100,6 +100,7 @@ def replace_disk_under_load(session: LailaSession) -> str:
         resumed = time.monotonic()
         _wait_for_voters(session, victim, len(session.names), f"after the disk of {victim} was replaced")
         seconds = time.monotonic() - resumed
+        _wait_for_all_operations(session, load, "afterwards")
 
     count = _under_load(session, replace_disk)
     return f"{victim} was rebuilt in {seconds:.1f} s, during {count} linearizable operations"
@@ -131,6 +132,19 @@ def _lose_disk_of_bare_majority(session: LailaSession, victim: str) -> None:
             f"the empty disk of {victim} counted before it was rebuilt",
             [f"{reader} read {read_value!r} after the write of 'newer' was acknowledged"],
         )
+
+
+def _wait_for_all_operations(session: LailaSession, load: Load, when: str) -> None:
+    """Wait for a new write, read and swap through each node. A member that can only read has not recovered."""
+    since, within = session.history.now(), session.thresholds.heal_within
+
+    def missing() -> list[str]:
+        served = {(op.node, op.op) for op in load.ops if op.ok and op.start > since}
+        wanted = itertools.product(session.names, _ArtifactAndEntry.ops)
+        return [f"no {op} on {node}" for node, op in wanted if (node, op) not in served]
+
+    late = wait_until(missing, within, interval=0.02, done=operator.not_)
+    session.fail_on(late, f"the store did not work for {within:g} s {when}")
 
 
 def _wait_for_voters(session: LailaSession, node: str, count: int, when: str) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from laila.errors import LabError
 from laila.lab.checkers.operations import Op
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude
 from laila.lab.faults import fault_journal, healing
@@ -65,6 +66,14 @@ def test_the_load_is_judged(tmp_path: Path, later: ClientResult, finding: str) -
     )
     assert states(result)["step"] == ("failed" if finding else "ok"), result
     assert re.search(finding, evidence(result, "step"))
+
+
+def test_an_error_of_the_step_hides_no_violation(tmp_path: Path) -> None:
+    def give_up(load: Load) -> None:
+        raise LabError("too little load")
+
+    result = run(lambda context: under_load(context, Ones(), lambda *_: ok(2), give_up), tmp_path)
+    assert states(result)["step"] == "failed"
 
 
 def test_another_process_could_heal_the_faults_of_a_step(tmp_path: Path) -> None:
