@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -18,6 +19,7 @@ from laila.replication import protocol, timeouts
 from laila.replication.client import Batch, Value
 from laila.replication.commands import ABSENT, Put, Row, Transaction
 from laila.replication.member.footprint import footprint_of, rows_within
+from laila.replication.member.state_machine import StateMachine
 from laila.replication.protocol import ANY
 from laila.replication.storage import pages, table
 from laila.replication.storage.table import Header, Table
@@ -56,6 +58,13 @@ def test_holding_a_row_does_not_write_its_value_again(opened: Table) -> None:
     logged(opened)
     opened.hold(large.key)
     assert logged(opened) < 5 * pages.PAGE
+
+
+def test_a_row_whose_keeper_was_removed_before_a_restart_is_due(opened: Table) -> None:
+    opened.put(held := row(10), None)
+    opened.hold(held.key)
+    machine = StateMachine(opened, Mock(), Mock(), time.time)
+    assert (machine.next_due, list(machine.due_keys(2.0))) == (held.expires, [held.key])
 
 
 @pytest.mark.parametrize("outdated", ["versions", "values"])
