@@ -528,7 +528,7 @@ class Pool(HtmlRepr, Closable):
         if isinstance(self.backend, Shared):
             self.backend.probe()
         else:
-            self.count()
+            self.backend.measure(sizes=False)
 
 
 class _View(Pool):

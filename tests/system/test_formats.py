@@ -155,7 +155,7 @@ def test_a_reader_writes_no_format_and_can_read_that_of_a_writer_with_a_strict_u
 
 def test_commands_refuse_an_unknown_format(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     KINDS["replica"].open(path := tmp_path / "data").close()
-    (path / ".laila/format").write_text("replica 5")
+    (path / ".laila/format").write_text("replica 99")
     with unchanged(path):
         assert main(["replicas", "status", "--replica", str(path)]) == 2
         assert "has an unknown format" in capsys.readouterr().err

@@ -77,6 +77,10 @@ class KeyValuePool(Pool):
         """The pool's reentrant lock, for a `with` block. laila holds it during each call of the methods below."""
         return self.__lock
 
+    def probe(self) -> None:
+        """Check that the store can be read, by counting its records."""
+        self.count()
+
     @abstractmethod
     def _read(self, key: str) -> bytes | None:
         """Return the bytes of a key, or None."""
