@@ -137,7 +137,8 @@ def test_a_node_with_the_directory_of_another_store_is_not_ready(
     start(cluster)
     lose_disk(third)
     shutil.move(earlier, third.state)
-    wait_for_reason(third.start(), "it belongs to another store")
+    # It says "another store" until it has heard that the other one is newer, and then "an earlier store".
+    wait_for_reason(third.start(), "belongs to an")
     first.ready()
     assert "another store" in run(nodes, "replicas", "status", "--replica", places(cluster)[0], code=1)
 
