@@ -44,6 +44,7 @@ from laila.system.files.bounded_calls import BoundedCalls
 from laila.system.files.durable_files import fdatasync, try_flock
 from laila.system.files.revalidation import MISSING, SMB, listed_inode, revalidate
 from laila.system.green_threads import threads_are_green
+from laila.system.mutex import allow_interrupt
 
 _LOCKS = Path("/proc/locks")
 
@@ -244,6 +245,7 @@ class LockFileState:
         if file.record_lock is not None:
             file.close()
             return self._poll(shared)
+        allow_interrupt()
         try:
             flock(file.fd, LOCK_SH if shared else LOCK_EX)
         except OSError as error:

@@ -24,7 +24,7 @@ from laila.system.display.formatting import plain
 from laila.system.display.progress import Transfer
 from laila.system.display.prompt import Facts
 from laila.system.forks import unlocked_in_child
-from laila.system.mutex import new_mutex
+from laila.system.mutex import allow_interrupt, new_mutex
 
 
 class Poller(Protocol):
@@ -188,6 +188,8 @@ class Future(Waitable):
             if self._event is None:
                 self._event = threading.Event()
         if not self.done:
+            if deadline is None:
+                allow_interrupt()
             self._event.wait(None if deadline is None else max(0.0, deadline - time.monotonic()))
 
     def add_done_callback(self, callback: Callable[[Future], object]) -> None:

@@ -1,4 +1,4 @@
-"""The lock for code that runs in a caller's thread, which Ctrl-C may interrupt at any instant.
+"""Locks and waits for code that runs in a caller's thread, which Ctrl-C may interrupt at any instant.
 
 With Python 3.14, a `threading.Lock` stayed locked after Ctrl-C, and later calls hung (CPython issue 148874; seen with
 3.14.8).
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import _thread
 import contextlib
+import signal
 import sys
 import threading
 
@@ -32,3 +33,11 @@ def new_mutex() -> contextlib.AbstractContextManager[object]:
     """Create a lock for `with` statements. A thread must not take it twice."""
     # `threading.Lock` is looked up each time, because gevent may replace it after laila was imported.
     return _Guarded() if sys.version_info[:2] == (3, 14) and not threads_are_green() else threading.Lock()
+
+
+def allow_interrupt() -> None:
+    """Let Ctrl-C end the next wait without a timeout, as it does by default. The handler stays as it is.
+
+    Importing polars 2.2.0 makes the kernel resume such a wait, so that Python does not raise KeyboardInterrupt.
+    """
+    signal.siginterrupt(signal.SIGINT, True)

@@ -445,7 +445,8 @@ class TestQueue:
     def test_ctrl_c_ends_a_wait(self, service: FlockService, place: Path, timeout: float | None) -> None:
         """The waiting main thread is interrupted, holds nothing, and can lock afterwards."""
         code = (
-            "import sys\nfrom laila.locks import connect\n"
+            "import signal, sys\nfrom laila.locks import connect\n"
+            "signal.siginterrupt(signal.SIGINT, False)\n"  # as importing polars does
             "lock = connect(sys.argv[1]).lock('a')\n"
             "print('waiting', flush=True)\n"
             f"try: lock.acquire({timeout})\n"

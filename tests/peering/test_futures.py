@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import threading
 import time
 
@@ -137,3 +138,22 @@ def test_a_future_keeps_nothing_alive() -> None:
         reference = weakref.ref(policy.memorize(laila.constant(1)))
         gc.collect()
         assert reference() is None
+
+
+def test_ctrl_c_ends_a_wait_although_a_library_has_the_kernel_resume_waits() -> None:
+    """Importing polars 2.2.0 does that."""
+    future, main = Future(), threading.get_ident()
+    stop = threading.Event()
+
+    def interrupt() -> None:
+        stop.wait(0.2)
+        signal.pthread_kill(main, signal.SIGINT)
+        if not stop.wait(30):
+            future.resolve(None)
+
+    signal.siginterrupt(signal.SIGINT, False)
+    threading.Thread(target=interrupt).start()
+    with pytest.raises(KeyboardInterrupt):
+        future.block(None)
+    stop.set()
+    assert not future.done

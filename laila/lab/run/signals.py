@@ -11,7 +11,10 @@ from typing import Any
 
 
 def interruptible() -> AbstractContextManager[None]:
-    """Return a context manager in which SIGTERM and SIGHUP raise KeyboardInterrupt, like Ctrl-C."""
+    """Return a context manager in which SIGTERM and SIGHUP raise KeyboardInterrupt, like Ctrl-C.
+
+    Ctrl-C ends every wait in it, whichever handler a library has installed; see `allow_interrupt`.
+    """
 
     def interrupt(number: int, frame: FrameType | None) -> None:
         raise KeyboardInterrupt(signal.Signals(number).name)

@@ -32,6 +32,7 @@ from laila.lab.run import trial as trials
 from laila.lab.run.client import Client, ClientResult, ObjectClient, ProgramClient, fail, ok, unknown
 from laila.lab.run.exits import Exit, ExitWatch
 from laila.lab.run.plan import Plan
+from laila.lab.run.signals import interruptible
 from laila.lab.run.steps import CheckFailed
 from laila.lab.run.trial import Trial, Unrecovered
 from laila.lab.workloads.base import ClientId, Invocation, Script, Workload
@@ -607,7 +608,7 @@ def test_an_interrupt_does_not_wait_for_final_reads(tmp_path: Path) -> None:
         threading.Timer(0.3, os.kill, [os.getpid(), signal.SIGINT]).start()
         began = time.monotonic()
         try:
-            with pytest.raises(KeyboardInterrupt):
+            with interruptible(), pytest.raises(KeyboardInterrupt):  # as in a run; see `interruptible`
                 trial._final_reads()
             assert time.monotonic() - began < 30
         finally:
