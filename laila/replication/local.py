@@ -385,8 +385,8 @@ class LocalTransport:
             else member
             for member in log.membership
         ]
-        if tuple(moved) != log.membership and leader.raft.leader and leader.raft.leader.may_reconfigure:
-            leader.raft.leader.reconfigure(tuple(moved))
+        if tuple(moved) != log.membership and leader.leadership and leader.leadership.leader.may_reconfigure:
+            leader.leadership.leader.reconfigure(tuple(moved))
             self._pump()
 
     def _is_settled(self) -> bool:

@@ -10,7 +10,7 @@ from laila.replication.raft import leader
 from laila.replication.raft.core import HardState, Raft
 from laila.replication.raft.leader import ELECTION_TICKS
 from laila.replication.raft.log import Applied, RaftLog
-from laila.replication.raft.messages import AppendRequest, LogEntry, MemberInfo, Message
+from laila.replication.raft.messages import AppendRequest, LogEntry, MemberInfo, Message, VoteRequest
 
 
 class Group:
@@ -123,6 +123,37 @@ def test_a_new_leader_changes_no_members_before_its_first_entry_is_committed() -
     assert not new.may_reconfigure
     group.tick("abc", 2)
     assert new.may_reconfigure
+
+
+@pytest.mark.parametrize("voters", ["ab", "abc", "abce"])
+def test_a_learner_that_leads_needs_a_majority_of_the_voters_for_everything(voters: str) -> None:
+    group = Group({**{id: [1] for id in voters}, "d": [1, 2]}, commit=1, learners="d")
+    learner, majority = group.raft["d"], voters[: len(voters) // 2 + 1]
+    learner.campaign()
+    group.deliver("d" + voters)
+    assert learner.leader is None, "nobody has needed its vote"
+
+    learner.step("a", VoteRequest(3, 1, 1, pre_vote=True, transfer=False))
+    learner.campaign()
+    group.deliver("d" + majority[:-1])
+    assert not learner.leader_id
+    group.elect("d" + majority, lambda message: not isinstance(message, AppendRequest))
+    group.tick("d" + majority[:-1], 3)
+    assert learner.log.commit == 1
+    assert not any(member.voter for member in learner.log.membership if member.id == "d")
+    group.tick("d" + majority, 3)
+    assert learner.log.commit == learner.log.membership_index == 4
+
+
+def test_a_promotion_that_was_never_committed_does_not_prevent_elections() -> None:
+    """b needs three votes of four, since it has promoted d. c is down, d has a newer log than b, and a an older one."""
+    group = Group({"a": [1], "b": [1], "c": [1, 3], "d": [1, 3]}, commit=1, learners="d")
+    promoted = tuple(MemberInfo(id, id) for id in "abcd")
+    group.raft["b"].log.append(2, [LogEntry(2), LogEntry(2, b"", promoted)])
+    group.tick("abd", 5 * ELECTION_TICKS)
+    for id in "abd":
+        log = group.raft[id].log
+        assert (group.raft[id].leader_id, log.membership, log.commit) == ("d", promoted, 4)
 
 
 def test_a_snapshot_does_not_replace_a_log_that_has_its_last_entry() -> None:

@@ -40,7 +40,7 @@ class Member:
     Its host calls `flush` after each batch of requests, ticks and callbacks.
 
     Attributes:
-        leadership: Its work as the leader, while it leads.
+        leadership: Its work as the leader, while it leads and is a voter.
     """
 
     def __init__(self, directory: Directory, storage: Storage, host: Host) -> None:
@@ -149,7 +149,7 @@ class Member:
         if self.leadership is not None and self.leadership.leader is not leader:
             self.leadership.end()
             self.leadership = None
-        if leader is not None and self.leadership is None:
+        if leader is not None and leader.is_voter and self.leadership is None:
             log.info("elected", extra={"path": str(self.directory.root), "term": self.raft.term})
             parts = self.machine, self.exchange, self.retention, self.agreement
             self.leadership = Leadership(self.raft, leader, self.directory, parts, self._host)

@@ -354,7 +354,7 @@ class Requests:
             """Return whether there is nothing to wait for. A successor may turn out to have stopped."""
             if self._raft.leader is None:
                 return bool(self._raft.leader_id)
-            return not self._member.lead().hand_over(others)
+            return self._raft.leader.is_voter and not self._member.lead().hand_over(others)
 
         if self._raft.leader is not None and not attempt():
             await self._tasks.until(attempt, timeouts.ANSWER / 2)

@@ -71,6 +71,7 @@ class Raft:
         self.replicated = 0
         self._votes: set[str] | None = None
         self._pre_vote = False
+        self._blocks_election = False
         self._backoff = 1
         self._outbox: list[tuple[str, Message]] = []
         self._elapsed, self._timeout = 0, randint(1, _PROMPT_TICKS)
@@ -91,9 +92,13 @@ class Raft:
             self._ask_voters()  # a link may have come up meanwhile
 
     def campaign(self, *, transfer: bool = False) -> None:
-        """Ask the voters whether they would elect this member. That disturbs no working leader (9.6)."""
+        """Ask the voters whether they would elect this member. That disturbs no working leader (9.6).
+
+        A learner campaigns only after it has refused a candidate for its log. That candidate has a promotion which was
+        never committed, and may need the learner's vote. Voting without comparing the logs would be unsafe.
+        """
         self._follow(self.term)
-        if self.id in self._voters():
+        if any(one.id == self.id and (one.voter or self._blocks_election) for one in self.log.membership):
             self._request_votes(pre_vote=not transfer, transfer=transfer)
 
     def found(self, membership: Membership, data: bytes) -> None:
@@ -136,7 +141,7 @@ class Raft:
             leader.flush()
         messages, self._outbox = self._outbox, []
         # Entries that no follower has yet cannot commit, so they wait and share the next fsync.
-        wait = leader is not None and leader.sent <= log.stable and len(self._voters()) > 1
+        wait = leader is not None and leader.sent <= log.stable and leader.needs_followers
         entries = [] if wait else log.slice(log.stable + 1)
         if state == self._saved and leader is not None:  # it writes while its followers do (10.2.1)
             return Ready(messages, state if entries else None, log.stable + 1, entries, [])
@@ -154,7 +159,7 @@ class Raft:
 
     def _on_leader_message(self, sender: str, message: AppendRequest | Heartbeat | TimeoutNow) -> None:
         if message.term > self.term or self.leader_id != sender:
-            self._backoff = 1
+            self._backoff, self._blocks_election = 1, False
             self._follow(message.term)
             self.leader_id = sender
         self._elapsed = 0
@@ -222,6 +227,8 @@ class Raft:
             self._follow(request.term)
             self._elapsed, self._timeout = timer
         up_to_date = (request.last_term, request.last_index) >= (self.log.last_term, self.log.last)
+        if not up_to_date:
+            self._blocks_election = True
         if request.pre_vote:
             granted = up_to_date and request.term > self.term
         else:

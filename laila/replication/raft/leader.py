@@ -50,6 +50,8 @@ class Leader:
         first_index: The index of the first entry of this term.
         confirmed: The highest round of heartbeats that a quorum has answered.
         sent: The highest index that was sent to a follower.
+        is_voter: False while a learner leads. It counts in no quorum, and promotes itself as soon as it may.
+        needs_followers: Whether it is no quorum by itself.
         successor: The member to which leadership is being transferred. Nothing is appended meanwhile.
     """
 
@@ -77,7 +79,7 @@ class Leader:
         voters = {member.id for member in membership if member.voter}
         assert self.may_reconfigure
         assert self._id in voters
-        assert len(voters ^ {self._id, *self._voters}) <= 1
+        assert len(voters ^ {member.id for member in self._log.membership if member.voter}) <= 1
         self._log.append(self._log.last + 1, [LogEntry(self._term, data, membership)])
         self._adopt(membership)
         return self._log.last
@@ -136,6 +138,10 @@ class Leader:
     def flush(self) -> None:
         """Send the appends and the round of heartbeats that are due."""
         log = self._log
+        if not self.is_voter and self.may_reconfigure:
+            self.reconfigure(
+                tuple(one._replace(voter=one.voter or one.id == self._id) for one in log.membership)
+            )
         for id, progress in self.followers.items():
             if progress.waiting is None and progress.match < log.last:
                 previous = max(progress.next - 1, log.base)
@@ -176,4 +182,8 @@ class Leader:
             member.id: self.followers.get(member.id) or Progress(self._log.last + 1) for member in others
         }
         self._voters = [member.id for member in others if member.voter]
-        self._quorum = (len(self._voters) + 1) // 2 + 1
+        self.is_voter = any(member.voter for member in membership if member.id == self._id)
+        # A quorum is counted among the other voters and this member, so a learner needs one more than a majority.
+        majority = (len(self._voters) + self.is_voter) // 2 + 1
+        self._quorum = majority if self.is_voter else majority + 1
+        self.needs_followers = self._quorum > 1
