@@ -18,7 +18,7 @@ import weakref
 from collections.abc import Callable, Collection, ItemsView, Iterator, Mapping, Sequence, ValuesView
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import partial
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from laila.codec import Encoded
@@ -302,9 +302,8 @@ class Policy(MemoryApi, Closable):
             return others[0]
 
     def _check_pool(self, pool: object) -> None:
-        from laila.pools.base import Pool
-
-        if not isinstance(pool, Pool):
+        kind: type = type(pool)
+        if not _is_pool_type(kind):
             raise BadValue(f"expected a pool, or its nickname or id, not {pool!r}")
 
     def _call(self, future: CallFuture, pool: Pool | str | None, arguments: Any) -> None:
@@ -357,6 +356,14 @@ class Policy(MemoryApi, Closable):
             raise
         else:
             future.resolve(value)
+
+
+@lru_cache(32)
+def _is_pool_type(kind: type) -> bool:
+    """Cached, because each call of a verb asks, and the import and the check take a thirtieth of its time."""
+    from laila.pools.base import Pool
+
+    return issubclass(kind, Pool)
 
 
 class _WorkerCalls:

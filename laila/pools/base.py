@@ -139,6 +139,7 @@ class Pool(HtmlRepr, Closable):
         self._upstream: Pool | None = None
         self.backend = backend
         self.transactional = isinstance(backend, Transactional)
+        self._group_backend = backend if isinstance(backend, GroupCommitting) else None
         self.changes = Changes(backend)
         expiry = ExpiryByBackend if isinstance(backend, Transactional | Transaction) else Expiry
         self.expiry = expiry(self, in_memory=not self.capabilities.blocking)
@@ -384,7 +385,7 @@ class Pool(HtmlRepr, Closable):
     @property
     def commits_groups(self) -> bool:
         """Whether `put_group` is much faster than the same number of `put` calls in several threads."""
-        return isinstance(self.backend, GroupCommitting) and self.backend.commits_groups
+        return self._group_backend is not None and self._group_backend.commits_groups
 
     def put_group(self, items: Sequence[tuple[str, Encoded]]) -> set[str]:
         """Store the records of independent calls together (group commit); return the keys of those that were stored.

@@ -28,6 +28,8 @@ log = logging.getLogger("laila.replication")
 
 _APPLY_BATCH = 500
 """The most entries that are applied before messages are handled again."""
+_FOLLOWER_BATCH = 32
+"""While appends arrive, a follower lets this many committed entries gather, but not beyond its next tick."""
 
 
 class Reopen(Exception):
@@ -106,10 +108,14 @@ class Member:
     def flush(self) -> bool:
         """Write, send and apply what is due. Return whether there is more to do at once."""
         self._follow_role()
-        if self.leadership is not None and self.raft.log.last > self.raft.log.stable:
+        log = self.raft.log
+        if self.leadership is not None and log.last > log.stable:
             self._apply()  # the clients of committed entries need not wait for the next fsync
-        self._persist()
+        wrote = self._persist()
         self.exchange.answer()
+        if wrote and self._may_apply_later():
+            self.exchange.room = self.housekeeping.room
+            return False
         more = self._apply()
         if self._applying is None:
             self.housekeeping.maintain(self._state, tick=self._ticked)
@@ -154,7 +160,18 @@ class Member:
             parts = self.machine, self.exchange, self.retention, self.agreement
             self.leadership = Leadership(self.raft, leader, self.directory, parts, self._host)
 
-    def _persist(self) -> None:
+    def _may_apply_later(self) -> bool:
+        """No client waits for a follower's table, and entries that are applied in a row take less time."""
+        log = self.raft.log
+        return (
+            self.leadership is None
+            and not (self._ticked or self._applying)
+            and log.commit - self.agreement.applied < _FOLLOWER_BATCH
+            and self._recorded_membership == log.membership_index
+        )
+
+    def _persist(self) -> bool:
+        """Send messages and write the log. Return whether it has new entries."""
         ready = self.raft.ready()
         if ready.early:
             self.exchange.send(ready.early)
@@ -166,6 +183,7 @@ class Member:
         self.raft.persisted(ready)
         if ready.messages:
             self.exchange.send(ready.messages)
+        return bool(ready.entries)
 
     def _apply(self) -> bool:
         """Apply committed entries for a short while, and serve reads. Return whether there is more to do at once."""

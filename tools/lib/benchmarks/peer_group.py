@@ -10,7 +10,7 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from . import environments
+from . import environments, older_build
 from .bars import Bar, ahead
 from .contender import CONTENDERS, SMALL_WORKS
 from .group import Group, Plan, Step, Table
@@ -71,6 +71,7 @@ TABLES: dict[str, tuple[Table, ...]] = {
 BULK = ("bulk.put", "bulk.get")
 
 BARS: tuple[Bar, ...] = (
+    Bar("seq.put", 1.2, older_build.NAME),
     Bar("pipeline.get", 0.35, "raw-tls"),
     *ahead(("pipeline.get",), "zeromq", "rpyc", "pyro5"),
     Bar("pipeline.get", 1.0, "redis"),
