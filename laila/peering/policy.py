@@ -302,7 +302,7 @@ class Policy(MemoryApi, Closable):
             return others[0]
 
     def _check_pool(self, pool: object) -> None:
-        kind: type = type(pool)
+        kind: type = pool.__class__  # a proxy has that of its target
         if not _is_pool_type(kind):
             raise BadValue(f"expected a pool, or its nickname or id, not {pool!r}")
 

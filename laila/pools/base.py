@@ -20,6 +20,7 @@ import re
 import threading
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar, overload
@@ -96,13 +97,17 @@ def pool_path(path: str | os.PathLike[str] | None, nickname: str | None, suffix:
     return home / "laila" / "pools" / f"{nickname}{suffix}"
 
 
+_in_override: ContextVar[tuple[object, ...]] = ContextVar("laila_pool_overrides", default=())
+
+
 class Pool(HtmlRepr, Closable):
     """The base class of all pools: a thread-safe store of entries by key.
 
     Register a pool with `laila.memory.extend` to use it through the verbs, or use it directly like a dict:
     `pool[key] = value` stores a value or an `Entry`, and `pool[key]` returns the payload. `get` and `put` transfer
     encoded records unchanged. Close it with `close`, or use it as a context manager. To write a backend of your own,
-    subclass `KeyValuePool`.
+    subclass `KeyValuePool`. That is also the place to transform, check or refuse records, because conditional writes,
+    transactions and reads from upstream store them without calling `put` or `put_many`.
 
     Example:
         >>> from laila.pools import MemoryPool
@@ -123,12 +128,14 @@ class Pool(HtmlRepr, Closable):
     _unlisted = (
         "atomically atomically_if backend changes commits_groups expiry next_change put_group transactional"
     )
-    _wraps_batches: ClassVar[bool] = False
-    """Whether a subclass overrides `get_many` or `put_many`, so that single records must pass through them too."""
+    _wraps_reads: ClassVar[bool] = False
+    _wraps_writes: ClassVar[bool] = False
+    """Whether a subclass overrides only `get_many`, or only `put_many`. Single records must then pass through it."""
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
-        cls._wraps_batches = cls.get_many is not Pool.get_many or cls.put_many is not Pool.put_many
+        cls._wraps_reads = cls.get_many is not Pool.get_many and cls.get is Pool.get
+        cls._wraps_writes = cls.put_many is not Pool.put_many and cls.put is Pool.put
 
     def __init__(self, backend: Backend, nickname: str | None = None) -> None:
         self.nickname = nickname
@@ -155,8 +162,8 @@ class Pool(HtmlRepr, Closable):
             StorageError: The backend cannot be read.
             PoolClosed: The pool was closed.
         """
-        if self._wraps_batches:
-            return self.get_many((key,))[0]
+        if self._wraps_reads and self not in _in_override.get():
+            return self._through_override(self.get_many, (key,))[0]
         (record,) = records = self.backend.read((key,))
         if record is None or record[0][:1] == EXPIRING:
             return self._read_through((key,), records)[0]
@@ -165,6 +172,14 @@ class Pool(HtmlRepr, Closable):
     def get_many(self, keys: Sequence[str]) -> list[Encoded | None]:
         """Return the records in the order of `keys`, with None for missing ones. Each pool gets a single batch."""
         return self._read_through(keys, self.backend.read(keys))
+
+    def _through_override(self, method: Callable[[Any], T], batch: object) -> T:
+        """Call a subclass's batch method, which may in turn call `get` or `put` for each record."""
+        token = _in_override.set((*_in_override.get(), self))
+        try:
+            return method(batch)
+        finally:
+            _in_override.reset(token)
 
     def _read_through(self, keys: Sequence[str], stored: list[Encoded | None]) -> list[Encoded | None]:
         """Return the stored records, with those of the upstream pool in place of missing and expired ones."""
@@ -356,8 +371,11 @@ class Pool(HtmlRepr, Closable):
             StorageError: The backend cannot be written. The old record is intact.
             PoolClosed: The pool was closed.
         """
-        if record[0][:1] == EXPIRING or type(key) is not str or self._wraps_batches:
-            self.put_many([(key, record)])
+        if self._wraps_writes and self not in _in_override.get():
+            self._through_override(self.put_many, [(key, record)])
+            return
+        if record[0][:1] == EXPIRING or type(key) is not str:
+            Pool.put_many(self, [(key, record)])
             return
         self.backend.write({key: record})
         if self.changes.by_key:
@@ -394,7 +412,7 @@ class Pool(HtmlRepr, Closable):
         stores none. Raises StorageError if records were replaced but could not be made durable.
         """
         # A subclass may check or change records in `put` or `put_many`.
-        is_wrapped = self._wraps_batches or type(self).put is not Pool.put
+        is_wrapped = self._wraps_writes or type(self).put is not Pool.put
         if is_wrapped or not isinstance(self.backend, GroupCommitting):
             return set()
         try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import weakref
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -75,3 +76,18 @@ def test_batches_may_be_generators() -> None:
     with MemoryPool() as pool:
         pool.put_many((key, laila.constant(1).record) for key in "ab")
         assert pool.delete_many(key for key in "ab") == 2
+
+
+def test_a_batch_method_may_call_the_single_one_for_each_record() -> None:
+    class OneByOne(MemoryPool):
+        def put_many(self, items: Sequence[tuple[str, Encoded]], *, replace: bool = True) -> None:
+            for key, record in items:
+                self.put(key, record)
+
+        def get_many(self, keys: Sequence[str]) -> list[Encoded | None]:
+            return [self.get(key) for key in keys]
+
+    with OneByOne() as pool:
+        for ttl in (None, 60):
+            entry_id = laila.memorize(laila.constant(1, ttl=ttl), pool=pool).data
+            assert laila.remember(entry_id, pool=weakref.proxy(pool)).data == 1

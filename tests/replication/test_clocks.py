@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
+from laila.replication.client import Batch, Value
 from tests.replication.cluster import Cluster
+from tests.replication.programs import connect, put
+from tests.replication.scheduler import current_thread
 from tests.replication.scripts import admin, followers, head, read, wipe, write
 
 pytestmark = pytest.mark.linux
@@ -64,3 +69,32 @@ def test_the_last_voter_remembers_that_its_clock_is_wrong(world: Cluster, offset
     last.clock_offset = offset
     world.run_program(lambda: admin(world).set_members([last.advertised]))
     require_expiry(world, written_at, on_time=offset > 0)
+
+
+def test_a_new_leader_does_not_renew_a_row_that_has_expired(world: Cluster) -> None:
+    """It has the row in its log, and has not applied it yet."""
+
+    def renew_late() -> bool:
+        client, batch = connect(world), Batch()
+        batch.require(b"ekey", put(client, {b"ekey": b"first"}, ttl=0.3))
+        batch.put(b"ekey", Value([b"second"]), ttl=TTL)
+        first.crash(power=False)
+        current_thread().sleep(0.8)
+        while not (successor := world.leader()):
+            current_thread().sleep(0.001)
+        return connect(world, [successor.advertised]).commit(batch) is not None
+
+    first = head(world)
+    assert not world.run_program(renew_late)
+
+
+def test_a_watch_sees_an_expiry_that_a_put_follows_at_once(world: Cluster) -> None:
+    def first_change() -> Any:
+        client = connect(world)
+        revision = put(client, {b"ekey": b"first"}, ttl=1.0)
+        current_thread().sleep(1.02)
+        put(client, {b"ekey": b"second"})
+        return client.next_change([b"ekey"], revision)[1]
+
+    world.delay = lambda: 0.001
+    assert world.run_program(first_change).row is None

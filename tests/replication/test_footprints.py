@@ -6,6 +6,7 @@ import contextlib
 import os
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -24,7 +25,7 @@ from laila.replication.protocol import ANY
 from laila.replication.storage import pages, table
 from laila.replication.storage.table import Header, Table
 from tests.replication.cluster import Cluster
-from tests.replication.programs import put
+from tests.replication.programs import connect, put
 from tests.replication.scripts import digest, followers, head, member, read, write
 
 pytestmark = pytest.mark.linux
@@ -143,3 +144,20 @@ def test_requests_wait_for_all_steps_of_an_expiry_on_a_roomy_disk(
             batch.require(keys[-1], ABSENT)
             batch.put(keys[-1], Value([b"new"]))
             assert client.commit(batch) is not None
+
+
+def test_followers_that_gather_entries_do_not_run_out_of_room(world: Cluster) -> None:
+    def usage(root: Path) -> SimpleNamespace:
+        used = sum(file.stat().st_size for file in root.rglob("*") if file.is_file())
+        return SimpleNamespace(f_frsize=1, f_blocks=5 * MIB, f_bavail=max(0, 5 * MIB - used))
+
+    def overwrite() -> None:
+        client = connect(world)
+        for _ in range(60):
+            put(client, {b"ekey": os.urandom(60_000)})
+
+    world.delay = lambda: 0.0005
+    for machine in world.machines.values():
+        machine.disk.usage = partial(usage, machine.disk.root)  # type: ignore[method-assign]
+    world.pass_time(1)
+    world.run_program(overwrite)

@@ -73,6 +73,11 @@ class Housekeeping:
         """The same for what the leader has accepted, which may use half of the reserve."""
         return self.room + self._directory.reserve // 2
 
+    @property
+    def is_pressed(self) -> bool:
+        """Whether a checkpoint is due or soon will be, because of the room that the entries take."""
+        return self._is_tight or self._pending > min(CHECKPOINT_BYTES, self.room // 2)
+
     def wrote(self, entries: Sequence[LogEntry]) -> None:
         """Account for entries that were added to the log."""
         for entry in entries:

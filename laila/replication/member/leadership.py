@@ -95,12 +95,13 @@ class Leadership:
     def write(self, reply: Reply, request: Write, footprint: Footprint) -> None:
         """Append a transaction whose parts, if it has any, have been checked."""
         earliest, latest = self._time()
-        if self._waits_for_expiry(earliest) and _depends_on_rows(request.transaction):
+        if self._waits_for_expiry(earliest):
             self._require_open()
-            self._postponed.append(_PostponedWrite(earliest, reply, request, footprint))
-            self._propose_expiry(earliest)
-        else:
-            self._propose_write(reply, request, footprint, latest)
+            self._propose_expiry(earliest)  # before any write, so that a watch sees the removal
+            if _depends_on_rows(request.transaction):
+                self._postponed.append(_PostponedWrite(earliest, reply, request, footprint))
+                return
+        self._propose_write(reply, request, footprint, latest)
 
     def _propose_write(self, reply: Reply, request: Write, footprint: Footprint, latest: float) -> None:
         transaction = request.transaction
@@ -328,6 +329,8 @@ class Leadership:
 
     def _waits_for_expiry(self, time: float) -> bool:
         """Expiry is a write. It precedes each request whose answer depends on rows that were due when it arrived."""
+        if self._header.applied.position < self.leader.first_index:
+            return True  # the entries of earlier leaders may have such rows
         return self._machine.next_due <= time and self._expiry_steps < _EXPIRY_STEPS
 
     def _resume_writes(self) -> None:

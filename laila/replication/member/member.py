@@ -165,7 +165,7 @@ class Member:
         log = self.raft.log
         return (
             self.leadership is None
-            and not (self._ticked or self._applying)
+            and not (self._ticked or self._applying or self.housekeeping.is_pressed)
             and log.commit - self.agreement.applied < _FOLLOWER_BATCH
             and self._recorded_membership == log.membership_index
         )
