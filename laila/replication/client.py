@@ -546,6 +546,8 @@ class _Loader:
                 piece = self._client.request(request)
             except NotFound:
                 return False
+            if not piece:
+                raise NotFound("the snapshot has ended, or its member no longer leads; try again")
             if len(self._buffers.get(position, b"")) != row.size:
                 self._buffers[position] = self._allocate(row.size)
             self._buffers[position][offset : offset + len(piece)] = piece

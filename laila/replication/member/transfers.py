@@ -114,9 +114,12 @@ class Transfers:
         return incoming.is_complete
 
     async def download(self, request: protocol.Download) -> bytes:
-        """Return a piece of a value, which is kept until its last piece has been read. Raises NotFound."""
+        """Return a piece of a value, which is kept until its last piece has been read. Raises NotFound.
+
+        The piece is empty if the value is missing because its snapshot is not here. That is no sign of damage.
+        """
         digest = request.digest
-        self._retention.renew(SNAPSHOT, request.snapshot)
+        snapshot = self._retention.renew(SNAPSHOT, request.snapshot)
         try:
             size = self._values.path(digest).stat().st_size
         except FileNotFoundError:
@@ -129,6 +132,8 @@ class Transfers:
                 )
         if not piece or request.offset + len(piece) >= size:
             self._retention.end(DOWNLOAD, digest)
+        if not piece and request.snapshot and snapshot is None:
+            return b""
         if not piece:
             raise NotFound(f"this member does not have the value {digest.hex()[:16]}")
         return piece
