@@ -27,7 +27,8 @@ def load(name_or_file: str, nodes: int | None = None, *, context: str = "") -> T
     """Return a built-in topology by its name, the topology in a `.toml` file, or the services of a compose file.
 
     Args:
-        name_or_file: `promises`, `replicated`, `shared-volume`, `postgres`, `s3`, or the path of a file.
+        name_or_file: `promises`, `replicated`, `shared-volume`, `postgres`, `s3`, or the path of a file. Several
+            compose files are joined with colons, as in COMPOSE_FILE.
         nodes: The number of nodes of a built-in topology; 3 by default.
         context: The kubeconfig context in which to look for the pods of a file with `[kubernetes]`.
 
@@ -36,19 +37,21 @@ def load(name_or_file: str, nodes: int | None = None, *, context: str = "") -> T
     """
     if name_or_file in own.SHIPPED:
         return own.SHIPPED[name_or_file](3 if nodes is None else nodes)
-    path = Path(name_or_file)
-    if path.suffix not in SUFFIXES or not path.is_file():
+    paths = [Path(name_or_file)]
+    if not paths[0].is_file():
+        paths = [Path(file) for file in name_or_file.split(":")]
+    path = paths[0]
+    if not all(one.suffix in SUFFIXES and one.is_file() for one in paths):
         raise BadConfig(
             f"unknown topology {name_or_file!r}; there are {', '.join(own.SHIPPED)}, or give a .toml or a compose file"
         )
     if nodes is not None:
         raise BadConfig(f"--nodes applies only to a built-in topology; {path} lists its own nodes")
-    if path.suffix == ".toml":
+    if path.suffix == ".toml" and len(paths) == 1:
         return from_toml(topology_file.read(path), source=str(path), context=context)
     name = node_name(path.resolve().parent.name)  # as compose names a project
-    return from_toml(
-        f'name = "{name}"\ncompose = {json.dumps(path.name, ensure_ascii=False)}', source=str(path)
-    )
+    files = [str(one.absolute()) for one in paths] if len(paths) > 1 else path.name
+    return from_toml(f'name = "{name}"\ncompose = {json.dumps(files, ensure_ascii=False)}', source=str(path))
 
 
 def from_toml(text: str, *, source: str = "topology", context: str = "") -> Topology:

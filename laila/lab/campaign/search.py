@@ -34,8 +34,6 @@ from laila.lab.campaign.shrink import shrink_failure
 from laila.lab.campaign.trials import CommandTrials, Trials
 from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.capabilities import AddressChanges, Packets
-from laila.lab.drivers.compose import file as compose_file
-from laila.lab.drivers.compose.ports import fixed_ports
 from laila.lab.faults.schedule import Schedule, format_schedule
 from laila.lab.history.record import History
 from laila.lab.report import run_folder
@@ -112,10 +110,6 @@ def prepare_for_command(topology: Topology) -> Topology:
     source = topology.source
     if not (isinstance(source, ComposeSpec) and source.files):
         raise BadConfig("a command needs a compose file, as the topology itself or as `compose` in it")
-    if not fixed_ports(compose_file.read(source.files, source.profiles)):
-        raise BadConfig(
-            f'{source.files[0]} publishes no port that the command could use; add one, such as ports: ["8000:8000"]'
-        )
     return prepare_for_campaign(topology).prepared(for_command=True)
 
 

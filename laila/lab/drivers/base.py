@@ -189,6 +189,10 @@ class Driver(abc.ABC):
         With `timestamps`, each line starts with its time (RFC 3339), if the driver knows it.
         """
 
+    def other_logs(self) -> dict[str, bytes]:
+        """Return the output of the programs that run beside the nodes, such as a migration, by their names."""
+        return {}
+
     # -- addresses
 
     @abc.abstractmethod

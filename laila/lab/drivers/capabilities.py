@@ -344,6 +344,14 @@ class Relays(Capability):
         """For each subnet in which nodes get their addresses, return those in use. Empty if that is unknown."""
         return {}
 
+    def bystanders(self) -> Collection[str]:
+        """Return the addresses of the run's containers that are neither nodes nor started by a command."""
+        return ()
+
+    def forwards_from_inside(self, name: str) -> bool:
+        """Whether connections to a published port come from the node's own address."""
+        return False
+
 
 # -- storage
 

@@ -55,6 +55,8 @@ class Interception:
         self._recorded: Samples | None = None
         """During a recording, the calls that were seen by relays which have been replaced since."""
         self._caller = ""
+        self.hosts: set[str] = set()
+        """The nodes in which a command runs. Their connections to themselves go through the proxy too."""
         self.unreported = 0
         """The connections that were reset before a trial. The next request fault reports them."""
         self._lock = threading.Lock()
@@ -120,6 +122,8 @@ class Interception:
             for name in driver.topology.names:
                 with suppress(LabError):  # it is down
                     names |= dict.fromkeys(packets.ips(name), name)
+            if driver.topology.preparation.for_command:  # every other address is one of the command's
+                names |= {address: address for address in driver.require(Relays).bystanders()}
             targets = [name for name in nodes if driver.state(name) in ALIVE]
             if not set(targets) <= set(known := driver.run.facts.get(FACT, ())):
                 record(driver, **{FACT: sorted({*known, *targets})})
@@ -144,7 +148,8 @@ class Interception:
             self._agents[node] = AgentClient(self._driver.require(Agents).open(node), node)
             self._known.pop(node, None)
             self._configure(node)
-        loopback = self._driver.require(Relays).loopback
+        relays, for_command = self._driver.require(Relays), self._driver.topology.preparation.for_command
+        loopback = relays.loopback or node in self.hosts
         if self._known.get(node) == names and not loopback:
             return 0
         test, interfaces = self._driver.topology.test_name, packets.interfaces(node)
@@ -158,9 +163,10 @@ class Interception:
             node,
             "intercept",
             names=dict.fromkeys(of_test, test) | names,
-            subnets=[str(interface.address.network) for interface in interfaces],
+            subnets=[] if for_command else [str(interface.address.network) for interface in interfaces],
             outside=test,
             loopback=loopback,
+            own_addresses=node in self.hosts or relays.forwards_from_inside(node),
             probe_ports=[PROBE_PORTS[0], PROBE_PORTS[-1]],
         )
         self._known[node] = names

@@ -56,6 +56,7 @@ class Interceptor:
         self._subnets: list[Any] = []
         self._addresses: set[str] = set()
         self._loopback_ports: set[int] = set()
+        self._has_own = False
         self._marks: dict[str, int] = {}
         self._rejected: list[str] = []
         self._connections: set[RelayedConnection] = set()
@@ -70,10 +71,12 @@ class Interceptor:
         threading.Thread(target=self._loop.run_forever, name="relay", daemon=True).start()
 
     def execute(self, command: str, **arguments: Any) -> dict[str, Any]:
-        """Run `postpone`, `intercept` or a command of `RequestRules`, and return its result."""
+        """Run `postpone`, `ports`, `intercept` or a command of `RequestRules`, and return its result."""
         if command == "postpone":  # here, because the relay's thread would stand still meanwhile
             self._postpone(arguments["subnets"])
             return {}
+        if command == "ports":
+            return {"ports": sorted(self._listening_ports())}
 
         async def call() -> dict[str, Any]:
             if command == "intercept":
@@ -96,29 +99,29 @@ class Interceptor:
         outside: str,
         probe_ports: Sequence[int],
         loopback: bool = False,
+        own_addresses: bool = False,
     ) -> dict[str, Any]:
         """Redirect all connections to the node's addresses. Returns how many connections that has reset.
 
         `names` maps addresses to nodes. Any other address beyond `subnets` has the name `outside`. Connections
         from and to the range `probe_ports` are the lab's own, and are left alone. With `loopback`, local
         connections to the ports that listen now are redirected too: that is how forwarded ports arrive in a pod.
+        With `own_addresses`, so are those that the node makes to its own addresses, and they count as from `outside`:
+        that is how published ports arrive with rootless podman.
         """
         self._target, self._names, self._outside = target, names, outside
         self._subnets = [ipaddress.ip_network(subnet) for subnet in subnets]
         own_port, (low, high) = self._listener.getsockname()[1], probe_ports
         addresses = {address for address, name in names.items() if name == target} - self._addresses
-        if not (addresses or loopback):
+        if not (addresses or loopback or own_addresses):
             return {"reset": 0}
-        ports = {
-            endpoints[1]
-            for endpoints in self._sockets(True)
-            if endpoints[1] != own_port and not low <= endpoints[1] <= high
-        }
+        ports = {port for port in self._listening_ports() if not low <= port <= high}
         loopback_ports = ports - self._loopback_ports if loopback else set()
         self._addresses, self._loopback_ports = (
             self._addresses | addresses,
             self._loopback_ports | loopback_ports,
         )
+        adds_own, self._has_own = own_addresses and not self._has_own, self._has_own or own_addresses
         not_a_probe, redirect = f"-m multiport ! --ports {low}:{high}", f"-j REDIRECT --to-ports {own_port}"
         if addresses:
             self._add_sources(list(names))
@@ -127,11 +130,10 @@ class Interceptor:
                 for address in sorted(self._addresses)
             ]
             self._install(REDIRECT, "nat", ["PREROUTING"], rules)
-        if loopback_ports:  # the relay's own connections have a mark
-            rules = [
-                f"-d {_LOOPBACK} -p tcp --syn --dport {port} {not_a_probe} -m mark --mark 0 {redirect}"
-                for port in sorted(self._loopback_ports)
-            ]
+        if loopback_ports or adds_own:  # the relay's own connections have a mark
+            local = [f"-d {_LOOPBACK} -p tcp --dport {port}" for port in sorted(self._loopback_ports)]
+            local += [f"-d {address} -p tcp" for address in sorted(self._addresses) if self._has_own]
+            rules = [f"{match} --syn {not_a_probe} -m mark --mark 0 {redirect}" for match in local]
             self._install(REDIRECT_LOOPBACK, "nat", ["OUTPUT"], rules)
         added = {*itertools.product(addresses, ports), *itertools.product([_LOOPBACK], loopback_ports)}
         older = [
@@ -141,6 +143,9 @@ class Interceptor:
         ]
         self._reset(older)
         return {"reset": len(older)}
+
+    def _listening_ports(self) -> set[int]:
+        return {endpoints[1] for endpoints in self._sockets(True)} - {self._listener.getsockname()[1]}
 
     def _reset(self, connections: Sequence[Sequence[Any]]) -> None:
         """Reset connections that bypass the relay. Otherwise a pooled connection could never be hit."""
@@ -165,6 +170,8 @@ class Interceptor:
         self._install(SOURCE_NAT, "nat", ["POSTROUTING"], rules)
 
     def _name_of(self, address: str) -> str:
+        if self._has_own and address in self._addresses:
+            return self._outside
         if address in self._names:
             return self._names[address]
         nearby = any(ipaddress.ip_address(address) in subnet for subnet in self._subnets)

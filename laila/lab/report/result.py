@@ -89,11 +89,13 @@ class Summary:
         sentence: Describes a successful run. If it is empty, the lab describes the trial.
         tiles: Numbers for the top of the page.
         details: Measurements by name, as JSON. They are saved in `result.json`.
+        finding: Describes a failed run. If it is empty, the step that has failed does.
     """
 
     sentence: str = ""
     tiles: tuple[Tile, ...] = ()
     details: Mapping[str, Any] = field(default_factory=dict)
+    finding: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,6 +205,8 @@ class RunResult:
         """The verdict as a sentence."""
         if self.verdict is RunVerdict.OK:
             return (self._promises_sentence or self.summary.sentence or self._trial_sentence) + self._caveats
+        if self.verdict is RunVerdict.FAILED and self.summary.finding:
+            return self.summary.finding
         if bad := self.bad_steps:
             return f"{bad[0].title}: {bad[0].detail}"
         if unsupported := [step.title for step in self.steps if step.unsupported and not step.excused]:

@@ -56,6 +56,12 @@ def save_logs(directory: Path, driver: Driver) -> None:
         except Exception as error:
             text = f"no log: {error}\n".encode()
         (directory / "logs" / f"{node.name}.log").write_bytes(text)
+    try:
+        others = driver.other_logs()
+    except Exception as error:
+        others = {"others": f"no logs: {error}\n".encode()}
+    for name, text in others.items():
+        (directory / "logs" / f"{name}.service.log").write_bytes(text)
 
 
 def environment(driver: Driver, seed: int, command: str) -> dict[str, Any]:

@@ -10,7 +10,7 @@ import os
 import secrets
 import shutil
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, closing
 from dataclasses import replace
@@ -280,7 +280,11 @@ class LabController:
 
     def recreate(self, progress: ProgressDisplay | None = None) -> None:
         """Replace the nodes with new ones that have no data. Raises LabError if they do not start."""
-        topology = self.topology.prepared(relayed=self.interception.in_use)
+        topology = self.topology.prepared(relayed=self.interception.in_use, is_built=True)
+        finished = topology.preparation.one_shots
+        topology = replace(
+            topology, extra_nodes=tuple(node for node in topology.extra_nodes if node.service not in finished)
+        )
         # In the main thread, closing would ignore an interrupt, and the caller would go on with new nodes.
         with ThreadPoolExecutor(1, "laila-close") as thread:
             thread.submit(self.close).result()
@@ -288,6 +292,19 @@ class LabController:
         self._prepared = self._started = self._closed = False
         self.start(progress)
         self.reset(self.options.name, self.options.command)
+
+    def retire(self, names: Collection[str]) -> None:
+        """Stop treating these services as nodes, because they have done their work and exited."""
+        topology = self.topology
+        finished = tuple(
+            replace(node, service=node.service or node.name) for node in topology.nodes if node.name in names
+        )
+        self.driver.topology = replace(
+            topology,
+            nodes=tuple(node for node in topology.nodes if node.name not in names),
+            extra_nodes=topology.extra_nodes + finished,
+            keep_alive=tuple(name for name in topology.keep_alive if name not in names),
+        ).prepared(one_shots=topology.preparation.one_shots + tuple(node.service for node in finished))
 
     def make_directory(self, kind: str) -> Path:
         """Create an output directory for something other than a single run."""
@@ -445,7 +462,7 @@ class LabController:
             operations=dict(history.counts),
             trial_operations=trial.operations,
             client_errors=tuple(history.errors.most_common()),
-            summary=context.session.summary(),
+            summary=trial.summary or context.session.summary(),
             left_behind=tuple(self._left_behind),
             directory=directory,
         )

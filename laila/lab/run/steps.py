@@ -14,6 +14,7 @@ from typing import Any, NoReturn, TypeVar
 from laila.lab.checkers.verdict import Judgement
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.history.record import History
+from laila.lab.report.result import Summary
 from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.session import SystemSession, Thresholds
 from laila.lab.topology import Topology
@@ -73,6 +74,8 @@ class TrialRecord:
     unaffected_volumes: list[str] = field(default_factory=list)
     exits: str = ""
     operations: dict[str, dict[str, int]] = field(default_factory=dict)
+    summary: Summary | None = None
+    """Replaces the system's own."""
 
 
 class StepContext:

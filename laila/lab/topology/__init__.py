@@ -88,6 +88,12 @@ class Preparation:
     """Whether a service's health check runs twice a second until it passes, and rarely after that."""
     for_command: bool = False
     """Whether a compose project keeps its fixed host ports, and gets its own of everything that it could write to."""
+    test_service: str = ""
+    """The service that the command runs. It is not started with the others."""
+    one_shots: tuple[str, ...] = ()
+    """The services that have turned out to exit by themselves. A start waits for that."""
+    is_built: bool = False
+    """Whether the images have been built, for the nodes that these replace."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -304,7 +310,7 @@ class Topology:
             ),
         }
 
-    def prepared(self, **changes: bool) -> Topology:
+    def prepared(self, **changes: Any) -> Topology:
         """Return the topology with other fields in its `preparation`."""
         return dataclasses.replace(self, preparation=dataclasses.replace(self.preparation, **changes))
 

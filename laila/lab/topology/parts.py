@@ -20,7 +20,7 @@ PLAIN = "docker"
 NETWORK_KINDS = ("glusterfs", "glusterfs-default", "sshfs", "s3fs")
 """The kinds of volumes that the nodes serve and mount themselves, each with its own client."""
 VOLUME_KINDS = (PLAIN, *NETWORK_KINDS)
-MAX_NODES = 32
+MAX_NODES = 128
 """With more nodes than this on one machine, a run would measure the machine."""
 BESIDE, HERE, POD = "beside", "here", "pod"
 TEST = "test"

@@ -76,8 +76,8 @@ class Learning:
         """Tests that write come first, then those that are known already, and then the short ones."""
         (run,) = trace.runs
         ranks = {}
-        ends = [*(start for start, _ in run.tests[1:]), run.end + QUIET]
-        for (start, test), end in zip(run.tests, ends, strict=True) if len(run.tests) > 1 else ():
+        ends = [*(window.start for window in run.tests[1:]), run.end + QUIET]
+        for (test, start, _), end in zip(run.tests, ends, strict=True) if len(run.tests) > 1 else ():
             calls = [call for call in trace.calls if start <= call.start < end]
             if any(points.concerns(spec, call) for call in calls) and self._baselines.get(test, True):
                 writes = any(call.write and call.source == self._lab.topology.test_name for call in calls)
@@ -116,8 +116,9 @@ class Learning:
     def _trace(self, command: Command) -> Trace:
         lab = self._lab
         with lab.interception.recording(lab.topology.test_name) as samples:
-            with command.started(lab.run_id) as running:
-                run = running.finish(TIMEOUT)
+            with command.started(lab) as running:
+                running.wait(TIMEOUT)
+                run = running.result()
             self._wait_until_quiet(run)
         return Trace([run], calls_of(samples, lab.topology), samples.gaps)
 

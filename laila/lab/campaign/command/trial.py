@@ -21,7 +21,7 @@ from functools import partial
 from laila.lab.campaign.calls import calls_of
 from laila.lab.campaign.command.baseline import Anomaly, Baseline, Trace
 from laila.lab.campaign.command.learning import Learning
-from laila.lab.campaign.command.program import Command, CommandRun, RunningCommand
+from laila.lab.campaign.command.program import Command, CommandRun, Session
 from laila.lab.campaign.command.writes import is_server_error
 from laila.lab.checkers.operations import FAIL, OK, Op
 from laila.lab.checkers.rules import AT_END, EVENTUALLY, WITHOUT_LOAD
@@ -160,7 +160,7 @@ class _CommandTrial:
 
     def _run_under(self, turn: Sequence[FaultSpec]) -> None:
         seconds = self._baseline.seconds
-        started: list[RunningCommand] = []
+        started: list[Session] = []
 
         def let_it_work(records: Sequence[ScheduledFault]) -> None:
             if not all(record.fault.momentary for record in records):
@@ -171,7 +171,7 @@ class _CommandTrial:
         with ExitStack() as stack:
             try:
                 with run_turn(self._faults, specs, self._note_fault, duration, let_it_work) as records:
-                    started.append(stack.enter_context(self._command.started(self._lab.run_id)))
+                    started.append(stack.enter_context(self._command.started(self._lab)))
             except FaultHadNoEffect:
                 for running in started:  # it may have to clean up
                     self._finish(running)
@@ -184,8 +184,9 @@ class _CommandTrial:
         self._records.append(record)
         note_fault(self._context.history, record)
 
-    def _finish(self, running: RunningCommand) -> CommandRun:
-        run = running.finish(self._recovery_timeout + _SLOWDOWN * self._baseline.seconds)
+    def _finish(self, running: Session) -> CommandRun:
+        running.wait(self._recovery_timeout + _SLOWDOWN * self._baseline.seconds)
+        run = running.result()
         self._runs.append(run)
         start, end = (round(moment - self._context.history.started, 6) for moment in (run.start, run.end))
         result = (OK, "") if run.passed else (FAIL, f"it {run.outcome}")
@@ -212,7 +213,7 @@ class _CommandTrial:
         began, attempts = time.monotonic(), 0
         while attempts < _MIN_RETRIES or time.monotonic() < began + self._recovery_timeout:
             self._exits.require_running()
-            with self._command.started(self._lab.run_id) as running:
+            with self._command.started(self._lab) as running:
                 run = self._finish(running)
             if run.passed:
                 return

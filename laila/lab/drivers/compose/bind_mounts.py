@@ -6,28 +6,37 @@ when the lab runs in a container, or the engine is remote, each source is handle
 - If the job's container has it mounted, it is replaced by its path on the engine's machine, and stays shared.
 - If only this process can see it, it is copied into a volume of the run. The nodes' changes are not copied back.
 - Anything else is left unchanged, such as /proc or a directory that exists only on the engine's machine.
+
+For a command, the services must not change the user's files either. They get an overlay of each directory, which costs
+nothing however large that is. If the engine cannot mount one, they get a copy.
 """
 
 from __future__ import annotations
 
+import io
+import os
+import stat
 import tarfile
 import tempfile
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 from docker.errors import APIError
 from docker.types import Mount
+from docker.utils import version_gte
 
 from laila.errors import LabError
-from laila.lab.drivers.compose.file import Table
+from laila.lab.drivers.compose.file import Table, is_bind
 
 MAX_COPIED = 1 << 30
-"""The maximum number of bytes that are copied for one run."""
+"""The maximum number of bytes that are sent to an engine on another machine for one run."""
 _KERNEL = ("/proc", "/sys", "/dev")
 _SHARED_MEMORY = Path("/dev/shm")  # noqa: S108  it holds ordinary files
 _TARGET = "/files"
+_SUBPATH_VERSION = "1.45"
+"""The version of the engine's API from which a part of a volume can be mounted."""
 
 
 def sources(table: Table) -> Iterator[tuple[Table, str]]:
@@ -40,7 +49,7 @@ def sources(table: Table) -> Iterator[tuple[Table, str]]:
         )
     for volume in (table.get("volumes") or {}).values():
         options = (volume or {}).get("driver_opts") or {}
-        if {"bind", "rbind"} & set(options.get("o", "").split(",")) and "device" in options:
+        if is_bind(options):
             yield options, "device"
 
 
@@ -61,6 +70,7 @@ class BindSources:
         self._job_mounts = job_mounts
         self._volume = volume
         self._labels = dict(labels)
+        self._mountpoint: str | None = None
 
     def relocate(self, table: Table, project_directory: str) -> None:
         """Replace the sources in a table. Raises LabError, or an error of the engine's SDK."""
@@ -81,18 +91,70 @@ class BindSources:
             root = self._copy(image, {path for _, _, path in local}) if local else ""
         _redirect(local, root)
 
-    def protect(self, table: Table) -> None:
-        """Replace the sources of the writable mounts with copies. Raises as `relocate` does."""
+    def protect(self, table: Table, *, is_local: bool) -> None:
+        """Keep the writable mounts from changing their sources. Raises as `relocate` does.
+
+        A read-only mount of a part of such a source goes on showing what the other services write there.
+        """
+        mounts = [(mount, Path(mount[key]).resolve()) for mount, key in sources(table) if key == "source"]
         mounts = [
-            (mount, key, Path(mount[key]).resolve())
-            for mount, key in sources(table)
-            if key == "source" and not mount.get("read_only")
+            (mount, path) for mount, path in mounts if not os.path.lexists(path) or _can_be_copied(path)
         ]
-        if mounts := [
-            (mount, key, path) for mount, key, path in mounts if _can_be_copied(path) or not path.exists()
-        ]:
-            with self._empty_image() as image:
-                _redirect(mounts, self._copy(image, {path for _, _, path in mounts}))
+        written = {path for mount, path in mounts if not mount.get("read_only")}
+        roots = sorted(path for path in written if written.isdisjoint(path.parents))
+        if not roots:
+            return
+        with self._empty_image() as image:
+            for number, root in enumerate(roots):
+                inside = [(mount, path) for mount, path in mounts if path.is_relative_to(root)]
+                source = str(root) if is_local else self._on_engines_machine(root)
+                volume = f"{self._volume}-{number}"
+                if source and self._overlay(image, volume, source, root, {path for _, path in inside}):
+                    table["volumes"][volume] = {"name": volume, "external": True}
+                    for mount, path in inside:
+                        part = {"subpath": str(path.relative_to(root))} if path != root else {}
+                        mount.pop("bind", None)
+                        mount |= {"type": "volume", "source": volume, "volume": {"nocopy": True, **part}}
+                elif source and os.path.lexists(root):
+                    copied = self._copy_in_engine(image, source, root)
+                    _redirect([(mount, "source", path) for mount, path in inside], copied)
+                else:
+                    copied = self._copy(image, {path for _, path in inside})
+                    _redirect([(mount, "source", path) for mount, path in inside], copied)
+
+    def _overlay(self, image: str, name: str, source: str, root: Path, parts: Collection[Path]) -> bool:
+        """Create a volume that is an overlay of a directory, with these parts of it. Return whether that works."""
+        has_parts = set(parts) != {root}
+        if not os.path.isdir(root) or set(source) & set(",:\\"):  # noqa: PTH112  see `_can_be_copied`
+            return False
+        if has_parts and not version_gte(self._client.api.api_version, _SUBPATH_VERSION):
+            return False
+        status = root.stat()
+        # The root of an overlay has the owner and the mode of its upper directory.
+        layers = [_directory(f"{name}/upper", status), _directory(f"{name}/work")]
+        missing = [part for part in parts if not os.path.lexists(part)]
+        place = f"{self._put(image, _archive(layers))}/{name}"
+        options = {
+            "type": "overlay",
+            "device": "overlay",
+            "o": f"lowerdir={source},upperdir={place}/upper,workdir={place}/work",
+        }
+        try:
+            self._client.volumes.create(name, driver_opts=options, labels=self._labels)
+            with self._container(image, Mount(_TARGET, name, no_copy=True)) as container:  # this mounts it
+                container.put_archive(
+                    _TARGET, _archive([_directory(str(part.relative_to(root))) for part in missing])
+                )
+        except APIError:
+            return False
+        return True
+
+    def _copy_in_engine(self, image: str, source: str, path: Path) -> str:
+        """Like `_copy`, for a source that the engine sees. It can read the files of other users."""
+        inside = f"/source{path}"
+        with self._container(image, Mount(inside, source, type="bind", read_only=True)) as container:
+            self._put(image, _archive([_directory(str(path.parent).lstrip("/") or ".")]))
+            return self._put(image, container.get_archive(inside)[0], str(path.parent))
 
     def _is_jobs_own(self, path: Path, project_directory: str) -> bool:
         """Whether a missing directory belongs to the job, so that the engine must not create it on its own machine."""
@@ -138,14 +200,36 @@ class BindSources:
 
     def _copy(self, image: str, paths: Collection[Path]) -> str:
         """Copy files into the volume, each under its whole path. Returns the volume's path on the engine's machine."""
-        volume = self._client.volumes.create(self._volume, labels=self._labels)
-        with ExitStack() as stack:
-            archive = stack.enter_context(tempfile.TemporaryFile())
+        with tempfile.TemporaryFile() as archive:
             _pack(archive, paths)
             archive.seek(0)
-            container = stack.enter_context(self._container(image, Mount(_TARGET, self._volume)))
-            container.put_archive(_TARGET, archive)
-        return str(volume.attrs["Mountpoint"])
+            return self._put(image, archive)
+
+    def _put(self, image: str, archive: Any, directory: str = "") -> str:
+        """Unpack an archive in the volume. Returns the volume's path on the engine's machine."""
+        if self._mountpoint is None:
+            self._mountpoint = str(
+                self._client.volumes.create(self._volume, labels=self._labels).attrs["Mountpoint"]
+            )
+        with self._container(image, Mount(_TARGET, self._volume)) as container:
+            container.put_archive(_TARGET + directory, archive)
+        return self._mountpoint
+
+
+def _directory(name: str, like: os.stat_result | None = None) -> tarfile.TarInfo:
+    entry = tarfile.TarInfo(name)
+    entry.type, entry.mode = tarfile.DIRTYPE, 0o755
+    if like is not None:
+        entry.uid, entry.gid, entry.mode = like.st_uid, like.st_gid, stat.S_IMODE(like.st_mode)
+    return entry
+
+
+def _archive(entries: Iterable[tarfile.TarInfo]) -> bytes:
+    data = io.BytesIO()
+    with tarfile.open(fileobj=data, mode="w") as archive:
+        for entry in entries:
+            archive.addfile(entry)
+    return data.getvalue()
 
 
 def _redirect(mounts: Iterable[tuple[Table, str, Path]], root: str) -> None:
@@ -157,7 +241,8 @@ def _redirect(mounts: Iterable[tuple[Table, str, Path]], root: str) -> None:
 
 def _can_be_copied(path: Path) -> bool:
     is_kernel_path = path == path.parent or any(path.is_relative_to(root) for root in _KERNEL)
-    return (not is_kernel_path or _SHARED_MEMORY in path.parents) and (path.is_file() or path.is_dir())
+    exists = os.path.isfile(path) or os.path.isdir(path)  # noqa: PTH112, PTH113  those of Path raise without permission
+    return (not is_kernel_path or _SHARED_MEMORY in path.parents) and exists
 
 
 def _pack(file: Any, paths: Collection[Path]) -> None:
@@ -174,9 +259,7 @@ def _pack(file: Any, paths: Collection[Path]) -> None:
     with tarfile.open(fileobj=file, mode="w") as archive:
         for path in sorted(paths):
             if not path.exists():
-                directory = tarfile.TarInfo(str(path).lstrip("/"))
-                directory.type, directory.mode = tarfile.DIRTYPE, 0o755
-                archive.addfile(directory)
+                archive.addfile(_directory(str(path).lstrip("/")))
             elif not any(parent in paths for parent in path.parents):
                 try:
                     archive.add(path, filter=counted)

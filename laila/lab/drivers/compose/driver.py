@@ -18,15 +18,17 @@ from laila.lab.drivers.base import Driver, ExitStatus, Files, NodeAddress, NodeS
 from laila.lab.drivers.capabilities import Clients, Clocks, Disks, DiskThrottling, SdkOutput, StateDisks
 from laila.lab.drivers.clients import LocalPrograms, ProgramClients
 from laila.lab.drivers.compose import attached
+from laila.lab.drivers.compose.commands import CommandAccess
 from laila.lab.drivers.compose.health import READY_TIMEOUT
 from laila.lab.drivers.compose.lifecycle import OwnedServices
 from laila.lab.drivers.compose.nodes import compose_files, peer_address
 from laila.lab.drivers.compose.project import ComposeProject, read_services
-from laila.lab.drivers.compose.services import project_of, running_services
+from laila.lab.drivers.compose.services import project_of, running_services, service_of
 from laila.lab.drivers.compose.source import ContainerSource
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.capabilities import container_capabilities
 from laila.lab.drivers.docker.clients import ContainerClientLauncher
+from laila.lab.drivers.docker.containers import output_of
 from laila.lab.drivers.docker.nodes import ContainerFiles, NodeContainers
 from laila.lab.drivers.docker.run_engine import LAB_MOUNTS, RunEngine
 from laila.lab.drivers.docker.sdk_output import AttachedSdkOutput
@@ -86,6 +88,7 @@ class ComposeDriver(Driver):
             self._capabilities[SdkOutput] = AttachedSdkOutput(self._engine, self._source.containers)
         else:
             self._capabilities[SdkOutput] = self._project.sdk_volume
+            self._capabilities[CommandAccess] = CommandAccess(self._project, self._engine)
 
     # -- the run
 
@@ -146,6 +149,11 @@ class ComposeDriver(Driver):
 
     def logs(self, name: str, *, timestamps: bool = False) -> bytes:
         return self._nodes.logs(name, timestamps=timestamps)
+
+    def other_logs(self) -> dict[str, bytes]:
+        nodes = {service_of(self.topology, name) for name in self.topology.all_names}
+        others = () if self.borrowed else self._project.services.keys() - nodes
+        return {service: output_of(self._project.find(service), timestamps=True) for service in others}
 
     def address(self, name: str) -> NodeAddress:
         return NodeAddress(self._nodes.host(name), self._ports(name))

@@ -11,6 +11,7 @@ from __future__ import annotations
 import copy
 import json
 import os
+import re
 import shutil
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -18,12 +19,12 @@ from typing import Any
 
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.docker.engine import NO_OWN_NETWORK
+from laila.lab.drivers.docker.engine import ONE_OFF_LABEL as ONE_OFF_LABEL
 from laila.lab.remote import supervisor
 from laila.system.line_channel import LocalProgram, run_to_end
 
 PROJECT_LABEL = "com.docker.compose.project"
 SERVICE_LABEL = "com.docker.compose.service"
-ONE_OFF_LABEL = "com.docker.compose.oneoff"
 NEEDS_LABEL = "com.docker.compose.depends_on"
 """Its value is `SERVICE:CONDITION:RESTART` for each dependency, joined by commas."""
 STARTED, HEALTHY, COMPLETED = "service_started", "service_healthy", "service_completed_successfully"
@@ -42,6 +43,10 @@ RESTART = "x-laila-restart"
 """The key of a node's service that keeps its restart policy."""
 BY_COMPOSE = "x-laila-started-by-compose"
 """The key that marks a service with start hooks or inline files. `create` and the engine omit these."""
+PROFILES = "x-laila-profiles"
+"""The key that keeps the profiles of a service which is not active."""
+ON_DEMAND = "laila-on-demand"
+"""The profile of the services that only a command starts."""
 
 _DEFAULT_NAMES = [f"{stem}.{end}" for stem in ("compose", "docker-compose") for end in ("yml", "yaml")]
 """The names of files that compose finds by itself, in the order in which it looks for their overrides."""
@@ -119,15 +124,35 @@ def read(
             raise BadConfig(f"there is no compose file {file}")
         arguments += ["-f", file]
     text, error = run([*arguments, "config", "--format", "json"], READ_TIMEOUT, environment, cwd)
+    if error and (manifest := next(filter(_is_manifest, () if cwd else files), "")):
+        raise BadConfig(
+            f"{manifest} is a Kubernetes manifest, not a compose file. Name it in the [kubernetes] table of a "
+            "topology (docs/lab/kubernetes.md); a command after -- needs a compose file"
+        )
     if error:
         raise BadConfig(f"compose rejects {' with '.join(files)}: {error}")
-    table = normalized(json.loads(text))
+    table = normalized(json.loads(text), keep_profiles="*" in profiles)
     if not table["services"]:
         raise BadConfig(f"{files[0]} has no active services; if they have profiles, name some in `profiles`")
     return table
 
 
-def normalized(table: Table) -> Table:
+def _is_manifest(file: str) -> bool:
+    return bool(re.search(rb"(?m)^apiVersion:", Path(file).read_bytes()))
+
+
+def add_on_demand(table: Table, everything: Table, test_service: str) -> None:
+    """Add the services of inactive profiles, so that a command can run them. They and `test_service` do not start."""
+    for name, service in everything["services"].items():
+        if name == test_service or name not in table["services"]:
+            profiles = [] if name in table["services"] else service[PROFILES]
+            table["services"][name] = {**service, "profiles": [ON_DEMAND], PROFILES: profiles, "ports": []}
+    for kind in ("volumes", "networks", "secrets", "configs"):
+        if everything.get(kind):
+            table[kind] = everything[kind] | (table.get(kind) or {})
+
+
+def normalized(table: Table, *, keep_profiles: bool = False) -> Table:
     """Return a copy of compose's table with one container per service, and with dependencies on active services only.
 
     Every service has `environment` and `volumes`, and no `profiles`. Raises BadConfig.
@@ -141,7 +166,8 @@ def normalized(table: Table) -> Table:
     services: dict[str, Table] = {}
     replicas = {name: _replicas(name, service) for name, service in original.items()}
     for name, service in original.items():
-        service.pop("profiles", None)
+        if (profiles := service.pop("profiles", None)) and keep_profiles:
+            service[PROFILES] = profiles
         service["environment"] = service.get("environment") or {}
         service["volumes"] = service.get("volumes") or []
         _refer_to_services(service, containers)
@@ -211,7 +237,9 @@ def default_nodes(services: Mapping[str, Any]) -> list[str]:
         need for service in services.values() for need in (service.get("depends_on") or {}).items()
     ]
     one_shot = {name for name, options in dependencies if options.get("condition") == COMPLETED}
-    long_running = [name for name in in_order(services) if name not in one_shot]
+    long_running = [
+        name for name in in_order(services) if name not in one_shot and "provider" not in services[name]
+    ]
     own = [
         name for name in long_running if not services[name].get("network_mode", "").startswith(NO_OWN_NETWORK)
     ]
@@ -280,6 +308,8 @@ def adapt(
 def detach_resources(table: Table) -> None:
     """Replace the volumes and networks that another project may use too with new ones.
 
+    A volume that binds a directory becomes the bind mount that it stands for, which `bind_mounts` then protects.
+
     Raises BadConfig if a service reaches into a container outside the project.
     """
     for name, service in table["services"].items():
@@ -293,12 +323,22 @@ def detach_resources(table: Table) -> None:
                     f"{name} has `{key}: {text}`, so the command could change a container that is not the lab's; "
                     "make that container a service of the compose file"
                 )
+    for mount in (mount for service in table["services"].values() for mount in service.get("volumes", ())):
+        options = (table.get("volumes", {}).get(mount.get("source")) or {}).get("driver_opts") or {}
+        if mount["type"] == "volume" and is_bind(options):
+            source = Path(options["device"], mount.pop("volume", {}).get("subpath", ""))
+            mount |= {"type": "bind", "source": str(source)}
     for name, volume in (table.get("volumes") or {}).items():
         if volume and (volume.get("driver_opts") or {}).get("type") != "tmpfs":
             table["volumes"][name] = {}
     for name, network in (table.get("networks") or {}).items():
         if network and network.get("external"):
             table["networks"][name] = {}
+
+
+def is_bind(options: Mapping[str, str]) -> bool:
+    """Whether these options of a volume's driver make it a bind mount."""
+    return bool({"bind", "rbind"} & set(options.get("o", "").split(","))) and "device" in options
 
 
 def _adapt_node(name: str, service: Table, nodes: Collection[str]) -> None:

@@ -12,6 +12,7 @@ from laila.errors import LabError
 from laila.lab.drivers.compose.file import COMPLETED, HEALTHY, STARTED, Table, last_lines
 from laila.lab.drivers.docker import podman
 from laila.lab.drivers.docker.containers import output_of
+from laila.lab.drivers.error_lines import error_lines
 
 READY_TIMEOUT = 60.0
 """Seconds that a service may take to become healthy, unless its health check allows more."""
@@ -21,7 +22,8 @@ _RECHECK_DELAY = 1.0
 """Seconds to wait after a failed health check that the lab has asked podman to run."""
 _DEFAULT_INTERVAL, _DEFAULT_RETRIES = 30.0, 3
 _UNITS = {"h": 3600, "m": 60, "s": 1, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns": 1e-9}
-_LOG_LINES = 5
+_LOG_LINES = 200
+_NO_PROGRAM = re.compile(r"executable file not found|^/bin/(ba)?sh: .*not found$", re.MULTILINE)
 _NOT_HEALTHY = ("starting", "unhealthy", "reset")  # podman 5.8.2 reports `reset` after a change of limits
 _ONE_SHOT_HINT = "; if it is a one-shot service, list only the other services in [[nodes]]"
 
@@ -45,6 +47,8 @@ def condition_met(
         raise LabError(f"{name} exited with code {code}{oom} before it was ready{details}")
     if condition == HEALTHY and status == "running" and _is_healthy(container):
         return True
+    if condition == HEALTHY and _lacks_program(health):
+        raise LabError(f"the health check of {name} cannot run: {last_lines(health['Log'][-1]['Output'])}")
     if waited <= max(timeout, health_check_timeout(container)):
         return False
     summary = " and ".join(filter(None, (status, health.get("Status"))))
@@ -52,6 +56,13 @@ def condition_met(
         summary += f"; its health check said: {output}"
     goal = "finish" if condition == COMPLETED else "be ready"
     raise LabError(f"waited {waited:.0f} s for {name} to {goal}: it is {summary}{_last_output(container)}")
+
+
+def _lacks_program(health: dict[str, Any]) -> bool:
+    """A service may install the program as it starts, so the engine must have given up too."""
+    return health.get("Status") == "unhealthy" and bool(
+        _NO_PROGRAM.search((health.get("Log") or [{}])[-1].get("Output", ""))
+    )
 
 
 def _is_healthy(container: Any) -> bool:
@@ -114,5 +125,5 @@ def _health(container: Any) -> dict[str, Any]:
 
 
 def _last_output(container: Any) -> str:
-    output = last_lines(output_of(container, tail=_LOG_LINES).decode("utf-8", "replace"), _LOG_LINES)
+    output = "; ".join(error_lines(output_of(container, tail=_LOG_LINES).decode("utf-8", "replace")))
     return f"; its last output: {output}" if output else ""

@@ -35,6 +35,7 @@ does in the engine, where the longest is a minute.
 """
 STABLE_AFTER = 10.0
 """Seconds after which a restarted node counts as stable, and its backoff is reset."""
+_MAX_CRASHES = 5
 
 
 class OwnedServices(ContainerSource):
@@ -57,6 +58,9 @@ class OwnedServices(ContainerSource):
         """For each node, the number of consecutive restarts by policy, and the time of the last one."""
         self._held_down: set[str] = set()
         """Nodes that this run has killed or stopped. No policy restarts them."""
+        self._failure: LabError | None = None
+        """Why the first start has failed. That ends the waits for the other nodes."""
+        self._were_ready: set[str] = set()
         self._restart_locks = {name: threading.Lock() for name in topology.names}
 
     # -- the project
@@ -71,7 +75,7 @@ class OwnedServices(ContainerSource):
         self._start_unblocked(set(self._unstarted) - set(self._node_names), {})
 
     def release(self) -> list[str]:
-        return []  # nothing outlives the run
+        return self._project.release()
 
     def describe(self) -> dict[str, str]:
         images = sorted({str(container.attrs["Config"]["Image"]) for container in self._containers()})
@@ -98,6 +102,7 @@ class OwnedServices(ContainerSource):
             self._started_early.discard(name)
             if not self._node_names.keys() & self._unstarted:
                 self._bring_up(set(self._unstarted))
+                self._wait_for_one_shots()
             return
         require_state(self._nodes.driver, name, DOWN, "start")
         self._nodes.launch(name, partial(self._start_service, service, self._nodes.get(name)))
@@ -106,12 +111,35 @@ class OwnedServices(ContainerSource):
 
     def wait_ready(self, name: str, timeout: float) -> None:
         """A node that exits during the wait is restarted if its policy says so."""
-        began = time.monotonic()
-        while not self._condition_met(service_of(self._topology, name), HEALTHY, began, timeout):
-            time.sleep(POLL_INTERVAL)
-            if name == min(self._never_ready.copy(), default=None):  # one thread watches the ready nodes
-                self._restart_exited(set(self._topology.names) - self._never_ready)
+        began, service = time.monotonic(), service_of(self._topology, name)
+        is_first = name not in self._were_ready
+        try:
+            while not self._has_finished(name) and not self._condition_met(service, HEALTHY, began, timeout):
+                if is_first and self._failure is not None:
+                    raise self._failure
+                time.sleep(POLL_INTERVAL)
+                if name == min(self._never_ready.copy(), default=None):  # one thread watches the ready nodes
+                    self._restart_exited(set(self._topology.names) - self._never_ready)
+        except LabError as error:
+            if is_first and self._topology.preparation.for_command:
+                self._failure = self._failure or error
+            raise
         self._never_ready.discard(name)
+        self._were_ready.add(name)
+
+    def _has_finished(self, name: str) -> bool:
+        """Whether a node is a one-shot service. A compose file does not say so, unless another waits for it."""
+        if not self._topology.preparation.for_command or name in self._were_ready:
+            return False
+        policy = self._project.services[service_of(self._topology, name)].get(compose_file.RESTART, "no")
+        exited = self._nodes.state(name) is NodeState.EXITED
+        return exited and self._nodes.exit_status(name).code == 0 and not compose_file.restarts(policy, 0, 0)
+
+    def _wait_for_one_shots(self) -> None:
+        began = time.monotonic()
+        for service in self._topology.preparation.one_shots:
+            while not self._condition_met(service, COMPLETED, began, COMPLETION_TIMEOUT):
+                time.sleep(POLL_INTERVAL)
 
     def restart_by_policy(self, name: str) -> bool:
         """No hooks run, as in a restart by the engine."""
@@ -228,9 +256,20 @@ class OwnedServices(ContainerSource):
             in_time = waited <= timeout or any(
                 waited <= health.health_check_timeout(other) for other in self._containers()
             )
-            if name and in_time and container.status == "exited" and self._ensure_running(name):
+            may_restart = name and in_time and container.status == "exited" and not self._keeps_crashing(name)
+            if name and may_restart and self._ensure_running(name):
                 return False
             raise
+
+    def _keeps_crashing(self, name: str) -> bool:
+        """Whether a node has never started, although the services that it may wait for have nothing left to do."""
+        count, _ = self._restarts.get(name, (0, 0.0))
+        is_first = self._topology.preparation.for_command and name not in self._were_ready
+        return (
+            is_first
+            and count >= _MAX_CRASHES
+            and not self._project.is_busy(but=service_of(self._topology, name))
+        )
 
     def _ensure_running(self, name: str) -> bool:
         """Restart a node by its policy if it has exited. Returns whether it is running now."""

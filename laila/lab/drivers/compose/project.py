@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import ipaddress
 import json
+import shutil
+import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
+from pathlib import Path
 from typing import Any
 
 from laila.errors import BadConfig, LabError
@@ -27,7 +30,7 @@ from laila.lab.drivers.compose.services import containers_of, project_of, servic
 from laila.lab.drivers.docker import podman
 from laila.lab.drivers.docker.engine import NODE_LABEL, has_start_interval, tar_of
 from laila.lab.drivers.docker.job_container import in_container
-from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, SDK_DIR, RunEngine
+from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, COMMAND_DIR, SDK_DIR, RunEngine
 from laila.lab.drivers.docker.sdk_output import SdkVolume
 from laila.lab.drivers.linux import clock_shift, disks
 from laila.lab.remote import supervisor
@@ -36,6 +39,8 @@ from laila.lab.topology import HERE, Topology
 _CLOCKS = "laila-lab-clocks"
 _ASSERTIONS = "laila-lab-assertions"
 _PRELOAD = "LD_PRELOAD"
+_BUSY = 0.1
+"""The share of a core above which a service is taken to be working. Health checks take less."""
 
 
 class ComposeProject:
@@ -47,8 +52,10 @@ class ComposeProject:
         self._driver = driver
         self._topology = driver.topology
         self._engine = engine
-        self._file = driver.run.path / "compose.json"
+        self.file = driver.run.path / "compose.json"
         """The adapted compose file. Only its owner can read it, because it may contain passwords."""
+        self.original_name = ""
+        """The name that the project has outside the lab."""
         self._host_reference = ""
         """Why the project keeps its fixed host ports; empty if they are moved."""
         self._container_ids: dict[str, str] = {}
@@ -57,9 +64,11 @@ class ComposeProject:
     def create(self) -> None:
         """Create all networks, volumes and containers."""
         table = self._adapted_table()
-        supervisor.write_whole(self._file, json.dumps(table, indent=1))
+        supervisor.write_whole(self.file, json.dumps(table, indent=1))
         try:
-            self.run(f"create the project {self.name}", ["create"], compose_file.CREATE_TIMEOUT)
+            # An image that exists may be older than its sources.
+            build = [] if self._topology.preparation.is_built else ["--build"]
+            self.run(f"create the project {self.name}", ["create", *build], compose_file.CREATE_TIMEOUT)
         except LabError as error:
             if conflict := self._subnet_conflict(table):
                 raise LabError(conflict) from error
@@ -78,16 +87,71 @@ class ComposeProject:
 
         The project directory is that of the user's files, because its `.env` may hold the values of secrets.
         """
-        directory = compose_file.directory(compose_files(self._topology))
-        project = ["-p", self.name, "--project-directory", directory, "-f", str(self._file)]
-        _, error = compose_file.run([*project, *arguments], timeout, {supervisor.RUN: self._engine.run_id})
+        variables = {supervisor.RUN: self._engine.run_id}
+        _, error = compose_file.run([*self.options, *arguments], timeout, variables)
         if error:
             raise LabError(f"compose could not {action}: {error}")
 
+    @property
+    def files(self) -> tuple[str, ...]:
+        """The user's compose files."""
+        return compose_files(self._topology)
+
+    @property
+    def options(self) -> list[str]:
+        """The options with which compose reaches this project."""
+        directory = compose_file.directory(self.files)
+        return ["-p", self.name, "--project-directory", directory, "-f", str(self.file)]
+
+    @cached_property
+    def all_services(self) -> dict[str, Any]:
+        """The services of the adapted compose file."""
+        return dict(supervisor.read_json(self.file).get("services", {}))
+
     @cached_property
     def services(self) -> dict[str, Any]:
-        """The services of the adapted compose file."""
-        return dict(supervisor.read_json(self._file).get("services", {}))
+        """Those of them that have a container: all but those of providers, and those that only a command starts."""
+        others = [
+            name for name, service in self.all_services.items() if service.keys() & {"provider", "profiles"}
+        ]
+        return dict(compose_file.without({"services": self.all_services}, others)["services"])
+
+    @cached_property
+    def command_directory(self) -> Path:
+        """The directory that services share with a command's lab. A job's container shares only its workspace."""
+        if self._engine.job is None:
+            return self._driver.run.path / "command"
+        return Path(compose_file.directory(self.files), f".{self.name}")
+
+    def release(self) -> list[str]:
+        """Remove what has no label of the run, and return the failures."""
+        if self._topology.preparation.for_command:
+            shutil.rmtree(self.command_directory, ignore_errors=True)
+        services = supervisor.read_json(self.file).get("services", {})
+        if providers := [name for name, service in services.items() if "provider" in service]:
+            try:
+                self.run(f"remove {', '.join(providers)}", ["down", *providers], compose_file.CREATE_TIMEOUT)
+            except LabError as error:
+                return [str(error)]
+        return []
+
+    def is_busy(self, but: str = "") -> bool:
+        """Whether a service, other than this one, uses the processor as it would to start. This takes a second."""
+        api = self._engine.client.api
+
+        def seconds_used() -> dict[str, float]:
+            used = {}
+            for container in api.containers(filters={"label": f"{PROJECT_LABEL}={self.name}"}):
+                if container["Labels"][SERVICE_LABEL] != but:
+                    with suppress(self._engine.errors.APIError, KeyError):  # it has just exited
+                        stats = api.stats(container["Id"], stream=False, one_shot=True)
+                        used[container["Id"]] = stats["cpu_stats"]["cpu_usage"]["total_usage"] / 1e9
+            return used
+
+        before = self._engine.request("measure the services", seconds_used)
+        time.sleep(1.0)
+        after = self._engine.request("measure the services", seconds_used)
+        return any(seconds - before.get(id, 0.0) > _BUSY for id, seconds in after.items())
 
     def find(self, service: str) -> Any | None:
         """Return the container of a service, or None if there is none."""
@@ -186,7 +250,12 @@ class ComposeProject:
         labels = {service: {NODE_LABEL: name} for service, name in names.items()}
         directory = compose_file.directory(compose_files(topology))
         self._host_reference = compose_ports.host_reference(table, directory, engine.client.endpoint.machine)
+        self.original_name = table.get("name", "")
         if topology.preparation.for_command:
+            everything = table
+            with suppress(BadConfig):  # an inactive service may need a file or a variable that is missing
+                everything = compose_file.read(self.files, ["*"], nodes.variables())
+            compose_file.add_on_demand(table, everything, topology.preparation.test_service)
             compose_file.detach_resources(table)
         keep = bool(self._host_reference) or topology.preparation.for_command
         adapted = compose_file.adapt(table, self.name, engine.labels(), labels, publish, keep_ports=keep)
@@ -202,7 +271,7 @@ class ComposeProject:
     def _share_files(self, table: Table) -> None:
         """Make bind-mounted files visible to an engine that may not see this process's file system.
 
-        For a command, the services get copies of those that they may write to.
+        For a command, the services cannot change the user's files, and share a directory with the lab.
         """
         engine, protects = self._engine, self._topology.preparation.for_command
         is_local = engine.job is None and engine.client.endpoint.socket and not in_container()
@@ -213,7 +282,12 @@ class ComposeProject:
         def relocate() -> None:
             job_mounts = None if engine.job is None else engine.job.mounts()
             if protects:
-                BindSources(engine.client, job_mounts, engine.name("copies"), engine.labels()).protect(table)
+                copies = BindSources(engine.client, job_mounts, engine.name("copies"), engine.labels())
+                copies.protect(table, is_local=bool(is_local))
+                self.command_directory.mkdir(mode=0o755)
+                shared = {"type": "bind", "source": str(self.command_directory), "target": COMMAND_DIR}
+                for service in table["services"].values():
+                    service["volumes"].append(shared.copy())
             if not is_local:
                 sources = BindSources(engine.client, job_mounts, engine.name("files"), engine.labels())
                 sources.relocate(table, compose_file.directory(compose_files(self._topology)))

@@ -29,7 +29,14 @@ from laila.lab.drivers.capabilities import (
     Unsupported,
 )
 from laila.lab.drivers.docker import containers, podman
-from laila.lab.drivers.docker.engine import NO_OWN_NETWORK, tar_of
+from laila.lab.drivers.docker.engine import (
+    NO_OWN_NETWORK,
+    NODE_LABEL,
+    ONE_OFF_LABEL,
+    RUN_LABEL,
+    is_rootless,
+    tar_of,
+)
 from laila.lab.drivers.docker.fault_agents import IMAGE, AgentLauncher, start_for_test
 from laila.lab.drivers.docker.nodes import NodeContainers
 from laila.lab.drivers.docker.run_engine import CLOCKS_DIR
@@ -190,6 +197,28 @@ class ContainerRelays(Relays):
 
     def why_unusable(self) -> str:
         return unsupported_reason(self._nodes.driver, Packets)
+
+    def bystanders(self) -> Collection[str]:
+        engine = self._nodes.engine
+        running = partial(engine.client.api.containers, filters={"label": f"{RUN_LABEL}={engine.run_id}"})
+        return [
+            address
+            for container in engine.request("list its containers", running)
+            if NODE_LABEL not in container["Labels"] and container["Labels"].get(ONE_OFF_LABEL) != "True"
+            for network in ((container.get("NetworkSettings") or {}).get("Networks") or {}).values()
+            if (address := network.get("IPAddress"))
+        ]
+
+    def forwards_from_inside(self, name: str) -> bool:
+        """Rootless podman does; seen with 6.1.1."""
+        return self._is_rootless_podman and bool(
+            self._nodes.get(name).attrs["HostConfig"].get("PortBindings")
+        )
+
+    @cached_property
+    def _is_rootless_podman(self) -> bool:
+        client = self._nodes.engine.client
+        return bool(podman.version(client)) and is_rootless(client.info())
 
     def addresses_in_use(self) -> Mapping[str, Sequence[str]]:
         engine = self._nodes.engine

@@ -23,6 +23,7 @@ NODE_LABEL = "laila.lab.node"
 MODE_LABEL = "laila.lab.mode"
 CONTROLLER_LABEL = "laila.lab.controller"
 JOB_LABEL = "laila.lab.job"
+ONE_OFF_LABEL = "com.docker.compose.oneoff"
 """The id of the container in which the controller runs, if that is a container of this engine."""
 NO_OWN_NETWORK = ("host", "none", "container:", "service:")
 """The network modes in which a container has no network of its own."""
@@ -105,7 +106,7 @@ def remote_reason(client: Any) -> str:
     desktop = "Docker Desktop" in str(info.get("OperatingSystem"))
     if desktop or info.get("KernelVersion") != platform.release():
         return "the engine runs in a virtual machine of its own"
-    if _rootless(info) or "name=userns" in str(info.get("SecurityOptions")):
+    if is_rootless(info) or "name=userns" in str(info.get("SecurityOptions")):
         return "the engine runs in a user namespace (rootless, or userns-remap)"
     return ""
 
@@ -113,11 +114,11 @@ def remote_reason(client: Any) -> str:
 def no_cgroups_reason(client: Any) -> str:
     """Say why the engine can neither pause nor limit containers; empty if it can."""
     info = client.info()
-    if _rootless(info) and info.get("CgroupVersion") == "1":
+    if is_rootless(info) and info.get("CgroupVersion") == "1":
         return (
             "a rootless engine can neither pause nor limit containers with cgroup v1; use cgroup v2 or root"
         )
-    if _rootless(info) and info.get("CgroupDriver") in ("cgroupfs", "none") and not info.get("MemoryLimit"):
+    if is_rootless(info) and info.get("CgroupDriver") in ("cgroupfs", "none") and not info.get("MemoryLimit"):
         return (
             "a rootless engine can neither pause nor limit containers without a control group of its own; start it in "
             "a session of systemd, or as root"
@@ -125,7 +126,7 @@ def no_cgroups_reason(client: Any) -> str:
     return ""
 
 
-def _rootless(info: Mapping[str, Any]) -> bool:
+def is_rootless(info: Mapping[str, Any]) -> bool:
     """Docker reports this among its security options, and podman in a separate field."""
     return bool(info.get("Rootless")) or "name=rootless" in str(info.get("SecurityOptions"))
 

@@ -33,7 +33,9 @@ CLOCKS_DIR = "/run/laila-clocks"
 """The directory with the clock shift library, and with one file per node that holds its shift."""
 SDK_DIR = "/.laila-assertions"
 """The volume for the output of the Antithesis SDK. It is not in /run, which some services mount from their host."""
-LAB_MOUNTS = (CLOCKS_DIR, SDK_DIR)
+COMMAND_DIR = "/.laila-command"
+"""The directory through which the lab talks to a test runner in a container."""
+LAB_MOUNTS = (CLOCKS_DIR, SDK_DIR, COMMAND_DIR)
 """The writable mounts that hold none of a node's data."""
 _REMOVE_OPTIONS = {"container": {"force": True, "v": True}, "network": {}, "volume": {"force": True}}
 
