@@ -39,6 +39,11 @@ def test_a_backup_does_not_take_a_change_of_leaders_for_damage(tmp_path: Path) -
     simulate(21107, tmp_path)
 
 
+def test_a_power_loss_while_the_log_is_replaced_is_not_taken_for_damage(tmp_path: Path) -> None:
+    """With this seed, a member loses power after a snapshot, when its old segment and its new one both exist."""
+    simulate(22133, tmp_path)
+
+
 def test_a_seed_repeats_its_run(tmp_path: Path) -> None:
     first, second = (simulate(7, tmp_path) for _ in range(2))
     assert first.programs.history == second.programs.history

@@ -308,6 +308,9 @@ class Directory:
             self.renew(f"its log is damaged: {stored.damage}", keep_data=True)
             with contextlib.suppress(OSError):  # it is only evidence
                 shutil.copytree(self._metadata / "log", self._new_quarantine() / "log")
+        else:
+            # Also before a restart: once another segment exists, what follows the last record looks like damage.
+            wal.resume(stored)
         continues = stored.base == applied.position or (
             stored.last >= applied.position
             and stored.entries[applied.position - stored.base - 1].term == applied.term
@@ -316,8 +319,6 @@ class Directory:
             stored = replace(stored, commit=0, base=applied.position, entries=[])
         if stored.damage or not continues:
             wal.restart(stored.state, stored.base + 1, stored.entries)
-        else:
-            wal.resume(stored)
         return stored
 
     def _start_empty(self) -> None:

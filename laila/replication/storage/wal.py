@@ -66,7 +66,7 @@ class StoredLog:
 
 
 class WriteAheadLog:
-    """The segments in a directory. Call `read`, and then `resume` or `restart`. All methods raise OSError."""
+    """The segments in a directory. Call `read`, and then `resume`, or `restart` after damage. All raise OSError."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
