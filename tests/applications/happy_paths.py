@@ -44,5 +44,9 @@ def notes():
     assert call("notes", KEY) == [KEY]
 
 
+def orders():
+    call("orders", KEY)
+
+
 if __name__ == "__main__":
     globals()[sys.argv[1]]()

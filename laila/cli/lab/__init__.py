@@ -75,13 +75,15 @@ topology's standard check.
 exit codes: 0 ok, 1 a check failed, 2 unknown or error
 """,
     "campaign": """\
-  laila lab campaign compose.yaml -- pytest tests/integration
+  laila lab campaign compose.yaml -- docker compose run --rm app pytest
+  laila lab campaign compose.yaml --changed -- make test
+  laila lab campaign compose.yaml:compose.test.yaml -- pytest tests/integration
   laila lab campaign app.toml
   laila lab campaign app.toml --time 120 --allow-incomplete
   laila lab campaign app.toml --shard 2/4 --workloads test_shop.py:Shop --out build/lab --json
   laila lab campaign replicated --driver process --time 60 --workloads register
 
-A command after -- is the workload. It reaches the services at the ports that the compose file publishes.
+A command after -- is the workload. Its `docker compose` reaches the lab's services, as do the published ports.
 Schedules that fail are saved in OUT/failing-schedules, and the next campaign tries them first.
 An incomplete campaign leaves its progress in OUT/campaign-progress, and the next one continues it.
 
@@ -153,6 +155,9 @@ _TRIAL = (
     option("--out DIR=lab-runs", "parent directory for the run's report and logs (default: lab-runs)"),
     option("--seed N", "random seed, to reproduce an earlier run (default: random)"),
 )
+_STRICT = option(
+    "--strict PATTERN", "treat a command's suspicions about this write as violations", action="append"
+)
 OPTIONS: Mapping[str, Sequence[Option]] = {
     "check": [
         option(
@@ -174,6 +179,8 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
         ),
         option("--time SECONDS", "minimum duration of the trial; the faults repeat until it has passed"),
         *_TRIAL,
+        option("--test ID", "the test of a command to run (default: one that reaches the faults)"),
+        _STRICT,
         option("--keep", "keep the nodes running afterwards; remove them with `laila lab down`"),
         trailing_command,
     ],
@@ -184,6 +191,11 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
         option(
             "--allow-incomplete", "pass although the time has ended before every systematic fault was tried"
         ),
+        option(
+            "--changed", "try only a command's calls that are new or changed since the last complete campaign"
+        ),
+        option("--accept PATTERN", "accept the failures and suspicions that match this", action="append"),
+        _STRICT,
         option("--shard K/N", "try only the Kth of N parts of the faults, for one of N jobs in CI"),
         option(
             "--copies N",

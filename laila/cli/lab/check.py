@@ -15,16 +15,13 @@ from dataclasses import replace
 from laila.cli.lab.output import print_result
 from laila.errors import BadConfig
 from laila.lab import drivers
-from laila.lab.campaign.command.learning import Learning
-from laila.lab.campaign.command.program import Command
-from laila.lab.campaign.command.trial import Outcome, command_plan
+from laila.lab.campaign.command.campaign import CommandCampaign, CommandCheck, prepare_for_command
 from laila.lab.campaign.report import findings
 from laila.lab.campaign.search import (
     SHRINK_SECONDS,
     Campaign,
     CampaignOptions,
     prepare_for_campaign,
-    prepare_for_command,
 )
 from laila.lab.drivers import Choice
 from laila.lab.faults.schedule import LONGEST
@@ -42,9 +39,11 @@ from laila.testing import topologies
 
 REPEATED = (
     "volume", "context", "confirm_namespace", "nodes", "image", "faults", "duration", "settle", "time",
-    "workloads", "clients", "shrink", "allow_incomplete", "shard", "copies",
+    "workloads", "clients", "shrink", "allow_incomplete", "shard", "copies", "changed", "test", "accept", "strict",
 )  # fmt: skip
 """The options that the command to reproduce a check must repeat, besides topology, driver and seed."""
+_FOR_COMMANDS = ("changed", "test", "strict")
+_SHOWN_OUTPUT = 12
 
 
 def check(options: argparse.Namespace) -> int:
@@ -53,7 +52,9 @@ def check(options: argparse.Namespace) -> int:
         raise BadConfig("a check of a command needs --faults; to search for faults, use `laila lab campaign`")
     choice = choose_driver(options, topology)
     topology, plan = (
-        (prepare_for_command(topology), trial or Plan()) if command else plan_check(topology, trial)
+        (prepare_for_command(topology, command, trial), trial or Plan())
+        if command
+        else plan_check(topology, trial)
     )
     seed = secrets.randbelow(1 << 31) if options.seed is None else options.seed
     run_options = RunOptions(
@@ -63,18 +64,30 @@ def check(options: argparse.Namespace) -> int:
         choice,
         command=_command(options, "check", choice.name, seed),
     )
-    outcome = Outcome()
+    outcome = None
     with closing(_display(options, "check", topology, choice, f", seed {seed}")) as display:
         if missing := drivers.limitations(choice.name):
             display.print(f"note: {'; '.join(missing)}")
         with interruptible(), LabController(topology, run_options, display) as lab:
             if command:
-                plan = command_plan(lab, Learning(lab, command), plan, outcome)
-            result = lab.run(plan, last=True)
+                lab.validate(plan := replace(plan, trial=False))
+                lab.start_or_save_logs()
+                logs = lab.make_directory("learning") / "logs"
+                attempt = CommandCheck(lab, plan, command, logs).run(options.test or "")
+                shutil.rmtree(logs.parent)
+                result, outcome = attempt.result, attempt.outcome
+            else:
+                result = lab.run(plan, last=True)
     kept = lab.driver.run.state == "persistent"
     hints = [f"the nodes keep running; remove them with `laila lab down {lab.run_id}`"] if kept else []
-    if suspicion := outcome.suspicion:
-        hints.append(f"suspicion: {suspicion.subject} {suspicion.text}, but {suspicion.doubt}")
+    if outcome and (suspicion := outcome.suspicion):
+        hints.append(f"suspicion: {suspicion.title}; not proven, because {suspicion.doubt}")
+        hints.append(f"  to make it a violation: --strict {shlex.quote(suspicion.subject)}")
+    elif outcome and outcome.proven and outcome.output:
+        hints += [
+            "the test's output:",
+            *(f"  {line}" for line in outcome.output.splitlines()[-_SHOWN_OUTPUT:]),
+        ]
     return _report(options, "check", result, hints)
 
 
@@ -85,6 +98,7 @@ def campaign(options: argparse.Namespace) -> int:
         options.allow_incomplete,
         options.shard or "1/1",
         options.copies,
+        options.changed,
     )
     topology, command = load_topology(options), _user_command(options)
     plan = Plan(_workloads(options), clients=options.clients, settle=options.settle, trial=command is None)
@@ -93,13 +107,16 @@ def campaign(options: argparse.Namespace) -> int:
     run_options = RunOptions(
         seed, options.out, driver=choice, command=_command(options, "campaign", choice.name, seed)
     )
-    topology = prepare_for_command(topology) if command else prepare_for_campaign(topology)
+    topology = prepare_for_command(topology, command) if command else prepare_for_campaign(topology)
     with (
         closing(_display(options, "campaign", topology, choice, f", seed {seed}")) as display,
         interruptible(),
         LabController(topology, run_options, display) as lab,
     ):
-        result = Campaign(lab, plan, campaign_options, command=command, source=options.topology).run()
+        if command:
+            result = CommandCampaign(lab, plan, campaign_options, command, options.topology).run()
+        else:
+            result = Campaign(lab, plan, campaign_options).run()
     return _report(options, "campaign", result, findings(result))
 
 
@@ -152,7 +169,11 @@ def load_topology(options: argparse.Namespace) -> Topology:
         if not (isinstance(source, KubernetesSpec) and source.borrowed):
             raise BadConfig("--confirm-namespace applies only to a topology with `attach` in [kubernetes]")
         source = replace(source, confirmed=options.confirm_namespace)
-    return replace(topology, source=source)
+    accepted = dict.fromkeys(getattr(options, "accept", None) or (), "accepted with --accept")
+    strict = (*topology.strict, *(getattr(options, "strict", None) or ()))
+    return replace(
+        topology, source=source, known_failures={**topology.known_failures, **accepted}, strict=strict
+    )
 
 
 def choose_driver(options: argparse.Namespace, topology: Topology) -> Choice:
@@ -212,17 +233,19 @@ def _trial(options: argparse.Namespace) -> Plan | None:
     return plan
 
 
-def _user_command(options: argparse.Namespace) -> Command | None:
+def _user_command(options: argparse.Namespace) -> tuple[str, ...] | None:
     """Return the command after `--`, if there is one. Raises BadConfig."""
     if not options.trailing:
+        if given := [name for name in _FOR_COMMANDS if getattr(options, name, None)]:
+            raise BadConfig(f"--{given[0]} applies only to a command after --")
         return None
     if options.workloads or options.clients or (hasattr(options, "faults") and options.time):
         raise BadConfig("the command is the workload: leave out --workloads, --clients and a check's --time")
-    if shutil.which(options.trailing[0]) is None:
+    if shutil.which(options.trailing[0]) is None and options.trailing[0] != "docker-compose":
         raise BadConfig(
             f"cannot run {options.trailing[0]}: it is not an executable file, and not on the PATH"
         )
-    return Command(options.trailing)
+    return tuple(options.trailing)
 
 
 def _workloads(options: argparse.Namespace) -> tuple[str, ...]:
@@ -236,6 +259,8 @@ def _command(options: argparse.Namespace, command: str, driver: str, seed: int) 
         value, flag = getattr(options, name, None), f"--{name.replace('_', '-')}"
         if value is True:
             argv.append(flag)
+        elif isinstance(value, list):
+            argv += [word for each in value for word in (flag, each)]
         elif value is not None and value is not False and value != "":
             argv += [flag, f"{value:g}" if isinstance(value, float) else str(value)]
     return shlex.join([*argv, "--seed", str(seed), *(["--", *options.trailing] if options.trailing else [])])

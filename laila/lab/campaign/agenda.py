@@ -1,7 +1,11 @@
-"""The systematic faults that are still to be tried, in this campaign and in those that continue it."""
+"""The systematic faults that are still to be tried, in this campaign and in those that continue it.
+
+Its files name no path, no run and no machine, so that they work from a cache in another job.
+"""
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import re
 import zlib
@@ -11,6 +15,7 @@ from pathlib import Path
 
 from laila.errors import BadConfig, LabError
 from laila.lab.campaign.candidates import Candidate
+from laila.lab.campaign.outcome import Aim
 from laila.lab.faults.schedule import format_schedule, schedule
 from laila.system.files.durable_files import replace_durably
 
@@ -27,16 +32,25 @@ def file_name(topology: str, workloads: Sequence[str]) -> str:
 class Agenda:
     """The candidates of one shard. A file lists those that have passed, until all have been tried.
 
+    Then it becomes the record of a complete campaign. With `only_changed`, what has passed there is not tried again.
+
     Attributes:
+        patterns: For a command, the names of the calls with a varying word; None until they have been learned.
+        unchanged: The number of candidates that the last complete campaign has tried.
         planned: All candidates so far, by name.
         inherited: The number of those that earlier campaigns have tried.
     """
 
-    def __init__(self, out: str | Path, name: str, shard: tuple[int, int] = (1, 1)) -> None:
+    def __init__(
+        self, out: str | Path, name: str, shard: tuple[int, int] = (1, 1), *, only_changed: bool = False
+    ) -> None:
         suffix = "" if shard[1] == 1 else f"-{shard[0]}-of-{shard[1]}"
         self.path, self._shard = Path(out, DIRECTORY, f"{name}{suffix}.json"), shard
         self.planned: dict[str, Candidate] = {}
-        self.inherited = 0
+        self.inherited = self.unchanged = 0
+        self.patterns: list[str] | None = None
+        self._record, self._only_changed = self.path.with_suffix(".complete.json"), only_changed
+        self._passed_before: set[str] = set()
         self._singles: deque[Candidate] = deque()
         self._suggested: deque[Candidate] = deque()
         self._taken = 0
@@ -48,14 +62,27 @@ class Agenda:
 
     def begin(self, systematic: Iterable[Candidate]) -> None:
         """Plan this shard's part of the single faults, and what earlier campaigns have left. Raises LabError."""
-        self._load()
+        patterns = self.patterns
+        self.load()
+        self.patterns = self.patterns if patterns is None else patterns
         number, count = self._shard
         own = [
             candidate for candidate in systematic if zlib.crc32(str(candidate).encode()) % count == number - 1
         ]
         self._plan(own, self._singles)
         self._plan(self._discovered, self._suggested)
-        self.inherited = len(self._tried)
+        self.inherited, self.unchanged = len(self._tried), len(self._tried & self._passed_before)
+        if not self.left:
+            self._save()
+
+    @property
+    def has_tried_any(self) -> bool:
+        """Whether this campaign has got further than the earlier ones, or had no need to."""
+        return len(self._tried) > self.inherited or not self.left
+
+    @property
+    def has_record(self) -> bool:
+        return self._record.exists()
 
     def add(self, candidates: Iterable[Candidate]) -> None:
         """Plan faults that a trial has suggested."""
@@ -81,16 +108,28 @@ class Agenda:
         self._tried.add(str(candidate))
         if passed:
             self._passed.add(str(candidate))
-        if not self.left:
-            self.path.unlink(missing_ok=True)
-            return
+        self._save()
+
+    def _save(self) -> None:
         discovered = [
-            [format_schedule((candidate.turn,)), candidate.kind, candidate.place]
+            [
+                format_schedule((candidate.turn,)),
+                candidate.kind,
+                candidate.place,
+                dataclasses.astuple(candidate.aim),
+            ]
             for candidate in self._discovered
         ]
-        self.path.parent.mkdir(parents=True, exist_ok=True)
-        content = {"passed": sorted(self._passed), "discovered": discovered}
-        replace_durably(self.path, json.dumps(content, indent=1).encode())
+        path, content = self.path, {"passed": sorted(self._passed), "discovered": discovered}
+        if not self.left:
+            path, content = (
+                self._record,
+                {"passed": sorted((self._passed | self._passed_before) & self.planned.keys())},
+            )
+        path.parent.mkdir(parents=True, exist_ok=True)
+        replace_durably(path, json.dumps({**content, "patterns": self.patterns}, indent=1).encode())
+        if path != self.path:
+            self.path.unlink(missing_ok=True)
 
     @property
     def left(self) -> list[Candidate]:
@@ -98,20 +137,27 @@ class Agenda:
 
     def _plan(self, candidates: Iterable[Candidate], queue: deque[Candidate]) -> None:
         for candidate in candidates:
-            if str(candidate) in self._passed:
+            if str(candidate) in self._passed or str(candidate) in self._passed_before:
                 self._tried.add(str(candidate))
             elif str(candidate) not in self.planned:
                 queue.append(candidate)
             self.planned[str(candidate)] = candidate
 
-    def _load(self) -> None:
-        try:
-            content = json.loads(self.path.read_bytes())
-            self._passed = set(content["passed"])
-            self._discovered = [
-                Candidate(schedule(text)[0], *names) for text, *names in content["discovered"]
-            ]
-        except FileNotFoundError:
-            pass
-        except (OSError, ValueError, LookupError, TypeError, BadConfig) as error:
-            raise LabError(f"cannot continue from {self.path}: {error}; remove it to begin again") from error
+    def load(self) -> None:
+        """Read what earlier campaigns have left. Raises LabError."""
+        for path in (self._record, self.path):
+            try:
+                content = json.loads(path.read_bytes())
+                passed, self.patterns = set(content["passed"]), content["patterns"]
+                if path == self.path:
+                    self._passed = passed
+                    self._discovered = [
+                        Candidate(schedule(text)[0], kind, place, Aim(tuple(tests), *rest))
+                        for text, kind, place, (tests, *rest) in content["discovered"]
+                    ]
+                elif self._only_changed:
+                    self._passed_before = passed
+            except FileNotFoundError:
+                pass
+            except (OSError, ValueError, LookupError, TypeError, BadConfig) as error:
+                raise LabError(f"cannot continue from {path}: {error}; remove it to begin again") from error

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from laila.lab.campaign.calls import ObservedCall
-from laila.lab.campaign.command.trial import Outcome
+from laila.lab.campaign.outcome import Outcome
 from laila.lab.checkers.rules import LINEARIZABLE
 from laila.lab.checkers.verdict import SOMETIMES, Judgement, Verdict
 from laila.lab.faults.process_faults import IGNORED

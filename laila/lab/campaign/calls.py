@@ -63,6 +63,8 @@ class ObservedCall:
     write: str = ""
     refused: bool = False
     uncommitted: bool = False
+    rows: int | None = None
+    savepoint: int = 0
     abandoned: bool = False
     digest: int = 0
     ids: Sequence[int] = ()
@@ -83,6 +85,7 @@ def calls_of(samples: Samples, topology: Topology) -> list[ObservedCall]:
     """Return the recorded calls in the order in which they began."""
     names = (*topology.names, topology.test_name)
     calls = (
-        ObservedCall(**call | ({} if call["source"] in names else {"source": ""})) for call in samples.calls
+        ObservedCall(**call | ({} if call["source"] in names else {"source": ""}))
+        for call in samples.calls.values()
     )
     return sorted(calls, key=lambda call: call.start)

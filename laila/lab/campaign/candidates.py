@@ -22,13 +22,14 @@ import itertools
 import math
 import random
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from laila.errors import BadConfig
 from laila.lab import faults
 from laila.lab.campaign import points
 from laila.lab.campaign.attempt import Attempt
+from laila.lab.campaign.outcome import Aim
 from laila.lab.campaign.points import InjectionPoint
 from laila.lab.drivers.base import Driver, unsupported_reason
 from laila.lab.drivers.capabilities import AddressChanges, Disks, Pods
@@ -52,7 +53,7 @@ _ON_LINKS = ("reset", "latency", "one-way")
 _ON_REQUESTS = ("drop-request", "delay-request", "kill-on-request", "fail-request")
 _MOMENT = 0.1
 """The duration in seconds of a fault whose damage is done at its beginning."""
-_GRACE = "5"
+GRACE = "5"
 """Seconds in which a node must exit after SIGTERM."""
 _DOWN_FOR = 2.0
 _RACE_WINDOW = "700"
@@ -61,8 +62,6 @@ _JUST_IN_TIME = 0.8
 """The fraction of a client's timeout for which a reply is delayed so that the client still acts on it."""
 _SECOND_FAULT_MARGIN = 4
 """Seconds that a second fault waits longer than its call took to appear."""
-_LATE_READ_MARGIN = 0.5
-"""Seconds by which a delayed read is meant to follow a repeated write."""
 _MAX_VARIANTS = 3
 """Behind how many first faults a second fault is tried if its call does not come again."""
 _MAX_CAUSES = 8
@@ -81,16 +80,22 @@ class Candidate:
     turn: tuple[FaultSpec, ...]
     kind: str
     place: str
+    aim: Aim = Aim()  # noqa: RUF009  it is frozen
+
+    @property
+    def location(self) -> str:
+        """Its place, and the request within which it is aimed there."""
+        return f"{self.place} in {self.aim.within}" if self.aim.within else self.place
 
     def __str__(self) -> str:
-        """Its name, which is the same in every campaign on the system."""
-        return f"{self.kind} at {self.place}"
+        """Its name, which is the same in every campaign on the system until the calls of its request change."""
+        return f"{self.kind} at {self.location}" + (f" ({self.aim.version})" if self.aim.version else "")
 
     def just_in_time(self, timeout: float) -> Candidate:
         """Return this delay, but ending shortly before the client's timeout, which is in milliseconds."""
         (spec,) = self.turn
         options = {**spec.options, "ms": str(max(1, round(timeout * _JUST_IN_TIME)))}
-        return Candidate((replace(spec, options=options),), f"{self.kind} until just in time", self.place)
+        return replace(self, turn=(replace(spec, options=options),), kind=f"{self.kind} until just in time")
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,8 +123,6 @@ class Candidates:
     def __init__(self, driver: Driver, observed: Sequence[InjectionPoint], rng: random.Random) -> None:
         self._driver, self._topology, self._rng = driver, driver.topology, rng
         self.points = _interleaved(observed, self._topology.names, rng)
-        if self._topology.preparation.for_command:  # only writes are judged
-            self.points.sort(key=lambda point: (point.source not in self._topology.names, not point.writes))
         self._links = {
             point.link: (point.source, point.target)
             for point in observed
@@ -140,13 +143,15 @@ class Candidates:
         for point in unread.values():
             advice = f"give the test certificate and its key in [tls.{point.target}]"
             self.left_out[f"the calls on {point.link}"] = f"its TLS is not read; {advice}"
-        queues = [(SYSTEMATIC[kind], by_kind[kind]) for kind in self._kinds if kind in SYSTEMATIC]
+        self.systematic = [candidate for candidate in self._plan(by_kind) if candidate.place not in unread]
+
+    def _plan(self, by_kind: Mapping[str, Sequence[Candidate]]) -> list[Candidate]:
+        """Return the systematic faults in their order, given every fault of each kind."""
+        queues = [(SYSTEMATIC[kind], list(by_kind[kind])) for kind in self._kinds if kind in SYSTEMATIC]
         queues.insert(3, (3, list(self._races(by_kind.get("delay-request", ())))))
         queues.insert(4, (2, list(self._terminations())))
         queues.append((1, list(self._down_at_start())))
-        if self._topology.preparation.for_command:
-            queues.insert(3, (4, list(self._after_acknowledgements())))
-        self.systematic = [candidate for candidate in _in_rounds(queues) if candidate.place not in unread]
+        return list(_in_rounds(queues))
 
     def second_faults(self, first: Candidate, attempt: Attempt) -> list[Candidate]:
         """Return the faults for the calls that a trial with one fault has caused: retries, and calls of a new kind."""
@@ -164,7 +169,7 @@ class Candidates:
         for point, causes in self._causes.items():
             if selected := [call for call in calls if point.selects(call)]:
                 causes.append(_Cause(first, selected[-1].start - began, any(call.ids for call in selected)))
-        retry = self._on_retry(first.turn[0], first.place, attempt)
+        retry = self._on_retry(first, attempt)
         return [*filter(None, [retry]), *self._behind_new_causes()]
 
     def after_miss(self, missed: Candidate) -> list[Candidate]:
@@ -209,31 +214,34 @@ class Candidates:
         if variant.kind.endswith(SECOND_FAULT):
             self._repeatable[variant.place] = variant.turn[1:]
 
-    def _on_retry(self, spec: FaultSpec, place: str, attempt: Attempt) -> Candidate | None:
-        point = next((point for point in self.points if str(point) == place), None)
+    def _on_retry(self, first: Candidate, attempt: Attempt) -> Candidate | None:
+        (spec,), point = first.turn, next((point for point in self.points if str(point) == first.place), None)
         if point is None or not point.distinct or "count" in spec.options or spec.kind not in _SECOND[:3]:
             return None
         copies = Counter(call.digest for call in attempt.calls if point.selects(call))
         if not any(copies[call.digest] > 1 for call in attempt.calls if call.effect):
             return None
-        return _single(replace(spec, options={**spec.options, "count": "2"}), place, " with its retry")
+        twice = replace(spec, options={**spec.options, "count": "2"})
+        return replace(first, turn=(twice,), kind=f"{spec.kind} with its retry")
+
+    def _second_kinds(self, point: InjectionPoint) -> Sequence[str]:
+        return _SECOND
 
     def _after(self, point: InjectionPoint, cause: _Cause) -> Iterator[Candidate]:
         (first,), timeout = cause.fault.turn, math.ceil(cause.seconds) + _SECOND_FAULT_MARGIN
         if first.kind.startswith("kill-on-"):  # its node must be back before the second fault ends
             first = replace(first, timing=replace(first.timing, lasts=_MOMENT))
-        # A real application reads dozens of times as it starts, and a command shows only whether it recovers from that.
-        kinds = _SECOND[:1] if self._topology.preparation.for_command and not point.writes else _SECOND
+        kinds = self._second_kinds(point)
         specs = [spec for kind in kinds if kind in self._kinds and (spec := self._at(point, kind))]
         variants = [(spec, "") for spec in specs]
         if "restart" in self._kinds:
             kills = [spec for spec in specs if spec.kind == "kill-on-request"]
             variants += [
-                (replace(kill, options={**kill.options, "grace": _GRACE}), _BY_SIGTERM) for kill in kills
+                (replace(kill, options={**kill.options, "grace": GRACE}), _BY_SIGTERM) for kill in kills
             ]
         for spec, remark in variants:
             turn = replace(spec, timing=Timing(timeout=timeout)), first
-            yield Candidate(turn, spec.kind + remark + SECOND_FAULT, str(point))
+            yield Candidate(turn, spec.kind + remark + SECOND_FAULT, str(point), Aim(cause.fault.aim.tests))
 
     def random_turns(self) -> Iterator[Candidate]:
         """Yield single faults and pairs, at random moments."""
@@ -248,6 +256,10 @@ class Candidates:
             paired = others and first.kind.startswith(("drop-", "delay-")) and self._rng.random() < 0.5
             chosen = (first, self._rng.choice(others)) if paired else (first,)
             yield replace(first, turn=tuple(self._varied(candidate.turn[0]) for candidate in chosen))
+
+    def aim_at(self, test: str) -> Aim:
+        """Return the aim for a schedule that was saved with this test, which may no longer exist."""
+        return Aim()
 
     def require_allowed(self, schedule: Schedule) -> None:
         """Raise BadConfig if the topology has ruled out a fault since this schedule was saved."""
@@ -290,7 +302,7 @@ class Candidates:
     def _of_kind(self, kind: str) -> Iterator[Candidate]:
         if kind in _ON_NODES:
             lasts = _MOMENT if kind in _STOPS else self._topology.durations[0]
-            options = {"grace": _GRACE} if kind == "restart" else {}
+            options = {"grace": GRACE} if kind == "restart" else {}
             for group in self._groups(kind):
                 yield _single(FaultSpec(kind, options, (group,), Timing(lasts=lasts)), " and ".join(group))
         elif kind in _ON_PODS:
@@ -324,54 +336,19 @@ class Candidates:
             own = sorted((point for point in self.points if point.source == node), key=_work_first)
             if fetches := [point for point in own if point.polls or point.pushed]:
                 for point in fetches:
-                    spec = point.fault("kill-on-reply", node=node, grace=_GRACE, empty="0")
+                    spec = point.fault("kill-on-reply", node=node, grace=GRACE, empty="0")
                     yield _single(spec, str(point), _BY_SIGTERM)
             elif own:
                 yield _single(
-                    own[0].fault("kill-on-request", node=node, grace=_GRACE), str(own[0]), _BY_SIGTERM
+                    own[0].fault("kill-on-request", node=node, grace=GRACE), str(own[0]), _BY_SIGTERM
                 )
-
-    def _after_acknowledgements(self) -> Iterator[Candidate]:
-        """Stop each node that others do not dial when a write is acknowledged: a command has no steady load to hit."""
-        workers = {source for source, _ in self._links.values()} - {point.target for point in self.points}
-        for point in self.points:
-            if point.source == self._topology.test_name and point.writes and "kill-on-reply" in self._kinds:
-                for node in filter(self._can_stop, sorted(workers)):
-                    yield _single(point.fault("kill-on-reply", node=node), str(point), f" of {node}")
-                    if "restart" in self._kinds:
-                        spec = point.fault("kill-on-reply", node=node, grace=_GRACE)
-                        yield _single(spec, str(point), f" of {node}{_BY_SIGTERM}")
-
-    def with_late_read(self, first: Candidate, attempt: Attempt) -> list[Candidate]:
-        """Return a fault again that has repeated a write, with the command's reads held back until after the copy."""
-        suspicion, runs = attempt.outcome.suspicion, attempt.outcome.trace.runs
-        if suspicion is None or not suspicion.writes or len(first.turn) > 1:
-            return []
-        original, copy = suspicion.writes[0], suspicion.writes[-1]
-        own = [
-            call
-            for call in attempt.calls
-            if call.source == self._topology.test_name and call.start <= runs[0].end
-        ]
-        seen_by = next((call for call in own if original.start <= call.start <= copy.end), None)
-        if (
-            seen_by is None
-            or (point := next((point for point in self.points if point.selects(seen_by)), None)) is None
-        ):
-            return []
-        earlier = own[: own.index(seen_by) + 1]
-        polls = list(itertools.takewhile(point.selects, reversed(earlier)))  # their number varies
-        nth = sum(map(point.selects, earlier)) - len(polls) + 1
-        delay = round(1000 * (max(0.0, copy.start - polls[-1].start) + _LATE_READ_MARGIN))
-        late = point.fault("delay-request", ms=str(delay), **({"nth": str(nth)} if nth > 1 else {}))
-        return [Candidate((*first.turn, late), "a late read", suspicion.subject)]
 
     def _down_at_start(self) -> Iterator[Candidate]:
         for place, (source, target) in self._links.items():
             if {"kill", "restart"} <= set(self._kinds) and self._can_stop(source) and self._can_stop(target):
                 down = FaultSpec("kill", {}, ((target,),), Timing(lasts=_DOWN_FOR))
                 yield Candidate(
-                    (down, FaultSpec("restart", {"grace": _GRACE}, ((source,),))), DOWN_AT_START, place
+                    (down, FaultSpec("restart", {"grace": GRACE}, ((source,),))), DOWN_AT_START, place
                 )
 
     def _groups(self, kind: str) -> list[tuple[str, ...]]:

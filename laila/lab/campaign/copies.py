@@ -22,8 +22,8 @@ _MAX_DEFAULT = 8
 
 def default_count(lab: LabController) -> int:
     """Return how many copies to run, including the first: one if they might share any state."""
-    source, for_command = lab.topology.source, lab.topology.preparation.for_command
-    if for_command or lab.driver.borrowed or lab.driver.name not in ("process", "docker", "compose"):
+    source = lab.topology.source
+    if lab.driver.borrowed or lab.driver.name not in ("process", "docker", "compose"):
         return 1
     if isinstance(source, ComposeSpec) and _shares_state(compose_file.read(source.files, source.profiles)):
         return 1
@@ -103,6 +103,7 @@ class Copies:
     def close(self) -> None:
         """Remove the copies. Raises LabError if anything is left."""
         with uninterruptible():
+            self.first.close()
             for starting in self._others:
                 starting.exception()
             in_parallel(lambda index: self._labs[index].close(), range(len(self._labs)))

@@ -59,7 +59,7 @@ class Coverage:
                 self._conditions[rule_name(judgement)] = (
                     "" if judgement.verdict is Verdict.OK else judgement.reason
                 )
-        keys = [] if candidate is None else [(candidate.kind, candidate.place)]
+        keys = [] if candidate is None else [(candidate.kind, candidate.location)]
         why = attempt.error + ("" if attempt.missed else f" (see {result.directory})")
         if attempt.violated or not (attempt.missed or attempt.error):
             self._covered |= dict.fromkeys(keys)
@@ -82,12 +82,12 @@ class Coverage:
         misses = [
             kind
             for (kind, place), why in self._gaps.items()
-            if (place, why) == (candidate.place, NO_TRAFFIC)
+            if (place, why) == (candidate.location, NO_TRAFFIC)
             and kind.endswith(SECOND_FAULT) == candidate.kind.endswith(SECOND_FAULT)
         ]
-        is_silent = len(misses) > 1 and all(place != candidate.place for _, place in self._covered)
+        is_silent = len(misses) > 1 and all(place != candidate.location for _, place in self._covered)
         if is_silent:
-            self._gaps[candidate.kind, candidate.place] = NO_TRAFFIC
+            self._gaps[candidate.kind, candidate.location] = NO_TRAFFIC
         return is_silent
 
     def problems(self) -> list[str]:
@@ -102,19 +102,29 @@ class Coverage:
 
     def not_covered(self) -> dict[str, list[str]]:
         """For each kind of fault and reason, the planned places at which it was not covered."""
-        planned = {(candidate.kind, candidate.place) for candidate in self.agenda.planned.values()}
+        planned = {(candidate.kind, candidate.location) for candidate in self.agenda.planned.values()}
         gaps = {key: why for key, why in self._gaps.items() if key in planned and key not in self._covered}
-        gaps |= {(candidate.kind, candidate.place): _NOT_REACHED for candidate in self.agenda.left}
+        gaps |= {(candidate.kind, candidate.location): _NOT_REACHED for candidate in self.agenda.left}
         return _grouped((f"{kind} ({why})", place) for (kind, place), why in gaps.items())
 
     def sentence(self) -> str:
         agenda = self.agenda
         tried = len(agenda.planned) - len(agenda.left)
-        remarks = [f"{agenda.inherited} in earlier campaigns"] if agenda.inherited else []
+        earlier = agenda.inherited - agenda.unchanged
+        remarks = [f"{earlier} in earlier campaigns"] if earlier else []
         if missed := sum(map(len, self.not_covered().values())) - len(agenda.left):
             remarks.append(f"{missed} without effect")
+        scope = f"{len(agenda.planned)} systematic faults"
+        if agenda.unchanged:
+            tried, scope = (
+                tried - agenda.unchanged,
+                f"{len(agenda.planned) - agenda.unchanged} faults at new or changed calls",
+            )
+            remarks.append(
+                f"{agenda.unchanged} others passed in the last complete campaign, and were skipped"
+            )
         return (
-            f"{tried} of the {len(agenda.planned)} systematic faults were tried"
+            f"{tried} of the {scope} were tried"
             + (f" ({', '.join(remarks)})" if remarks else "")
             + f"; {len(self.faults)} faults hit the system in {self.trials} trials with {self.operations:,} operations"
         )

@@ -6,15 +6,16 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 
+from laila.lab.campaign import wording
 from laila.lab.campaign.attempt import RECOVERY, Attempt
 from laila.lab.campaign.candidates import victims
-from laila.lab.campaign.command.baseline import Anomaly
+from laila.lab.campaign.outcome import Anomaly
 from laila.lab.faults.schedule import Schedule, format_schedule
 
 
 @dataclass(eq=False)
 class Failure:
-    """Trials that have violated the same rule with a fault at the same place.
+    """Trials that have violated the same rule with a fault at the same place, or that have lost the same write.
 
     Attributes:
         place: The point, or the node that was stopped.
@@ -26,7 +27,8 @@ class Failure:
         remarks: What else the campaign has noticed about it.
         circumstance: What the lab did to a system that has failed without a scheduled fault.
         found_after: The seconds that the campaign had run.
-        suspicion: What the trials have shown instead of a violation, if that is not proven.
+        anomaly: What the trials of a command have shown. If that has a doubt, this is only a suspicion.
+        identities: Those of all anomalies that its trials have proven.
     """
 
     rule: str
@@ -39,7 +41,8 @@ class Failure:
     remarks: list[str] = field(default_factory=list)
     circumstance: str = ""
     found_after: float = 0.0
-    suspicion: Anomaly | None = None
+    anomaly: Anomaly | None = None
+    identities: set[tuple[str, str]] = field(default_factory=set)
 
     @property
     def reliability(self) -> float:
@@ -48,70 +51,90 @@ class Failure:
 
     @property
     def headline(self) -> str:
-        if self.suspicion:
-            return f"after {format_schedule(self.attempt.schedule)}, {self.suspicion.subject} {self.suspicion.text}"
+        """What has happened, in an English sentence."""
+        if self.anomaly:
+            return self.anomaly.title
         if self.circumstance:
             return f"{self.rule} is violated {self.circumstance}"
-        return _headline(self.attempt.schedule, self.rule)
+        what = "the system does not recover" if self.rule == RECOVERY else f"{self.rule} is violated"
+        cause = wording.describe(self.attempt.schedule, self.attempt.calls)
+        return f"{what} after {cause}" if cause else f"{what} without any fault"
 
-
-def _headline(schedule: Schedule, rule: str) -> str:
-    return (
-        f"{format_schedule(schedule)} violates {rule}"
-        if schedule
-        else f"{rule} is violated without any fault"
-    )
+    @property
+    def descriptions(self) -> list[str]:
+        """The texts that the pattern of a known failure may match a part of."""
+        technical = f"{format_schedule(self.attempt.schedule)} violates {self.rule}"
+        return [self.headline, technical, *([self.anomaly.subject] if self.anomaly else [])]
 
 
 class Failures:
-    """Collects failed trials. `known` maps patterns of their headlines to the reasons for accepting them."""
+    """Collects failed trials. `known` maps patterns of their descriptions to the reasons for accepting them."""
 
     def __init__(self, known: Mapping[str, str]) -> None:
         self._known = known
         self._by_cause: dict[tuple[str, str, str], Failure] = {}
         self._matched: set[str] = set()
-        self._suspected: dict[str, Failure] = {}
-        self._proven: set[str] = set()
+        self._suspected: dict[tuple[str, str], Failure] = {}
+        self._proven: set[tuple[str, str]] = set()
         self.not_masked: dict[str, None] = {}
         """The schedules that have reached a command as an error, and done nothing worse."""
 
     def add(self, attempt: Attempt, earlier: Schedule = ()) -> list[Failure]:
         """Note each rule that a trial has violated. Return the failures that are new."""
         self._add_outcome(attempt)
+        if RECOVERY in attempt.violated:  # a system that is down violates its rules too
+            found = [Failure(RECOVERY, _place(attempt, RECOVERY), attempt, earlier)]
+        elif proven := attempt.outcome.proven:
+            rule = next(rule for rule in attempt.violated if rule.endswith(proven[0].rule))
+            found = [Failure(rule, " in ".join(proven[0].identity), attempt, anomaly=proven[0])]
+        else:
+            found = [Failure(rule, _place(attempt, rule), attempt, earlier) for rule in attempt.violated]
         new = []
-        # A system that is down violates its rules too.
-        for rule in [RECOVERY] if RECOVERY in attempt.violated else attempt.violated:
-            headline = _headline(attempt.schedule, rule)
-            patterns = [pattern for pattern in self._known if fnmatchcase(headline, f"*{pattern}*")]
-            self._matched.update(patterns)
-            accepted, place = self._known[patterns[0]] if patterns else "", _place(attempt, rule)
-            if (key := (rule, place, accepted)) not in self._by_cause:
-                self._by_cause[key] = Failure(rule, place, attempt, earlier, accepted)
-                new.append(self._by_cause[key])
-            self._by_cause[key].schedules.append(format_schedule(attempt.schedule))
+        for failure in found:
+            self._accept_if_known(failure)
+            if failure.anomaly:
+                failure.identities = {anomaly.identity for anomaly in attempt.outcome.proven}
+            same = (
+                one
+                for one in self
+                if one.accepted == failure.accepted and one.identities & failure.identities
+            )
+            key = failure.rule, failure.place, failure.accepted
+            first = next(same, None) or self._by_cause.setdefault(key, failure)
+            first.schedules.append(format_schedule(attempt.schedule))
+            if first is failure:
+                new.append(failure)
         return new
+
+    def _accept_if_known(self, failure: Failure) -> None:
+        texts = failure.descriptions
+        patterns = [one for one in self._known if any(fnmatchcase(text, f"*{one}*") for text in texts)]
+        self._matched.update(patterns)
+        failure.accepted = self._known[patterns[0]] if patterns else ""
 
     def _add_outcome(self, attempt: Attempt) -> None:
         outcome, schedule = attempt.outcome, format_schedule(attempt.schedule)
-        self._proven.update(anomaly.subject for anomaly in outcome.anomalies if not anomaly.doubt)
+        self._proven.update(anomaly.identity for anomaly in outcome.proven)
         if attempt.violated or attempt.error:
             return
         if suspicion := outcome.suspicion:
-            failure = Failure("", suspicion.subject, attempt, suspicion=suspicion)
-            self._suspected.setdefault(suspicion.subject, failure).schedules.append(schedule)
+            failure = Failure("", suspicion.subject, attempt, anomaly=suspicion)
+            self._accept_if_known(failure)
+            self._suspected.setdefault(suspicion.identity, failure).schedules.append(schedule)
         elif not outcome.is_masked:
             self.not_masked[schedule] = None
 
     @property
     def suspicions(self) -> list[Failure]:
         """One for each write that no trial has proven to be lost or repeated."""
-        return [failure for subject, failure in self._suspected.items() if subject not in self._proven]
+        return [failure for identity, failure in self._suspected.items() if identity not in self._proven]
 
     def merge(self) -> None:
         """Join the failures that have shrunk to the same schedule."""
-        firsts: dict[tuple[str, str], Failure] = {}
+        firsts: dict[tuple[str, str, str], Failure] = {}
         for key, failure in list(self._by_cause.items()):
-            if (first := firsts.setdefault((failure.headline, failure.accepted), failure)) is not failure:
+            cause = format_schedule(failure.attempt.schedule), failure.headline, failure.accepted
+            if (first := firsts.setdefault(cause, failure)) is not failure:
                 first.schedules += self._by_cause.pop(key).schedules
 
     def __iter__(self) -> Iterator[Failure]:

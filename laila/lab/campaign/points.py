@@ -23,13 +23,12 @@ from laila.lab.faults.requests.base import RequestFault
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.remote.protocols.base import as_pattern, is_named
 
-MAX_POINTS = 48
-"""The number of kinds of call that are kept for each link. One more point stands for all others."""
 _MAX_WORDS = 3
 _MIN_REPEATS = 3
 """How often a position or a size must occur to count as a kind."""
 _MAX_VARIANTS = 12
 """More names than this that differ in one word are one kind, with that word as an argument."""
+_FINGERPRINTED = re.compile(r"[A-Z]+ \S+ \*")
 _MAX_CONTEXTS = 8
 _SHORT_CONNECTION = 16
 Selector = tuple[tuple[str, str], ...]
@@ -165,13 +164,12 @@ def _kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kinds:
     """Group the calls of one link."""
     kinds = _named_kinds([call for call in calls if call.name], stable)
     kinds |= _raw_kinds([call for call in calls if not (call.name or call.encrypted)], stable)
-    kept = sorted(kinds, key=lambda key: -len(kinds[key]))[:MAX_POINTS]
-    largest = {key: kinds[key] for key in sorted(kept)}
-    grouped = {call for group in largest.values() for call in group}
+    kinds = {key: kinds[key] for key in sorted(kinds)}
+    grouped = {call for group in kinds.values() for call in group}
     rest = [call for call in calls if call not in grouped]
-    if not largest or len(rest) >= _MIN_REPEATS:
-        largest["", ()] = rest
-    return largest
+    if not kinds or len(rest) >= _MIN_REPEATS:
+        kinds["", ()] = rest
+    return kinds
 
 
 # -- known protocols
@@ -179,33 +177,44 @@ def _kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kinds:
 
 def _named_kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kinds:
     general = generalized({call.name for call in calls}, stable)
-    contexts: dict[str, set[str]] = defaultdict(set)
-    for call in calls:
-        contexts[general[call.name]].add(call.context)
     kinds: Kinds = defaultdict(list)
     for call in calls:
         name = general[call.name]
         selector: Selector = (("call", as_pattern(name)),)
-        if call.context and len(contexts[name]) <= MAX_POINTS // 2:
+        if call.context:
             name, selector = f"{name} after {call.context}", (*selector, ("after", as_pattern(call.context)))
         kinds[name, selector].append(call)
     return dict(kinds)
 
 
-def generalized(names: Collection[str], stable: Collection[object]) -> dict[str, str]:
-    """Map each name to that of its kind. Readers mask ids, but cannot know that `alice` in /users/alice is one."""
+def generalized(
+    names: Collection[str], stable: Collection[object], repeats: int = _MIN_REPEATS
+) -> dict[str, str]:
+    """Map each name to that of its kind. Readers mask ids, but cannot know that `alice` in /users/alice is one.
+
+    A word is an id if `repeats` names that are not `stable` differ only in it. Many stable routes or keys do so too,
+    but statements whose fingerprints differ are different statements.
+    """
     variants: dict[str, list[str]] = defaultdict(list)
     for name in sorted(names):
         for word in list(re.finditer(r"[A-Za-z0-9]+", name))[2:]:
             variants[f"{name[: word.start()]}*{name[word.end() :]}"].append(name)
     general = {name: name for name in names}
     for pattern, members in variants.items():
+        if _FINGERPRINTED.fullmatch(pattern) and len(members) < _MIN_REPEATS:
+            continue
         passing = [name for name in members if name not in stable]
-        if len(members) > _MAX_VARIANTS:
+        if len(members) > _MAX_VARIANTS and not _FINGERPRINTED.fullmatch(pattern):
             general |= dict.fromkeys(members, pattern)
-        elif len(passing) >= _MIN_REPEATS:
+        elif len(passing) >= repeats:
             general |= dict.fromkeys(passing, pattern)
     return general
+
+
+def varying(names: Sequence[set[str]]) -> list[str]:
+    """Return the patterns of the names that differ from run to run, given those of each run."""
+    general = generalized(set.union(*names), names[0].intersection(*names), repeats=2)
+    return sorted({pattern for name, pattern in general.items() if name != pattern})
 
 
 # -- unknown protocols

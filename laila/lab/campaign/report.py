@@ -10,10 +10,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from laila.lab.campaign import diagram
+from laila.lab.campaign import diagram, wording
 from laila.lab.campaign.attempt import Attempt
 from laila.lab.campaign.calls import ObservedCall
-from laila.lab.campaign.command.program import Command
 from laila.lab.campaign.coverage import Coverage
 from laila.lab.campaign.failures import Failure, Failures
 from laila.lab.campaign.points import InjectionPoint
@@ -28,6 +27,7 @@ from laila.system.display.formatting import quantity
 
 DETAILS = "campaign"
 """The key of a campaign's figures in `Summary.details`."""
+_MAX_OUTPUT = 4000
 
 
 @dataclass(frozen=True)
@@ -35,6 +35,7 @@ class CampaignReport:
     """Writes the directory of a campaign.
 
     `undisturbed` are the calls of a trial without faults, and `replay_line` returns what replays a trial.
+    `claim` says what an ok verdict means, beyond the faults that were covered.
     """
 
     lab: LabController
@@ -43,12 +44,13 @@ class CampaignReport:
     points: Sequence[InjectionPoint]
     undisturbed: Sequence[ObservedCall]
     replay_line: Callable[[Attempt], str]
+    claim: str
 
     def write(
         self, directory: Path, history: History, steps: Sequence[StepResult], seconds: float
     ) -> RunResult:
         first = next(iter(self.failures.unexpected), None)
-        summary = self._summary(directory, steps[-1].detail, seconds)
+        summary = self._summary(directory, steps, seconds)
         steps = [*steps[:-1], replace(steps[-1], evidence=tuple(self.coverage.lines()))]
         if first is None:
             run_folder.save_logs(directory, self.lab.driver)
@@ -56,6 +58,7 @@ class CampaignReport:
         else:
             trial = first.attempt.result
             shutil.copytree(trial.directory, directory, dirs_exist_ok=True)
+            steps = [replace(step, state="failed") if step.key == "search" else step for step in steps]
             steps = [*trial.steps, *(replace(step, began=trial.seconds) for step in steps)]
             result = replace(trial, steps=tuple(steps), command=self.replay_line(first.attempt))
         result = replace(result, summary=summary, directory=directory)
@@ -63,7 +66,7 @@ class CampaignReport:
         render.publish(run_folder.read(directory))
         return result
 
-    def _summary(self, directory: Path, sentence: str, seconds: float) -> Summary:
+    def _summary(self, directory: Path, steps: Sequence[StepResult], seconds: float) -> Summary:
         coverage, accepted = self.coverage, sum(bool(failure.accepted) for failure in self.failures)
         details: dict[str, Any] = {
             "seconds": round(seconds, 3),
@@ -81,12 +84,20 @@ class CampaignReport:
             "known_but_not_seen": [] if coverage.agenda.left else self.failures.unmatched,
         }
         tiles = (Tile(f"{coverage.trials:,}", "trials"), Tile(str(len(self.points)), "kinds of call"))
+        if found := self.failures.unexpected:
+            more = f" (and {quantity(len(found) - 1, 'other finding')})" if len(found) > 1 else ""
+            return Summary(found[0].headline + more, tiles, {DETAILS: details}, found[0].headline + more)
+        if any(step.state != "ok" for step in steps):
+            return Summary("The campaign has no verdict.", tiles, {DETAILS: details})
         verdict = (
             f"Only {quantity(accepted, 'known failure')} occurred" if accepted else "No rule was violated"
         )
-        unread = sorted({point.link for point in self.points if point.encrypted})
-        caveat = f" The TLS of {', '.join(unread)} was not read." if unread else ""
-        return Summary(f"{verdict}: {sentence}.{caveat}", tiles, {DETAILS: details})
+        claim = (
+            self.claim.replace("No write", "No other write")
+            if accepted or details["suspicions"]
+            else self.claim
+        )
+        return Summary(f"{verdict}: {steps[-1].detail}. {claim}".rstrip(), tiles, {DETAILS: details})
 
     def _describe(self, failure: Failure, directory: Path) -> dict[str, Any]:
         attempt, result = failure.attempt, failure.attempt.result
@@ -102,18 +113,26 @@ class CampaignReport:
             "other_schedules": [other for other in dict.fromkeys(failure.schedules[1:]) if other != schedule],
             "accepted": failure.accepted,
             "found_after": round(failure.found_after, 1),
-            "violation": f"not proven: {failure.suspicion.doubt}"
-            if failure.suspicion
-            else attempt.describe(failure.rule),
+            "violation": _evidence(failure),
+            "fault": wording.describe(attempt.schedule, attempt.calls) if failure.anomaly else "",
+            "test": attempt.outcome.test,
+            "output": attempt.outcome.output[-_MAX_OUTPUT:],
+            "subject": failure.anomaly.subject if failure.anomaly else "",
             "replays": len(failure.replays),
             "failed_replays": sum(failure.replays),
             "remark": "; ".join(dict.fromkeys(remarks)),
             "command": self.replay_line(attempt),
             "report": os.path.relpath(result.directory / run_folder.REPORT, directory),
-            "diagram": diagram.diagrams(attempt, self.undisturbed),
+            "diagram": diagram.diagrams(attempt, attempt.outcome.usual or self.undisturbed),
             "logs": causes.logs_after(result.faults, result.started, result.directory / "logs"),
             "exits": result.exits,
         }
+
+
+def _evidence(failure: Failure) -> str:
+    if (anomaly := failure.anomaly) is None:
+        return failure.attempt.describe(failure.rule)
+    return f"{anomaly.evidence}; not proven, because {anomaly.doubt}" if anomaly.doubt else anomaly.evidence
 
 
 def line_for_test(attempt: Attempt, lab: LabController, coverage: Coverage, client: str) -> str:
@@ -136,13 +155,6 @@ def line_for_test(attempt: Attempt, lab: LabController, coverage: Coverage, clie
     return f"lab.run({', '.join(arguments)}).check({waiver})" + (
         needs and f'  # with @pytest.mark.faults("{needs}")'
     )
-
-
-def line_for_shell(attempt: Attempt, topology: str, command: Command) -> str:
-    """Return the command line that replays a trial of a command."""
-    options = ["--faults", format_schedule(attempt.schedule)]
-    options += ["--settle", f"{attempt.plan.settle:g}"] if attempt.plan.settle else []
-    return shlex.join(["laila", "lab", "check", topology, *options, "--", *command.argv])
 
 
 def findings(result: RunResult) -> list[str]:
@@ -175,10 +187,13 @@ def _lines(failure: Mapping[str, Any], label: str = "found") -> list[str]:
         remarks.append(f"fails in {failure['failed_replays']} of {failure['replays']} replays")
     if others := len(failure["other_schedules"]):
         remarks.append(f"also with {quantity(others, 'other fault')}")
+    subject = shlex.quote(failure["subject"])
     facts = {
+        "fault": failure["fault"],
         "calls": diagram.as_text(failure["diagram"]),
         "log": "; ".join(filter(None, (log, failure["exits"]))),
         "result": "; ".join(filter(None, (*remarks, failure["remark"]))),
         "repeat": failure["command"],
+        "decide": f"--accept {subject}  or  --strict {subject}" if label == "suspicion" else "",
     }
     return [f"{label}: {failure['headline']}", *(f"  {name}: {text}" for name, text in facts.items() if text)]

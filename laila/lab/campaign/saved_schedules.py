@@ -1,4 +1,7 @@
-"""The schedules that have failed in earlier campaigns: a text file with one on each line, the newest first."""
+"""The schedules that have failed in earlier campaigns: a text file with one on each line, the newest first.
+
+A tab and the id of a test follow the schedule of a command.
+"""
 
 from __future__ import annotations
 

@@ -10,13 +10,14 @@ suspect, and checkers never see a growing history. Only trials that fail or have
 from __future__ import annotations
 
 import math
+import random
 import re
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
+from pathlib import Path
 
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab.campaign import copies, points
@@ -24,14 +25,14 @@ from laila.lab.campaign.agenda import Agenda, file_name
 from laila.lab.campaign.attempt import Attempt
 from laila.lab.campaign.calls import ObservedCall
 from laila.lab.campaign.candidates import Candidate, Candidates
-from laila.lab.campaign.command.program import Command
 from laila.lab.campaign.copies import Copies
 from laila.lab.campaign.coverage import Coverage
 from laila.lab.campaign.failures import Failures
-from laila.lab.campaign.report import CampaignReport, line_for_shell, line_for_test
+from laila.lab.campaign.outcome import Aim
+from laila.lab.campaign.report import CampaignReport, line_for_test
 from laila.lab.campaign.saved_schedules import SavedSchedules
 from laila.lab.campaign.shrink import shrink_failure
-from laila.lab.campaign.trials import CommandTrials, Trials
+from laila.lab.campaign.trials import Trials
 from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.capabilities import AddressChanges, Packets
 from laila.lab.faults.schedule import Schedule, format_schedule
@@ -44,7 +45,7 @@ from laila.lab.run.plan import Plan, prepare_for_faults
 from laila.lab.run.step_runner import StepRunner
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.run.system import open_context
-from laila.lab.topology import ComposeSpec, Topology
+from laila.lab.topology import Topology
 from laila.system.display.formatting import quantity
 
 SHRINK_SECONDS = 120.0
@@ -68,6 +69,7 @@ class CampaignOptions:
         allow_incomplete: Whether a campaign may pass although it has not tried every systematic fault.
         shard: `K/N`, to try only the Kth of N parts of the systematic faults.
         copies: How many copies of the system run trials at once. With None, that depends on the machine.
+        only_changed: Whether to skip the faults that have passed in the last complete campaign.
 
     Raises:
         BadConfig: An option is out of range.
@@ -78,6 +80,7 @@ class CampaignOptions:
     allow_incomplete: bool = False
     shard: str = "1/1"
     copies: int | None = 1
+    only_changed: bool = False
 
     def __post_init__(self) -> None:
         if not self.seconds > 0:
@@ -105,14 +108,6 @@ def prepare_for_campaign(topology: Topology) -> Topology:
     return topology.prepared(eager_health_checks=True, relayed=True)
 
 
-def prepare_for_command(topology: Topology) -> Topology:
-    """Return the topology of a campaign whose workload is a command. Raises BadConfig unless that can reach it."""
-    source = topology.source
-    if not (isinstance(source, ComposeSpec) and source.files):
-        raise BadConfig("a command needs a compose file, as the topology itself or as `compose` in it")
-    return prepare_for_campaign(topology).prepared(for_command=True)
-
-
 class Campaign:
     """Searches for the faults that make a plan's workloads fail.
 
@@ -125,8 +120,6 @@ class Campaign:
         plan: The workloads and their clients. If it has a schedule, that is tried early on.
         options: The time limits, and the division of the work.
         client: The name of the plan's client class, for the line to paste into a test.
-        command: A command to run in the place of the plan's workloads. The plan must then have no trial.
-        source: The file of the topology, for the line that replays a trial of the command.
 
     Attributes:
         failures: The trials that have failed.
@@ -135,44 +128,27 @@ class Campaign:
         BadConfig: The plan is invalid.
     """
 
-    def __init__(
-        self,
-        lab: LabController,
-        plan: Plan,
-        options: CampaignOptions,
-        client: str = "",
-        *,
-        command: Command | None = None,
-        source: str = "",
-    ) -> None:
-        self._lab, self._plan, self._options, self._command = lab, plan, options, command
+    def __init__(self, lab: LabController, plan: Plan, options: CampaignOptions, client: str = "") -> None:
+        self._lab, self._plan, self._options, self._client = lab, plan, options, client
         self._resolved = plan.for_trial(lab.topology, lab.nodes)
-        workloads = (
-            [str(command)] if command else list(trial_steps.client_kinds(lab.topology, self._resolved))
-        )
-        name = file_name(lab.topology.name, workloads)
+        name = file_name(*self._names())
         lab.validate(self._resolved)
         if (options.copies or 1) > 1 and (lab.driver.borrowed or plan.client or plan.roles or plan.hooks):
             raise BadConfig(
                 "copies need nodes that the lab has started itself, and no client, role or hook from the test, since "
                 "those reach only the first copy"
             )
-        if (options.copies or 1) > 1 and command:
-            raise BadConfig("a command runs on one copy of the system, because only one can have its ports")
         self._saved = SavedSchedules(lab.options.directory, name)
-        self._agenda = Agenda(lab.options.directory, name, options.part)
+        self._agenda = Agenda(lab.options.directory, name, options.part, only_changed=options.only_changed)
+        self._agenda.load()
         self._coverage = Coverage(self._agenda)
-        self._replay_line = (
-            partial(line_for_shell, topology=source, command=command)
-            if command
-            else partial(line_for_test, lab=lab, coverage=self._coverage, client=client)
-        )
         self.failures = Failures(lab.topology.known_failures)
         self._undisturbed: list[ObservedCall] = []
         self._points: list[points.InjectionPoint] = []
         self._lock = threading.Lock()
         """Guards all of the above while copies work."""
         self._running = 0
+        self._planned_for: Sequence[str] = ()
         self._is_observed = False
         self._searching_since = self._searched = self._reported = 0.0
         """Seconds into the campaign of the first fault, the latest trial and the latest line of progress."""
@@ -180,7 +156,7 @@ class Campaign:
     def run(self) -> RunResult:
         """Run the campaign, starting the nodes if necessary, and write its report. Then an interrupt is raised."""
         lab = self._lab
-        lab.start()
+        lab.start_or_save_logs()
         # Each may build an image, which must not use up the time.
         for capability in (Packets, AddressChanges):
             unsupported_reason(lab.driver, capability)
@@ -193,9 +169,7 @@ class Campaign:
             Step("shrink", "shrink the failing schedules", self._shrink),
             Step("covered", "coverage", self._require_coverage),
         ]
-        arguments = lab, self._plan, directory / "trials"
-        first = CommandTrials(*arguments, self._command) if self._command else Trials(*arguments)
-        self._copies = Copies(first, *arguments[1:])
+        self._copies = Copies(self._first_trials(directory), self._plan, directory / "trials")
         with (
             History(directory / run_folder.HISTORY) as history,
             closing(open_context(lab.driver, history, lab.progress, lab.seed)) as context,
@@ -205,12 +179,39 @@ class Campaign:
             runner = StepRunner(context)
             runner.run(steps)
         report = CampaignReport(
-            lab, self._coverage, self.failures, self._points, self._undisturbed, self._replay_line
+            lab,
+            self._coverage,
+            self.failures,
+            self._points,
+            self._undisturbed,
+            self._replay_line,
+            self._claim(),
         )
         result = report.write(directory, history, runner.results, self._searched)
         if runner.interrupt is not None:
             raise runner.interrupt
         return result
+
+    # -- what differs for a command
+
+    def _names(self) -> tuple[str, Sequence[str]]:
+        """Return the names of the system and of its workloads, for the files that campaigns keep."""
+        topology = self._lab.topology
+        return topology.name, list(trial_steps.client_kinds(topology, self._resolved))
+
+    def _first_trials(self, directory: Path) -> Trials:
+        return Trials(self._lab, self._plan, directory / "trials")
+
+    def _candidates(self, rng: random.Random) -> Candidates:
+        return Candidates(self._lab.driver, self._points, rng)
+
+    def _claim(self) -> str:
+        """Say what an ok verdict means, beyond the faults that were covered."""
+        unread = sorted({point.link for point in self._points if point.encrypted})
+        return f"The TLS of {', '.join(unread)} was not read." if unread else ""
+
+    def _replay_line(self, attempt: Attempt) -> str:
+        return line_for_test(attempt, self._lab, self._coverage, self._client)
 
     # -- observing
 
@@ -265,21 +266,27 @@ class Campaign:
     def _search(self, context: StepContext) -> str:
         if not self._is_observed:
             return _NOT_NEEDED
-        candidates = Candidates(self._lab.driver, self._points, context.rng)
+        candidates, self._planned_for = self._candidates(context.rng), self._lab.topology.names
         self._coverage.left_out, self._points = candidates.left_out, candidates.points
+        if self._options.only_changed and not self._agenda.has_record:
+            context.progress.print(
+                f"{self._agenda.path.parent} has no complete campaign, so every call is new"
+            )
         self._agenda.begin(candidates.systematic)
         saved, random_turns = iter(list(self._saved_schedules(candidates))), candidates.random_turns()
         self._searching_since = context.history.now()
 
         def work(trials: Trials) -> None:
-            while not self._copies.stopping.is_set() and (schedule := next(saved, None)) is not None:
-                self._try(context, trials, schedule)
+            while not self._copies.stopping.is_set() and (entry := next(saved, None)) is not None:
+                self._try(context, trials, entry[0], aim=entry[1])
             if trials is self._copies.first:
                 self._try_as_written(context)
             while candidate := self._next_systematic(context):
-                self._try_systematic(context, trials, candidates, candidate)
+                with self._unless_obsolete(candidate):
+                    self._try_systematic(context, trials, candidates, candidate)
             while (
                 math.isfinite(self._options.seconds)
+                and not self._options.only_changed
                 and self._has_time(context)
                 and not self.failures.unexpected
             ):
@@ -287,27 +294,27 @@ class Campaign:
                     candidate = next(random_turns, None)
                 if candidate is None:
                     break
-                self._try(context, trials, (candidate.turn,), candidate)
+                with self._unless_obsolete(candidate):
+                    self._try(context, trials, (candidate.turn,), candidate)
 
         self._copies.each(work)
         if problems := self._copies.problems:
             context.progress.print(f"only {self._copies.count} of the copies could be used: {problems[0]}")
-        return (
-            "; ".join(failure.headline for failure in self.failures.unexpected[:1]) or "no rule was violated"
-        )
+        found = len(self.failures.unexpected)
+        return quantity(found, "violation") if found else "no rule was violated"
 
     def _has_time(self, context: StepContext) -> bool:
         return context.history.now() < self._options.seconds and not self._copies.stopping.is_set()
 
-    def _saved_schedules(self, candidates: Candidates) -> Iterator[Schedule]:
-        for text in self._saved.load():
+    def _saved_schedules(self, candidates: Candidates) -> Iterator[tuple[Schedule, Aim]]:
+        for text, _, test in (line.partition("\t") for line in self._saved.load()):
             try:
                 self._lab.validate(saved := replace(self._resolved, faults=text))
                 candidates.require_allowed(schedule := saved.schedule() or ())
             except LailaError as error:
                 self._coverage.left_out[f"the saved schedule {text}"] = str(error)
             else:
-                yield schedule
+                yield schedule, candidates.aim_at(test)
 
     def _try_as_written(self, context: StepContext) -> None:
         if (requested := self._resolved.schedule() or ()) or self._plan.seconds:
@@ -329,6 +336,17 @@ class Campaign:
             time.sleep(_POLL_INTERVAL)
         return None
 
+    @contextmanager
+    def _unless_obsolete(self, candidate: Candidate) -> Iterator[None]:
+        """Drop a fault that has become invalid, because a service has turned out to be a one-shot and is no node."""
+        try:
+            yield
+        except BadConfig:
+            if self._lab.topology.names == self._planned_for:
+                raise
+            with self._lock:
+                self._agenda.finish(candidate, passed=True)
+
     def _try_systematic(
         self, context: StepContext, trials: Trials, candidates: Candidates, planned: Candidate
     ) -> None:
@@ -343,7 +361,6 @@ class Campaign:
                 if not attempt.missed:
                     candidates.note_hit(variant)
                 if not (attempt.violated or attempt.error):
-                    self._agenda.add(candidates.with_late_read(planned, attempt))
                     self._agenda.add(candidates.second_faults(planned, attempt))
                 elif attempt.missed:
                     self._agenda.add(candidates.after_miss(planned))
@@ -356,12 +373,17 @@ class Campaign:
                 self._running -= 1
 
     def _try(
-        self, context: StepContext, trials: Trials, schedule: Schedule, candidate: Candidate | None = None
+        self,
+        context: StepContext,
+        trials: Trials,
+        schedule: Schedule,
+        candidate: Candidate | None = None,
+        aim: Aim | None = None,
     ) -> Attempt:
         """Run a trial, and once more if that may give it a verdict."""
         for is_last in (False, True):
             context.set_status(f"trial {self._coverage.trials + 1}: {format_schedule(schedule)}")
-            attempt = trials.search(schedule)
+            attempt = trials.search(schedule, candidate.aim if candidate else aim)
             repeats = attempt.repeatable and not is_last
             with self._lock:
                 self._coverage.add(attempt, candidate, repeats=repeats)
@@ -376,7 +398,7 @@ class Campaign:
             failure.found_after = self._searched
             context.progress.print(f"after {self._searched:.0f} s: {failure.headline}")
             if attempt.schedule and not failure.accepted:
-                self._saved.add(format_schedule(attempt.schedule))  # now, in case the campaign is interrupted
+                self._saved.add(_saved_form(attempt))  # now, in case the campaign is interrupted
         if self._searched >= self._reported + _STATUS_INTERVAL:
             self._reported = self._searched
             context.progress.print(f"after {self._searched:.0f} s: {self._coverage.sentence()}")
@@ -396,13 +418,13 @@ class Campaign:
                         return
                     share = math.ceil(len(waiting) / self._copies.count)
                     failure = waiting.pop(0)
-                original, now = format_schedule(failure.attempt.schedule), time.monotonic()
+                original, now = _saved_form(failure.attempt), time.monotonic()
                 shrink_failure(
                     failure, trials, now + (deadline - now) / share, self._copies.stopping, context.set_status
                 )
                 with self._lock:
                     if failure.attempt.schedule:
-                        self._saved.add(format_schedule(failure.attempt.schedule), replacing=original)
+                        self._saved.add(_saved_form(failure.attempt), replacing=original)
 
         self._copies.each(work)
         self.failures.merge()
@@ -424,3 +446,7 @@ class Campaign:
         if problems:
             raise LabError("; ".join(problems))
         return sentence
+
+
+def _saved_form(attempt: Attempt) -> str:
+    return "\t".join(filter(None, (format_schedule(attempt.schedule), attempt.outcome.test)))

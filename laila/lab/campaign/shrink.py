@@ -15,6 +15,7 @@ from laila.lab.checkers.rules import EVENTUALLY
 from laila.lab.faults import fault_class
 from laila.lab.faults.requests.base import RequestFault
 from laila.lab.faults.schedule import Schedule, format_schedule
+from laila.lab.run.rules.runner import OVERTIME
 
 ATTEMPTS = 3
 """A reduction is kept if one of this many replays fails."""
@@ -80,13 +81,18 @@ def shrink_failure(
 ) -> None:
     """Give a failure its smallest trial and its replays, by a monotonic deadline.
 
-    If a rule has run out of time, one more replay waits longer, to tell late from lost. It may pass the deadline.
+    If a rule has run out of time, one more replay waits longer, to tell late from lost. A replay is begun only
+    if it is likely to end in time.
     """
-    original, failed = failure.attempt, dict[str, Attempt]()
+    original, failed, durations = failure.attempt, dict[str, Attempt](), [0.0]
+
+    def has_time(factor: float = 1.0) -> bool:
+        return time.monotonic() + factor * max(durations) < deadline and not stopping.is_set()
 
     def replay(schedule: Schedule, *, overtime: bool = False) -> bool:
         show(f"replaying {format_schedule(schedule)}")
-        attempt = trials.replay(schedule, original, overtime=overtime)
+        began, attempt = time.monotonic(), trials.replay(schedule, original, overtime=overtime)
+        durations.append(time.monotonic() - began)
         if failure.rule in attempt.violated:
             failed[format_schedule(schedule)] = attempt
         elif attempt.error and not attempt.missed:
@@ -95,7 +101,7 @@ def shrink_failure(
 
     shrinker = Shrinker(
         replay,
-        lambda schedule: time.monotonic() < deadline and not stopping.is_set(),
+        lambda schedule: has_time(),
         lambda schedule: _narrowed(schedule, failed[format_schedule(schedule)]),
     )
     smallest = shrinker.shrink(failure.earlier, original.schedule)
@@ -104,9 +110,10 @@ def shrink_failure(
         judgement.check == EVENTUALLY and rule_name(judgement) == failure.rule
         for judgement in original.judgements
     )
-    if is_timed and not stopping.is_set():
+    if is_timed and has_time(1 + OVERTIME):
         failure.replays.append(replay(smallest, overtime=True))
-    failure.attempt = failed.get(format_schedule(smallest), original)
+    if failure.anomaly is None or smallest != original.schedule:  # its first trial has waited longest
+        failure.attempt = failed.get(format_schedule(smallest), original)
     if not failure.replays:
         failure.remarks.append("no time was left for a replay")
     if trials.lab.driver.borrowed:

@@ -10,9 +10,7 @@ from pathlib import Path
 from laila.errors import LabError
 from laila.lab.campaign.attempt import Attempt
 from laila.lab.campaign.calls import ObservedCall, calls_of
-from laila.lab.campaign.command.learning import Learning
-from laila.lab.campaign.command.program import Command
-from laila.lab.campaign.command.trial import Outcome, command_plan
+from laila.lab.campaign.outcome import Aim, Outcome
 from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.capabilities import Relays
 from laila.lab.faults import fault_class
@@ -42,6 +40,7 @@ class Trials:
         self._original = plan
         self._plan = replace(plan, seconds=0.0, settle=plan.settle or 0.0)
         self._options = replace(lab.options, directory=directory, name=name, seed=lab.seed)
+        self._progress = ProgressDisplay()
         self.survived: Schedule = ()
         self.resets = 0
         self._is_spoiled = False
@@ -65,8 +64,11 @@ class Trials:
         attempt = self._run((), replace(self._plan, faults=(), brief=True, during=wait))
         return attempt, [call for call in attempt.calls if window and window[0] <= call.start <= window[-1]]
 
-    def search(self, schedule: Schedule) -> Attempt:
-        """Try a schedule as briefly as possible: on the running nodes, unless they have failed before."""
+    def search(self, schedule: Schedule, aim: Aim | None = None) -> Attempt:
+        """Try a schedule as briefly as possible: on the running nodes, unless they have failed before.
+
+        Only a command has tests at which a fault can be aimed.
+        """
         if self._is_spoiled:
             self._renew()
         impatient = tuple(tuple(map(_with_short_timeout, turn)) for turn in schedule)
@@ -93,6 +95,9 @@ class Trials:
             schedule, replace(like.plan, faults=schedule, brief=False, during=None, overtime=overtime)
         )
 
+    def close(self) -> None:
+        """End whatever runs beside the nodes."""
+
     def _renew(self) -> None:
         if self.lab.driver.borrowed:
             self.lab.restore()
@@ -106,42 +111,23 @@ class Trials:
         if not unsupported_reason(lab.driver, Relays):
             self.resets += lab.interception.begin(lab.topology.names)
         self._options = replace(self._options, seed=(self._options.seed or 0) + 1)
-        attempt = self._attempt(schedule, plan)
-        self._is_spoiled = bool(attempt.violated) or attempt.outcome.needs_new_nodes
+        with lab.interception.recording() as samples:
+            result = self._execute(plan, Outcome())
+        attempt = Attempt(schedule, plan, result, lab.judgements, calls_of(samples, lab.topology))
+        self._is_spoiled = bool(attempt.violated)
         return attempt
 
-    def _attempt(self, schedule: Schedule, plan: Plan) -> Attempt:
-        with self.lab.interception.recording() as samples:
-            result = self._execute(plan, Outcome())
-        return Attempt(schedule, plan, result, self.lab.judgements, calls_of(samples, self.lab.topology))
-
     def _execute(self, plan: Plan, outcome: Outcome) -> RunResult:
-        def is_interesting(result: RunResult) -> bool:
-            attempt = Attempt((), plan, result, self.lab.judgements)
-            return bool(attempt.violated or outcome.suspicion or (attempt.error and not attempt.missed))
+        return self.lab.run(
+            plan,
+            options=self._options,
+            progress=self._progress,
+            report_if=lambda result: self._is_worth_a_report(result, outcome),
+        )
 
-        return self.lab.run(plan, options=self._options, progress=ProgressDisplay(), report_if=is_interesting)
-
-
-class CommandTrials(Trials):
-    """Runs a command under any schedule, in the place of a plan's workloads."""
-
-    def __init__(self, lab: LabController, plan: Plan, directory: Path, command: Command) -> None:
-        super().__init__(lab, plan, directory)
-        self._learning = Learning(lab, command)
-
-    def observations(self) -> Iterator[tuple[Attempt, list[ObservedCall]]]:
-        attempt = self._run((), replace(self._plan, faults=()))
-        if attempt.error:
-            raise LabError(attempt.error)
-        for trace in self._learning.baseline().traces[-2:]:
-            yield attempt, [*self._learning.idle, *trace.calls]
-
-    def _attempt(self, schedule: Schedule, plan: Plan) -> Attempt:
-        outcome = Outcome()
-        steps = command_plan(self.lab, self._learning, plan.with_faults_of(self.lab.topology), outcome)
-        result = self._execute(steps, outcome)
-        return Attempt(schedule, plan, result, self.lab.judgements, outcome.trace.calls, outcome)
+    def _is_worth_a_report(self, result: RunResult, outcome: Outcome) -> bool:
+        attempt = Attempt((), self._plan, result, self.lab.judgements)
+        return bool(attempt.violated or outcome.suspicion or (attempt.error and not attempt.missed))
 
 
 def _with_short_timeout(spec: FaultSpec) -> FaultSpec:

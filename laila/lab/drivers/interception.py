@@ -12,6 +12,7 @@ regular expression could stall every connection of the node.
 
 from __future__ import annotations
 
+import itertools
 import json
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -25,10 +26,12 @@ from laila.lab.drivers.base import ALIVE, Driver, record, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, Links, Packets, Relays, Unsupported
 from laila.lab.drivers.client_connection import AgentClient
 from laila.lab.remote.fault_agent.probes import PROBE_PORTS
+from laila.lab.remote.recording import PAGE
 from laila.system.concurrency import in_parallel
 
 FACT = "intercepted"
 """The key of the nodes that have had a relay, in the record of a run."""
+_MAX_PAGES = 2000
 
 
 @dataclass
@@ -36,11 +39,12 @@ class Samples:
     """The calls that the relays have recorded, as JSON objects.
 
     Attributes:
-        gaps: The nodes to which a call may have gone unseen, as just after a restart.
+        calls: By their relay and their number there.
+        gaps: The nodes to which a call may have gone unseen, each with the reason.
     """
 
-    calls: list[dict[str, Any]] = field(default_factory=list)
-    gaps: set[str] = field(default_factory=set)
+    calls: dict[tuple[int, int], dict[str, Any]] = field(default_factory=dict)
+    gaps: dict[str, str] = field(default_factory=dict)
 
 
 class Interception:
@@ -53,8 +57,11 @@ class Interception:
         """For each node that has a proxy, the names of addresses that it was last told."""
         self._wanted: set[str] = set(driver.topology.names if driver.topology.preparation.relayed else ())
         self._recorded: Samples | None = None
-        """During a recording, the calls that were seen by relays which have been replaced since."""
-        self._caller = ""
+        """During a recording, the calls that have been fetched."""
+        self._records_everything = False
+        self._recorders: dict[str, int] = {}
+        """For each node that records, a number that no other relay has had."""
+        self._numbers = itertools.count()
         self.hosts: set[str] = set()
         """The nodes in which a command runs. Their connections to themselves go through the proxy too."""
         self.unreported = 0
@@ -142,7 +149,7 @@ class Interception:
         if node in self._agents and self._agents[node].stale:
             if self._recorded is not None:
                 self._collect(node, self._recorded)
-                self._recorded.gaps.add(node)
+                self._recorded.gaps[node] = "its relay was replaced when it restarted"
             self._agents.pop(node).close(1.0)
         if node not in self._agents:
             self._agents[node] = AgentClient(self._driver.require(Agents).open(node), node)
@@ -176,43 +183,61 @@ class Interception:
         if identity := self._driver.topology.tls.get(node):
             self.call(node, "identity", pem=identity.read())
         if self._recorded is not None:
-            self.call(node, "record", caller=self._caller)
+            self._record(node)
+
+    def _record(self, node: str) -> None:
+        self._recorders[node] = next(self._numbers)
+        self.call(node, "record", everything=self._records_everything)
 
     @contextmanager
-    def recording(self, caller: str = "") -> Iterator[Samples]:
+    def recording(self, *, everything: bool = False) -> Iterator[Samples]:
         """Record the calls to all nodes that have a proxy. The samples are complete after the block.
 
-        Common calls are left out after a while. With a `caller`, its own never are, and neither are any writes.
+        Common calls are left out after a while, unless it is to record `everything`.
         """
-        self._caller, recorded = caller, Samples()
+        self._records_everything, recorded = everything, Samples()
         self._recorded = recorded
         try:
             for node in self._known.copy():
-                with suppress(LabError):  # it is down, and its next relay records
-                    self.call(node, "record", caller=caller)
+                with suppress(LabError):  # it is down, and its next relay records; `_collect` notes the gap
+                    self._record(node)
             yield recorded
+            self.recorded_so_far()
         finally:
             self._recorded = None
         for node in self._known.copy():
-            self._collect(node, recorded)
+            with suppress(LabError):
+                self.call(node, "stop_recording")
 
     def recorded_so_far(self) -> Samples:
         """Return the samples of the recording that is in progress."""
         with self._lock:
             assert self._recorded is not None
-            samples = Samples(self._recorded.calls.copy(), self._recorded.gaps.copy())
             for node in self._known:
-                self._collect(node, samples, stop=False)
-            return samples
+                self._collect(node, self._recorded)
+            return Samples(self._recorded.calls.copy(), self._recorded.gaps.copy())
 
-    def _collect(self, node: str, samples: Samples, *, stop: bool = True) -> None:
-        try:
-            answer = self.call(node, "samples", stop=stop)
-        except LabError:  # the agent has ended with its node
-            answer = {}
-        samples.calls += [sample | {"target": node} for sample in answer.get("samples", ())]
-        if not answer.get("complete"):
-            samples.gaps.add(node)
+    def _collect(self, node: str, samples: Samples) -> None:
+        for _ in range(_MAX_PAGES):
+            try:
+                answer = self.call(node, "samples")
+            except LabError as error:
+                samples.gaps[node] = str(error)
+                return
+            for sample in answer.get("samples", ()):
+                number = sample.pop("number")
+                samples.calls[self._recorders[node], number] = sample | {"target": node}
+            if not answer.get("complete"):
+                samples.gaps[node] = "its relay has not recorded all of them"
+            if len(answer.get("samples", ())) < PAGE:
+                return
+        samples.gaps[node] = "they come faster than the lab can fetch them"
+
+    def listening_ports(self, node: str) -> set[int]:
+        """Return the TCP ports on which a container listens; none while it is down."""
+        with suppress(LabError):
+            return set(self.call(node, "ports").get("ports", ()))
+        return set()
 
     def call(self, node: str, command: str, **arguments: Any) -> dict[str, Any]:
         """Run a command of `remote.exchanges.RequestRules` at a node's proxy. Does nothing if it has none."""

@@ -136,15 +136,17 @@ class RequestRules:
     def op_identity(self, target: str, pem: str) -> None:
         self.identities[target] = pem
 
-    def op_record(self, target: str, caller: str = "") -> None:
-        self.recordings[target] = Recording(caller)
+    def op_record(self, target: str, everything: bool = False) -> None:
+        self.recordings[target] = Recording(everything)
 
-    def op_samples(self, target: str, stop: bool = True) -> dict[str, Any]:
-        """Return the calls so far, and whether they are complete."""
-        recording = self.recordings.pop(target, None) if stop else self.recordings.get(target)
-        if recording is None:
+    def op_samples(self, target: str) -> dict[str, Any]:
+        """Return the next page of calls, and whether none has been left out."""
+        if (recording := self.recordings.get(target)) is None:
             return {"samples": [], "complete": False}
-        return {"samples": [sample.copy() for sample in recording.samples], "complete": recording.is_complete}
+        return {"samples": recording.fetch(), "complete": recording.is_complete}
+
+    def op_stop_recording(self, target: str) -> None:
+        self.recordings.pop(target, None)
 
 
 class Exchanges:

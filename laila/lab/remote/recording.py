@@ -6,6 +6,7 @@ that belong together.
 
 from __future__ import annotations
 
+import itertools
 import re
 import time
 import zlib
@@ -14,8 +15,11 @@ from typing import Any
 
 from .protocols.base import REQUEST, Call
 
-_PER_LINK, _AFTER_HIT, _PER_NAME, _MAX_CALLS = 400, 200, 5, 5000
-"""A link's first calls are recorded, then those that follow a hit, and a few of every other name."""
+_PER_LINK, _AFTER_HIT, _PER_NAME = 400, 200, 5
+"""Under a load, a link's first calls are recorded, then those that follow a hit, and a few of every other name."""
+_MAX_UNFETCHED = 200_000
+PAGE = 250
+"""The most calls in one answer. That is far below the longest line that a channel takes."""
 _ID = re.compile(rb"(?<![\w-])(?=[\w-]*\d)[\w-]{8,80}(?![\w-])")
 _SEARCHED, _MAX_IDS = 4096, 12
 
@@ -31,38 +35,49 @@ def _outcome(call: Call) -> dict[str, Any]:
         "empty": call.empty,
         "refused": call.refused,
         "uncommitted": call.uncommitted,
+        "write": call.write,
+        "rows": call.rows,
     }
 
 
 class Recording:
     """The calls to one node. Each is a JSON object with the fields of `campaign.calls.ObservedCall`.
 
-    If `caller` names a source, all of its calls are recorded, and all writes and ends of transactions.
+    With `everything` no call is left out. The lab then has to fetch them as they come.
 
     Attributes:
-        is_complete: Whether none of those was left out for lack of room.
+        is_complete: Whether no call was left out for lack of room.
     """
 
-    def __init__(self, caller: str = "") -> None:
-        self.samples: list[dict[str, Any]] = []
+    def __init__(self, everything: bool = False) -> None:
         self.is_complete = True
-        self._caller = caller
+        self._everything = everything
+        self._numbers = itertools.count()
+        self._changed: dict[int, dict[str, Any]] = {}
         self._open: dict[Call, dict[str, Any]] = {}
         self._hit: dict[Call, dict[str, Any]] = {}
         self._counts = Counter[tuple[object, ...]]()
 
+    def fetch(self) -> list[dict[str, Any]]:
+        """Return a page of the calls that have begun or changed since they were last fetched. Each has its `number`."""
+        numbers = list(itertools.islice(self._changed, PAGE))
+        return [self._changed.pop(number).copy() for number in numbers]
+
+    def _update(self, sample: dict[str, Any], **fields: Any) -> None:
+        sample |= fields
+        self._changed[sample["number"]] = sample
+
     def began(self, call: Call, source: str, port: int, *, is_selected: bool, **fields: Any) -> None:
         link, kind = (source, port), (source, port, call.name or call.text[:4])
-        is_needed = self._caller and call.name and (source == self._caller or call.write or call.context)
         is_rare = self._counts[kind] < _PER_NAME
-        if not (is_needed or is_selected or is_rare or self._counts[link] < _PER_LINK):
+        if not (self._everything or is_selected or is_rare or self._counts[link] < _PER_LINK):
             return
-        limit = _MAX_CALLS + _PER_LINK if is_rare else _MAX_CALLS
-        if len(self.samples) >= limit:
+        if len(self._changed) >= _MAX_UNFETCHED:
             self.is_complete = False
             return
         self._counts.update((link, kind))
         sample = self._open[call] = fields | {
+            "number": next(self._numbers),
             "source": source,
             "port": port,
             "name": call.name,
@@ -71,36 +86,38 @@ class Recording:
             "failable": call.failable,
             "pushed": call.pushed,
             "write": call.write,
+            "savepoint": call.savepoint,
             "start": time.time(),
             "size": 0,
             "digest": 0,
             "ids": ids_in(call.text),
             "reply_ids": [],
         }
-        self.samples.append(sample)
+        self._update(sample)
 
     def forwarded(self, call: Call, side: str, data: bytes) -> None:
         if (sample := self._open.get(call)) is None:
             return
         if side == REQUEST:
-            sample["size"], sample["digest"] = sample["size"] + len(data), zlib.crc32(data, sample["digest"])
+            self._update(sample, size=sample["size"] + len(data), digest=zlib.crc32(data, sample["digest"]))
         else:
-            sample |= {"end": time.time(), **_outcome(call)}
+            self._update(sample, end=time.time(), **_outcome(call))
         if len(ids := sample[key := "ids" if side == REQUEST else "reply_ids"]) < _MAX_IDS:
-            sample[key] = list(dict.fromkeys(ids + ids_in(data)))
+            sample[key] = list(dict.fromkeys(ids + ids_in(data)))[:_MAX_IDS]
 
     def ended(self, call: Call) -> None:
         if (sample := self._open.pop(call, None)) is not None:
-            sample |= _outcome(call)
+            self._update(sample, **_outcome(call))
 
     def abandoned(self, call: Call, *, is_held: bool = False) -> None:
         """Note that a client will not get a reply. One that has begun counts as received, unless it is held."""
         sample = self._open.get(call) or self._hit.get(call)
         if sample is not None and (is_held or "end" not in sample):
-            sample["abandoned"] = True
+            self._update(sample, abandoned=True)
 
     def hit(self, call: Call, effect: str) -> None:
         if (sample := self._open.get(call)) is not None:
-            sample["effect"], self._hit[call] = effect, sample
+            self._hit[call] = sample
+            self._update(sample, effect=effect)
         for link in [key for key in self._counts if len(key) == 2]:
             self._counts[link] = min(self._counts[link], _PER_LINK - _AFTER_HIT)

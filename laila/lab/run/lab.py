@@ -25,6 +25,7 @@ from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import ALIVE, Driver, NodeState
 from laila.lab.drivers.capabilities import Pausing
 from laila.lab.drivers.interception import Interception
+from laila.lab.drivers.linux import disks
 from laila.lab.drivers.process_id import ProcessId
 from laila.lab.faults import healing
 from laila.lab.history.record import History
@@ -150,6 +151,21 @@ class LabController:
         )
         runner.raise_on_failure()
         self._started = True
+
+    def start_or_save_logs(self) -> None:
+        """Like `start`, but if that fails, save the output of all services first. The error says where it is."""
+        try:
+            self.start()
+        except LabError as error:
+            if not self._prepared or self._closed:
+                raise
+            directory = self.make_directory("start")
+            run_folder.save_logs(directory, self.driver)
+            has_disks = self.driver.run.facts.get(disks.FACT, {}).get("volumes")
+            hint = f". Each volume is on a disk of {self.topology.state_mib} MiB; state_mib in a topology sets that"
+            raise LabError(
+                f"{error}{hint if has_disks else ''}. All output is in {directory / 'logs'}"
+            ) from error
 
     def adopt(self) -> None:
         """Take over nodes that are already running, instead of starting them."""

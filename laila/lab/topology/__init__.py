@@ -155,6 +155,8 @@ class Topology:
     """The nodes that a campaign must not kill, such as mocks that keep their state in memory."""
     known_failures: Mapping[str, str] = field(default_factory=dict, hash=False)
     """Patterns of the failures that a campaign reports but accepts, each with the reason."""
+    strict: tuple[str, ...] = ()
+    """Patterns of the writes whose loss or repetition fails a command's campaign, even if it could be a habit."""
     roles: Mapping[str, Any] = field(default_factory=dict, hash=False)
     """By name, a command that exits with 0 on a node that has this role: a string for `sh -c`, or an argument list."""
     hooks: Mapping[str, Any] = field(default_factory=dict, hash=False)

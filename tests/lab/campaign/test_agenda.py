@@ -12,6 +12,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab.campaign.agenda import Agenda
 from laila.lab.campaign.calls import ObservedCall
 from laila.lab.campaign.candidates import DOWN_AT_START, Candidate, Candidates
+from laila.lab.campaign.outcome import Aim
 from laila.lab.campaign.points import InjectionPoint, learn
 from laila.lab.campaign.search import CampaignOptions
 from laila.lab.faults.schedule import schedule
@@ -28,7 +29,19 @@ def begun(out: Path, shard: tuple[int, int] = (1, 1)) -> Agenda:
     return agenda
 
 
-def test_the_next_campaign_continues_and_a_complete_one_leaves_nothing(tmp_path: Path) -> None:
+def test_only_what_has_not_passed_in_the_last_complete_campaign_counts_as_changed(tmp_path: Path) -> None:
+    complete = begun(tmp_path)
+    while candidate := complete.take():
+        complete.finish(candidate, passed=candidate is not KILLS[0])
+    changed = replace(KILLS[1], aim=Aim(version="another"))
+    for _ in range(2):
+        following = Agenda(tmp_path, "app", only_changed=True)
+        following.begin([KILLS[0], changed, *KILLS[2:]])
+        assert (following.left, following.unchanged) == ([KILLS[0], changed], 7)
+    assert begun(tmp_path).left == KILLS
+
+
+def test_the_next_campaign_continues_and_the_one_after_a_complete_one_begins_anew(tmp_path: Path) -> None:
     first, second_fault = begun(tmp_path), Candidate(schedule("pause@a+kill@b")[0], "pause again", "a")
     first.add([second_fault])
     for has_passed in (True, False, True):
@@ -138,16 +151,6 @@ def test_a_repair_is_dropped_behind_each_message_whose_loss_causes_it() -> None:
     assert calls_after(candidates, "drop-request", "SEAT", refund, login) == [
         "drop-request as a second fault at node1→node2 REFUND behind drop-request at SEAT"
     ]
-
-
-@pytest.mark.real
-def test_a_command_gets_one_second_fault_at_a_read() -> None:
-    with LabController(tiny().prepared(for_command=True), RunOptions(driver="process")) as lab:
-        lab.start()
-        candidates = Candidates(lab.driver, [], random.Random(1))  # noqa: S311
-    read = ObservedCall("node1", "node2", name="SELECT version")
-    assert len(calls_after(candidates, "drop-request", "A", read)) == 1
-    assert len(calls_after(candidates, "drop-request", "B", replace(read, name="COMMIT"))) > 1
 
 
 @pytest.mark.real

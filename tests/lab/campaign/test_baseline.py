@@ -1,4 +1,4 @@
-"""Lost and repeated effects, as a comparison with runs without faults shows them."""
+"""Lost and repeated effects and wrong results, as a comparison with runs without faults shows them."""
 
 from __future__ import annotations
 
@@ -6,39 +6,32 @@ from typing import Any
 
 import pytest
 
-from laila.lab.campaign.calls import ObservedCall
-from laila.lab.campaign.command.baseline import Anomaly, Baseline, Trace
-from laila.lab.campaign.command.program import CommandRun
+from laila.lab.campaign.command.baseline import Baseline
+from laila.lab.campaign.command.trace import Background, Trace
 from laila.lab.campaign.command.writes import CERTAIN, NONE, POSSIBLE, writes_in
-from laila.lab.remote.protocols.base import ADDITIVE, EXPIRING, IDEMPOTENT, REMOVAL, SCRIPT, SUBMISSION
-
-Fields = dict[str, Any]
-ORDER = {"source": "test", "target": "api", "name": "POST /orders", "write": SUBMISSION, "status": "201"}
-READ = {"source": "test", "target": "api", "name": "GET /orders", "status": "200"}
-CHARGE = {"source": "api", "target": "psp", "name": "POST /charges", "write": SUBMISSION, "status": "200"}
-DROPPED = {"effect": "drop request", "end": 0.0, "status": ""}
-UNANSWERED = {"effect": "drop reply", "abandoned": True}
-BEGIN, INSERT, COMMIT = (
-    {"source": "api", "target": "db"} | fields
-    for fields in (
-        {"name": "BEGIN", "uncommitted": True},
-        {"name": "INSERT orders", "write": ADDITIVE, "uncommitted": True},
-        {"name": "COMMIT", "context": "INSERT orders", "status": "COMMIT"},
-    )
+from laila.lab.campaign.outcome import Anomaly
+from laila.lab.remote.protocols.base import (
+    ADDITIVE,
+    EXPIRING,
+    IDEMPOTENT,
+    REMOVAL,
+    ROLLBACK_TO,
+    SAVEPOINT,
+    SCRIPT,
+    SUBMISSION,
+    TOUCH,
 )
+from tests.lab.campaign.traces import BEGIN, COMMIT, INSERT, ORDER, READ, Fields, statement, trace
 
-
-def trace(*calls: Fields, code: int = 0, id: int = 99, gaps: tuple[str, ...] = ()) -> Trace:
-    """One call each second, each with the run's id."""
-    observed = [
-        ObservedCall(**{"start": at, "end": at + 0.5, "position": at, "ids": [id]} | call)
-        for at, call in enumerate(calls, 2)
-    ]
-    return Trace([CommandRun(0, 100, code)], observed, gaps)
+CHARGE = {"source": "api", "target": "psp", "name": "POST /charges", "write": SUBMISSION, "status": "200"}
+DROPPED = {"effect": "drop request", "end": 0.0, "status": "", "rows": None}
+UNANSWERED = {"effect": "drop reply", "abandoned": True}
+MARK, UNDO = (statement(name, uncommitted=True, savepoint=5) for name in (SAVEPOINT, ROLLBACK_TO))
+STORE = INSERT | {"uncommitted": False}
 
 
 def baseline(*calls: Fields, idle: tuple[Fields, ...] = ()) -> Baseline:
-    return Baseline([trace(*calls, id=id) for id in range(3)], trace(*idle).calls, "test")
+    return Baseline([trace(*calls, id=id) for id in range(3)], Background(trace(*idle).calls))
 
 
 def verdict(anomalies: list[Anomaly]) -> str:
@@ -57,6 +50,8 @@ def verdict(anomalies: list[Anomaly]) -> str:
         ([BEGIN, INSERT, COMMIT | {"status": "ERROR 23505", "refused": True}], NONE),
         ([BEGIN, INSERT], NONE),
         ([BEGIN, INSERT, BEGIN | {"position": 1}, COMMIT], NONE),
+        ([BEGIN, MARK, INSERT, UNDO, COMMIT], NONE),
+        ([BEGIN, INSERT, MARK, UNDO, COMMIT], CERTAIN),
         ([CHARGE | {"status": "502", "refused": True}], POSSIBLE),
         ([CHARGE | {"status": "503", "effect": "fail request"}], NONE),
         ([CHARGE | {"status": "409", "refused": True}], NONE),
@@ -84,23 +79,48 @@ def test_a_write_is_lost_only_after_a_success(trial: Trace, expected: str) -> No
     assert verdict(baseline(ORDER, CHARGE, READ).lost(trial)) == expected
 
 
+def test_a_title_is_an_english_sentence() -> None:
+    (anomaly,) = baseline(ORDER, STORE, READ).lost(trace(ORDER, STORE | DROPPED, READ))
+    assert anomaly.title == "POST /orders answered 201, but its row in orders was not stored"
+
+
 @pytest.mark.parametrize(
-    ("usual", "expected"),
+    ("lost", "expected"),
     [
-        ([CHARGE | {"write": EXPIRING}], "none"),
-        ([CHARGE | {"write": SCRIPT}], "suspicion"),
-        ([CHARGE | {"write": REMOVAL}], "proven"),
-        ([CHARGE | {"write": REMOVAL}, CHARGE | {"name": "SET", "write": EXPIRING}], "suspicion"),
+        (CHARGE | {"write": EXPIRING}, "suspicion"),
+        (CHARGE | {"write": SCRIPT}, "suspicion"),
+        (CHARGE | {"write": REMOVAL}, "proven"),
+        (statement("UPDATE users", write=TOUCH, rows=1), "suspicion"),
+        (statement("INSERT audit_log", write=ADDITIVE, rows=1), "suspicion"),
+        (statement("INSERT coupons", write=ADDITIVE, rows=1), "suspicion"),
+        (statement("INSERT order_lines", write=ADDITIVE, rows=1), "proven"),
+        (CHARGE | {"name": "SET order:*", "write": IDEMPOTENT}, "suspicion"),
     ],
 )
-def test_some_missing_writes_prove_nothing(usual: list[Fields], expected: str) -> None:
-    assert verdict(baseline(ORDER, *usual, READ).lost(trace(ORDER, READ))) == expected
+def test_a_write_beside_the_one_that_was_asked_for(lost: Fields, expected: str) -> None:
+    assert (
+        verdict(baseline(ORDER, STORE, lost, READ).lost(trace(ORDER, STORE, lost | DROPPED, READ)))
+        == expected
+    )
+
+
+def test_a_removal_of_a_key_that_may_expire_is_only_suspected() -> None:
+    fill = CHARGE | {"name": "SET", "write": EXPIRING}
+    usual = baseline(ORDER, CHARGE | {"write": REMOVAL}, fill, READ)
+    assert verdict(usual.lost(trace(ORDER, READ))) == "suspicion"
 
 
 def test_a_write_that_varies_or_comes_by_itself_does_not_always_follow() -> None:
     assert baseline(ORDER, CHARGE, READ, idle=(CHARGE,)).lost(trace(ORDER, READ)) == []
     traces = [trace(ORDER, *[CHARGE] * count, READ, id=count) for count in (1, 2, 3)]
-    assert Baseline(traces, (), "test").lost(trace(ORDER, READ)) == []
+    assert Baseline(traces, Background()).lost(trace(ORDER, READ)) == []
+
+
+def test_rows_count_and_not_statements() -> None:
+    usual, merged = baseline(ORDER, STORE, STORE, READ), STORE | {"rows": 2, "name": "INSERT orders 0001"}
+    assert usual.lost(trace(ORDER, merged, READ)) == usual.repeated(trace(ORDER, merged, READ)) == []
+    assert verdict(usual.lost(trace(ORDER, STORE, READ))) == "proven"
+    assert verdict(usual.repeated(trace(ORDER, STORE | UNANSWERED, merged, READ))) == "proven"
 
 
 def test_the_commands_own_write_is_lost_if_it_passes_without_it() -> None:
@@ -108,33 +128,64 @@ def test_the_commands_own_write_is_lost_if_it_passes_without_it() -> None:
     assert verdict(baseline(ORDER).lost(trace(ORDER | DROPPED, code=1))) == "none"
 
 
+@pytest.mark.parametrize("code", [0, 1])
+def test_half_a_transaction_in_the_tests_own_process(code: int) -> None:
+    begin, order, commit = (call | {"source": "test"} for call in (BEGIN, INSERT, COMMIT))
+    line = order | {"name": "INSERT lines"}
+    again = line | {"position": 1, "uncommitted": False}
+    (anomaly, *_) = baseline(begin, order, line, commit).lost(
+        trace(begin, order, line | DROPPED, again, code=code)
+    )
+    assert anomaly.title.endswith("half a transaction: INSERT lines was stored without INSERT orders")
+    assert not anomaly.doubt
+
+
 @pytest.mark.parametrize(
-    ("write", "second", "code", "expected"),
+    ("write", "second", "expected"),
     [
-        (ADDITIVE, {}, 0, "proven"),
-        (SUBMISSION, {}, 0, "suspicion"),
-        (SUBMISSION, {}, 1, "proven"),
-        (IDEMPOTENT, {}, 1, "none"),
-        (ADDITIVE, {"empty": True}, 0, "none"),
-        (ADDITIVE, {"refused": True, "status": "ERROR 23505"}, 0, "none"),
-        (ADDITIVE, {"ids": [7]}, 0, "none"),  # of an earlier trial
+        (ADDITIVE, {}, "proven"),
+        (SUBMISSION, {}, "suspicion"),
+        (IDEMPOTENT, {}, "none"),
+        (ADDITIVE, {"empty": True}, "none"),
+        (ADDITIVE, {"refused": True, "status": "ERROR 23505"}, "none"),
+        (ADDITIVE, {"ids": [7]}, "none"),  # of an earlier trial
     ],
 )
-def test_a_write_that_comes_twice(write: str, second: Fields, code: int, expected: str) -> None:
+def test_a_write_that_comes_twice(write: str, second: Fields, expected: str) -> None:
     charge = CHARGE | {"write": write}
-    trial = trace(ORDER, charge | UNANSWERED, charge | second, READ, code=code)
+    trial = trace(ORDER, charge | UNANSWERED, charge | second, READ)
     assert verdict(baseline(ORDER, charge, READ).repeated(trial)) == expected
 
 
-@pytest.mark.parametrize("error", [{"status": "502"}, {"abandoned": True}])
-def test_an_honest_error_does_not_prove_a_repetition(error: Fields) -> None:
-    trial = trace(ORDER | error, CHARGE | UNANSWERED, CHARGE, READ, code=1)
-    assert verdict(baseline(ORDER, CHARGE, READ).repeated(trial)) == "suspicion"
+@pytest.mark.parametrize(
+    ("reply", "code", "is_proven"),
+    [
+        ({}, 1, True),
+        ({}, 0, False),
+        ({"status": "502"}, 1, False),
+        ({"abandoned": True}, 1, False),
+        ({"effect": "hold reply"}, 1, False),
+    ],
+)
+def test_a_test_that_fails_after_its_usual_replies_proves_a_suspicion(
+    reply: dict[str, Any], code: int, is_proven: bool
+) -> None:
+    usual, trial = (
+        baseline(ORDER, CHARGE, READ),
+        trace(ORDER | reply, CHARGE | UNANSWERED, CHARGE, READ, code=code),
+    )
+    wrong = usual.wrong_result(trial, (), usual.repeated(trial))
+    assert (wrong is not None and not wrong.doubt and wrong.title.endswith("reached psp twice")) == is_proven
+
+
+def test_a_wrong_result_needs_no_reader_for_the_link_behind_it() -> None:
+    unread = statement("", head="insert")
+    usual, trial = baseline(ORDER, unread, READ), trace(ORDER, unread | UNANSWERED, unread, READ, code=1)
+    wrong = usual.wrong_result(trial, (), [])
+    assert wrong is not None
+    assert wrong.needs_replay
+    assert usual.wrong_result(trial, ["api"], []) is None, "a refused connection shows in no trace"
 
 
 def test_more_polls_may_cause_more_writes() -> None:
-    def polls(count: int) -> list[Fields]:
-        audit = CHARGE | {"write": ADDITIVE}
-        return [call for at in range(2, 2 + 2 * count, 2) for call in (READ | {"end": at + 1.6}, audit)]
-
-    assert baseline(*polls(1)).repeated(trace(*polls(3))) == []
+    assert baseline(READ, STORE).repeated(trace(*[READ, STORE] * 3)) == []

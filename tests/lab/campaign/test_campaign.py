@@ -185,8 +185,8 @@ def test_a_known_failure_is_accepted_and_hides_no_other(tmp_path: Path) -> None:
     with Lab.start(write_topology(tmp_path, dedupe=False, more=ONLY_DROPS + known), out=tmp_path) as lab:
         result = lab.campaign(Strict, shrink=0)
     assert result.verdict == "illegal"
-    assert f"known: {CULPRIT} violates Strict: booked_once (issue 7)" in result.error
-    assert "found: drop-request:match=BOOK@test/gateway violates Strict: the_gateway_got" in result.error
+    assert re.search(r"known: Strict: booked_once is violated after the reply .* \(issue 7\)", result.error)
+    assert "found: Strict: the_gateway_got_every_request is violated after BOOK was lost" in result.error
     assert "a known failure did not occur: never" in result.error
 
 
@@ -242,7 +242,7 @@ def test_a_fault_that_the_system_does_not_recover_from_is_a_violation(tmp_path: 
     ) as lab:
         result = lab.campaign(Ledger, time=600, shrink=0)
     assert result.verdict == "illegal"
-    assert "violates the system recovers" in str(result)
+    assert "the system does not recover after the reply to BOOK was lost" in str(result)
 
 
 def test_a_node_that_does_not_start_again_is_a_violation_and_the_search_goes_on(tmp_path: Path) -> None:

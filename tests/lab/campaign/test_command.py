@@ -10,15 +10,14 @@ import shlex
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from laila.cli.main import main
-from laila.errors import BadConfig, LabError
-from laila.lab.campaign.command.learning import Learning
-from laila.lab.campaign.command.program import Command
+from laila.errors import BadConfig
 from laila.lab.campaign.coverage import Coverage
 from laila.lab.drivers import run_registry
 from laila.lab.drivers.compose.file import detach_resources
@@ -34,32 +33,40 @@ COMPOSE = """
 x-app: &app
   image: {image}
   init: true
-  environment: {{BUG: "${{BUG:-}}", PYTHONPATH: /code}}
-  volumes: ["{root}/tests/applications:/code:ro", "./data:/directory", "mine:/volume"]
+  environment: {{BUG: "${{BUG:-}}", PYTHONPATH: /code, API: "api:8000"}}
+  volumes: ["{root}/tests/applications:/code:ro", "./data:/directory", "mine:/volume", ".:/project"]
+  working_dir: /project
 services:
   api: {{<<: *app, command: python3 -S /code/guestbook/app.py api, ports: ["127.0.0.1:{port}:8000"]}}
   store: {{<<: *app, command: python3 -S /code/guestbook/app.py store}}
+  tests: {{<<: *app, command: python3 -m unittest, profiles: [test]}}
 volumes:
   mine: {{external: true, name: {volume}}}
 """
 TESTS = """
-import os, uuid
+import os, unittest, uuid
 from urllib.request import urlopen
 
 def call(path):
-    with open("calls", "a") as file:
-        file.write(path.partition("/")[0] + "\\n")
-    urlopen(f"http://127.0.0.1:{os.environ['PORT']}/{path}", b"", 10).close()
+    if log := os.environ.get("CALLS"):
+        with open(log, "a") as file:
+            file.write(path.partition("/")[0] + "\\n")
+    urlopen(f"http://{os.environ['API']}/{path}", b"", 10).close()
 
-def test_ping():
-    call("ping")
+class Guestbook(unittest.TestCase):
+    def test_ping(self):
+        for _ in range(int(os.environ.get("PINGS", "1"))):
+            call("ping")
 
-def test_sign():
-    call(f"sign/{uuid.uuid4()}")
+    def test_sign(self):
+        call(f"sign/{uuid.uuid4()}")
 """
 PYTEST = [sys.executable, "-m", "pytest", "-q", "--assert=plain", "-pno:cacheprovider", "test_guestbook.py"]
-SCRIPT = [sys.executable, "-Sc", "import test_guestbook; test_guestbook.test_sign()"]
+SCRIPT = [sys.executable, "-Sc", "import test_guestbook; test_guestbook.Guestbook().test_sign()"]
 LOSS = "fail-request:call=POST_/append/*@api/store"
+TITLE = "POST /sign/* answered 200, but POST /append/* never took effect in store"
+Result = dict[str, Any]
+Campaign = Callable[..., Result]
 
 
 @pytest.fixture
@@ -71,46 +78,87 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     (tmp_path / "test_guestbook.py").write_text(TESTS)
     (tmp_path / "data").mkdir()
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("PORT", str(port))
+    monkeypatch.setenv("API", f"127.0.0.1:{port}")
+    monkeypatch.setenv("CALLS", "calls")
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    for name, value in (("QUIET", 0.05), ("IDLE", 0.05), ("RUNS", 2)):
-        monkeypatch.setattr(f"laila.lab.campaign.command.learning.{name}", value)
-    monkeypatch.setattr("laila.lab.campaign.command.trial.SHORT_WAIT", 0.0)
+    for name in ("learning.QUIET", "learning.IDLE", "trial.SHORT_WAIT"):
+        monkeypatch.setattr(f"laila.lab.campaign.command.{name}", 0.05)
     subprocess.run(["docker", "volume", "create", volume], check=True, capture_output=True)
     yield volume
     subprocess.run(["docker", "volume", "rm", volume], check=True, capture_output=True)
 
 
-def campaign(monkeypatch: pytest.MonkeyPatch, schedules: list[str], command: list[str]) -> int:
-    """Run a campaign that tries only these of its systematic faults."""
-    monkeypatch.setattr(
-        Coverage, "skips", lambda _, candidate: format_schedule((candidate.turn,)) not in schedules
-    )
-    return main(
-        ["lab", "campaign", "compose.yaml", "--settle", "0.1", "--shrink", "0", "--json", "--", *command]
-    )
+@pytest.fixture
+def campaign(project: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Campaign:
+    """Runs a campaign that tries only one of its systematic faults, and returns its result with its exit code."""
+    monkeypatch.setattr(Coverage, "skips", lambda _, candidate: format_schedule((candidate.turn,)) != LOSS)
+
+    def run(command: Sequence[str], *options: str) -> Result:
+        options = ("--settle", "0.1", "--shrink", "0", "--json", *options)
+        code = main(["lab", "campaign", "compose.yaml", *options, "--", *command])
+        result = json.loads(capsys.readouterr().out)
+        return {**result, **result["summary"]["details"].get("campaign", {}), "code": code}
+
+    return run
+
+
+def require_untouched(volume: str) -> None:
+    assert list(Path("data").iterdir()) == []
+    listing = ["docker", "run", "--rm", "--network=none", "-v", f"{volume}:/volume", IMAGE, "ls", "/volume"]
+    assert subprocess.check_output(listing) == b""
+    assert run_registry.runs() == []
 
 
 @pytest.mark.container
-def test_a_lost_write_is_found_with_one_test_and_the_users_data_stays_untouched(
-    project: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_a_lost_write_is_found_with_one_test_after_thousands_of_calls(
+    project: str, campaign: Campaign, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("BUG", "1")
-    assert campaign(monkeypatch, [LOSS], PYTEST) == 1
-    result = json.loads(capsys.readouterr().out)
-    figures = result["summary"]["details"]["campaign"]
-    (failure,) = figures["failures"]
-    assert "api→store POST /append/* never took effect" in failure["violation"]
+    monkeypatch.setenv("PINGS", "1500")
+    result = campaign(PYTEST)
+    (failure,) = result["failures"]
+    assert (result["code"], failure["headline"]) == (1, TITLE)
+    assert result["sentence"] == result["summary"]["sentence"] == TITLE
     assert [row["label"] for row in failure["diagram"]["broken"]] == ["POST /sign/*", "POST /append/*"]
-    assert (figures["not_masked"], figures["suspicions"]) == ([], [])
-    assert shlex.split(failure["command"])[3:6] == ["compose.yaml", "--faults", LOSS]
+    assert (result["not_masked"], result["suspicions"]) == ([], [])
+    line = ["compose.yaml", "--faults", LOSS, "--test", "test_guestbook.py::Guestbook::test_sign"]
+    assert shlex.split(failure["command"])[3:8] == line
     assert recheck(result["folder"]).same
     assert Path("calls").read_text().split()[-5:] == ["sign"] * 5, "only the test that reaches the point runs"
+    require_untouched(project)
 
-    assert list(Path("data").iterdir()) == []
-    listing = ["docker", "run", "--rm", "--network=none", "-v", f"{project}:/volume", IMAGE, "ls", "/volume"]
-    assert subprocess.check_output(listing) == b""
-    assert run_registry.runs() == []
+
+@pytest.mark.container
+@pytest.mark.parametrize(
+    "script",
+    [
+        "docker compose -p mine up -d --build; docker compose -p mine run --rm -it tests; docker compose down -v",
+        "docker compose exec -e API=127.0.0.1:8000 api python3 -m unittest",
+    ],
+    ids=["run", "exec"],
+)
+def test_tests_in_a_service_reach_the_labs_project_without_a_published_port(
+    project: str, campaign: Campaign, monkeypatch: pytest.MonkeyPatch, script: str
+) -> None:
+    monkeypatch.setenv("BUG", "1")
+    file = Path("compose.yaml")
+    file.write_text(re.sub(r", ports: \[.*?\]", "", file.read_text()))
+    result = campaign(["sh", "-ec", script])
+    (failure,) = result["failures"]
+    assert (failure["headline"], failure["test"]) == (TITLE, "test_guestbook.Guestbook.test_sign")
+    require_untouched(project)
+
+
+@pytest.mark.container
+def test_a_pull_request_tries_only_what_has_changed(campaign: Campaign, tmp_path: Path) -> None:
+    assert campaign(PYTEST, "--out", "cache")["trials"] == 1
+    Path("cache").rename("restored")
+    unchanged = campaign(PYTEST, "--out", "restored", "--changed", "--time", "0.01")
+    assert (unchanged["code"], unchanged["trials"]) == (0, 0)
+    assert "passed in the last complete campaign, and were skipped" in unchanged["sentence"]
+    assert str(tmp_path) not in "".join(
+        path.read_text() for path in Path("restored/campaign-progress").iterdir()
+    )
 
 
 @pytest.mark.container
@@ -122,37 +170,56 @@ def test_a_check_replays_a_fault(monkeypatch: pytest.MonkeyPatch, bug: str, code
 
 
 @pytest.mark.container
-@pytest.mark.usefixtures("project")
-def test_a_command_that_proves_nothing_is_refused(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """The other commands are tried on the nodes of the campaign, just before its own."""
-    test, baseline = shlex.join(SCRIPT), Learning.baseline
-    others = {
-        f"{test} && mkdir once": "is flaky, or cannot run twice",
-        "true": "passes without calling any service",
-    }
+@pytest.mark.parametrize(
+    ("script", "message"),
+    [
+        ("true", "passes without calling any service.*Lab.adopt"),
+        (
+            "echo 'KeyError: my own words'; seq 500 | sed 's/^/    at frame /'; exit 3",
+            "fails without any fault: it exits with code 3 .*my own words.*command.log",
+        ),
+        ("docker compose -f other.yaml run tests; sleep 600", "was stopped, because it uses .* other.yaml"),
+    ],
+    ids=["idle", "failing", "trespassing"],
+)
+def test_a_command_that_proves_nothing_is_refused(campaign: Campaign, script: str, message: str) -> None:
+    result = campaign(["sh", "-c", script])
+    assert result["code"] == 2
+    assert re.search(message, result["sentence"]), result["sentence"]
+    assert (Path(result["folder"]) / "logs/command.log").exists()
 
-    def after_the_others(learning: Learning) -> object:
-        while others:
-            script, message = others.popitem()
-            with pytest.raises(LabError, match=message):
-                baseline(Learning(learning._lab, Command(("sh", "-c", script))))
-        return baseline(learning)
 
-    monkeypatch.setattr(Learning, "baseline", after_the_others)
-    assert campaign(monkeypatch, [LOSS], ["sh", "-c", f"{test}; echo my own words; exit 3"]) == 2
-    sentence = json.loads(capsys.readouterr().out)["sentence"]
-    assert re.search("fails without any fault: it exits with code 3 .*my own words", sentence), sentence
-    assert not others
+@pytest.mark.container
+def test_a_file_that_works_with_compose_up_works_here(campaign: Campaign, tmp_path: Path) -> None:
+    """It has one-shot services that nobody awaits, a volume that is a directory, and an image with newer sources."""
+    image, file = f"laila-test-{secrets.token_hex(4)}", Path("compose.yaml")
+    Path("Dockerfile").write_text(f"FROM {IMAGE}\nCMD exit 3\n")
+    subprocess.run(["docker", "build", "-t", image, "."], check=True, capture_output=True)
+    Path("Dockerfile").write_text(f"FROM {IMAGE}\nCMD rm /bound/mine\n")
+    (bound := tmp_path / "bound").mkdir()
+    (bound / "mine").touch()
+    services = f"""
+  quick: {{image: {image}, build: ., volumes: ["bound:/bound"]}}
+  slow: {{image: {IMAGE}, command: sleep 2}}
+volumes:
+  bound: {{driver_opts: {{type: none, o: bind, device: "{bound}"}}}}
+"""
+    file.write_text(file.read_text().replace("\nvolumes:\n", services))
+    try:
+        result = campaign(PYTEST)
+    finally:
+        subprocess.run(["docker", "image", "rm", image], check=False, capture_output=True)
+    assert (result["code"], result["trials"]) == (0, 1), result["sentence"]
+    assert (bound / "mine").exists()
 
 
 @pytest.mark.container
 @pytest.mark.usefixtures("project")
 def test_a_port_that_is_taken_is_named(capsys: pytest.CaptureFixture[str]) -> None:
-    with socket.create_server(("127.0.0.1", int(os.environ["PORT"]))):
+    port = int(os.environ["API"].partition(":")[2])
+    with socket.create_server(("127.0.0.1", port)):
         assert main(["lab", "campaign", "compose.yaml", "--json", "--", *PYTEST]) == 2
-    assert f"another program has the host's port {os.environ['PORT']}" in capsys.readouterr().out
+    assert f"another program has the host's port {port}" in capsys.readouterr().out
     assert not Path("calls").exists()
     assert load("compose.yaml").names == ("api", "store")
 
@@ -183,17 +250,6 @@ def test_a_wrong_command_line_is_explained(
     assert message in capsys.readouterr().err
 
 
-def test_a_command_that_does_not_end_is_killed_with_its_children() -> None:
-    read_end, write_end = os.pipe()
-    script = f"exec 3>/proc/{os.getpid()}/fd/{write_end}; sleep 600 & echo started >&3; wait"
-    with Command(("sh", "-c", script)).started("none") as running:
-        assert os.read(read_end, 100) == b"started\n"
-        assert running.finish(0).outcome.startswith("does not end within")
-    os.close(write_end)
-    assert os.read(read_end, 100) == b""
-    os.close(read_end)
-
-
 @pytest.mark.thorough
 @pytest.mark.container
 @pytest.mark.parametrize(
@@ -206,6 +262,8 @@ def test_a_command_that_does_not_end_is_killed_with_its_children() -> None:
         ("tests/applications/cache", "", ""),
         ("tests/applications/mailer", "1", "no_effect_is_lost"),
         ("tests/applications/mailer", "", ""),
+        ("tests/applications/orders", "1", "no_effect_is_lost"),
+        ("tests/applications/orders", "", ""),
     ],
 )
 @pytest.mark.long

@@ -3,7 +3,7 @@
 import pytest
 
 from laila.lab.campaign.calls import ObservedCall
-from laila.lab.campaign.points import MAX_POINTS, discover, learn
+from laila.lab.campaign.points import discover, learn
 from laila.lab.faults.schedule import FaultSpec
 
 
@@ -80,10 +80,13 @@ def test_binary_requests_differ_by_position_or_in_a_pooled_connection_by_size() 
     assert points == ["api→db size=30", "api→db size=31", "api→psp position=1", "api→psp position=2"]
 
 
-def test_a_link_has_a_bounded_number_of_points_and_one_for_the_rest() -> None:
-    trial = requests(*(f"get{a}{b}" for a in "abcdefgh" for b in "abcdefgh")) + requests("ping", port=81)
+def test_a_rare_call_is_a_point_however_many_others_there_are() -> None:
+    common = [f"SELECT t{a}{b} {a}{b}00" for a in "abcdef" for b in "abcdef"]
+    common += [name.replace("SELECT", "UPDATE") for name in common]
+    trial = calls(*common * 3, "INSERT orders 0000")
     points = [str(point) for point in learn([trial, trial])]
-    assert points[MAX_POINTS:] == ["api→db port=80", "api→db port=81:match=ping"]
+    assert len(points) == 73
+    assert "api→db INSERT orders 0000" in points
 
 
 def test_a_selector_does_not_match_another_kind() -> None:

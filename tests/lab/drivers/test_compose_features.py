@@ -181,9 +181,9 @@ def test_a_directory_or_several_files(tmp_path: Path, topology: str, added: set[
 
 def test_too_many_services(tmp_path: Path) -> None:
     with pytest.raises(
-        BadConfig, match=r"33 services are too many to use as nodes: name at most 32 in \[\[nodes\]\]"
+        BadConfig, match=r"129 services are too many to use as nodes: name at most 128 in \[\[nodes\]\]"
     ):
-        load(str(write(tmp_path, f"services: {{many: {{{IDLE}, scale: 33}}}}")))
+        load(str(write(tmp_path, f"services: {{many: {{{IDLE}, scale: 129}}}}")))
 
 
 @pytest.mark.thorough

@@ -35,9 +35,9 @@ def test_the_number_of_nodes_can_be_chosen() -> None:
     assert topologies.load("replicated", 5).names == ("node1", "node2", "node3", "node4", "node5")
 
 
-@pytest.mark.parametrize("count", [-1, 0, 1, 33])
+@pytest.mark.parametrize("count", [-1, 0, 1, 129])
 def test_too_few_and_too_many_nodes_are_refused(count: int) -> None:
-    with pytest.raises(BadConfig, match="2 to 32"):
+    with pytest.raises(BadConfig, match="2 to 128"):
         topologies.load("replicated", count)
 
 
@@ -202,7 +202,7 @@ def test_a_system_that_cannot_be_loaded_is_refused(tmp_path: Path, system: str, 
         ("name = ", "topology: not valid TOML at its end: invalid value"),
         ("", r"needs \[\[nodes\]\]"),
         ('nodes = "a"', r"needs \[\[nodes\]\]"),
-        ('[[nodes]]\nname = "a"', "2 to 32 nodes"),
+        ('[[nodes]]\nname = "a"', "2 to 128 nodes"),
         ('[[nodes]]\nname = "a"\n[[nodes]]\nname = "a"', "same name"),
         ('[[nodes]]\nname = "A!"\n[[nodes]]\nname = "b"', "lower-case"),
         ('[[nodes]]\nname = "a"\n[[nodes]]\nsecret = "b"', "name"),

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from .bars import Bar
-from .environments import CHECKOUT, python
+from .environments import CHECKOUT, ensure, python
 from .facts import Facts
 from .group import Group, Plan, Table, interleaved
 from .older_build import NAME
@@ -19,15 +19,15 @@ from .older_build import NAME
 SECONDS = 120
 """The time of a campaign."""
 _UNTIL_COMPLETE = 540
-_OWN = CHECKOUT / "tests/applications"
+OWN = CHECKOUT / "tests/applications"
 _PAYMENTS = ("http", "tls", "grpc")
 APPLICATIONS = {
     "shop": CHECKOUT / "docs/examples/shop/app.toml",
     **{
-        name: _OWN / name / "app.toml"
+        name: OWN / name / "app.toml"
         for name in ("lock", "cache", "mailer", "notes", "booking", "signup", "invoices", "gateway")
     },
-    **{name: _OWN / "payments" / ("tls.toml" if name == "tls" else "app.toml") for name in _PAYMENTS},
+    **{name: OWN / "payments" / ("tls.toml" if name == "tls" else "app.toml") for name in _PAYMENTS},
 }
 """Each application's topology."""
 BUGS = {
@@ -47,6 +47,8 @@ BUGS = {
 }
 """Each bug's application. A workload that is named after an application runs it without its bug."""
 RATE = "fault-rate"
+ONE_BUG, SUITE = COMMANDS = "command-with-a-bug", "django-suite"
+"""The campaigns whose workload is a test command."""
 CONTENDERS = {
     "laila": Facts("campaign_driver", "campaign", "laila", environment="lab", checkout=True),
 }
@@ -55,17 +57,30 @@ _FOUND = (
     ("seconds", "after seconds", ".0f"),
     ("faults", "faults in schedule", ".0f"),
 )
+_TO_EXIT = "seconds", "seconds from start to exit", ".0f"
 _CORRECT = (("alarms", "not ok", ".0f"), ("injected", "faults that hit", ".0f"))
 
 
 def _table(heading: str, work: str, columns: tuple[tuple[str, str, str], ...]) -> tuple[Table]:
-    return (Table(heading, tuple((f"{work}.{one[0]}", *one[1:]) for one in columns), ratios=work == RATE),)
+    return (
+        Table(
+            heading,
+            tuple((f"{work}.{one[0]}", *one[1:]) for one in columns),
+            ratios=work in (RATE, *COMMANDS),
+        ),
+    )
 
 
 TABLES = {
     **{bug: _table(f"{name} with the bug {bug}", bug, _FOUND) for bug, name in BUGS.items()},
     **{name: _table(f"{name} without a bug", name, _CORRECT) for name in APPLICATIONS},
     RATE: _table("all systematic faults of the shop", RATE, (("faults", "per minute", ".1f"),)),
+    ONE_BUG: _table("a small application with one bug", ONE_BUG, (_TO_EXIT, ("findings", "findings", ".0f"))),
+    SUITE: _table(
+        "a Django project with 60 tests",
+        SUITE,
+        (_TO_EXIT, ("changed", "one change, in runs of the suite", ".1f"), ("alarms", "not ok", ".0f")),
+    ),
 }
 
 
@@ -76,14 +91,18 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     with plan.folder() as out:
         arguments = (
             work,
-            APPLICATIONS[application],
+            APPLICATIONS.get(application),
             _UNTIL_COMPLETE if work == RATE else SECONDS,
             out,
         )
         variables = {"BUG": work if work in BUGS else "", "TLS_DIRECTORY": str(out)}
         if application in _PAYMENTS:
             variables["TRANSPORT"] = application
+        if work == SUITE:
+            ensure("django", lambda text: None, checkout=False)
         try:
+            if work in COMMANDS:
+                return plan.measure(CONTENDERS[name], "command_driver", work, out)
             return plan.measure(CONTENDERS[name], "campaign_driver", *arguments, **variables)
         except BaseException:
             # The child was killed, and the record of its containers and disks is about to go.
@@ -104,6 +123,10 @@ GROUP = Group(
         Bar("early-ack.faults", 1, at_most=True, mean=True),
         *(Bar(f"{name}.alarms", 0, at_most=True, mean=True) for name in APPLICATIONS),
         Bar(f"{RATE}.faults", 3, NAME),
+        Bar(f"{ONE_BUG}.seconds", 0.2, NAME, at_most=True),
+        Bar(f"{SUITE}.seconds", 0.1, NAME, at_most=True),
+        Bar(f"{SUITE}.changed", 5, at_most=True),
+        Bar(f"{SUITE}.alarms", 0, at_most=True, mean=True),
     ),
     steps=partial(interleaved, CONTENDERS),
     do=do,

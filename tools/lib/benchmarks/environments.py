@@ -23,6 +23,7 @@ PEERS = ("Pyro5>=5.15", "rpyc>=6.0", "pyzmq>=26", "redis>=5.0", "numpy>=1.26", "
 REQUIREMENTS = {
     "peers": (*PEERS, "cryptography>=44"),
     "artifacts": ("numpy>=1.26", "msgpack>=1.1", "cryptography>=44"),
+    "django": ("django>=5.2", "psycopg[binary]>=3.2"),
     "locks": ("msgpack>=1.1",),
     "replicas": ("grpcio>=1.60", "msgpack>=1.1", "cryptography>=44"),
 }

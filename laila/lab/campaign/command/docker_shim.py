@@ -31,19 +31,9 @@ _LEFT_OUT = ("-t", "-it", "-ti", "--tty", "--build", "--pull", "--service-ports"
 """There is no terminal, and the images, the ports and the containers are the lab's."""
 _DONE_BY_THE_LAB = ("up", "down", "create", "start", "stop", "rm", "build", "pull")
 _HARMLESS = (
-    "config",
-    "cp",
-    "events",
-    "images",
-    "logs",
-    "ls",
-    "port",
-    "ps",
-    "stats",
-    "top",
-    "version",
-    "wait",
-)
+    "config", "cp", "events", "images", "logs", "ls", "port", "ps", "stats", "top", "version", "wait",
+)  # fmt: skip
+_NOT_IN_FOREGROUND = frozenset({"-d", "--detach", "--wait", "--entrypoint"})
 _DEFAULT_FILES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
 _READY_WITHIN = 60.0
 Options = list[tuple[str, "str | None"]]
@@ -109,12 +99,7 @@ class ComposeCall:
         names = {name for name, _ in self.action_options}
         if self.action == "up" and (named := _values(self.action_options, "--exit-code-from")):
             return named[-1]
-        is_foreground = self.action in ("up", "run") and not names & {
-            "-d",
-            "--detach",
-            "--wait",
-            "--entrypoint",
-        }
+        is_foreground = self.action in ("up", "run") and not names & _NOT_IN_FOREGROUND
         return self.words[0] if is_foreground and len(self.words) == 1 else ""
 
 
@@ -239,8 +224,6 @@ def hook_variables(environment: Mapping[str, str], hooks: str, session: str) -> 
         "NODE_OPTIONS": (" ", f'--require "{hooks}/laila-lab-tests.cjs"'),
         "GOFLAGS": (" ", f"-count=1 -exec={hooks}/go-test.sh"),
     }
-    if environment.get("PYTEST_DISABLE_PLUGIN_AUTOLOAD"):
-        additions["PYTEST_PLUGINS"] = (",", "laila_lab_tests")
     return {"LAILA_LAB_SESSION": session} | {
         name: separator.join(filter(None, (value, environment.get(name))))
         for name, (separator, value) in additions.items()

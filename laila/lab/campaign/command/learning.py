@@ -1,136 +1,314 @@
-"""Runs a command without faults, to learn its baseline, and that of the one test that a fault needs."""
+"""Runs a command without faults: as a whole to find its calls, and then each test that a fault needs, for its baseline.
+
+A test is run in the cheapest way in which it passes again and again. That is in a runner that stays alive; or else in a
+new one, after the earlier tests, or on new nodes.
+"""
 
 from __future__ import annotations
 
+import shutil
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
 
-from laila.errors import LabError
+from laila.errors import BadConfig, LabError
 from laila.lab.campaign import points
-from laila.lab.campaign.calls import ObservedCall, calls_of
-from laila.lab.campaign.command.baseline import Baseline, Trace
-from laila.lab.campaign.command.program import Command, CommandRun
-from laila.lab.campaign.command.writes import is_server_error
+from laila.lab.campaign.command.baseline import Baseline
+from laila.lab.campaign.command.program import CommandRun, Launcher
+from laila.lab.campaign.command.readiness import Readiness
+from laila.lab.campaign.command.runner import TIMEOUT, Runner, Selection
+from laila.lab.campaign.command.suite import Suite
+from laila.lab.campaign.command.trace import Background, Recorder, Trace, roots_of
+from laila.lab.campaign.outcome import Aim
+from laila.lab.faults import fault_class
+from laila.lab.faults.requests.base import RequestFault
 from laila.lab.faults.schedule import FaultSpec, Schedule
+from laila.lab.remote.protocols.base import as_pattern, is_named
 from laila.lab.run.lab import LabController
+from laila.lab.run.progress import ProgressDisplay
+from laila.system.display.formatting import quantity
 
-RUNS = 3
-"""How often a command runs without faults."""
-TIMEOUT = 900.0
-"""Seconds that it may take for that."""
-READY_WITHIN = 60.0
-"""Seconds for which a first run is repeated while the services do not answer: they may lack a health check."""
 QUIET = 1.0
 """Seconds without a write after which a command's work is taken to be done."""
-IDLE = 2.0
+IDLE = 1.5
 """Seconds for which an idle system is observed."""
-_MAX_QUIET_WAITS = 5
-_TESTS_TRIED = 2
+_RUNS, _CHEAP_RUNS = 2, 3
+"""How often a test runs for its baseline, and how often in a runner that stays alive."""
+_QUICK_FAILURE = 10.0
+_MAX_FIRST_RUNS = 5
+_FETCH_INTERVAL, _PRINT_INTERVAL = 0.5, 15.0
+
+
+class Choice(NamedTuple):
+    """How a schedule is tried. Its fault may have been aimed at a later one of the calls that it selects."""
+
+    selection: Selection
+    baseline: Baseline
+    schedule: Schedule
 
 
 class Learning:
-    """The baselines of a command and its tests on one system. Methods raise LabError if the command fails.
+    """The runs of a command without faults. Methods raise LabError if it fails.
+
+    Args:
+        lab: Its nodes may be replaced.
+        argv: The command.
+        logs: The directory for the command's output.
 
     Attributes:
-        idle: The calls of the system while no command runs.
-        startup: The seconds for which new nodes did not answer the command.
+        patterns: The names of the calls that have a varying word, with `*` for that.
     """
 
-    def __init__(self, lab: LabController, command: Command) -> None:
-        self._lab, self._command = lab, command
-        self._baselines: dict[str, Baseline | None] = {}
-        """By test; None for one that fails if it runs alone."""
-        self._warm_nodes = ""
-        self.idle: list[ObservedCall] = []
-        self.startup = 0.0
+    suite: Suite
 
-    def baseline(self) -> Baseline:
-        """Return the baseline of the whole command. Afterwards, it has run on the current nodes."""
-        first = None if self._warm_nodes == self._lab.run_id else self._warm_up()
-        if (baseline := self._baselines.get("")) is None:
-            assert first is not None
-            with self._lab.interception.recording(self._lab.topology.test_name) as samples:
-                time.sleep(IDLE)
-            self.idle = calls_of(samples, self._lab.topology)
-            traces = [first, *(self._trace(self._command) for _ in range(RUNS - 1))]
-            if failed := [run for trace in traces for run in trace.runs if not run.passed]:
-                raise LabError(
-                    f"the command is flaky, or cannot run twice: it passed at first, but in {len(failed)} of {RUNS} "
-                    f"runs without any fault it {failed[0].outcome}. Let each run use names of its own, or clean up"
-                )
-            baseline = self._baselines[""] = Baseline(traces, self.idle, self._lab.topology.test_name)
-        return baseline
+    def __init__(self, lab: LabController, argv: Sequence[str], logs: Path) -> None:
+        self._lab, self._logs = lab, logs
+        self.launcher = Launcher(lab, argv)
+        self.runner, self.recorder, self.readiness = (
+            Runner(self.launcher),
+            Recorder(self.launcher),
+            Readiness(lab),
+        )
+        self.patterns: Collection[str] = ()
+        self._baselines: dict[Selection, Baseline | None] = {}
+        self._last_failure: CommandRun | None = None
+        self._runs_twice = True
+        self._is_new = False
+        """Whether nothing has run on the current nodes."""
 
-    def narrowed(self, schedule: Schedule) -> tuple[Command, Baseline]:
-        """Return a test that reaches the faults of a schedule if it runs alone, or else the whole command."""
-        whole = self.baseline()
-        for spec in schedule[0] if len(schedule) == 1 else ():
-            for test in self._tests_reaching(spec, whole.traces[-1])[:_TESTS_TRIED]:
-                baseline = self._of_test(test)
-                if baseline and any(points.concerns(spec, call) for call in baseline.traces[-1].calls):
-                    return replace(self._command, test=test), baseline
-        return self._command, whole
+    # -- the whole command
 
-    def _tests_reaching(self, spec: FaultSpec, trace: Trace) -> list[str]:
-        """Tests that write come first, then those that are known already, and then the short ones."""
-        (run,) = trace.runs
-        ranks = {}
-        ends = [*(window.start for window in run.tests[1:]), run.end + QUIET]
-        for (test, start, _), end in zip(run.tests, ends, strict=True) if len(run.tests) > 1 else ():
-            calls = [call for call in trace.calls if start <= call.start < end]
-            if any(points.concerns(spec, call) for call in calls) and self._baselines.get(test, True):
-                writes = any(call.write and call.source == self._lab.topology.test_name for call in calls)
-                ranks[test] = not writes, test not in self._baselines, end - start
-        return sorted(ranks, key=ranks.__getitem__)
-
-    def _of_test(self, test: str) -> Baseline | None:
-        if test not in self._baselines:
-            traces: list[Trace] = []
-            while len(traces) < RUNS and all(trace.runs[0].passed for trace in traces):
-                traces.append(self._trace(replace(self._command, test=test)))
-            passed = traces[-1].runs[0].passed
-            self._baselines[test] = (
-                Baseline(traces, self.idle, self._lab.topology.test_name) if passed else None
+    def learn(self, patterns: Collection[str] | None, *, is_for_search: bool = True) -> None:
+        """Run the whole command. A second run shows which words of its calls vary, unless `patterns` say so."""
+        lab = self._lab
+        first = self._first_run()
+        with lab.interception.recording(everything=True):
+            time.sleep(IDLE)
+            self.recorder.background = background = Background(self.recorder.calls())
+        self.readiness.tend()
+        traces = [
+            replace(
+                first,
+                roots=roots_of(first.calls, lab.topology.test_name, self.launcher.test_hosts, background),
             )
-        return self._baselines[test]
+        ]
+        if patterns is None and is_for_search:
+            second = self._run_whole("the second run")
+            traces += [second] if second.run.passed else []
+            self._runs_twice = second.run.passed
+            patterns = points.varying([{call.name for call in trace.calls} for trace in traces])
+        self.patterns = patterns or ()
+        self.suite = Suite(traces, background, self.patterns)
+        if not self._runs_twice:
+            lab.progress.print(
+                f"the command {second.run.outcome} if it runs again on the same data. Tests that do so need new "
+                "nodes for each trial, which is slow"
+            )
+            self.renew()
 
-    def _warm_up(self) -> Trace:
-        began, caller = time.time(), self._lab.topology.test_name
-        while True:
-            trace = self._trace(self._command)
-            (run,), own = trace.runs, [call for call in trace.calls if call.source == caller]
-            is_answered = bool(own) and not any(map(is_server_error, own))
-            if run.passed or run.code is None or is_answered or time.time() > began + READY_WITHIN:
+    def _first_run(self) -> Trace:
+        """Repeat a run that has failed only while there is a reason to think that the services were not ready."""
+        self.readiness.wait()
+        for attempt in range(_MAX_FIRST_RUNS):
+            before, trace = self.readiness.state(), self._run_whole("the first run")
+            if (run := trace.run).passed or run.code is None:
+                break
+            if not attempt:
+                self._lab.progress.print(
+                    f"the command {run.outcome}; checking whether a service was not ready"
+                )
+            was_busy = self.readiness.wait(for_work=True)
+            is_quick = run.end - run.start < _QUICK_FAILURE
+            if self.readiness.state() == before and (attempt or not (was_busy or is_quick)):
                 break
         if not run.passed:
-            raise LabError(f"the command fails without any fault: it {run.outcome}. Make it pass first")
-        if not own:
             raise LabError(
-                "the command passes without calling any service. It must reach them on this machine, at the ports "
-                "that the compose file publishes"
+                f"the command fails without any fault: it {run.outcome}. Make it pass first; all of its output is in "
+                f"{self._logs / 'command.log'}"
             )
-        self._warm_nodes, self.startup = self._lab.run_id, max(self.startup, run.start - began)
+        if not trace.own and trace.gaps:
+            raise LabError(
+                "; ".join(f"the calls to {node} were not recorded: {why}" for node, why in trace.gaps.items())
+            )
+        if not trace.own:
+            raise LabError(
+                "the command passes without calling any service. It must run in one, with `docker compose run` or "
+                "`exec`, or reach them at the ports that the compose file publishes. If the tests start containers of "
+                "their own, as with testcontainers, give those to Lab.adopt (docs/lab/testing.md)"
+            )
         return trace
 
-    def _trace(self, command: Command) -> Trace:
+    def _run_whole(self, title: str) -> Trace:
         lab = self._lab
-        with lab.interception.recording(lab.topology.test_name) as samples:
-            with command.started(lab) as running:
-                running.wait(TIMEOUT)
-                run = running.result()
-            self._wait_until_quiet(run)
-        return Trace([run], calls_of(samples, lab.topology), samples.gaps)
+        with lab.interception.recording(everything=True), closing(self.launcher.start()) as session:
+            try:
+                session.wait(
+                    TIMEOUT,
+                    tick=self._progress(title, lambda: sum(one["kind"] == "end" for one in session.events)),
+                )
+            finally:
+                self._logs.mkdir(parents=True, exist_ok=True)
+                shutil.copyfile(session.output_file, self._logs / "command.log")
+            run = session.result()
+            self.recorder.wait_until_quiet(QUIET if run.passed else 0.0)
+            return self.recorder.trace(run)
 
-    def _wait_until_quiet(self, run: CommandRun) -> None:
-        background, since = _names(self.idle), run.end
-        for _ in range(_MAX_QUIET_WAITS):
-            time.sleep(QUIET)
-            calls = calls_of(self._lab.interception.recorded_so_far(), self._lab.topology)
-            if _names([call for call in calls if call.start > since]) <= background:
+    def _progress(self, title: str, tests: Callable[[], int]) -> Callable[[], None]:
+        """Return a function that now and then fetches the calls, so that the relays need not keep them."""
+        began = fetched = printed = time.monotonic()
+
+        def tick() -> None:
+            nonlocal fetched, printed
+            if (now := time.monotonic()) < fetched + _FETCH_INTERVAL:
                 return
-            since = time.time()
+            fetched, calls = now, len(self._lab.interception.recorded_so_far().calls)
+            text = f"{title} of the command: {quantity(tests(), 'test')} and {calls:,} calls in {now - began:.0f} s"
+            self._lab.progress.set_status(text)
+            if now >= printed + _PRINT_INTERVAL:
+                printed = now
+                self._lab.progress.print(text)
+
+        return tick
+
+    # -- new nodes
+
+    def renew(self) -> None:
+        """Replace the nodes with new ones, which have only the data that they create themselves."""
+        self.runner.kill_session()
+        self._lab.recreate(ProgressDisplay())
+        self.readiness = Readiness(self._lab)
+        self.readiness.wait()
+        self.runner.has_left_a_process, self._is_new = False, True
+
+    def prepare(self, selection: Selection) -> None:
+        """Bring the nodes into the state in which the selection's baseline was learned."""
+        if selection.is_clean and not self._is_new:
+            self.renew()
+        elif self._is_new and not selection.is_clean and not self._run(selection).run.passed:
+            # A first run may do more than the later ones, or come too early.
+            self.readiness.wait(for_work=True)
+            self._run(selection)
+        self._is_new = False
+
+    def forget(self, test: str) -> None:
+        """Learn a test's baseline again when it is next needed."""
+        self._baselines = {
+            one: known for one, known in self._baselines.items() if one.test != test or not known
+        }
+
+    # -- single tests
+
+    def choose(self, schedule: Schedule, aim: Aim) -> Choice:
+        """Return the cheapest way to run a test that reaches a schedule's faults; if none does, any that passes."""
+        specs = [spec for turn in schedule for spec in turn]
+        if unknown := [test for test in aim.tests if test and test not in self.suite.windows]:
+            raise BadConfig(f"the command has no test {unknown[0]} that passes")
+        tests = list(aim.tests) or self._tests_reaching(specs) or [""]
+        fallback = None
+        for selection in self._selections(tests):
+            if (
+                fallback
+                and (selection.in_order or selection.is_clean)
+                and not self._is_write(specs, selection.test)
+            ):
+                break
+            if (baseline := self._baseline(selection)) is None:
+                continue
+            if len(specs) == 1 and (aimed := _aimed(specs[0], aim.within, baseline, selection.test)):
+                return Choice(selection, baseline, ((aimed,),))
+            choice = Choice(selection, baseline, schedule)
+            calls = baseline.traces[-1].calls
+            if len(specs) > 1 and any(points.concerns(spec, call) for spec in specs for call in calls):
+                return choice
+            fallback = fallback or choice
+        if fallback is None:
+            assert self._last_failure is not None
+            raise LabError(
+                f"{tests[0] or 'the command'} is flaky: it passed at first, but even on new nodes and without any "
+                f"fault it {self._last_failure.outcome}"
+            )
+        return fallback
+
+    def _tests_reaching(self, specs: Sequence[FaultSpec]) -> list[str]:
+        """Tests that write come first, then those that are known already, and then those with few calls."""
+        known, ranks = {selection.test for selection, baseline in self._baselines.items() if baseline}, {}
+        for test, calls in self.suite.calls.items():
+            if reached := sum(any(points.concerns(spec, call) for call in calls) for spec in specs):
+                ranks[test] = -reached, not any(call.write for call in calls), test not in known, len(calls)
+        return sorted(ranks, key=ranks.__getitem__)[:2]
+
+    def _is_write(self, specs: Sequence[FaultSpec], test: str) -> bool:
+        calls = [call for call in self.suite.calls.get(test, ()) if call.write or call.context]
+        return any(points.concerns(spec, call) for spec in specs for call in calls)
+
+    def _selections(self, tests: Sequence[str]) -> Iterator[Selection]:
+        windows = self.suite.windows
+        singles = [Selection(test, windows[test].pauses) for test in tests if test]
+        yield from (single._replace(stays=True) for single in singles if single.pauses)
+        yield from singles
+        first = singles[0] if singles else Selection()
+        in_order = first._replace(in_order=True) if first.pauses else Selection()
+        if self._runs_twice:
+            yield in_order
+        yield from dict.fromkeys([first._replace(is_clean=True), in_order._replace(is_clean=True)])
+
+    def _baseline(self, selection: Selection) -> Baseline | None:
+        if selection not in self._baselines:
+            self._lab.progress.set_status(f"running {selection} without faults")
+            traces = (
+                list(self.suite.traces[1:]) if selection == Selection() and not self.suite.windows else []
+            )
+            while len(traces) < (_CHEAP_RUNS if selection.stays else _RUNS):
+                self.prepare(selection)
+                if not (trace := self._run(selection)).run.passed:
+                    self._baselines[selection], self._last_failure = None, trace.run
+                    self.runner.end_session()
+                    return None
+                traces.append(trace)
+            self._baselines[selection] = Baseline(traces, self.recorder.background, selection.test)
+        return self._baselines[selection]
+
+    def _run(self, selection: Selection) -> Trace:
+        interception = self._lab.interception
+        interception.begin(self._lab.topology.names)
+        quiet = QUIET if any(not site.is_awaited for site in self.suite.sites) else 0.0
+        with self.runner.prepared(selection) as execution, interception.recording(everything=True):
+            if execution.failed_set_up is not None:
+                return Trace(execution.failed_set_up, (), {})
+            self.recorder.wait_until_quiet(quiet / 4 if selection.pauses else 0.0)
+            execution.start()
+            while not execution.wait(_FETCH_INTERVAL) and time.time() < execution.result().start + TIMEOUT:
+                interception.recorded_so_far()
+            run = execution.result()
+            self.recorder.wait_until_quiet(quiet if run.passed else 0.0)
+            return self.recorder.trace(run)
 
 
-def _names(calls: Sequence[ObservedCall]) -> set[tuple[str, str]]:
-    return {(call.link, call.name) for call in calls if call.write and not call.empty}
+def _aimed(spec: FaultSpec, within: str, baseline: Baseline, test: str) -> FaultSpec | None:
+    """Return a fault so that it hits the body of a test, within a request; None if the test has no such call."""
+    trace, name = baseline.traces[-1], spec.options.get("call", "")
+    window = next((window for window in trace.run.tests if window.test == test), None)
+    general = [
+        {"call": as_pattern(pattern)} for pattern in baseline.patterns if name and is_named(name, pattern)
+    ]
+    for variant in (replace(spec, options={**spec.options, **changes}) for changes in (*general, {})):
+        selected = [call for call in trace.calls if points.concerns(variant, call)]
+        if selected and (
+            not issubclass(fault_class(spec), RequestFault) or spec.options.keys() & {"nth", "empty"}
+        ):
+            return variant
+        ranks = [
+            (
+                window is not None and call.start < window.start,
+                bool(within) and not (call in trace.roots and is_named(trace.roots[call].name, within)),
+                nth,
+            )
+            for nth, call in enumerate(selected, 1)
+        ]
+        if ranks:
+            nth = min(ranks)[-1]
+            return replace(variant, options={**variant.options, "nth": str(nth)}) if nth > 1 else variant
+    return None

@@ -12,7 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Collection, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -33,7 +33,7 @@ _PLUGIN = {
     "METADATA": "Metadata-Version: 2.1\nName: laila-lab-tests\nVersion: 0\n",
     "entry_points.txt": "[pytest11]\nlaila_lab_tests = laila_lab_tests\n",
 }
-"""With these, pytest finds the plugin on its path. PYTEST_PLUGINS would fail a command that sets its own PYTHONPATH."""
+"""With these, a script that calls `pytest.main` finds the plugin on its path."""
 
 
 class Trespass(LabError):
@@ -41,11 +41,12 @@ class Trespass(LabError):
 
 
 class Window(NamedTuple):
-    """When a test that has passed began and ended, in seconds since the epoch."""
+    """When a test that has passed began and ended, in seconds since the epoch, and whether its runner can pause."""
 
     test: str
     start: float
     end: float
+    pauses: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +96,8 @@ class Launcher:
     def __init__(self, lab: LabController, argv: Sequence[str]) -> None:
         self.lab, self.argv = lab, tuple(argv)
         self.pauses = self.uses_containers = False
+        self.runner_service: str | None = None
+        """The service in which `docker compose exec` has started a known runner; empty if that runs elsewhere."""
         self._numbers = itertools.count(1)
         self._installed_for = ""
         self._settings: dict[str, Any] = {}
@@ -102,6 +105,12 @@ class Launcher:
     @property
     def access(self) -> CommandAccess:
         return self.lab.driver.require(CommandAccess)
+
+    @property
+    def test_hosts(self) -> set[str]:
+        """The nodes in which the tests may run."""
+        nodes = [node for node in self.lab.topology.nodes if node.name in self.lab.interception.hosts]
+        return {node.name for node in nodes if self.runner_service in (None, node.service or node.name)}
 
     def start(self, test: str = "", *, in_order: bool = False) -> Session:
         """Start the command, or only one of its tests; `in_order` after the earlier ones. Raises BadConfig."""
@@ -139,7 +148,7 @@ class Launcher:
         (self.access.directory / f"local.{service}").touch()
 
     def _install(self) -> Path:
-        """Write the hooks and the stand-ins for new nodes. Those for this machine are where no service can change them."""
+        """Write the hooks and the stand-ins for new nodes. No service can change those that run on this machine."""
         private = self.lab.driver.run.path / "launcher"
         if self._installed_for == self.lab.run_id:
             return private
@@ -241,7 +250,7 @@ class Session:
             if event["kind"] == "begin":
                 starts[event["test"]] = event["time"]
             elif event["kind"] == "end" and not event["error"] and event["test"] in starts:
-                windows.append(Window(event["test"], starts[event["test"]], event["time"]))
+                windows.append(Window(event["test"], starts[event["test"]], event["time"], "pauses" in event))
         with self.output_file.open("rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - _MAX_OUTPUT))
             output = file.read(_MAX_OUTPUT).decode("utf-8", "replace")
@@ -275,7 +284,7 @@ class Session:
     def _read_events(self) -> None:
         *lines, self._unread = (self._unread + self._events.read()).split(b"\n")
         launcher = self._launcher
-        for event in filter(None, map(_parsed, lines)):
+        for event in filter(None, map(parse_event, lines)):
             self.events.append(event)
             launcher.pauses |= bool(event.get("pauses"))
             if event["kind"] == "refused":
@@ -285,9 +294,11 @@ class Session:
             elif event["kind"] == "exec":
                 launcher.enter(event["service"])
                 self._entered = event["service"]
+            elif event["kind"] == "begin" and launcher.runner_service is None:
+                launcher.runner_service = self._entered
 
 
-def _parsed(line: bytes) -> Event | None:
+def parse_event(line: bytes) -> Event | None:
     """Return an event of a hook, or that of Go's test2json in the same form; None for any other line."""
     try:
         event = json.loads(line)
@@ -300,23 +311,3 @@ def _parsed(line: bytes) -> Event | None:
         return {"kind": kind, "test": f"{event['Package']} {event['Test']}", "time": moment, "error": ""}
     except (ValueError, LookupError, TypeError):
         return None
-
-
-@dataclass(frozen=True, slots=True)
-class Command:
-    """A program and its arguments. If it starts a known runner, directly or not, `test` selects one test by its id."""
-
-    argv: tuple[str, ...]
-    test: str = ""
-
-    def __str__(self) -> str:
-        return self.test or shlex.join(self.argv)
-
-    def started(self, lab: LabController) -> closing[Session]:
-        session = _LAUNCHERS.setdefault(lab, Launcher(lab, self.argv)).start(self.test)
-        for order in ("go", "go", ""):
-            session.order(order)
-        return closing(session)
-
-
-_LAUNCHERS: dict[LabController, Launcher] = {}

@@ -1,10 +1,10 @@
-"""A trial of a command: it runs once under each turn of faults, and again after healing until it passes.
+"""A trial of a command: one test runs under each turn of faults, and again after healing until it passes.
 
-The runs and the evaluations of its two rules are operations in the history, as those of a `RuleBasedWorkload` are. So
-the report, `recheck` and the distinction of late from lost are the same.
+The runs and the evaluations of its rules are operations in the history, as those of a `RuleBasedWorkload` are. So the
+report and `recheck` are the same.
 
 A command has a trial of its own. The clients of other trials work without a pause, and their progress shows a recovery.
-A command takes seconds, and its calls can be compared only if each run begins after its fault is ready.
+A test's calls can be compared only if each run begins after its fault is ready.
 """
 
 from __future__ import annotations
@@ -13,28 +13,32 @@ import dataclasses
 import math
 import time
 from collections import Counter
-from collections.abc import Sequence
-from contextlib import ExitStack
-from dataclasses import dataclass, field, replace
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from fnmatch import fnmatchcase
 from functools import partial
 
-from laila.lab.campaign.calls import calls_of
-from laila.lab.campaign.command.baseline import Anomaly, Baseline, Trace
-from laila.lab.campaign.command.learning import Learning
-from laila.lab.campaign.command.program import Command, CommandRun, Session
+from laila.errors import LabError
+from laila.lab.campaign import wording
+from laila.lab.campaign.attempt import RECOVERY
+from laila.lab.campaign.candidates import victims
+from laila.lab.campaign.command.learning import Choice, Learning
+from laila.lab.campaign.command.program import CommandRun
+from laila.lab.campaign.command.runner import Execution
+from laila.lab.campaign.command.trace import Trace
 from laila.lab.campaign.command.writes import is_server_error
+from laila.lab.campaign.outcome import LOST, REPEATED, WRONG, Anomaly, Outcome
 from laila.lab.checkers.operations import FAIL, OK, Op
-from laila.lab.checkers.rules import AT_END, EVENTUALLY, WITHOUT_LOAD
+from laila.lab.checkers.rules import AT_END
 from laila.lab.faults import fault_class
 from laila.lab.faults.base import FaultHadNoEffect, Unrecovered
-from laila.lab.faults.requests.base import HIT_TIMEOUT, RequestFault
+from laila.lab.faults.requests.base import RequestFault
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.faults.turns import ScheduledFault, run_turn
+from laila.lab.report.result import Summary
 from laila.lab.run import trial_steps
 from laila.lab.run.events import note_fault, note_healing, note_violations
-from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan
-from laila.lab.run.rules.runner import OVERTIME
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.workloads.rule_set import RuleSet, RuleSpec
 from laila.system.display.formatting import quantity
@@ -42,153 +46,184 @@ from laila.system.display.formatting import quantity
 WORKLOAD = "command"
 PATIENCE = 30.0
 """The default for the seconds that a write may be late."""
-_LOST, _REPEATED = "no_effect_is_lost", "no_effect_is_repeated"
-SHORT_WAIT = 3.0
-"""Seconds to wait for a write whose absence would prove nothing, or that has been missed already."""
-_POLL_INTERVAL = 0.1
+SHORT_WAIT = 1.0
+"""Seconds to wait for a write whose absence would prove nothing or is known, and for a retry in the background."""
+NOT_RECOVERED = RECOVERY, ""
+"""Among the causes that are known, a failure to recover."""
+_RULES = RuleSet((), tuple(RuleSpec(rule, AT_END) for rule in (LOST, REPEATED, WRONG)))
+_POLL_INTERVAL = 0.02
 _MIN_RETRIES = 3
+_KNOWN_OUTAGE = 5.0
+"""Seconds to wait for a recovery that has failed to come before."""
 _SLOWDOWN = 5
 """How many times its usual duration a run may take after healing, besides the time for a recovery."""
 
 
-@dataclass(slots=True)
-class Outcome:
-    """The results of a trial of a command, besides its judgements.
+def command_plan(
+    learning: Learning, choice: Choice, plan: Plan, outcome: Outcome, known: Collection[tuple[str, str]]
+) -> Plan:
+    """Return the plan that runs a test under the chosen faults, and fills in `outcome`.
 
-    Attributes:
-        trace: The runs and the calls; empty without faults.
-        anomalies: The writes that are missing or repeated, and a recovery that is in doubt.
+    `known` has the identities of the anomalies that have shown before. They are neither waited for nor replayed again.
     """
 
-    command: Command | None = None
-    trace: Trace = field(default_factory=lambda: Trace((), ()))
-    anomalies: list[Anomaly] = field(default_factory=list)
-    needs_new_nodes: bool = False
-
-    @property
-    def suspicion(self) -> Anomaly | None:
-        """The first anomaly, unless any is proven."""
-        return (
-            self.anomalies[0] if self.anomalies and all(anomaly.doubt for anomaly in self.anomalies) else None
-        )
-
-    @property
-    def is_masked(self) -> bool:
-        """Whether the command has passed in spite of the faults."""
-        return all(run.passed for run in self.trace.runs[:1])
-
-
-def command_plan(lab: LabController, learning: Learning, plan: Plan, outcome: Outcome) -> Plan:
-    """Return the plan that runs a command under the faults of `plan`, and fills in `outcome`."""
-
     def run(context: StepContext) -> str:
-        context.set_status("running the command without faults")
-        if not (schedule := plan.schedule() or ()):
-            return f"the command passes in {learning.baseline().seconds:.1f} s"
-        lab.manual.validate([spec for turn in schedule for spec in turn])
-        outcome.command, baseline = learning.narrowed(schedule)
-        _CommandTrial(lab, context, plan, outcome, baseline, learning.startup).run()
-        return f"{outcome.command} {'passes' if outcome.is_masked else 'fails'} under the faults"
+        _CommandTrial(learning, choice, context, plan, outcome, known).run()
+        return f"{choice.selection} {'passes' if outcome.is_masked else 'fails'} under the faults"
 
-    verdict = Step(
-        f"judge-{WORKLOAD}",
-        "no effect is lost or repeated",
-        partial(trial_steps.verdict_of, WORKLOAD, ""),
-        always=True,
+    judge = partial(trial_steps.verdict_of, WORKLOAD, "")
+    steps = (
+        Step("trial", "run the command under faults", run),
+        Step(f"judge-{WORKLOAD}", "judge its effects", judge, always=True),
     )
-    trial = Step("trial", "run the command under faults", run)
-    steps = (trial, verdict) if plan.schedule() else (trial,)
-    return Plan(faults=plan.faults, trial=False, steps=steps)
+    return Plan(faults=choice.schedule, trial=False, steps=steps)
+
+
+def claim(links: Collection[str], unjudged: Sequence[str]) -> str:
+    """Say what an ok verdict means, given the links whose writes were judged."""
+    text = (
+        f"No write on {', '.join(sorted(links))} was lost or repeated." if links else "No write was judged."
+    )
+    return text + (f" Not judged: {'; '.join(unjudged)}." if unjudged else "")
 
 
 class _CommandTrial:
     def __init__(
         self,
-        lab: LabController,
+        learning: Learning,
+        choice: Choice,
         context: StepContext,
         plan: Plan,
         outcome: Outcome,
-        baseline: Baseline,
-        startup: float,
+        known: Collection[tuple[str, str]],
     ) -> None:
-        assert outcome.command is not None
-        self._lab, self._context, self._plan = lab, context, plan
-        self._outcome, self._command, self._baseline = outcome, outcome.command, baseline
-        self._faults = replace(trial_steps.make_fault_context(context, plan), interception=lab.interception)
+        self._learning, self._context, self._plan = learning, context, plan
+        self._selection, self._baseline, self._schedule = choice
+        self._outcome, self._known = outcome, known
+        self._recorder, self._interception = learning.recorder, learning.launcher.lab.interception
+        self._faults = replace(trial_steps.make_fault_context(context, plan), interception=self._interception)
         self._exits = trial_steps.make_exit_watch(context, self._faults)
-        self._patience = plan.settle or PATIENCE
-        self._recovery_timeout = context.thresholds.heal_within + 2 * startup
-        self._rules = RuleSet((), (RuleSpec(_LOST, EVENTUALLY, self._patience), RuleSpec(_REPEATED, AT_END)))
+        self._patience = PATIENCE if plan.settle is None else plan.settle
+        self._recovery_timeout = context.thresholds.heal_within
         self._records: list[ScheduledFault] = []
-        self._runs: list[CommandRun] = []
         self._ops: list[Op] = []
+        self._gaps: dict[str, str] = {}
 
     def run(self) -> None:
         """Raises CheckFailed if the system does not recover, and LabError if the trial proves nothing."""
-        context, interception = self._context, self._lab.interception
-        context.history.workload(WORKLOAD, dataclasses.asdict(self._rules))
+        self._context.history.workload(WORKLOAD, dataclasses.asdict(_RULES))
+        self._outcome.usual, finding = self._baseline.traces[-1].calls, ""
         try:
-            with interception.recording(context.topology.test_name), self._exits.watching():
-                try:
-                    self._inject_faults()
-                finally:
-                    self._outcome.trace = self._trace()
+            with self._interception.recording(everything=True), self._exits.watching():
+                for turn in self._schedule:
+                    self._try(turn)
         except Unrecovered as error:
-            context.fail(str(error))
+            self._outcome.needs_new_nodes = True
+            finding = (
+                f"the system does not recover after {wording.describe(self._schedule, self._outcome.calls)}"
+            )
+            finding += f": {error}"
+            self._context.fail(str(error))
         except FaultHadNoEffect:
-            self._outcome.needs_new_nodes = not (self._runs and self._runs[-1].passed)
+            self._outcome.needs_new_nodes = not self._outcome.is_masked
             raise
         finally:
-            self._record()
+            self._record(finding)
 
-    def _inject_faults(self) -> None:
-        for number, turn in enumerate(self._plan.schedule() or ()):
-            if number:
-                self._recover()
-            self._run_under(turn)
-        # Before the next run, whose work could wake up what is stuck.
-        lost = self._wait_for_writes(self._patience * (1 + OVERTIME * self._plan.overtime), WITHOUT_LOAD)
-        self._recover()
-        if any(not anomaly.doubt for anomaly in lost):  # a write that arrives only now is still a violation
-            lost = self._wait_for_writes(SHORT_WAIT, None) or lost
-        else:
-            lost = self._wait_for_writes(self._patience, None)
-        repeated = self._baseline.repeated(self._trace())
-        self._evaluated(_REPEATED, AT_END, repeated, None)
-        self._outcome.anomalies += [*lost, *repeated]
-        self._exits.require_running()
+    def _try(self, turn: Sequence[FaultSpec]) -> None:
+        outcome, baseline = self._outcome, self._baseline
+        with self._learning.runner.prepared(self._selection) as execution:
+            if (failed := execution.failed_set_up) is not None:
+                outcome.needs_new_nodes = True
+                raise LabError(f"before any fault, the set-up of {self._selection} {failed.outcome}")
+            self._recorder.wait_until_quiet(baseline.lag if self._selection.pauses else 0.0)
+            run = self._run_under(turn, execution)
+            lost = self._wait_for_writes(run)
+            trace = self._recorder.trace(run)
+            if self._may_retry_later(turn, trace):
+                self._recorder.wait_until_quiet(SHORT_WAIT)
+                trace = self._recorder.trace(run)
+        outcome.calls, outcome.own, self._gaps = trace.calls, trace.own, dict(trace.gaps)
+        anomalies = self._judged(turn, trace, lost)
+        outcome.anomalies += anomalies
+        stops = any(fault_class(spec).kills_clients for spec in turn)
+        if not self._selection.is_clean and (self._selection.stays or anomalies or stops or not run.passed):
+            self._recover()
+        self._require_running()
 
-    def _run_under(self, turn: Sequence[FaultSpec]) -> None:
-        seconds = self._baseline.seconds
-        started: list[Session] = []
+    def _judged(self, turn: Sequence[FaultSpec], trace: Trace, lost: Sequence[Anomaly]) -> list[Anomaly]:
+        if any(map(victims, turn)):  # what a node did as it died need not repeat itself
+            lost = [replace(anomaly, needs_replay=False) for anomaly in lost]
+        anomalies = [*lost, *self._strictly(self._baseline.repeated(trace))]
+        if all(anomaly.doubt for anomaly in anomalies):
+            silenced = {node for spec in turn for node in victims(spec)}
+            for spec in (spec for spec in turn if not issubclass(fault_class(spec), RequestFault)):
+                silenced.update(node for group in spec.groups for node in group)
+            if wrong := self._baseline.wrong_result(trace, silenced, anomalies):
+                anomalies = [wrong, *(other for other in anomalies if other.identity != wrong.identity)]
+        return anomalies
+
+    # -- the run under faults
+
+    def _run_under(self, turn: Sequence[FaultSpec], execution: Execution) -> CommandRun:
+        # A container that starts while a node is down would take that node's address.
+        is_after = (
+            self._learning.launcher.uses_containers
+            and not self._selection.pauses
+            and any(victims(spec) and not issubclass(fault_class(spec), RequestFault) for spec in turn)
+        )
+        deadline = time.monotonic() + self._recovery_timeout + _SLOWDOWN * self._baseline.seconds
 
         def let_it_work(records: Sequence[ScheduledFault]) -> None:
+            aimed = [record.fault for record in records if isinstance(record.fault, RequestFault)]
+            if is_after:
+                return
             if not all(record.fault.momentary for record in records):
-                started[0].wait(started[0].start + seconds - time.time())
+                execution.wait(min(self._baseline.seconds, duration))
+            while not all(fault.traffic() for fault in aimed) and time.monotonic() < deadline:
+                if execution.wait(_POLL_INTERVAL):
+                    break
 
         duration = self._plan.duration or self._context.topology.durations[0]
-        specs = [_waiting_longer(spec, 2 * seconds) for spec in turn]
-        with ExitStack() as stack:
-            try:
-                with run_turn(self._faults, specs, self._note_fault, duration, let_it_work) as records:
-                    started.append(stack.enter_context(self._command.started(self._lab)))
-            except FaultHadNoEffect:
-                for running in started:  # it may have to clean up
-                    self._finish(running)
-                raise
-            for record in records:
-                note_healing(self._context.history, record)
-            self._finish(started[0])
+        specs = [_with_timeout(spec, SHORT_WAIT + self._baseline.lag) for spec in turn]
+        try:
+            with run_turn(self._faults, specs, self._note_fault, duration, let_it_work) as records:
+                if not is_after:
+                    execution.start()
+        except FaultHadNoEffect:
+            if (
+                execution.session is not None
+                and self._records
+                and all(record.proof for record in self._records)
+            ):
+                self._finish_under_faults(execution)  # it may have to clean up
+            raise
+        for record in records:
+            note_healing(self._context.history, record)
+        if is_after:
+            execution.start()
+        return self._finish_under_faults(execution)
+
+    def _finish_under_faults(self, execution: Execution) -> CommandRun:
+        try:
+            run = self._finish(execution)
+        finally:
+            self._outcome.calls = self._recorder.trace(execution.result()).calls
+        if not run.passed:
+            self._outcome.is_masked, self._outcome.output = False, run.output
+        return run
 
     def _note_fault(self, record: ScheduledFault) -> None:
         self._records.append(record)
         note_fault(self._context.history, record)
 
-    def _finish(self, running: Session) -> CommandRun:
-        running.wait(self._recovery_timeout + _SLOWDOWN * self._baseline.seconds)
-        run = running.result()
-        self._runs.append(run)
-        start, end = (round(moment - self._context.history.started, 6) for moment in (run.start, run.end))
+    def _finish(self, execution: Execution) -> CommandRun:
+        if (run := execution.failed_set_up) is None:
+            execution.wait(self._recovery_timeout + _SLOWDOWN * self._baseline.seconds)
+            run = execution.result()
+        start, end = (
+            max(0.0, round(moment - self._context.history.started, 6)) for moment in (run.start, run.end)
+        )
         result = (OK, "") if run.passed else (FAIL, f"it {run.outcome}")
         self._add(
             Op(
@@ -196,7 +231,7 @@ class _CommandTrial:
                 self._caller,
                 "run()",
                 "",
-                {"command": str(self._command)},
+                {"command": str(self._selection)},
                 None,
                 start,
                 end,
@@ -204,53 +239,145 @@ class _CommandTrial:
             )
         )
         if run.code is None:
-            raise Unrecovered(f"after everything was healed, {self._command} {run.outcome}")
+            raise Unrecovered(f"after everything was healed, {self._selection} {run.outcome}")
         return run
 
+    def _may_retry_later(self, turn: Sequence[FaultSpec], trace: Trace) -> bool:
+        """Whether a node may repeat work that no request waits for."""
+        hits = [call for call in trace.calls if call.effect]
+        is_abandoned = any(
+            call not in trace.roots or (trace.roots[call].abandoned and trace.roots[call] is not call)
+            for call in hits
+        )
+        return is_abandoned or (bool(self._baseline.lag) and (not hits or any(map(victims, turn))))
+
+    def _wait_for_writes(self, run: CommandRun) -> list[Anomaly]:
+        """Wait until every write that is due has taken effect, and return those that have not."""
+        began, interval = time.monotonic(), _POLL_INTERVAL
+        while lost := self._strictly(self._baseline.lost(self._recorder.trace(run))):
+            is_open = (
+                not any(one.identity in self._known for one in lost if not one.doubt) and not lost[0].doubt
+            )
+            # Only a node can catch up. A test that makes its own writes has ended.
+            patience = (
+                (self._patience if is_open else min(self._patience, SHORT_WAIT)) if lost[0].request else 0.0
+            )
+            if (waited := time.monotonic() - began) >= patience:
+                return [
+                    replace(one, evidence=f"{one.evidence} within {waited:.0f} s") if patience else one
+                    for one in lost
+                ]
+            time.sleep(min(patience - waited, interval := min(0.5, 1.5 * interval)))
+        return []
+
+    def _strictly(self, anomalies: Sequence[Anomaly]) -> list[Anomaly]:
+        """Remove the doubts about the writes that the user has declared essential."""
+        strict = self._context.topology.strict
+        decided = [
+            replace(one, doubt="")
+            if any(fnmatchcase(one.subject, f"*{pattern}*") for pattern in strict)
+            else one
+            for one in anomalies
+        ]
+        return sorted(decided, key=lambda anomaly: bool(anomaly.doubt))
+
+    # -- the recovery
+
     def _recover(self) -> None:
-        """Run the command until it passes. Raises Unrecovered, unless its own leftovers may be what fails it."""
+        """Run the test until it passes. Raises Unrecovered, unless what a failed run has left may be what fails it."""
         self._exits.settle(self._recovery_timeout)
-        began, attempts = time.monotonic(), 0
-        while attempts < _MIN_RETRIES or time.monotonic() < began + self._recovery_timeout:
-            self._exits.require_running()
-            with self._command.started(self._lab) as running:
-                run = self._finish(running)
-            if run.passed:
-                return
-            attempts += 1
-            time.sleep(min(1.0, attempts * _POLL_INTERVAL))
-        trace = self._trace()
-        calls = [call for call in trace.calls if call.start >= run.start]
-        own = [call for call in calls if call.source == self._caller]
-        text = f"{time.monotonic() - began:.0f} s after everything was healed, {self._command} still {run.outcome}"
-        if not own or any(map(is_server_error, own)) or self._baseline.lost(Trace([run], calls)):
-            raise Unrecovered(f"the system does not recover: {text}")
-        doubt = "the services answer, so it may only stumble over what its failed run has left behind"
-        self._outcome.anomalies.append(Anomaly("the command", f"keeps failing: {text}", doubt))
+        runner, began = self._learning.runner, time.monotonic()
+        timeout = min(self._recovery_timeout, _KNOWN_OUTAGE if NOT_RECOVERED in self._known else math.inf)
+        for attempt in range(1, 1000):
+            self._require_running()
+            since = time.time()
+            with runner.prepared(self._selection) as execution:
+                if execution.failed_set_up is None:
+                    self._recorder.wait_until_quiet(self._baseline.lag if self._selection.pauses else 0.0)
+                    execution.start()
+                if (run := self._finish(execution)).passed:
+                    self._note_lasting_losses(self._wait_for_writes(run))
+                    return
+            is_down = self._is_down(self._recorder.trace(replace(run, start=since)))
+            if attempt >= _MIN_RETRIES and (not is_down or time.monotonic() > began + timeout):
+                break
+            if attempt > 1:
+                runner.end_session()  # its own connections may be broken
+            time.sleep(min(1.0, 0.1 * attempt) if is_down else 0.0)
+        if is_down:
+            waited = time.monotonic() - began
+            raise Unrecovered(
+                f"{waited:.0f} s after everything was healed, {self._selection} still {run.outcome}"
+            )
         self._outcome.needs_new_nodes = True
 
-    def _wait_for_writes(self, seconds: float, value: object) -> list[Anomaly]:
-        """Wait until every write that is due has taken effect, and return those that have not."""
-        began, interval = 0.0, _POLL_INTERVAL
-        while True:
-            lost = self._baseline.lost(self._trace())
-            now = self._evaluated(_LOST, EVENTUALLY, lost, value)
-            began = began or now
-            if not lost or now >= began + (min(seconds, SHORT_WAIT) if lost[0].doubt else seconds):
-                return lost
-            time.sleep(interval := min(1.0, 1.5 * interval))
+    def _is_down(self, trace: Trace) -> bool:
+        """Whether the services have failed a test, rather than refused what it asked of them."""
+        if not trace.own:
+            wanted = {(call.target, call.port) for call in self._baseline.traces[-1].own}
+            return any(port not in self._interception.listening_ports(node) for node, port in wanted)
+        is_conflict = any(call.write and call.status.startswith(("ERROR 23", "409")) for call in trace.calls)
+        usual = {(call.name, call.status) for call in self._baseline.traces[-1].own}
+        return not is_conflict and any(
+            is_server_error(call) and (call.abandoned or (call.name, call.status) not in usual)
+            for call in trace.own
+        )
 
-    def _evaluated(self, rule: str, kind: str, anomalies: Sequence[Anomaly], value: object) -> float:
-        """Add the evaluation of a rule to the history, and return its time."""
-        texts = [f"{anomaly.subject} {anomaly.text}" for anomaly in anomalies if not anomaly.doubt]
-        proven = texts[0] if texts else ""
-        if len(texts) > 1:
-            proven += f" (and {quantity(len(texts) - 1, 'other write')})"
+    def _note_lasting_losses(self, lost: Sequence[Anomaly]) -> None:
+        """A write that is missing without a fault shows lasting damage, or else a baseline that is out of date."""
+        if not (lasting := {one.identity: one for one in lost if not one.doubt}):
+            return
+        outcome = self._outcome
+        outcome.needs_new_nodes = True
+        outcome.anomalies = [one for one in outcome.anomalies if one.identity not in lasting]
+        outcome.anomalies += [
+            replace(one, title=f"{one.title}, even after the fault had ended", needs_replay=True)
+            for one in lasting.values()
+        ]
+
+    def _require_running(self) -> None:
+        if self._exits.exits:
+            faulty = {node for record in self._records for node in record.nodes}
+            self._learning.readiness.retire_finished(self._learning.suite.nodes | faulty)
+            nodes = self._learning.launcher.lab.topology.names
+            self._exits.exits[:] = [event for event in self._exits.exits if event.node in nodes]
+        self._exits.require_running()
+
+    # -- the record
+
+    def _record(self, finding: str) -> None:
+        record, history, outcome = self._context.trial, self._context.history, self._outcome
+        if not any(one.identity in self._known or not one.needs_replay for one in outcome.proven):
+            outcome.wants_replay = [one.identity for one in outcome.proven]
+            outcome.anomalies = [
+                replace(one, doubt=one.doubt or "no replay has shown it again") for one in outcome.anomalies
+            ]
+        for rule in (LOST, REPEATED, WRONG):
+            self._evaluate(rule, [one for one in outcome.proven if one.rule == rule])
+        record.judgements = [replace(judgement, workload=WORKLOAD) for judgement in _RULES.judge(self._ops)]
+        note_violations(history, record.judgements)
+        record.faults = [fault.to_dict(history.began) for fault in self._records if fault.proof]
+        record.unaffected_volumes, record.exits = self._faults.unaffected_volumes, self._exits.summary()
+        record.operations = {WORKLOAD: dict(Counter(op.outcome for op in self._ops if op.client == WORKLOAD))}
+        unread = {call.link: "is not read" for call in outcome.usual if not call.name}
+        unread |= {
+            call.link: "was not recorded all the time" for call in outcome.usual if call.target in self._gaps
+        }
+        links = {call.link for call in outcome.usual if call.write} - unread.keys()
+        sentence = claim(links, [f"the writes on {link}, which {reason}" for link, reason in unread.items()])
+        record.summary = Summary(
+            sentence, finding=outcome.proven[0].title if outcome.proven and not finding else finding
+        )
+        self._faults.close_agents()
+
+    def _evaluate(self, rule: str, anomalies: Sequence[Anomaly]) -> None:
+        error = anomalies[0].evidence if anomalies else ""
+        if len(anomalies) > 1:
+            error += f" (and {quantity(len(anomalies) - 1, 'other write')})"
         now = round(self._context.history.now(), 6)
         self._add(
-            Op(f"{WORKLOAD}/rules", self._caller, f"{rule}()", kind, value, not proven, now, now, OK, proven)
+            Op(f"{WORKLOAD}/rules", self._caller, f"{rule}()", AT_END, None, not error, now, now, OK, error)
         )
-        return now
 
     def _add(self, op: Op) -> None:
         self._ops.append(op)
@@ -260,26 +387,9 @@ class _CommandTrial:
     def _caller(self) -> str:
         return self._context.topology.test_name
 
-    def _trace(self) -> Trace:
-        samples = self._lab.interception.recorded_so_far()
-        return Trace(self._runs.copy(), calls_of(samples, self._context.topology), samples.gaps)
 
-    def _record(self) -> None:
-        record, history = self._context.trial, self._context.history
-        record.judgements = [
-            replace(judgement, workload=WORKLOAD) for judgement in self._rules.judge(self._ops)
-        ]
-        note_violations(history, record.judgements)
-        record.faults = [fault.to_dict(history.began) for fault in self._records if fault.proof]
-        record.unaffected_volumes, record.exits = self._faults.unaffected_volumes, self._exits.summary()
-        record.operations = {WORKLOAD: dict(Counter(op.outcome for op in self._ops if op.client == WORKLOAD))}
-        self._faults.close_agents()
-
-
-def _waiting_longer(spec: FaultSpec, seconds: float) -> FaultSpec:
-    """Give the command time to reach the request that a fault waits for."""
-    if not issubclass(fault_class(spec), RequestFault):
+def _with_timeout(spec: FaultSpec, seconds: float) -> FaultSpec:
+    """Limit how long a fault still waits for its request when the test has ended."""
+    if not issubclass(fault_class(spec), RequestFault) or spec.timing.timeout:
         return spec
-    return replace(
-        spec, timing=replace(spec.timing, timeout=math.ceil((spec.timing.timeout or HIT_TIMEOUT) + seconds))
-    )
+    return replace(spec, timing=replace(spec.timing, timeout=round(seconds, 1) or 0.1))

@@ -17,7 +17,7 @@ from laila.lab.drivers.docker.engine import RUN_LABEL
 from laila.lab.drivers.docker.run_engine import COMMAND_DIR, RunEngine
 
 _DIRECTORY_LABEL = "com.docker.compose.project.working_dir"
-_EXTENDED = ("PYTHONPATH", "NODE_OPTIONS", "GOFLAGS", "PYTEST_PLUGINS", "PYTEST_DISABLE_PLUGIN_AUTOLOAD")
+_EXTENDED = ("PYTHONPATH", "NODE_OPTIONS", "GOFLAGS")
 """The variables of a service that the hooks for test runners depend on."""
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ipaddress
 import json
+import logging
 import shutil
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -42,6 +43,10 @@ _PRELOAD = "LD_PRELOAD"
 _BUSY = 0.1
 """The share of a core above which a service is taken to be working. Health checks take less."""
 
+log = logging.getLogger("laila.lab")
+_NO_BASE_IMAGE = "failed to resolve source metadata"
+"""What BuildKit says when it cannot reach the registry of a `FROM` line."""
+
 
 class ComposeProject:
     """The project that a driver's run creates. It does not start any service: `lifecycle` does."""
@@ -66,9 +71,7 @@ class ComposeProject:
         table = self._adapted_table()
         supervisor.write_whole(self.file, json.dumps(table, indent=1))
         try:
-            # An image that exists may be older than its sources.
-            build = [] if self._topology.preparation.is_built else ["--build"]
-            self.run(f"create the project {self.name}", ["create", *build], compose_file.CREATE_TIMEOUT)
+            self._create_containers(table)
         except LabError as error:
             if conflict := self._subnet_conflict(table):
                 raise LabError(conflict) from error
@@ -81,6 +84,22 @@ class ComposeProject:
         if clock_shift.enabled(self._driver.run):  # a volume can be filled only once a container mounts it
             library = tar_of(clock_shift.LIBRARY, clock_shift.library(), 0o755, 0)
             self._engine.request("fill the clock volume", lambda: container.put_archive(CLOCKS_DIR, library))
+
+    def _create_containers(self, table: Table) -> None:
+        """A campaign judges the code, so its images are built again: one that exists may be older than its sources."""
+        action, preparation = f"create the project {self.name}", self._topology.preparation
+        if preparation.relayed and not preparation.is_built:
+            try:
+                self.run(action, ["create", "--build"], compose_file.CREATE_TIMEOUT)
+            except LabError as error:
+                if _NO_BASE_IMAGE not in str(error) or self._missing_images(table):
+                    raise
+                log.warning(
+                    "a base image cannot be pulled, so the images are used as they are; they may be stale"
+                )
+            else:
+                return
+        self.run(action, ["create"], compose_file.CREATE_TIMEOUT)
 
     def run(self, action: str, arguments: Sequence[str], timeout: float) -> None:
         """Run a compose command on this project. Raises LabError with compose's own message.

@@ -22,11 +22,14 @@ REQUEST, REPLY = "request", "reply"
 """The two directions of a connection: from the side that has dialed, and towards it."""
 CANCELLED = "cancelled"
 """The status of a call that its client has given up."""
-WRITES = "additive", "submission", "idempotent", "removal", "script", "expiring"
-ADDITIVE, SUBMISSION, IDEMPOTENT, REMOVAL, SCRIPT, EXPIRING = WRITES
+WRITES = "additive", "submission", "idempotent", "removal", "script", "expiring", "touch"
+ADDITIVE, SUBMISSION, IDEMPOTENT, REMOVAL, SCRIPT, EXPIRING, TOUCH = WRITES
 """The kinds of write, by what a second one would do. An additive one certainly adds something again, like an INSERT.
-A submission may be recognized as a copy by its receiver, like a POST. A script may not write at all.
+A submission may be recognized as a copy by its receiver, like a POST. A script may not write at all. A touch only
+notes when something was last used.
 """
+SAVEPOINT, RELEASE, ROLLBACK_TO = "SAVEPOINT", "RELEASE", "ROLLBACK TO"
+"""The names of the calls that concern a savepoint."""
 MAX_MESSAGE = 16 << 20
 """The most bytes that a reader holds back while it waits for the end of a message."""
 _MAX_NAME = 100
@@ -55,6 +58,8 @@ class Call:
         write: One of WRITES, or empty for a read.
         refused: Whether the reply is an error.
         uncommitted: Whether a transaction is still open after the reply.
+        rows: The rows that it has written, as its server has counted them; None in a protocol without rows.
+        savepoint: A checksum of the savepoint that it names.
     """
 
     name: str
@@ -69,6 +74,8 @@ class Call:
     write: str = ""
     refused: bool = False
     uncommitted: bool = False
+    rows: int | None = None
+    savepoint: int = 0
     done: bool = False
 
 

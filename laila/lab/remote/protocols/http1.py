@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from http import HTTPStatus
 
@@ -11,6 +12,12 @@ from .base import REPLY, REQUEST, Call, Observer, Reader, UnreadableError, http_
 
 _MAX_HEAD = 1 << 20
 _NO_DATA = (204, 304, 404)
+_ERROR_IN_BODY = re.compile(
+    rb"""(?x) "errors?"\s*:\s*(?:\[\s*[{"]|\{\s*"|"[^"]|true) | "(?:ok|success)"\s*:\s*false
+    | "status"\s*:\s*"(?:error|fail)"""
+)
+"""How GraphQL, JSON-RPC and their like report an error with the status 200."""
+_SEARCHED = 2048
 
 
 class _Message:
@@ -98,8 +105,14 @@ class Http1(Reader):
                 delimited = response.header(b"content-length") or response.header(b"transfer-encoding")
                 self._fail(call, closes=response.closes or not (delimited or response.complete))
         else:
-            call.status, call.empty = str(response.head.status_code), response.head.status_code in _NO_DATA
-            call.refused = response.head.status_code >= HTTPStatus.BAD_REQUEST
+            code = response.head.status_code
+            call.status, call.empty, call.refused = (
+                call.status or str(code),
+                code in _NO_DATA,
+                code >= HTTPStatus.BAD_REQUEST,
+            )
+            if code == HTTPStatus.OK and _ERROR_IN_BODY.search(unread, 0, min(length, _SEARCHED)):
+                call.status = f"{code} with an error"
             self._pass(REPLY, length, call)
         if response.complete:
             self._end(self._awaited.popleft()[0])

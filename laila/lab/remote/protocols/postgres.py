@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import re
 import struct
+import zlib
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -16,8 +17,13 @@ from dataclasses import dataclass
 from .base import (
     ADDITIVE,
     IDEMPOTENT,
+    RELEASE,
     REPLY,
     REQUEST,
+    ROLLBACK_TO,
+    SAVEPOINT,
+    SCRIPT,
+    TOUCH,
     Call,
     Observer,
     Reader,
@@ -39,6 +45,15 @@ _MAX_STATEMENT = 20_000
 _BEGINS, _COMMITS, _ROLLBACKS = ("BEGIN", "START"), ("COMMIT", "END"), ("ROLLBACK", "ABORT")
 _CAN_CONFLICT = re.compile(r"(SELECT|INSERT|UPDATE|DELETE|MERGE|WITH|CALL) (?!pg_)\S+ \w{4}")
 """The names of statements that may touch a table. Others, such as `SELECT 1`, cannot conflict with anything."""
+_SAVEPOINT = re.compile(
+    r"""(?ix) \s* (?: (savepoint) | (release) (?:\s+savepoint)? | rollback (?:\s+\w+)?? \s+ to (?:\s+savepoint)? )
+    \s+ "?([^\s";]+)"? \s* (?: ;? \s* $ | ; \s* release \s )"""
+)
+_COUNTED = re.compile(r"(?:INSERT \d+|UPDATE|DELETE|MERGE) (\d+)")
+"""The command tags that count written rows."""
+_ASSIGNMENTS = re.compile(r"(?is)\bset\b(.*?)(?:\b(?:where|from|returning)\b|$)")
+_LAST_USE = re.compile(r"last_?(login|seen|sign_?in|access|activ|used|visit|request)")
+_BESIDE_LAST_USE = re.compile(r"last.*|.*(_at|_count|_ip)|(updated|modified).*")
 _RAISE = b"DO $$BEGIN RAISE serialization_failure; END$$"
 
 
@@ -62,8 +77,9 @@ def statement_name(sql: str) -> str:
         >>> statement_name("insert into users values (7, 'a')") == statement_name("INSERT INTO users VALUES ($1, $2)")
         True
     """
-    plain = _LITERAL.sub(lambda literal: " " if literal[0][0] in "-/" else "?", sql)
-    plain = " ".join(_LIST.sub("()", plain).lower().split()).rstrip(" ;")
+    if savepoint := _SAVEPOINT.match(sql):
+        return SAVEPOINT if savepoint[1] else RELEASE if savepoint[2] else ROLLBACK_TO
+    plain = _without_literals(sql)
     verb = next(iter(re.findall(r"[a-z]+", plain)), "").upper()
     if not verb or (
         verb in (*_BEGINS, *_COMMITS, *_ROLLBACKS) and not re.search(r";| to | prepared ", plain)
@@ -74,11 +90,34 @@ def statement_name(sql: str) -> str:
     return " ".join(filter(None, (verb, subject, fingerprint(plain))))
 
 
-def _write_of(names: list[str], text: bytes) -> str:
-    verbs = {name.partition(" ")[0] for name in names}
-    if "INSERT" in verbs and not re.search(rb"(?i)\bon\s+conflict\b", text):
-        return ADDITIVE
-    return IDEMPOTENT if verbs & {"INSERT", "UPDATE", "DELETE", "MERGE"} else ""
+def _without_literals(sql: str) -> str:
+    plain = _LITERAL.sub(lambda literal: " " if literal[0][0] in "-/" else "?", sql)
+    return " ".join(_LIST.sub("()", plain).lower().split()).rstrip(" ;")
+
+
+@functools.lru_cache(256)
+def write_of(sql: str) -> str:
+    """Return the kind of write of a statement. Whether it writes, and how many rows, is left to the server's reply.
+
+    Example:
+        >>> write_of("UPDATE accounts SET charged = charged + 10"), write_of("UPDATE users SET last_login = now()")
+        ('additive', 'touch')
+    """
+    if not re.search(r"(?i)\b(insert|update|delete|merge)\b", sql):
+        return ""
+    plain = _without_literals(sql).replace('"', "")
+    verbs = set(re.findall(r"(?:^|[;()]) ?(insert|update|delete|merge) ", plain))
+    if plain.startswith("with") and verbs and not re.search(r"\) ?(insert|update|delete|merge) ", plain):
+        return SCRIPT  # its reply counts the rows that it has selected
+    if "insert" in verbs:
+        return IDEMPOTENT if " on conflict" in plain else ADDITIVE
+    if verbs == {"update"} and (assignments := _ASSIGNMENTS.search(plain)):
+        columns = re.findall(r"(\w+) ?=", assignments[1])
+        if any(map(_LAST_USE.match, columns)) and all(map(_BESIDE_LAST_USE.fullmatch, columns)):
+            return TOUCH
+        if re.search(r"\b(\w+) ?= ?\(?(?:\w+\.)?\1 ?[+-]", assignments[1]):
+            return ADDITIVE
+    return IDEMPOTENT if verbs else ""
 
 
 def _messages(unread: bytearray) -> Iterator[tuple[bytes, bytes, int]]:
@@ -106,6 +145,7 @@ class _Cycle:
     closed_by: bytes = b""
     rows: int = 0
     has_data: bool = False
+    is_copying: bool = False
 
 
 class Postgres(Reader):
@@ -164,20 +204,25 @@ class Postgres(Reader):
         elif kind == b"E" and first in self._portals:
             return [self._portals.pop(first)] if self._portals[first][0] else []
         elif kind == b"Q" and (name := statement_name(first[:_MAX_STATEMENT].decode(errors="replace"))):
-            return [(name, b"")]
+            return [(name, first)]
         return []
 
     def _begin(self, executed: list[tuple[str, bytes]], data: bytes, *, is_whole: bool) -> Call:
         names = list(dict.fromkeys(name for name, _ in executed))
         names = [name for name in names if name not in _BEGINS] or names
-        call = Call("; ".join(names[:3]), b" ".join([*(text for _, text in executed), data]))
-        call.write = _write_of(names, call.text)
+        texts = list(dict.fromkeys(text for _, text in executed))
+        call = Call("; ".join(names[:3]), b" ".join([*(text for text in texts if text not in data), data]))
+        statements = [text[:_MAX_STATEMENT].decode(errors="replace") for text in texts]
+        writes = set(map(write_of, statements))
+        call.write = next((write for write in (ADDITIVE, IDEMPOTENT, SCRIPT, TOUCH) if write in writes), "")
+        if savepoint := next(filter(None, map(_SAVEPOINT.match, statements)), None):
+            call.savepoint = zlib.crc32(savepoint[3].lower().encode())
         if names[0] in (*_COMMITS, *_ROLLBACKS) and self._transaction:
             call.context = self._transaction[-1]
             if len(self._transaction) > 1:
                 call.context += f" in {fingerprint(str(sorted(self._transaction)))}"
         for name in names:
-            if name not in (*_BEGINS, *self._transaction):
+            if name not in (*_BEGINS, SAVEPOINT, RELEASE, ROLLBACK_TO, *self._transaction):
                 self._transaction.append(name)
         if is_whole and any(
             map(_CAN_CONFLICT.match, self._transaction if names[0] in _COMMITS else names[:1])
@@ -224,6 +269,13 @@ class Postgres(Reader):
         elif kind == b"C":
             call.status = body[:-1].decode("ascii", "replace")
             call.empty = not cycle.has_data if cycle.rows else call.status.endswith(" 0")
+            counted = _COUNTED.fullmatch(call.status)
+            if counted or cycle.is_copying:  # the tag also shows the write of an EXECUTE
+                call.write = call.write or (ADDITIVE if cycle.is_copying else IDEMPOTENT)
+                call.rows = (call.rows or 0) + int(call.status.rpartition(" ")[2])
+            cycle.is_copying = False
+        elif kind == b"G":
+            cycle.is_copying = True
         elif kind == b"E" and (code := re.search(rb"\0C(\w{5})\0", body)):
             call.status, call.refused = f"ERROR {code[1].decode()}", True
         elif kind == b"Z":

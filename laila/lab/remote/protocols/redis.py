@@ -153,6 +153,8 @@ class Redis(Reader):
             verbs = list(dict.fromkeys(name.partition(" ")[0] for name in queued))
             writes = not all(map(_READS.fullmatch, verbs))
             write = next((write for write in WRITES if write in self._queued_writes), "")
+            if write != SUBMISSION and write and {"EXPIRE", "PEXPIRE"} & set(verbs):
+                write = EXPIRING
             return Call(
                 " ".join(["MULTI", *queued[:1], *verbs[1:6]]),
                 failable=(REQUEST,) if writes else (),

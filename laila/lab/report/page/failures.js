@@ -15,7 +15,7 @@
     $("failures").append(card);
   });
   for (const suspicion of campaign.suspicions ?? []) {
-    const title = el("summary", {}, `Suspicion: ${suspicion.headline}`);
+    const title = el("summary", {}, `${suspicion.accepted ? "Known" : "Suspicion"}: ${suspicion.headline}`);
     $("failures").append(el("details", {class: "card failure suspicion"}, title, ...explain(suspicion)));
   }
   if (campaign.not_masked?.length) {
@@ -30,6 +30,9 @@
       lanes = [...new Set([...calls.flatMap((call) => [call.source, call.target]), ...faults.flatMap((one) => one.nodes)])];
     const facts = [
       ["Accepted", failure.accepted],
+      ["Fault", failure.fault],
+      ["Test", failure.test && el("code", {}, failure.test)],
+      ["Its output", failure.output && el("pre", {}, failure.output)],
       ...failure.logs.map((log) => [
         `Log of ${log.node}`,
         log.lines.length ? el("pre", {}, log.lines.join("\n")) : "nothing after the fault",
@@ -39,6 +42,7 @@
       ["Note", failure.remark],
       ["Also with", failure.other_schedules.length && el("pre", {}, failure.other_schedules.join("\n"))],
       ["Repeat", el("code", {}, failure.command)],
+      ["Decide", !failure.rule && el("code", {}, `--accept '${failure.subject}'  or  --strict '${failure.subject}'`)],
       ["Trial", el("a", {href: failure.report}, "its own report")],
     ].filter(([, content]) => content);
     return [

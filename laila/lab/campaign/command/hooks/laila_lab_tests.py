@@ -5,6 +5,8 @@ then pauses after a test's set-up and before its teardown, which keeps both of t
 
 The lab and the runner append lines to two files, `orders` and `events`, because a directory is all that a container is
 sure to share with the lab. This runs in the user's environment, from Python 3.8 on.
+
+It is imported before pytest is, which would warn of that without this word: PYTEST_DONT_REWRITE.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
 
 SESSION, SELECTED, IN_ORDER = "LAILA_LAB_SESSION", "LAILA_LAB_TEST", "LAILA_LAB_IN_ORDER"
 """The variables with the directory of the two files, the first test to run, and whether the earlier ones run too."""
+_PLUGINS = "PYTEST_PLUGINS"
 _MAX_OUTPUT = 8000
 _POLL_INTERVALS = 0.001, 0.02
 
@@ -79,7 +82,6 @@ class _Lab:
 
         `run` returns what has gone wrong. A command may start several runners, of which only one has the test.
         """
-        self.report("collected", count=len(tests))
         in_order = bool(os.environ.get(IN_ORDER))
         if self.selected not in tests:
             return bool(self.selected) and not in_order
@@ -109,7 +111,17 @@ def _close_broken_connections() -> None:
 # -- pytest
 
 
+def hook_into_pytest() -> None:
+    """Have pytest load this module even if it loads no plugin by itself."""
+    if any(word.endswith(("pytest", "py.test")) for word in getattr(sys, "orig_argv", sys.argv)):
+        os.environ[_PLUGINS] = ",".join(filter(None, (os.environ.get(_PLUGINS), __name__)))
+
+
 def pytest_configure(config: Any) -> None:
+    # A program that a test starts may have another PYTHONPATH.
+    plugins = os.environ.pop(_PLUGINS, "").split(",")
+    if others := ",".join(name for name in plugins if name != __name__):
+        os.environ[_PLUGINS] = others
     if lab := _connect():
         config.pluginmanager.register(_Pytest(lab))
         config.option.dist, config.option.tx = "no", []  # the calls of parallel tests cannot be told apart

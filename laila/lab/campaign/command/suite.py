@@ -1,0 +1,245 @@
+"""Divides the calls of a whole run among its tests, and finds the places at which a fault can show something."""
+
+from __future__ import annotations
+
+import bisect
+import zlib
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+
+from laila.lab.campaign import points
+from laila.lab.campaign.calls import ObservedCall
+from laila.lab.campaign.command.program import Window
+from laila.lab.campaign.command.trace import Background, Trace
+from laila.lab.campaign.command.writes import NONE, writes_in
+from laila.lab.campaign.outcome import Aim
+from laila.lab.campaign.points import InjectionPoint
+from laila.lab.campaign.wording import without_fingerprints
+from laila.lab.remote.protocols.base import is_named
+from laila.system.display.formatting import quantity
+
+COMMITTING, UNCOMMITTED, UNREAD, FETCH, AFTER_WRITE, READ = PARTS = (
+    "committing", "uncommitted", "unread", "fetch", "after a write", "read",
+)  # fmt: skip
+"""The parts that a call can play: a write or a COMMIT that takes effect at once, a write in a transaction, a call in an
+unknown protocol, a poll that has found work, and a read after a write of the same request, or without one.
+"""
+_MAX_TESTS = 3
+_LISTED = 3
+
+
+@dataclass(slots=True)
+class Site:
+    """A point, within one kind of request.
+
+    Attributes:
+        call: One of its calls.
+        is_own: Whether the test makes that call itself.
+        is_awaited: Whether the test waits for it.
+        tests: For each test that has it, a rank; the lowest is best.
+    """
+
+    point: InjectionPoint
+    within: str
+    part: str
+    call: ObservedCall
+    is_own: bool
+    is_awaited: bool
+    version: str = ""
+    tests: dict[str, tuple[object, ...]] = field(default_factory=dict)
+
+    @property
+    def aim(self) -> Aim:
+        return Aim(
+            tuple(sorted(self.tests, key=self.tests.__getitem__)[:_MAX_TESTS]), self.within, self.version
+        )
+
+
+class Suite:
+    """What runs of the whole command have shown.
+
+    Args:
+        traces: One or more.
+        background: The calls of the system while no command runs.
+        patterns: The names of calls that have a varying word, with `*` for that.
+
+    Attributes:
+        windows: The tests that have passed; none if the runner is unknown, or if the calls are made outside them.
+        calls: For each test, or for "" if there are none, the calls of its body and the work that they cause.
+        points: The kinds of those calls.
+        sites: The places at which faults are tried.
+    """
+
+    def __init__(self, traces: Sequence[Trace], background: Background, patterns: Collection[str]) -> None:
+        self.traces, self._background = traces, background
+        self._patterns, self._names = patterns, dict[str, str]()
+        trace = traces[0]
+        self.windows = {window.test: window for window in trace.run.tests}
+        self.calls = self._by_test(trace, trace.run.tests)
+        if not any(call in trace.roots for calls in self.calls.values() for call in calls):
+            self.windows, self.calls = {}, self._by_test(trace, ())
+        per_run = [
+            self.calls,
+            *(self._by_test(later, later.run.tests if self.windows else ()) for later in traces[1:]),
+        ]
+        self.points = points.learn(
+            [[self._general(call) for calls in each.values() for call in calls] for each in per_run]
+        )
+        self._point_of: dict[tuple[object, ...], InjectionPoint | None] = {}
+        writes = writes_in(trace.calls)
+        self._effective = {write.call for write in writes if write.effect != NONE and write.rows}
+        self._undone = {write.call for write in writes if write.effect == NONE and not write.call.refused}
+        self.sites = self._find_sites(trace)
+
+    @property
+    def nodes(self) -> set[str]:
+        """The ends of the tests' calls."""
+        return {end for point in self.points for end in (point.source, point.target)}
+
+    def unjudged(self) -> list[str]:
+        """Say which writes no trial can judge, and why."""
+        calls = [call for its in self.calls.values() for call in its]
+        reasons = {
+            call.link: "its TLS" if call.encrypted else "its protocol" for call in calls if not call.name
+        }
+        texts = [
+            f"the writes on {link}, because {reason} is not read" for link, reason in sorted(reasons.items())
+        ]
+        texts += [f"the writes to {node}, because {reason}" for node, reason in self.traces[0].gaps.items()]
+        tried = {self._write_name(call) for call in calls if call in self._effective}
+        if undone := sorted({self._write_name(call) for call in calls if call in self._undone} - tried):
+            texts.append(f"{_listed(undone)} that the tests roll back, as Django's TestCase does")
+        idle = {self._write_name(call) for call in calls if call.rows == 0 and not call.refused}
+        if idle := idle - tried - set(undone):
+            texts.append(f"{_listed(sorted(idle))} without a changed row in any test")
+        everywhere = {
+            self._write_name(call) for call in self._effective if not self._background.explains(call)
+        }
+        if outside := sorted(everywhere - tried - idle - set(undone)):
+            texts.append(f"{_listed(outside)} that only set-up and teardown make")
+        return texts
+
+    def _write_name(self, call: ObservedCall) -> str:
+        return without_fingerprints(self._name(call))
+
+    def _by_test(self, trace: Trace, windows: Sequence[Window]) -> dict[str, list[ObservedCall]]:
+        """Asynchronous work belongs to the last test that has written something, though the next may have begun."""
+        starts, calls = [window.start for window in windows], defaultdict(list)
+        writer = None if windows else ""
+        for call in trace.calls:
+            test = writer
+            if (root := trace.roots.get(call)) is not None and windows:
+                window = windows[bisect.bisect_right(starts, root.start) - 1]
+                test = window.test if window.start <= root.start <= window.end else None
+                if test is not None and (root.write or not root.name or writer is None):
+                    writer = test
+            if test is not None and (root is not None or not self._background.explains(call)):
+                calls[test].append(call)
+        return dict(calls)
+
+    def _name(self, call: ObservedCall) -> str:
+        if call.name not in self._names:
+            matching = (pattern for pattern in self._patterns if is_named(call.name, pattern))
+            self._names[call.name] = next(matching, call.name)
+        return self._names[call.name]
+
+    def _general(self, call: ObservedCall) -> ObservedCall:
+        return call if self._name(call) == call.name else replace(call, name=self._name(call))
+
+    def _point(self, call: ObservedCall) -> InjectionPoint | None:
+        key = (
+            call.link,
+            call.port,
+            call.name,
+            call.context,
+            *(() if call.name else (call.head, call.position, call.size)),
+        )
+        if key not in self._point_of:
+            label = f"{self._name(call)} after {call.context}" if call.context else self._name(call)
+            selecting = [point for point in self.points if point.selects(call) and not point.encrypted]
+            # A route with an id also matches its fixed neighbours.
+            selecting.sort(
+                key=lambda point: (not point.selector, point.label.partition(" on port ")[0] != label)
+            )
+            self._point_of[key] = next(iter(selecting), None)
+        return self._point_of[key]
+
+    def _find_sites(self, trace: Trace) -> list[Site]:
+        sites: dict[tuple[InjectionPoint, str], Site] = {}
+        caused: dict[str, set[str]] = defaultdict(set)
+        for test, calls in self.calls.items():
+            window, own = self.windows.get(test), [call for call in calls if trace.roots.get(call) is call]
+            rank = not any(call.write for call in own), window.end - window.start if window else 0.0
+            for call in calls:
+                if (root := trace.roots.get(call)) is not None and root is not call:
+                    caused[self._name(root)].add(f"{call.link} {self._name(call) or call.label}")
+            for call, part in self._worth_a_fault(trace, calls):
+                if (point := self._point(call)) is None:
+                    continue
+                root = trace.roots.get(call)
+                within = self._name(root) if root is not None and root is not call else ""
+                site = sites.setdefault(
+                    (point, within), Site(point, within, part, call, root is call, bool(root))
+                )
+                # The tests in which it takes effect are the best.
+                if PARTS.index(part) < PARTS.index(site.part):
+                    site.part, site.call, site.tests = part, call, {}
+                if part == site.part:
+                    site.tests.setdefault(test, (bool(root and root.refused), *rank))
+        for site in sites.values():
+            names = caused.get(site.within or (self._name(site.call) if site.is_own else ""))
+            if site.is_own and not names:  # the application may run in the test's own process
+                names = {self._name(call) for test in site.tests for call in self.calls[test]}
+            if names:
+                site.version = f"{zlib.crc32(str(sorted(names)).encode()):08x}"
+        return _without_equivalent_reads(list(sites.values()))
+
+    def _worth_a_fault(
+        self, trace: Trace, calls: Sequence[ObservedCall]
+    ) -> Iterator[tuple[ObservedCall, str]]:
+        """Yield the writes of a test, and of the reads of each request only the last and the first after a write."""
+        last_reads: dict[ObservedCall | None, ObservedCall] = {}
+        written: set[object] = set()
+        """The requests that have written, and the connections of the test itself that are in such a transaction."""
+        for call in calls:
+            root = trace.roots.get(call)
+            scope = (call.link, call.connection) if root is call else root
+            is_commit = bool(call.context and call.name) and "ROLLBACK" not in (call.name, call.status)
+            if not call.name:
+                yield call, UNREAD
+            elif call in self._effective:
+                written.add(scope)
+                yield call, UNCOMMITTED if call.uncommitted else COMMITTING
+            elif is_commit and call.status == "COMMIT":
+                if (call.link, call.connection, "commit") in written:
+                    yield call, COMMITTING
+            elif root is None and (call.pushed or self._background.has_kind(call)):
+                yield call, FETCH
+            elif call.failable and not call.savepoint and call not in self._undone:
+                if scope in written and root is not None and (root is not call or call.uncommitted):
+                    written.discard(scope)
+                    yield call, AFTER_WRITE
+                elif root is not call:
+                    last_reads[root] = call
+            if call in self._effective and call.uncommitted:
+                written.add((call.link, call.connection, "commit"))
+            elif not call.uncommitted:
+                written -= {(call.link, call.connection), (call.link, call.connection, "commit")}
+        yield from ((call, READ) for call in last_reads.values())
+
+
+def _without_equivalent_reads(sites: Sequence[Site]) -> list[Site]:
+    """Keep one read on each link for each kind of request: a service handles their errors alike."""
+    reads: dict[tuple[str, str, str], Site] = {}
+    for site in sorted(sites, key=lambda site: str(site.point)):
+        if site.part in (READ, AFTER_WRITE):
+            reads.setdefault(
+                (site.point.link, site.within or (str(site.point) if site.is_own else ""), site.part), site
+            )
+    return [site for site in sites if site.part not in (READ, AFTER_WRITE)] + list(reads.values())
+
+
+def _listed(names: Sequence[str]) -> str:
+    more = ", …" if len(names) > _LISTED else ""
+    return f"{quantity(len(names), 'write')} ({', '.join(names[:_LISTED])}{more})"

@@ -1,0 +1,59 @@
+"""Faults in plain English, for the titles of findings. Their syntax belongs in the line that repeats them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from laila.lab.campaign import points
+from laila.lab.campaign.calls import ObservedCall
+from laila.lab.faults.schedule import FaultSpec, Schedule
+
+_FAULTS = {
+    "drop-request": "{call} was lost on its way from {client} to {server}",
+    "drop-reply": "the reply to {call} was lost on its way from {server} to {client}",
+    "fail-request": "{server} refused {call} from {client}",
+    "fail-reply": "{server} carried out {call} from {client} but answered with an error",
+    "delay-request": "{call} from {client} reached {server} late",
+    "delay-reply": "{server} answered {call} from {client} late",
+    "kill-on-request": "{victim} was {stopped} as {client} sent {call}",
+    "kill-on-reply": "{victim} was {stopped} as {server} answered {call}",
+    "kill": "{nodes} was killed",
+    "restart": "{nodes} was restarted",
+    "pause": "{nodes} was paused",
+    "isolate": "{nodes} was cut off",
+    "new-address": "{nodes} got a new address",
+    "power-loss": "{nodes} lost power",
+    "evict": "{nodes} was evicted",
+}
+_FINGERPRINT = re.compile(r"(?<=\S) [0-9a-f]{4}(?=;|$)")
+
+
+def without_fingerprints(name: str) -> str:
+    """Return the name of a call as a reader needs it.
+
+    Example:
+        >>> without_fingerprints("INSERT orders 3f2a")
+        'INSERT orders'
+    """
+    return _FINGERPRINT.sub("", name)
+
+
+def describe(schedule: Schedule, calls: Sequence[ObservedCall]) -> str:
+    """Say in the past tense what a schedule has done. `calls` are those of its trial."""
+    hits = [call for call in calls if call.effect]
+    return ", and ".join(_describe(spec, hits) for turn in schedule for spec in turn)
+
+
+def _describe(spec: FaultSpec, hits: Sequence[ObservedCall]) -> str:
+    groups = [" and ".join(group) for group in spec.groups] or ["a node"]
+    hit = next((call for call in hits if points.concerns(spec, call)), None)
+    return _FAULTS.get(spec.kind, "the fault {kind} hit {nodes}").format(
+        kind=spec.kind,
+        nodes=" and ".join(groups),
+        call=without_fingerprints(hit.label) if hit else "a request",
+        client=groups[0] if len(groups) > 1 else "a client",
+        server=groups[-1],
+        victim=spec.options.get("node", groups[-1]),
+        stopped="stopped" if "grace" in spec.options else "killed",
+    )
