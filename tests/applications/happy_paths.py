@@ -27,6 +27,14 @@ def cache():
         assert call("price", KEY) == price
 
 
+def loans():
+    for action in ("add", "borrow", "like", "fine"):
+        call(action, KEY)
+    call("edit", KEY, "title", "Emma")
+    call("edit", KEY, "shelf", "top")
+    assert call("show", KEY) == {"book": KEY, "title": "Emma", "shelf": "top", "likes": 1}
+
+
 def lock():
     assert [call("increment", KEY), call("increment", KEY)] == [1, 2]
 

@@ -21,7 +21,7 @@ def serve(*functions, port=0, tls=None, **named):
                 code, body = 200, json.dumps(routes[name](*arguments)).encode()
             except Exception as error:
                 print(self.path, repr(error), flush=True)
-                code, body = 500, b""
+                code, body = getattr(error, "status", 500), b""
             self.send_response(code)
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()

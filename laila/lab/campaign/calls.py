@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 
 from laila.lab.drivers.interception import Samples
 from laila.lab.topology import Topology
@@ -40,6 +40,8 @@ class ObservedCall:
         end: When the last bytes of its reply came; 0 without a reply.
         digest: A checksum of its request.
         ids: Checksums of the ids in its request, and `reply_ids` of those in its reply.
+        protocol: The one that has agreed on its TLS, if any did.
+        fields: Checksums of the values in its reply; see `remote.recording.fields_of`.
         abandoned: Whether its client did not get the server's reply, because of a fault or because it gave up.
         effect: What a fault did to it, as the name of an interference and a side.
     """
@@ -65,6 +67,10 @@ class ObservedCall:
     uncommitted: bool = False
     rows: int | None = None
     savepoint: int = 0
+    operation: int = 0
+    copyable: bool = False
+    protocol: str = ""
+    fields: Mapping[str, int] = field(default_factory=dict)
     abandoned: bool = False
     digest: int = 0
     ids: Sequence[int] = ()

@@ -27,6 +27,9 @@ _EFFECTS = {
     "drop": "dropped",
     "hold": "held while a node was stopped",
     "delay": "delayed",
+    "suspend": "waits",
+    "duplicate": "sent twice",
+    "copy": "the copy",
     "fail": "replaced by an error",
     "limit": "cut short",
     "slice": "sliced",
@@ -53,7 +56,7 @@ def diagrams(attempt: Attempt, undisturbed: Sequence[ObservedCall]) -> dict[str,
         for began, text in _outage(fault, result.started, hits)
     ]
     healthy = most_similar(broken, seeds, undisturbed, nodes)
-    return {"broken": _rows(broken), "healthy": _rows(healthy), "faults": outages}
+    return {"broken": rows(broken), "healthy": rows(healthy), "faults": outages}
 
 
 def _outage(
@@ -67,17 +70,19 @@ def _outage(
         return [
             (max(call.start, call.end) + _AFTER_MESSAGE, f"{signal} to {fault['nodes'][0]}") for call in held
         ]
-    if fault["what"].endswith(("-request", "-reply")):
+    if fault["what"].endswith(("-request", "-reply", "duplicate")):
         return []
     return [(started + fault["from"], fault["spec"])]
 
 
 def as_text(diagram: dict[str, Any]) -> str:
     """Summarize the broken operation in one line: its first call, and those around the fault."""
-    rows = diagram.get("broken", [])
-    marked = [index for index, row in enumerate(rows) if row["effect"]] or [len(rows) - 1]
+    if "text" in diagram:
+        return str(diagram["text"])
+    broken = diagram.get("broken", [])
+    marked = [index for index, row in enumerate(broken) if row["effect"]] or [len(broken) - 1]
     parts = []
-    for row in (row for index, row in enumerate(rows) if index in (0, *marked[:2], marked[-1] + 1)):
+    for row in (row for index, row in enumerate(broken) if index in (0, *marked[:2], marked[-1] + 1)):
         status = "" if row["status"] == row["label"] else row["status"]
         outcome = f"✘ {row['side']} {row['effect']}" if row["effect"] else status
         parts.append(f"{row['source']}→{row['target']} {row['label']} {outcome}".rstrip())
@@ -169,21 +174,18 @@ def _is_neighbour(call: ObservedCall, seed: ObservedCall) -> bool:
     return (call.link, call.connection) == (seed.link, seed.connection) and is_close and bool(seed.context)
 
 
-def _rows(calls: Sequence[ObservedCall]) -> list[dict[str, Any]]:
+def rows(calls: Sequence[ObservedCall]) -> list[dict[str, Any]]:
     """Times count from the first call."""
-    rows = []
-    for call in calls:
-        effect, _, side = call.effect.partition(" ")
-        rows.append(
-            {
-                "source": call.source or "others",
-                "target": call.target,
-                "label": call.label,
-                "start": None if call.pushed else round(call.start - calls[0].start, 4),
-                "end": round(call.end - calls[0].start, 4) if call.end else None,
-                "status": call.status,
-                "effect": _EFFECTS.get(effect, ""),
-                "side": side,
-            }
-        )
-    return rows
+    return [
+        {
+            "source": call.source or "others",
+            "target": call.target,
+            "label": call.label,
+            "start": None if call.pushed else round(call.start - calls[0].start, 4),
+            "end": round(call.end - calls[0].start, 4) if call.end else None,
+            "status": call.status,
+            "effect": _EFFECTS.get(call.effect.partition(" ")[0], ""),
+            "side": call.effect.partition(" ")[2],
+        }
+        for call in calls
+    ]

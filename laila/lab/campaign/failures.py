@@ -104,6 +104,9 @@ class Failures:
             first.schedules.append(format_schedule(attempt.schedule))
             if first is failure:
                 new.append(failure)
+            elif _is_left_to_chance(first.attempt) and not _is_left_to_chance(attempt):
+                first.attempt, first.anomaly, first.rule = attempt, failure.anomaly, failure.rule
+                first.schedules.insert(0, first.schedules.pop())
         return new
 
     def _accept_if_known(self, failure: Failure) -> None:
@@ -153,6 +156,12 @@ class Failures:
     def unmatched(self) -> list[str]:
         """The patterns of known failures that have not occurred."""
         return [pattern for pattern in self._known if pattern not in self._matched]
+
+
+def _is_left_to_chance(attempt: Attempt) -> bool:
+    """Whether two requests have overlapped without a hold, which would have made that repeatable."""
+    specs = (spec for turn in attempt.schedule for spec in turn)
+    return any(spec.kind == "duplicate" and not spec.options.keys() & {"hold", "order"} for spec in specs)
 
 
 def _place(attempt: Attempt, rule: str) -> str:

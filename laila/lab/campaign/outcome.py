@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 from laila.lab.campaign.calls import ObservedCall
 
 LOST, REPEATED, WRONG = "no_effect_is_lost", "no_effect_is_repeated", "no_result_is_wrong"
+RACE = "no_requests_race"
+RULES = LOST, REPEATED, WRONG, RACE
 """The rules of a command."""
 
 
@@ -19,11 +22,13 @@ class Aim:
         tests: Tests that make its call, the best first. By default any that do.
         within: The request of the test during which that call is made; by default any.
         version: A checksum of the calls that this request causes. It changes with the code that handles the request.
+        occurrence: How many calls of the same name come before it in the test's body.
     """
 
     tests: tuple[str, ...] = ()
     within: str = ""
     version: str = ""
+    occurrence: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +71,7 @@ class Outcome:
         usual: The calls of the same run without faults.
         output: What the test has printed, if it has failed under the faults.
         is_masked: Whether it has passed in spite of them.
+        diagram: For a request that was sent twice, the picture of both.
         wants_replay: The anomalies that are in doubt only until they show again.
     """
 
@@ -77,6 +83,7 @@ class Outcome:
     output: str = ""
     is_masked: bool = True
     needs_new_nodes: bool = False
+    diagram: Mapping[str, Any] = field(default_factory=dict)
     wants_replay: Collection[tuple[str, str]] = ()
 
     @property

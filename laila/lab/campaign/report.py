@@ -123,7 +123,8 @@ class CampaignReport:
             "remark": "; ".join(dict.fromkeys(remarks)),
             "command": self.replay_line(attempt),
             "report": os.path.relpath(result.directory / run_folder.REPORT, directory),
-            "diagram": diagram.diagrams(attempt, attempt.outcome.usual or self.undisturbed),
+            "diagram": attempt.outcome.diagram
+            or diagram.diagrams(attempt, attempt.outcome.usual or self.undisturbed),
             "logs": causes.logs_after(result.faults, result.started, result.directory / "logs"),
             "exits": result.exits,
         }

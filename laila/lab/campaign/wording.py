@@ -18,6 +18,7 @@ _FAULTS = {
     "delay-reply": "{server} answered {call} from {client} late",
     "kill-on-request": "{victim} was {stopped} as {client} sent {call}",
     "kill-on-reply": "{victim} was {stopped} as {server} answered {call}",
+    "duplicate": "{call} was sent twice",
     "kill": "{nodes} was killed",
     "restart": "{nodes} was restarted",
     "pause": "{nodes} was paused",
@@ -26,6 +27,7 @@ _FAULTS = {
     "power-loss": "{nodes} lost power",
     "evict": "{nodes} was evicted",
 }
+_BRACES = str.maketrans("{}", "()")
 _FINGERPRINT = re.compile(r"(?<=\S) [0-9a-f]{4}(?=;|$)")
 
 
@@ -48,7 +50,12 @@ def describe(schedule: Schedule, calls: Sequence[ObservedCall]) -> str:
 def _describe(spec: FaultSpec, hits: Sequence[ObservedCall]) -> str:
     groups = [" and ".join(group) for group in spec.groups] or ["a node"]
     hit = next((call for call in hits if points.concerns(spec, call)), None)
-    return _FAULTS.get(spec.kind, "the fault {kind} hit {nodes}").format(
+    text = _FAULTS.get(spec.kind, "the fault {kind} hit {nodes}")
+    if copy := next((call for call in hits if call.effect.startswith("copy") and "of" in spec.options), None):
+        text = f"{{call}} was sent beside a copy of {copy.name.translate(_BRACES)}"
+    if held := next((call for call in hits if call.effect.startswith("suspend")), None):
+        text += f", and the first waited at {without_fingerprints(held.name).translate(_BRACES)}"
+    return text.format(
         kind=spec.kind,
         nodes=" and ".join(groups),
         call=without_fingerprints(hit.label) if hit else "a request",

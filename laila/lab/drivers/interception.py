@@ -26,7 +26,6 @@ from laila.lab.drivers.base import ALIVE, Driver, record, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, Links, Packets, Relays, Unsupported
 from laila.lab.drivers.client_connection import AgentClient
 from laila.lab.remote.fault_agent.probes import PROBE_PORTS
-from laila.lab.remote.recording import PAGE
 from laila.system.concurrency import in_parallel
 
 FACT = "intercepted"
@@ -229,7 +228,7 @@ class Interception:
                 samples.calls[self._recorders[node], number] = sample | {"target": node}
             if not answer.get("complete"):
                 samples.gaps[node] = "its relay has not recorded all of them"
-            if len(answer.get("samples", ())) < PAGE:
+            if not answer.get("more"):
                 return
         samples.gaps[node] = "they come faster than the lab can fetch them"
 

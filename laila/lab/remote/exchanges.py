@@ -9,9 +9,11 @@ import asyncio
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from . import protocols
+from .duplicates import Copy, Duplicate
 from .interference import INTERFERENCES, Action, Interference
 from .protocols.base import REPLY, REQUEST, Call, Reader, UnreadableError, is_named
 from .protocols.raw import Raw
@@ -65,6 +67,8 @@ class RequestRule:
     """By source, the number of requests that it has affected."""
     first: Interference | None = None
     active: set[Interference] = field(default_factory=set)
+    earlier: Call | None = None
+    """The latest request of those that its action copies."""
 
     def covers(self, exchanges: Exchanges) -> bool:
         on_link = exchanges.target == self.target and (not self.sources or exchanges.source() in self.sources)
@@ -96,6 +100,7 @@ class RequestRule:
             "matched": self.matched,
             "hits": self.hits.copy(),
             "busy": any(interference.busy for interference in self.active),
+            "stage": "" if self.first is None else self.first.stage,
             "evidence": "" if self.first is None else f"{self.first.subject}: {self.first.evidence()}",
         }
 
@@ -133,6 +138,10 @@ class RequestRules:
             for interference in self.rules.pop(rule).active.copy():
                 interference.end()
 
+    def op_proceed(self, target: str, rule: str) -> None:
+        if rule in self.rules and isinstance(duplicate := self.rules[rule].first, Duplicate):
+            duplicate.proceed()
+
     def op_identity(self, target: str, pem: str) -> None:
         self.identities[target] = pem
 
@@ -143,7 +152,7 @@ class RequestRules:
         """Return the next page of calls, and whether none has been left out."""
         if (recording := self.recordings.get(target)) is None:
             return {"samples": [], "complete": False}
-        return {"samples": recording.fetch(), "complete": recording.is_complete}
+        return {"samples": recording.fetch(), "more": recording.has_more, "complete": recording.is_complete}
 
     def op_stop_recording(self, target: str) -> None:
         self.recordings.pop(target, None)
@@ -172,6 +181,8 @@ class Exchanges:
         self._reader: Reader | None = None
         self._requests: dict[Call, _Request] = {}
         self._position = 0
+        self._protocol = ""
+        """The one in which an unread TLS session was agreed on."""
         self._interference: Interference | None = None
         connection.receive, connection.on_close = self._receive, self._closed
 
@@ -179,6 +190,9 @@ class Exchanges:
 
     def _receive(self, end: End, data: bytes | None) -> None:
         side = REQUEST if end is self._ends[REQUEST] else REPLY
+        if side == REQUEST and data and self._reader and (plain := self._reader.plain_part(data)) < len(data):
+            self._receive(end, data[:plain])
+            data = data[plain:]
         if side == REQUEST and data and self._may_begin_tls() and TlsHandshake.begins(data):
             self._begin_tls()
         if side == REQUEST and not data and (recording := self._rules.recordings.get(self.target)):
@@ -200,11 +214,17 @@ class Exchanges:
 
     def _may_begin_tls(self) -> bool:
         reader = self._reader
-        is_between = reader is None or (isinstance(reader, Raw) and reader.between_requests)
+        is_between = (
+            reader is None or reader.expects_tls or (isinstance(reader, Raw) and reader.between_requests)
+        )
         return is_between and not (self._bridge or self._opaque)
 
     def _begin_tls(self) -> None:
-        self._position, self._reader = 0, None
+        self._position = 0
+        if self._reader is not None and self._reader.expects_tls:
+            self._protocol = self._reader.name
+        else:
+            self._reader = None
         if identity := self._rules.identities.get(self.target):
             self._bridge = TlsBridge(identity, self._read, self._transmit)
         else:
@@ -219,6 +239,8 @@ class Exchanges:
             is_probe = data == PORT_PROBE or _KUBELET_PROBE in data[:512]
             if not (is_probe or protocols.is_preamble(data)):
                 self._reader = protocols.reader_for(data, self)
+        elif data and self._reader is None:
+            self._reader = protocols.reader_for_greeting(data, self)
         if (reader := self._reader) is None:
             self.forward(side, data, None)
         elif not data:
@@ -262,9 +284,13 @@ class Exchanges:
                 position=self._position,
                 connection=id(self),
                 encrypted=self._opaque is not None,
+                protocol=self._protocol,
             )
         if call.name:
             self._match(call)
+        for rule in rules:
+            if call.copyable and rule.action.copy_of and is_named(call.name, rule.action.copy_of):
+                rule.earlier, call.copy = call, bytearray()
 
     def forward(self, side: str, data: bytes | None, call: Call | None) -> None:
         if data and call is not None:
@@ -318,10 +344,13 @@ class Exchanges:
 
     def _select(self, rule: RequestRule, call: Call, request: _Request) -> None:
         """Interfere with a call. It may never get a reply, so others remain eligible."""
-        source, kind = self.source(), INTERFERENCES[rule.action.name]
+        source = self.source()
+        kind = Duplicate if rule.action.name == "duplicate" else INTERFERENCES[rule.action.name]
         if rule.matched < rule.nth or not rule.wants_more(source) or self._interference is not None:
             return
         if not kind.is_possible(rule.action, call, has_begun=request.size > 0):
+            return
+        if rule.action.copy_of and not (rule.earlier and rule.earlier.is_sent):
             return
 
         def claim() -> bool:
@@ -347,8 +376,21 @@ class Exchanges:
         interference = self._interference = kind(
             rule.action, self._connection, call, subject, self._send, claim, ended
         )
+        if isinstance(interference, Duplicate):
+            interference.copy = Copy(rule.earlier or call, self._record_copy, is_encrypted=bool(self._bridge))
+            interference.released = partial(self._record_release, call)
         rule.active.add(interference)
         interference.selected()
+
+    def _record_copy(self, call: Call) -> Recording | None:
+        if recording := self._rules.recordings.get(self.target):
+            recording.began(call, self.source(), self.port, is_selected=True, position=1, connection=id(call))
+            recording.hit(call, f"copy {REQUEST}")
+        return recording
+
+    def _record_release(self, call: Call) -> None:
+        if recording := self._rules.recordings.get(self.target):
+            recording.released(call)
 
 
 class _OpaqueTls:

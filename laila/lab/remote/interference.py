@@ -16,6 +16,11 @@ from .protocols.base import CANCELLED, REPLY, REQUEST, Call
 if TYPE_CHECKING:  # faults import this module, and short commands must not load asyncio
     from .relay import RelayedConnection
 
+OVERLAP, BEFORE, AFTER = ORDERS = "overlap", "before", "after"
+"""When the copy of a request is sent."""
+READY, COPY_ANSWERED, ORIGINAL_ANSWERED = "ready", "the copy is answered", "the original is answered"
+"""The stages of a duplicate that the lab waits for, if it holds one of the server's own calls in between."""
+NOT_COPIED = "it could not be copied"
 GAVE_UP = "the client gave up after"
 LONGEST_WAIT = 5.0
 """Seconds after which a delay that waits for the client to give up ends anyway."""
@@ -27,7 +32,7 @@ _REST_OF_REPLY = 0.02
 
 @dataclass(frozen=True)
 class Action:
-    """A key of INTERFERENCES, the side that it acts on, and its parameters."""
+    """A key of INTERFERENCES or `duplicate`, the side that it acts on, and its parameters."""
 
     name: str
     side: str
@@ -38,6 +43,11 @@ class Action:
     status: int = 503
     empty: bool = True
     """Whether a reply without data is hit too."""
+    order: str = OVERLAP
+    copy_of: str = ""
+    """The name of an earlier request that is copied instead of the selected one."""
+    in_steps: bool = False
+    """Whether a copy and then its original each wait for the command `proceed`."""
 
 
 class Interference(abc.ABC):
@@ -45,6 +55,9 @@ class Interference(abc.ABC):
 
     `send` passes data on. `claim` counts a hit, and returns False if the rule needs no more. `ended` is called once.
     """
+
+    stage = ""
+    """How far one with several steps has got."""
 
     def __init__(
         self,
@@ -294,6 +307,7 @@ class _Fail(Interference):
 INTERFERENCES: dict[str, type[Interference]] = {
     "drop": _Drop,
     "hold": _Hold,
+    "suspend": _Hold,  # only one message, whereas a rule to hold takes the retries too
     "delay": _Delay,
     "slow-close": _SlowClose,
     "slice": _Slice,

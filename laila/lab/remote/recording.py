@@ -1,25 +1,29 @@
 """The calls that a relay has seen. A campaign learns its points from them, and a report draws them.
 
 No argument of a call in a known protocol leaves the relay: ids are recorded only as checksums, which show the calls
-that belong together.
+that belong together. So are the values in the replies of HTTP, which show whether two runs have got the same result.
 """
 
 from __future__ import annotations
 
 import itertools
+import json
 import re
 import time
 import zlib
-from collections import Counter
+from collections import Counter, defaultdict
+from contextlib import suppress
 from typing import Any
 
-from .protocols.base import REQUEST, Call
+from .protocols.base import MAX_BODY, REQUEST, Call, template
 
 _PER_LINK, _AFTER_HIT, _PER_NAME = 400, 200, 5
 """Under a load, a link's first calls are recorded, then those that follow a hit, and a few of every other name."""
 _MAX_UNFETCHED = 200_000
-PAGE = 250
-"""The most calls in one answer. That is far below the longest line that a channel takes."""
+_PAGE = 200_000
+"""The bytes after which an answer takes no further call. That is far below the longest line that a channel takes."""
+_MAX_FIELDS = 300
+_GZIP = b"\x1f\x8b"
 _ID = re.compile(rb"(?<![\w-])(?=[\w-]*\d)[\w-]{8,80}(?![\w-])")
 _SEARCHED, _MAX_IDS = 4096, 12
 
@@ -27,6 +31,39 @@ _SEARCHED, _MAX_IDS = 4096, 12
 def ids_in(text: bytes) -> list[int]:
     """Return a checksum of each word that may be an id."""
     return [zlib.crc32(word) for word in dict.fromkeys(_ID.findall(text[:_SEARCHED]))][:_MAX_IDS]
+
+
+def fields_of(body: bytes) -> dict[str, int]:
+    """Return a checksum of each field of a JSON document, by its path. Any other content is one field without a path.
+
+    The items of a list share their paths, and their order does not count.
+
+    Example:
+        >>> list(fields_of(b'{"notes": [{"text": "a"}, {"text": "b"}]}'))
+        ['number of notes', 'notes.text']
+    """
+    values: dict[str, list[str]] = defaultdict(list)
+
+    def visit(path: str, value: Any) -> None:
+        if isinstance(value, dict):
+            for key, inner in value.items():
+                visit(f"{path}.{template(key)}".removeprefix(".")[-100:], inner)
+        elif isinstance(value, list):
+            values[f"number of {path or 'items'}"].append(str(len(value)))
+            for inner in value:
+                visit(path, inner)
+        else:
+            values[path].append(repr(value))
+
+    with suppress(zlib.error):
+        if body.startswith(_GZIP):
+            body = zlib.decompressobj(zlib.MAX_WBITS | 16).decompress(body, MAX_BODY)
+    try:
+        visit("", json.loads(body))
+    except (ValueError, RecursionError):
+        return {"": zlib.crc32(body)}
+    first = itertools.islice(values.items(), _MAX_FIELDS)
+    return {path: zlib.crc32(ascii(sorted(its)).encode()) for path, its in first}
 
 
 def _outcome(call: Call) -> dict[str, Any]:
@@ -58,10 +95,17 @@ class Recording:
         self._hit: dict[Call, dict[str, Any]] = {}
         self._counts = Counter[tuple[object, ...]]()
 
+    @property
+    def has_more(self) -> bool:
+        return bool(self._changed)
+
     def fetch(self) -> list[dict[str, Any]]:
         """Return a page of the calls that have begun or changed since they were last fetched. Each has its `number`."""
-        numbers = list(itertools.islice(self._changed, PAGE))
-        return [self._changed.pop(number).copy() for number in numbers]
+        page, size = [], 0
+        while self._changed and size < _PAGE:
+            page.append(self._changed.pop(next(iter(self._changed))).copy())
+            size += len(json.dumps(page[-1]))
+        return page
 
     def _update(self, sample: dict[str, Any], **fields: Any) -> None:
         sample |= fields
@@ -87,6 +131,8 @@ class Recording:
             "pushed": call.pushed,
             "write": call.write,
             "savepoint": call.savepoint,
+            "operation": call.operation,
+            "copyable": call.copyable,
             "start": time.time(),
             "size": 0,
             "digest": 0,
@@ -94,6 +140,13 @@ class Recording:
             "reply_ids": [],
         }
         self._update(sample)
+        if self._everything and call.copyable:
+            call.body = bytearray()
+
+    def released(self, call: Call) -> None:
+        """Note that a request which was held back has only now begun, as far as its server knows."""
+        if (sample := self._open.get(call)) is not None:
+            self._update(sample, start=time.time())
 
     def forwarded(self, call: Call, side: str, data: bytes) -> None:
         if (sample := self._open.get(call)) is None:
@@ -107,7 +160,7 @@ class Recording:
 
     def ended(self, call: Call) -> None:
         if (sample := self._open.pop(call, None)) is not None:
-            self._update(sample, **_outcome(call))
+            self._update(sample, **_outcome(call), fields=fields_of(bytes(call.body)) if call.body else {})
 
     def abandoned(self, call: Call, *, is_held: bool = False) -> None:
         """Note that a client will not get a reply. One that has begun counts as received, unless it is held."""

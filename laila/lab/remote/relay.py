@@ -254,17 +254,21 @@ class RelayedConnection:
         for end in self.ends:
             end.pump()
 
+    async def open_onward(self) -> socket.socket:
+        """Return a new connection to the target, which appears to come from the same client. Raises OSError."""
+        with contextlib.ExitStack() as on_error:
+            family = socket.AF_INET6 if ":" in self._target[0] else socket.AF_INET
+            onward = on_error.enter_context(socket.socket(family))
+            onward.setblocking(False)
+            if self._mark:
+                onward.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self._mark)
+            await self.loop.sock_connect(onward, self._target)
+            on_error.pop_all()
+        return onward
+
     async def _dial(self) -> None:
         try:
-            with contextlib.ExitStack() as on_error:
-                family = socket.AF_INET6 if ":" in self._target[0] else socket.AF_INET
-                onward = on_error.enter_context(socket.socket(family))
-                onward.setblocking(False)
-                if self._mark:
-                    onward.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self._mark)
-                await self.loop.sock_connect(onward, self._target)
-                on_error.pop_all()
-            await self.loop.create_connection(lambda: self.ends[1], sock=onward)
+            await self.loop.create_connection(lambda: self.ends[1], sock=await self.open_onward())
         except OSError:
             self.close(reset=True)
 

@@ -84,7 +84,7 @@ def context_for(identity: str, protocols: tuple[str, ...] = (), *, serves: bool 
     # The relay dials the very address that the client has dialed, and the client checks this certificate.
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     with tempfile.NamedTemporaryFile("w") as file:
-        file.write(identity)
+        file.write(identity.replace("\0", "\n"))  # the files that MySQL generates end with a NUL
         file.flush()
         context.load_cert_chain(file.name, password="")
     if protocols:

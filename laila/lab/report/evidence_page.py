@@ -110,7 +110,7 @@ def finding(result: RunResult, judgements: Sequence[Mapping[str, Any]]) -> dict[
     problems = [result.steps.index(step) for step in bad if step not in explained]
     sentence, first = result.sentence, None
     if bad and bad[0] in explained:
-        sentence = judgements[0]["headline"]
+        sentence = result.summary.finding or judgements[0]["headline"]
     elif bad:
         first = problems.pop(0)
     return {

@@ -1,6 +1,11 @@
-"""A guest book in front of a store, which needs nothing but Python. The bug: it ignores that the store has failed."""
+"""A guest book in front of a store, which needs nothing but Python.
 
+The bugs: it ignores that the store has failed, and it gives a table to whoever has seen that it is free.
+"""
+
+import json
 import sys
+from collections import Counter
 from pathlib import Path
 from urllib.request import Request, urlopen
 
@@ -17,6 +22,17 @@ def sign(name):
             raise
 
 
+def reserve(table):
+    if not BUG or ask("guests", table) == 0:
+        ask("seat", table)
+    return ask("guests", table)
+
+
+def ask(action, table):
+    with urlopen(f"http://store:8000/{action}/{table}", b"", 5) as response:
+        return json.load(response)
+
+
 def ping():
     return "pong"
 
@@ -26,4 +42,13 @@ def append(name):
         Path(directory, name).touch()
 
 
-serve(*{"api": [sign, ping], "store": [append]}[sys.argv[1]])
+def guests(table):
+    return seats[table]
+
+
+def seat(table):
+    seats[table] = seats[table] + 1 if BUG else 1
+
+
+seats = Counter()
+serve(*{"api": [sign, ping, reserve], "store": [append, guests, seat]}[sys.argv[1]])

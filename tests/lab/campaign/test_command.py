@@ -51,7 +51,8 @@ def call(path):
     if log := os.environ.get("CALLS"):
         with open(log, "a") as file:
             file.write(path.partition("/")[0] + "\\n")
-    urlopen(f"http://{os.environ['API']}/{path}", b"", 10).close()
+    with urlopen(f"http://{os.environ['API']}/{path}", b"", 10) as response:
+        response.read()
 
 class Guestbook(unittest.TestCase):
     def test_ping(self):
@@ -63,6 +64,12 @@ class Guestbook(unittest.TestCase):
 """
 PYTEST = [sys.executable, "-m", "pytest", "-q", "--assert=plain", "-pno:cacheprovider", "test_guestbook.py"]
 SCRIPT = [sys.executable, "-Sc", "import test_guestbook; test_guestbook.Guestbook().test_sign()"]
+RESERVATION = """
+import test_guestbook, uuid
+for table in [uuid.uuid4()] * 2:
+    test_guestbook.call(f"reserve/{table}")
+"""
+RACE = "When POST /reserve/* overlaps itself, POST /reserve/* later returns a different result"
 LOSS = "fail-request:call=POST_/append/*@api/store"
 TITLE = "POST /sign/* answered 200, but POST /append/* never took effect in store"
 Result = dict[str, Any]
@@ -124,6 +131,7 @@ def test_a_lost_write_is_found_with_one_test_after_thousands_of_calls(
     line = ["compose.yaml", "--faults", LOSS, "--test", "test_guestbook.py::Guestbook::test_sign"]
     assert shlex.split(failure["command"])[3:8] == line
     assert recheck(result["folder"]).same
+    assert f">{TITLE}<" in Path(result["folder"], "report.html").read_text()
     assert Path("calls").read_text().split()[-5:] == ["sign"] * 5, "only the test that reaches the point runs"
     require_untouched(project)
 
@@ -147,6 +155,23 @@ def test_tests_in_a_service_reach_the_labs_project_without_a_published_port(
     (failure,) = result["failures"]
     assert (failure["headline"], failure["test"]) == (TITLE, "test_guestbook.Guestbook.test_sign")
     require_untouched(project)
+
+
+@pytest.mark.container
+@pytest.mark.parametrize("bug", ["1", ""])
+def test_a_race_is_found_first_and_drawn(
+    campaign: Campaign, monkeypatch: pytest.MonkeyPatch, bug: str
+) -> None:
+    monkeypatch.setenv("BUG", bug)
+    monkeypatch.setattr(Coverage, "skips", lambda _, candidate: candidate.turn[0].kind != "duplicate")
+    result = campaign([sys.executable, "-Sc", RESERVATION])
+    assert (result["code"], len(result["failures"]), result["not_masked"]) == (int(bool(bug)), len(bug), [])
+    assert "duplicate held at its first write" in result["covered"]
+    for failure in result["failures"]:
+        assert failure["headline"] == RACE
+        assert "hold=POST_/" in failure["schedule"]
+        assert {row["source"] for row in failure["diagram"]["broken"]} == {"test", "api (1)", "api (2)"}
+        assert main(shlex.split(failure["command"])[1:]) == 1
 
 
 @pytest.mark.container
@@ -250,6 +275,19 @@ def test_a_wrong_command_line_is_explained(
     assert message in capsys.readouterr().err
 
 
+def campaign_figures(application: str, test: Sequence[str], out: Path, variables: dict[str, str]) -> Result:
+    """Run a complete campaign in a process of its own."""
+    argv = [sys.executable, "-m", "laila.cli.main", "lab", "campaign", "compose.yaml", "--out", out, "--json"]
+    argv += ["--settle", "10", "--shrink", "0", "--", sys.executable, *test]
+    done = subprocess.run(
+        argv, cwd=ROOT / application, env=os.environ | variables, capture_output=True, timeout=3000
+    )
+    result = json.loads(done.stdout)
+    figures = result["summary"]["details"]["campaign"]
+    assert done.returncode == bool(figures["failures"]), result["sentence"]
+    return figures
+
+
 @pytest.mark.thorough
 @pytest.mark.container
 @pytest.mark.parametrize(
@@ -277,28 +315,36 @@ def test_an_ordinary_test_shows_a_planted_bug_and_no_other(
         if "tests" in application
         else ["-m", "pytest", "smoke.py"]
     )
-    argv = [
-        sys.executable,
-        "-m",
-        "laila.cli.main",
-        "lab",
-        "campaign",
-        "compose.yaml",
-        "--out",
-        tmp_path,
-        "--json",
-    ]
-    argv += ["--settle", "10", "--shrink", "0", "--", sys.executable, *test]
-    done = subprocess.run(
-        argv,
-        cwd=ROOT / application,
-        env=os.environ | {"BUG": bug, "API_PORT": str(free_port()), "PSP_PORT": str(free_port())},
-        capture_output=True,
-        timeout=3000,
-        check=False,
-    )
-    figures = json.loads(done.stdout)["summary"]["details"]["campaign"]
+    variables = {"BUG": bug, "API_PORT": str(free_port()), "PSP_PORT": str(free_port())}
+    figures = campaign_figures(application, test, tmp_path, variables)
     assert {failure["rule"] for failure in figures["failures"]} == ({f"command: {rule}"} if bug else set())
-    assert done.returncode == bool(bug)
     assert figures["not_masked"]
     assert bug or len(figures["suspicions"]) <= 1
+
+
+@pytest.mark.thorough
+@pytest.mark.container
+@pytest.mark.long
+@pytest.mark.parametrize("bug", ["1", ""])
+@pytest.mark.parametrize(
+    ("database", "package"), [("postgres", ""), ("mysql", "mysql-server"), ("mongodb", "mongodb")]
+)
+def test_planted_races_are_found_on_each_database(
+    tmp_path: Path, database: str, package: str, bug: str
+) -> None:
+    need_engine()
+    clients = ROOT / ".build/applications/loans"
+    subprocess.run(
+        [ROOT / "tools/lib/example-packages", clients, "pymysql", "pymongo"], check=True, timeout=600
+    )
+    variables = {"BUG": bug, "API_PORT": str(free_port()), "DATABASE": database, "PACKAGES": str(clients)}
+    if package:
+        installer = [ROOT / "tools/lib/conda-forge", database, package]
+        variables["SERVER"] = subprocess.check_output(installer, text=True, timeout=600).strip()
+    figures = campaign_figures(
+        "tests/applications/loans", ["../happy_paths.py", "loans"], tmp_path, variables
+    )
+    found = [failure["subject"].partition("@")[0] for failure in figures["failures"]]
+    assert found == (
+        ["POST_/borrow/*", "POST_/like/*", "POST_/edit/*/shelf/top", "INSERT_fines"] if bug else []
+    )

@@ -1,4 +1,4 @@
-"""A relay in a thread, between real sockets."""
+"""A relay in a thread, between real sockets, and the ends of HTTP/2 for it."""
 
 from __future__ import annotations
 
@@ -8,6 +8,10 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
+
+import h2.config
+import h2.connection
+import h2.events
 
 from laila.lab.remote.exchanges import Exchanges, RequestRules
 from laila.lab.remote.relay import Direction, RelayedConnection
@@ -64,6 +68,56 @@ class Proxy:
         samples = self.call("samples")["samples"]
         self.call("record")
         return [tuple(map(one.get, fields)) if len(fields) > 1 else one[fields[0]] for one in samples]
+
+
+class Peer:
+    """One end of HTTP/2. h2 raises an error for any frame that breaks the protocol or the header compression."""
+
+    def __init__(self, link: socket.socket, *, is_client: bool) -> None:
+        self.link = link
+        self.h2 = h2.connection.H2Connection(h2.config.H2Configuration(is_client, header_encoding="ascii"))
+        self.h2.initiate_connection()
+        self.flush()
+
+    def flush(self) -> None:
+        self.link.sendall(self.h2.data_to_send())
+
+    def until(self, kind: type) -> list[Any]:
+        events: list[Any] = []
+        while not any(isinstance(event, kind) for event in events):
+            data = self.link.recv(1 << 16)
+            assert data
+            events += self.h2.receive_data(data)
+            self.flush()
+        return events
+
+    def call(self, method: str) -> int:
+        stream = self.h2.get_next_available_stream_id()
+        headers = {":method": "POST", ":scheme": "http", ":authority": "db", ":path": f"/pay.Ledger/{method}"}
+        self.h2.send_headers(
+            stream, (headers | {"content-type": "application/grpc", "x-call": method}).items()
+        )
+        self.h2.send_data(stream, bytes(1000), end_stream=True)
+        self.flush()
+        return stream
+
+    def answer(self) -> str:
+        """Answer the next call, and return its method."""
+        (request,) = (
+            one for one in self.until(h2.events.StreamEnded) if isinstance(one, h2.events.RequestReceived)
+        )
+        method = dict(request.headers)["x-call"]
+        self.h2.send_headers(request.stream_id, [(":status", "200"), ("x-answer", method)])
+        self.h2.send_data(request.stream_id, b"done")
+        self.h2.send_headers(request.stream_id, [("grpc-status", "0"), ("x-answer", method)], end_stream=True)
+        self.flush()
+        return method
+
+    def outcome(self) -> tuple[str, str | None]:
+        headers = dict(
+            [one for one in self.until(h2.events.StreamEnded) if hasattr(one, "headers")][-1].headers
+        )
+        return headers["grpc-status"], headers.get("x-answer")
 
 
 @contextmanager

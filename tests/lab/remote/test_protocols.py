@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import http.client
 import http.server
-import socket
+import itertools
+import json
 import ssl
+import struct
 import subprocess
 import threading
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
+import bson
 import h2.config
 import h2.connection
 import h2.events
@@ -23,6 +26,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pamqp import body, commands, frame, header
 
+from laila.lab.campaign.wording import without_fingerprints
 from laila.lab.remote import protocols
 from laila.lab.remote.protocols.base import (
     ADDITIVE,
@@ -36,11 +40,13 @@ from laila.lab.remote.protocols.base import (
     UnreadableError,
     is_named,
 )
-from laila.lab.remote.protocols.postgres import statement_name
 from laila.lab.remote.protocols.redis import command_name
-from tests.lab.remote.proxy import Proxy
+from laila.lab.remote.protocols.sql import statement_name
+from tests.lab.remote.proxy import Peer, Proxy
 from tests.locks.servers import PostgresServer, RedisServer, running
 from tests.support.effort import amount
+
+JSON = {"Content-Type": "application/json"}
 
 # -- HTTP/1.1
 
@@ -101,6 +107,44 @@ def test_a_post_with_an_idempotency_key_may_be_repeated(proxy: Proxy, web: Any) 
     assert proxy.recorded("write") == [SUBMISSION, IDEMPOTENT]
 
 
+@pytest.mark.parametrize(
+    ("headers", "content", "name", "writes"),
+    [
+        (JSON, {"query": "query Notes { notes { id } }"}, "Notes", False),
+        (JSON, {"query": "{ all: notes { id } }"}, "notes", False),
+        (JSON, {"query": "# query\nmutation($t: String!) { addNote(text: $t) { id } }"}, "addNote", True),
+        (JSON, {"query": "query A { a } mutation B { b }", "operationName": "B"}, "B", True),
+        (
+            JSON,
+            [{"jsonrpc": "2.0", "method": "note.get"}, {"jsonrpc": "2.0", "method": "note.add"}],
+            "note.add",
+            True,
+        ),
+        (JSON, {"jsonrpc": "2.0", "method": "eth_getBalance"}, "eth_getBalance", False),
+        (JSON | {"X-Amz-Target": "DynamoDB_20120810.BatchGetItem"}, {}, "BatchGetItem", False),
+        (
+            {"Content-Type": "application/x-www-form-urlencoded"},
+            "Action=SendMessage&Version=1",
+            "SendMessage",
+            True,
+        ),
+        (JSON, {"query": "green tea"}, "", True),
+        (JSON, "[" * 5000, "", True),
+    ],
+    ids=itertools.count(),
+)
+def test_a_post_is_named_by_its_operation(
+    proxy: Proxy, web: Any, headers: dict[str, str], content: Any, name: str, writes: bool
+) -> None:
+    data = (content if isinstance(content, str) else json.dumps(content)).encode()
+    with closing(
+        http.client.HTTPConnection("127.0.0.1", proxy.before(web.server_port), timeout=30)
+    ) as client:
+        client.request("POST", "/", iter([data[:1], data[1:]]), headers | {"Content-Length": str(len(data))})
+        client.getresponse().read()
+    assert proxy.recorded("name", "write") == [(f"POST / {name}".strip(), SUBMISSION if writes else "")]
+
+
 @pytest.mark.real
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 def test_tls_is_read_with_the_servers_key(
@@ -128,56 +172,6 @@ def test_tls_is_read_with_the_servers_key(
 
 
 # -- HTTP/2
-
-
-class Peer:
-    """One end of HTTP/2. h2 raises an error for any frame that breaks the protocol or the header compression."""
-
-    def __init__(self, link: socket.socket, *, is_client: bool) -> None:
-        self.link = link
-        self.h2 = h2.connection.H2Connection(h2.config.H2Configuration(is_client, header_encoding="ascii"))
-        self.h2.initiate_connection()
-        self.flush()
-
-    def flush(self) -> None:
-        self.link.sendall(self.h2.data_to_send())
-
-    def until(self, kind: type) -> list[Any]:
-        events: list[Any] = []
-        while not any(isinstance(event, kind) for event in events):
-            data = self.link.recv(1 << 16)
-            assert data
-            events += self.h2.receive_data(data)
-            self.flush()
-        return events
-
-    def call(self, method: str) -> int:
-        stream = self.h2.get_next_available_stream_id()
-        headers = {":method": "POST", ":scheme": "http", ":authority": "db", ":path": f"/pay.Ledger/{method}"}
-        self.h2.send_headers(
-            stream, (headers | {"content-type": "application/grpc", "x-call": method}).items()
-        )
-        self.h2.send_data(stream, bytes(1000), end_stream=True)
-        self.flush()
-        return stream
-
-    def answer(self) -> str:
-        """Answer the next call, and return its method."""
-        (request,) = (
-            one for one in self.until(h2.events.StreamEnded) if isinstance(one, h2.events.RequestReceived)
-        )
-        method = dict(request.headers)["x-call"]
-        self.h2.send_headers(request.stream_id, [(":status", "200"), ("x-answer", method)])
-        self.h2.send_data(request.stream_id, b"done")
-        self.h2.send_headers(request.stream_id, [("grpc-status", "0"), ("x-answer", method)], end_stream=True)
-        self.flush()
-        return method
-
-    def outcome(self) -> tuple[str, str | None]:
-        headers = dict(
-            [one for one in self.until(h2.events.StreamEnded) if hasattr(one, "headers")][-1].headers
-        )
-        return headers["grpc-status"], headers.get("x-answer")
 
 
 def peers(proxy: Proxy) -> tuple[Peer, Peer]:
@@ -416,6 +410,11 @@ def h2_conversation() -> tuple[bytes, bytes]:
     return request, server.data_to_send()
 
 
+def mongodb(id: int, response_to: int, document: dict[str, Any]) -> bytes:
+    content = bytes(5) + bson.encode(document)
+    return struct.pack("<iiii", 16 + len(content), id, response_to, 2013) + content
+
+
 CONVERSATIONS = {
     "PUT /a/*": (
         b"PUT /a/1 HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n0\r\n\r\n",
@@ -430,6 +429,7 @@ CONVERSATIONS = {
         b"*2\r\n$4\r\nAUTH\r\n$6\r\nsesame\r\n*2\r\n$3\r\nGET\r\n$3\r\na:1\r\n",
         b"+OK\r\n$2\r\nok\r\n",
     ),
+    "INSERT a": (mongodb(1, 0, {"insert": "a"}), mongodb(2, 1, {"n": 1, "ok": 1.0})),
     "basic.publish a": (AMQP_OPENING + publish("a"), amqp(commands.Basic.Ack(1))),
 }
 
@@ -442,7 +442,7 @@ def test_bytes_pass_unchanged_however_they_are_split(name: str, size: int) -> No
         for at in range(0, len(data), size):
             reader.feed(side, data[at : at + size])
     assert tuple(wire.sent.values()) == CONVERSATIONS[name]
-    assert [(call.name, call.done) for call in wire.calls] == [(name, True)]
+    assert [(without_fingerprints(call.name), call.done) for call in wire.calls] == [(name, True)]
 
 
 @settings(max_examples=amount(150, 20_000))
@@ -460,6 +460,54 @@ def test_damaged_bytes_are_neither_lost_nor_changed(
             assert wire.sent[side] + reader.unread[side] == data
             return
         assert wire.sent[side] + reader.unread[side] == data
+
+
+GREETING = b"\x0a9.6.0\0" + bytes(13) + b"\xff\xf7\0\0\0\xff\x01" + bytes(24)
+DIALOGUES = {
+    "MySQL": [
+        (side, len(payload).to_bytes(3, "little") + bytes([number]) + payload)
+        for side, number, payload in [
+            (REPLY, 0, GREETING),
+            (REQUEST, 1, b"\0\x02" + bytes(30) + b"app\0\0"),
+            (REPLY, 2, bytes(7)),
+            (REQUEST, 0, b"\x03COMMIT"),
+            (REPLY, 1, bytes(7)),
+        ]
+    ],
+    "SMTP": list(
+        zip(
+            itertools.cycle((REQUEST, REPLY)),
+            [
+                b"EHLO a\r\n",
+                b"250-b\r\n250 SIZE\r\n",
+                b"DATA\r\n",
+                b"354 go\r\n",
+                b"a\r\n.\r\n",
+                b"250 OK\r\n",
+            ],
+        )
+    ),
+}
+
+
+@settings(max_examples=amount(150, 20_000))
+@given(st.sampled_from(list(DIALOGUES)), st.integers(1, 9), st.integers(-50, 120), st.binary(max_size=6))
+def test_a_dialogue_passes_unchanged_however_it_is_split_or_damaged(
+    name: str, size: int, at: int, damage: bytes
+) -> None:
+    wire, (_, opening) = Wire(), DIALOGUES[name][0]
+    reader = protocols.reader_for_greeting(opening, wire) or protocols.reader_for(opening, wire)
+    fed, is_damaged = dict.fromkeys(wire.sent, b""), False
+    with suppress(UnreadableError):
+        for side, data in DIALOGUES[name]:
+            if 0 <= at < len(data):
+                data, is_damaged = data[:at] + damage + data[at + 1 :], True
+            at -= len(data) if at >= len(data) else 1000
+            for start in range(0, len(data), size):
+                fed[side] += data[start : start + size]
+                reader.feed(side, data[start : start + size])
+    assert {side: wire.sent[side] + reader.unread[side] for side in fed} == fed
+    assert is_damaged or [(reader.name, call.done) for call in wire.calls] == [(name, True)]
 
 
 def test_a_connection_goes_on_after_a_malformed_message(proxy: Proxy) -> None:

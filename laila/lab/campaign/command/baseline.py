@@ -87,12 +87,12 @@ class Baseline:
         self.seconds = max(trace.run.end - trace.run.start for trace in traces)
         self.patterns = points.varying([{call.name for call in trace.calls} for trace in traces])
         self._known = {
-            self._kind(call)
+            self.kind(call)
             for call in (*background.calls, *(call for trace in traces for call in trace.calls))
         }
         self._constant_ids = set.intersection(*(_ids(trace.calls) for trace in traces))
-        self._own_counts = [Counter(map(self._kind, trace.own)) for trace in traces]
-        self._statuses = {(self._kind(call), call.status) for trace in traces for call in trace.own}
+        self._own_counts = [Counter(map(self.kind, trace.own)) for trace in traces]
+        self._statuses = {(self.kind(call), call.status) for trace in traces for call in trace.own}
         last = traces[-1]
         self._expiring_links = {
             call.link for trace in traces for call in trace.calls if call.write == EXPIRING
@@ -126,7 +126,7 @@ class Baseline:
             stages.append((needed, write.rows))
         during = set.intersection(
             *(
-                {self._kind(one.roots[write.call]) for write in its if write.call in one.roots}
+                {self.kind(one.roots[write.call]) for write in its if write.call in one.roots}
                 for one, its in runs
             )
         )
@@ -144,7 +144,7 @@ class Baseline:
         root = trace.roots.get(call)
         before = [own for own in trace.own if own.start <= call.start]
         relevant = [own for own in before if own.write or (root and own.name == root.name)]
-        return Counter(map(self._kind, relevant or before))
+        return Counter(map(self.kind, relevant or before))
 
     def _role(
         self, runs: Sequence[tuple[Trace, Sequence[Write]]], during: Collection[Kind]
@@ -157,8 +157,8 @@ class Baseline:
             root = next((one for one in roots if one.write), root)
         is_own = root is call
         # Work in the background may happen to overlap with one of the test's polls.
-        is_awaited = root is not None and (is_own or self._kind(root) in during)
-        if is_awaited and root and not root.write and self._own_counts[-1][self._kind(root)] > len(writes):
+        is_awaited = root is not None and (is_own or self.kind(root) in during)
+        if is_awaited and root and not root.write and self._own_counts[-1][self.kind(root)] > len(writes):
             is_awaited = not any(one.write for one in own if one.start < call.start)
         cause = root if is_awaited else _last_before([one for one in own if one.write] or own, call)
         if is_own:
@@ -168,9 +168,9 @@ class Baseline:
         )
         expires = (call.link, _key(call)) in self._expiring_keys and call.write != SUBMISSION
         return cause, Role(
-            self._kind(call)[1],
+            self.kind(call)[1],
             EXPIRING if expires else call.write,
-            self._kind(cause)[1] if cause else _short(self._test) or "the command",
+            self.kind(cause)[1] if cause else _short(self._test) or "the command",
             has_rows=call.rows is not None,
             is_awaited=is_awaited,
             is_side_effect=cause is not None and bool(cause.name) and not cause.write,
@@ -199,9 +199,7 @@ class Baseline:
         anomalies = []
         for kind, usual in self._usual.items():
             writes = applied.get(kind, [])
-            failed = [
-                write for write in all_writes if write.effect == NONE and self._kind(write.call) == kind
-            ]
+            failed = [write for write in all_writes if write.effect == NONE and self.kind(write.call) == kind]
             if usual.call.target in trace.gaps or any(write.effect == POSSIBLE for write in writes):
                 continue
             was_hit = any(write.was_hit or write.was_cut_off for write in failed)
@@ -222,7 +220,7 @@ class Baseline:
         """Count a run's successful calls. An error may hide in a reply, so the last write of a failed run is none."""
         calls = trace.own
         last = None if trace.run.passed or not calls or not calls[-1].write else calls[-1]
-        return Counter(self._kind(call) for call in calls if call is not last and self._is_usual(call))
+        return Counter(self.kind(call) for call in calls if call is not last and self.is_usual(call))
 
     def _committed_without(
         self, kind: Kind, failed: Sequence[Write], applied: dict[Kind, list[Write]]
@@ -278,7 +276,7 @@ class Baseline:
 
     def _allowed(self, usual: _Usual, trace: Trace) -> int:
         """A test that polls more often than usual causes more writes."""
-        calls = Counter(self._kind(call) for call in trace.own if self._is_usual(call))
+        calls = Counter(self.kind(call) for call in trace.own if self.is_usual(call))
         ratios = (calls[kind] / counts[kind] for kind in usual.during for counts in self._own_counts)
         factor: float = max([1.0, *(ratios if usual.cause else ())])
         return math.ceil(usual.most * factor)
@@ -292,7 +290,7 @@ class Baseline:
             REPEATED,
             *self._identity(usual),
             f"{self._success(usual, trace)}, but {_effect(usual, is_repeated=True)}",
-            f"{_name(self._kind(usual.call))} took effect for {quantity(_rows(applied), _unit(usual))} "
+            f"{_name(self.kind(usual.call))} took effect for {quantity(_rows(applied), _unit(usual))} "
             f"instead of {allowed}, without an idempotency key",
             doubt,
             needs_replay=not any(write.was_hit for write in applied),
@@ -314,7 +312,7 @@ class Baseline:
         run, own = trace.run, trace.own
         hit = next((call for call in trace.calls if call.effect), None)
         dialed = {call.target for call in self.traces[-1].own}
-        is_answered = all(call.name and self._is_usual(call) and not is_server_error(call) for call in own)
+        is_answered = all(call.name and self.is_usual(call) and not is_server_error(call) for call in own)
         if (
             not (run.code and own and is_answered)
             or dialed & set(stopped)
@@ -337,18 +335,16 @@ class Baseline:
         title = (
             f"{_short(self._test) or 'the command'} got its usual replies, but a wrong result: {run.error}"
         )
-        subject = (
-            _subject(hit, self._kind(hit)[1] or hit.label) if hit else as_pattern(self._test or "result")
-        )
+        subject = _subject(hit, self.kind(hit)[1] or hit.label) if hit else as_pattern(self._test or "result")
         return Anomaly(
-            WRONG, subject, self._kind(request)[1] if request else "", title, evidence, needs_replay=True
+            WRONG, subject, self.kind(request)[1] if request else "", title, evidence, needs_replay=True
         )
 
     def _has_given_up(self, trace: Trace) -> bool:
         """Whether the test may only have been too impatient for work that the fault has delayed."""
         last = trace.own[-1]
-        polls = sum(self._kind(call) == self._kind(last) for call in trace.own)
-        if polls > max(counts[self._kind(last)] for counts in self._own_counts) + _EXTRA_POLLS:
+        polls = sum(self.kind(call) == self.kind(last) for call in trace.own)
+        if polls > max(counts[self.kind(last)] for counts in self._own_counts) + _EXTRA_POLLS:
             return True
         applied = self._by_kind(writes_in(trace.calls))
         for kind, usual in self._usual.items():
@@ -359,18 +355,18 @@ class Baseline:
 
     # -- the test's own calls
 
-    def _is_usual(self, call: ObservedCall) -> bool:
+    def is_usual(self, call: ObservedCall) -> bool:
         """Whether the test got the kind of reply to a call that it gets without faults."""
-        return bool(call.end) and not call.abandoned and (self._kind(call), call.status) in self._statuses
+        return bool(call.end) and not call.abandoned and (self.kind(call), call.status) in self._statuses
 
     def _success(self, usual: _Usual, trace: Trace) -> str:
         if usual.cause is None:
             return f"{usual.role.request} {'passed' if trace.run.passed else 'failed'}"
         alike = [
-            call for call in trace.own if self._kind(call) == self._kind(usual.cause) and not call.abandoned
+            call for call in trace.own if self.kind(call) == self.kind(usual.cause) and not call.abandoned
         ]
         status = next(
-            (call.status for call in alike if self._is_usual(call)), alike[-1].status if alike else ""
+            (call.status for call in alike if self.is_usual(call)), alike[-1].status if alike else ""
         )
         return (
             f"{usual.role.request} answered {status}"
@@ -383,7 +379,7 @@ class Baseline:
 
     # -- kinds
 
-    def _kind(self, call: ObservedCall) -> Kind:
+    def kind(self, call: ObservedCall) -> Kind:
         name = next((pattern for pattern in self.patterns if is_named(call.name, pattern)), call.name)
         return call.link, without_fingerprints(name) if name.startswith("INSERT ") else name
 
@@ -392,7 +388,7 @@ class Baseline:
         kinds: dict[Kind, list[Write]] = {}
         for write in writes:
             if write.effect != NONE and not (write.call.empty and self._background.has_kind(write.call)):
-                kinds.setdefault(self._kind(write.call), []).append(write)
+                kinds.setdefault(self.kind(write.call), []).append(write)
         return kinds
 
 

@@ -12,9 +12,11 @@ from pathlib import Path
 from laila.errors import BadConfig
 from laila.lab.campaign.attempt import RECOVERY, Attempt
 from laila.lab.campaign.candidates import Candidates
+from laila.lab.campaign.command import races
 from laila.lab.campaign.command.candidates import CommandCandidates
 from laila.lab.campaign.command.docker_shim import ComposeCall
-from laila.lab.campaign.command.learning import Learning
+from laila.lab.campaign.command.learning import Choice, Learning
+from laila.lab.campaign.command.race_candidates import race_candidates
 from laila.lab.campaign.command.trial import NOT_RECOVERED, claim, command_plan
 from laila.lab.campaign.outcome import Aim, Outcome
 from laila.lab.campaign.search import Campaign, CampaignOptions
@@ -29,6 +31,10 @@ from laila.lab.run.steps import StepContext
 from laila.lab.topology import ComposeSpec, Topology
 from laila.system.display.formatting import quantity
 
+_NO_RACES = (
+    "Races were not tried, because the tests send no writing request of HTTP or gRPC to a service; "
+    "an application that runs in their own process gets none."
+)
 _NO_DISKS = "a test that passes shows no lost fsync; set state_mib in a topology to try it anyway"
 
 
@@ -73,9 +79,14 @@ class CommandTrials(Trials):
     def search(self, schedule: Schedule, aim: Aim | None = None) -> Attempt:
         """An anomaly that may be chance is tried once more, on new nodes and with a new baseline if it has lasted."""
         first = self._try(schedule, aim or Aim())
+        if first.missed and self._is_spoiled:  # an earlier trial has left data on which the test fails
+            first = self._try(schedule, aim or Aim())
         if not (outcome := first.outcome).wants_replay:
             return first
-        if self._is_spoiled:
+        if duplicate := races.duplicate_in(first.schedule):
+            # With a serial run before it and one after it, a counter or a clock cannot pass for a difference.
+            self._try_in_turn(first.schedule, outcome.aim, again=True)
+        elif self._is_spoiled:
             self.learning.forget(outcome.test)
         known, self._known = self._known, {*self._known, *outcome.wants_replay}
         second = self._try(first.schedule, outcome.aim)
@@ -83,6 +94,9 @@ class CommandTrials(Trials):
             shutil.rmtree(first.result.directory, ignore_errors=True)
             return second
         self._known = known
+        if duplicate and not second.error and not self.learning.races.still_stands(outcome.anomalies[0]):
+            shutil.rmtree(first.result.directory, ignore_errors=True)
+            return second
         return first
 
     def as_written(self, schedule: Schedule) -> Attempt:
@@ -98,12 +112,29 @@ class CommandTrials(Trials):
     def close(self) -> None:
         self.learning.runner.kill_session()
 
+    def _try_in_turn(self, schedule: Schedule, aim: Aim, *, again: bool = False) -> Attempt | None:
+        """Run the serial orders that an overlap is compared with. Return a trial that has not got that far."""
+        choice = self._choose(schedule, aim)
+        spec = races.duplicate_in(choice.schedule)
+        for serial in races.serial_orders(spec) if spec else ():
+            if again or not self.learning.races.has_run(serial, choice.baseline):
+                attempt = self._try(((serial,),), replace(aim, tests=(choice.selection.test,)))
+                if not self.learning.races.has_run(serial, choice.baseline):
+                    return attempt
+        return None
+
+    def _choose(self, schedule: Schedule, aim: Aim) -> Choice:
+        if self._is_spoiled or self.learning.runner.has_left_a_process:
+            self.learning.renew()
+            self._is_spoiled = False
+        self.lab.manual.validate([spec for turn in schedule for spec in turn])
+        return self.learning.choose(schedule, aim)
+
     def _try(self, schedule: Schedule, aim: Aim) -> Attempt:
         lab, learning = self.lab, self.learning
-        if self._is_spoiled or learning.runner.has_left_a_process:
-            learning.renew()
-        lab.manual.validate([spec for turn in schedule for spec in turn])
-        choice = learning.choose(schedule, aim)
+        if unfinished := self._try_in_turn(schedule, aim):
+            return unfinished
+        choice = self._choose(schedule, aim)
         learning.prepare(choice.selection)
         lab.interception.begin(lab.topology.names)
         outcome = Outcome(replace(aim, tests=(choice.selection.test,)))
@@ -198,7 +229,8 @@ class CommandCampaign(Campaign):
         unread = {
             point.link for point in suite.points if not point.label or point.target in suite.traces[0].gaps
         }
-        return claim({site.point.link for site in suite.sites if site.call.write} - unread, unjudged)
+        text = claim({site.point.link for site in suite.sites if site.call.write} - unread, unjudged)
+        return text if race_candidates(suite) else f"{text} {_NO_RACES}"
 
     def _replay_line(self, attempt: Attempt) -> str:
         options = ["--faults", format_schedule(attempt.schedule)]

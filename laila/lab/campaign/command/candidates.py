@@ -14,6 +14,8 @@ from dataclasses import replace
 
 from laila.lab.campaign.attempt import Attempt
 from laila.lab.campaign.candidates import GRACE, Candidate, Candidates
+from laila.lab.campaign.command import races
+from laila.lab.campaign.command.race_candidates import race_candidates
 from laila.lab.campaign.command.suite import (
     AFTER_WRITE,
     COMMITTING,
@@ -66,6 +68,7 @@ class CommandCandidates(Candidates):
             <= (dependencies | workers if kind == "pause" else involved) - set(self._hosts)
         ]
         return [
+            *(race_candidates(self._suite) if self._allows(races.KIND) else ()),
             *itertools.chain(*map(self._quick, writes)),
             *self._in_the_background(writes),
             *itertools.chain(*map(self._quick, reads)),
@@ -137,6 +140,8 @@ class CommandCandidates(Candidates):
         return ("drop-request", "drop-reply") if point.writes else ()
 
     def second_faults(self, first: Candidate, attempt: Attempt) -> list[Candidate]:
+        if races.duplicate_in(attempt.schedule):
+            return []
         aimed = replace(first, turn=attempt.schedule[0], aim=attempt.outcome.aim)
         return [*self._with_late_read(aimed, attempt), *super().second_faults(aimed, attempt)]
 

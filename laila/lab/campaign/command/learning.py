@@ -18,6 +18,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab.campaign import points
 from laila.lab.campaign.command.baseline import Baseline
 from laila.lab.campaign.command.program import CommandRun, Launcher
+from laila.lab.campaign.command.races import Races
 from laila.lab.campaign.command.readiness import Readiness
 from laila.lab.campaign.command.runner import TIMEOUT, Runner, Selection
 from laila.lab.campaign.command.suite import Suite
@@ -73,6 +74,7 @@ class Learning:
             Readiness(lab),
         )
         self.patterns: Collection[str] = ()
+        self.races = Races()
         self._baselines: dict[Selection, Baseline | None] = {}
         self._last_failure: CommandRun | None = None
         self._runs_twice = True
@@ -217,7 +219,7 @@ class Learning:
                 break
             if (baseline := self._baseline(selection)) is None:
                 continue
-            if len(specs) == 1 and (aimed := _aimed(specs[0], aim.within, baseline, selection.test)):
+            if len(specs) == 1 and (aimed := _aimed(specs[0], aim, baseline, selection.test)):
                 return Choice(selection, baseline, ((aimed,),))
             choice = Choice(selection, baseline, schedule)
             calls = baseline.traces[-1].calls
@@ -287,9 +289,9 @@ class Learning:
             return self.recorder.trace(run)
 
 
-def _aimed(spec: FaultSpec, within: str, baseline: Baseline, test: str) -> FaultSpec | None:
+def _aimed(spec: FaultSpec, aim: Aim, baseline: Baseline, test: str) -> FaultSpec | None:
     """Return a fault so that it hits the body of a test, within a request; None if the test has no such call."""
-    trace, name = baseline.traces[-1], spec.options.get("call", "")
+    trace, name, within = baseline.traces[-1], spec.options.get("call", ""), aim.within
     window = next((window for window in trace.run.tests if window.test == test), None)
     general = [
         {"call": as_pattern(pattern)} for pattern in baseline.patterns if name and is_named(name, pattern)
@@ -309,6 +311,6 @@ def _aimed(spec: FaultSpec, within: str, baseline: Baseline, test: str) -> Fault
             for nth, call in enumerate(selected, 1)
         ]
         if ranks:
-            nth = min(ranks)[-1]
+            nth = sorted(ranks)[min(aim.occurrence, len(ranks) - 1)][-1]
             return replace(variant, options={**variant.options, "nth": str(nth)}) if nth > 1 else variant
     return None

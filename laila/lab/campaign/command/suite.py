@@ -25,6 +25,9 @@ COMMITTING, UNCOMMITTED, UNREAD, FETCH, AFTER_WRITE, READ = PARTS = (
 """The parts that a call can play: a write or a COMMIT that takes effect at once, a write in a transaction, a call in an
 unknown protocol, a poll that has found work, and a read after a write of the same request, or without one.
 """
+_KNOWN_PORTS = {4222: "NATS", 9092: "Kafka", 11211: "memcached"}
+_WITHOUT_TLS = {"MySQL": "--tls-version=", "MariaDB": "--skip-ssl"}
+"""The options with which servers offer no TLS. Many of their clients use it only because it is offered."""
 _MAX_TESTS = 3
 _LISTED = 3
 
@@ -86,7 +89,7 @@ class Suite:
         self.points = points.learn(
             [[self._general(call) for calls in each.values() for call in calls] for each in per_run]
         )
-        self._point_of: dict[tuple[object, ...], InjectionPoint | None] = {}
+        self._points_by_call: dict[tuple[object, ...], InjectionPoint | None] = {}
         writes = writes_in(trace.calls)
         self._effective = {write.call for write in writes if write.effect != NONE and write.rows}
         self._undone = {write.call for write in writes if write.effect == NONE and not write.call.refused}
@@ -100,12 +103,8 @@ class Suite:
     def unjudged(self) -> list[str]:
         """Say which writes no trial can judge, and why."""
         calls = [call for its in self.calls.values() for call in its]
-        reasons = {
-            call.link: "its TLS" if call.encrypted else "its protocol" for call in calls if not call.name
-        }
-        texts = [
-            f"the writes on {link}, because {reason} is not read" for link, reason in sorted(reasons.items())
-        ]
+        reasons = {call.link: _why_unread(call) for call in calls if not call.name}
+        texts = [f"the writes on {link}, because {reason}" for link, reason in sorted(reasons.items())]
         texts += [f"the writes to {node}, because {reason}" for node, reason in self.traces[0].gaps.items()]
         tried = {self._write_name(call) for call in calls if call in self._effective}
         if undone := sorted({self._write_name(call) for call in calls if call in self._undone} - tried):
@@ -121,7 +120,7 @@ class Suite:
         return texts
 
     def _write_name(self, call: ObservedCall) -> str:
-        return without_fingerprints(self._name(call))
+        return without_fingerprints(self.name_of(call))
 
     def _by_test(self, trace: Trace, windows: Sequence[Window]) -> dict[str, list[ObservedCall]]:
         """Asynchronous work belongs to the last test that has written something, though the next may have begun."""
@@ -138,16 +137,16 @@ class Suite:
                 calls[test].append(call)
         return dict(calls)
 
-    def _name(self, call: ObservedCall) -> str:
+    def name_of(self, call: ObservedCall) -> str:
         if call.name not in self._names:
             matching = (pattern for pattern in self._patterns if is_named(call.name, pattern))
             self._names[call.name] = next(matching, call.name)
         return self._names[call.name]
 
     def _general(self, call: ObservedCall) -> ObservedCall:
-        return call if self._name(call) == call.name else replace(call, name=self._name(call))
+        return call if self.name_of(call) == call.name else replace(call, name=self.name_of(call))
 
-    def _point(self, call: ObservedCall) -> InjectionPoint | None:
+    def point_of(self, call: ObservedCall) -> InjectionPoint | None:
         key = (
             call.link,
             call.port,
@@ -155,15 +154,15 @@ class Suite:
             call.context,
             *(() if call.name else (call.head, call.position, call.size)),
         )
-        if key not in self._point_of:
-            label = f"{self._name(call)} after {call.context}" if call.context else self._name(call)
+        if key not in self._points_by_call:
+            label = f"{self.name_of(call)} after {call.context}" if call.context else self.name_of(call)
             selecting = [point for point in self.points if point.selects(call) and not point.encrypted]
             # A route with an id also matches its fixed neighbours.
             selecting.sort(
                 key=lambda point: (not point.selector, point.label.partition(" on port ")[0] != label)
             )
-            self._point_of[key] = next(iter(selecting), None)
-        return self._point_of[key]
+            self._points_by_call[key] = next(iter(selecting), None)
+        return self._points_by_call[key]
 
     def _find_sites(self, trace: Trace) -> list[Site]:
         sites: dict[tuple[InjectionPoint, str], Site] = {}
@@ -173,12 +172,12 @@ class Suite:
             rank = not any(call.write for call in own), window.end - window.start if window else 0.0
             for call in calls:
                 if (root := trace.roots.get(call)) is not None and root is not call:
-                    caused[self._name(root)].add(f"{call.link} {self._name(call) or call.label}")
+                    caused[self.name_of(root)].add(f"{call.link} {self.name_of(call) or call.label}")
             for call, part in self._worth_a_fault(trace, calls):
-                if (point := self._point(call)) is None:
+                if (point := self.point_of(call)) is None:
                     continue
                 root = trace.roots.get(call)
-                within = self._name(root) if root is not None and root is not call else ""
+                within = self.name_of(root) if root is not None and root is not call else ""
                 site = sites.setdefault(
                     (point, within), Site(point, within, part, call, root is call, bool(root))
                 )
@@ -188,11 +187,11 @@ class Suite:
                 if part == site.part:
                     site.tests.setdefault(test, (bool(root and root.refused), *rank))
         for site in sites.values():
-            names = caused.get(site.within or (self._name(site.call) if site.is_own else ""))
+            names = caused.get(site.within or (self.name_of(site.call) if site.is_own else ""))
             if site.is_own and not names:  # the application may run in the test's own process
-                names = {self._name(call) for test in site.tests for call in self.calls[test]}
+                names = {self.name_of(call) for test in site.tests for call in self.calls[test]}
             if names:
-                site.version = f"{zlib.crc32(str(sorted(names)).encode()):08x}"
+                site.version = version_of(names)
         return _without_equivalent_reads(list(sites.values()))
 
     def _worth_a_fault(
@@ -204,7 +203,8 @@ class Suite:
         """The requests that have written, and the connections of the test itself that are in such a transaction."""
         for call in calls:
             root = trace.roots.get(call)
-            scope = (call.link, call.connection) if root is call else root
+            session = call.link, call.operation or call.connection
+            scope = session if root is call else root
             is_commit = bool(call.context and call.name) and "ROLLBACK" not in (call.name, call.status)
             if not call.name:
                 yield call, UNREAD
@@ -212,7 +212,7 @@ class Suite:
                 written.add(scope)
                 yield call, UNCOMMITTED if call.uncommitted else COMMITTING
             elif is_commit and call.status == "COMMIT":
-                if (call.link, call.connection, "commit") in written:
+                if (*session, "commit") in written:
                     yield call, COMMITTING
             elif root is None and (call.pushed or self._background.has_kind(call)):
                 yield call, FETCH
@@ -223,10 +223,23 @@ class Suite:
                 elif root is not call:
                     last_reads[root] = call
             if call in self._effective and call.uncommitted:
-                written.add((call.link, call.connection, "commit"))
+                written.add((*session, "commit"))
             elif not call.uncommitted:
-                written -= {(call.link, call.connection), (call.link, call.connection, "commit")}
+                written -= {session, (*session, "commit")}
         yield from ((call, READ) for call in last_reads.values())
+
+
+def _why_unread(call: ObservedCall) -> str:
+    if not call.encrypted:
+        return f"{_KNOWN_PORTS.get(call.port, 'its protocol')} is not read"
+    if option := _WITHOUT_TLS.get(call.protocol):
+        return f"its TLS is not read (add `{option}` to the command of {call.target})"
+    return f"its TLS is not read (give its key in [tls.{call.target}])"
+
+
+def version_of(names: Collection[str]) -> str:
+    """Return `Aim.version` for the calls that a request causes."""
+    return f"{zlib.crc32(str(sorted(names)).encode()):08x}"
 
 
 def _without_equivalent_reads(sites: Sequence[Site]) -> list[Site]:

@@ -13,7 +13,7 @@ import dataclasses
 import math
 import time
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from functools import partial
@@ -22,17 +22,19 @@ from laila.errors import LabError
 from laila.lab.campaign import wording
 from laila.lab.campaign.attempt import RECOVERY
 from laila.lab.campaign.candidates import victims
+from laila.lab.campaign.command import races
 from laila.lab.campaign.command.learning import Choice, Learning
 from laila.lab.campaign.command.program import CommandRun
+from laila.lab.campaign.command.race_diagram import race_diagram
 from laila.lab.campaign.command.runner import Execution
 from laila.lab.campaign.command.trace import Trace
 from laila.lab.campaign.command.writes import is_server_error
-from laila.lab.campaign.outcome import LOST, REPEATED, WRONG, Anomaly, Outcome
+from laila.lab.campaign.outcome import RULES, Anomaly, Outcome
 from laila.lab.checkers.operations import FAIL, OK, Op
 from laila.lab.checkers.rules import AT_END
 from laila.lab.faults import fault_class
 from laila.lab.faults.base import FaultHadNoEffect, Unrecovered
-from laila.lab.faults.requests.base import RequestFault
+from laila.lab.faults.requests.base import MISSED, RequestFault
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.faults.turns import ScheduledFault, run_turn
 from laila.lab.report.result import Summary
@@ -50,9 +52,10 @@ SHORT_WAIT = 1.0
 """Seconds to wait for a write whose absence would prove nothing or is known, and for a retry in the background."""
 NOT_RECOVERED = RECOVERY, ""
 """Among the causes that are known, a failure to recover."""
-_RULES = RuleSet((), tuple(RuleSpec(rule, AT_END) for rule in (LOST, REPEATED, WRONG)))
+_RULES = RuleSet((), tuple(RuleSpec(rule, AT_END) for rule in RULES))
 _POLL_INTERVAL = 0.02
 _MIN_RETRIES = 3
+_CONFLICTS = ("ERROR 23", "ERROR DuplicateKey", "409")
 _KNOWN_OUTAGE = 5.0
 """Seconds to wait for a recovery that has failed to come before."""
 _SLOWDOWN = 5
@@ -131,24 +134,42 @@ class _CommandTrial:
             self._record(finding)
 
     def _try(self, turn: Sequence[FaultSpec]) -> None:
-        outcome, baseline = self._outcome, self._baseline
+        outcome, baseline, duplicate = self._outcome, self._baseline, races.duplicate_in(self._schedule)
         with self._learning.runner.prepared(self._selection) as execution:
             if (failed := execution.failed_set_up) is not None:
                 outcome.needs_new_nodes = True
                 raise LabError(f"before any fault, the set-up of {self._selection} {failed.outcome}")
             self._recorder.wait_until_quiet(baseline.lag if self._selection.pauses else 0.0)
             run = self._run_under(turn, execution)
-            lost = self._wait_for_writes(run)
+            lost = [] if duplicate else self._wait_for_writes(run)
             trace = self._recorder.trace(run)
             if self._may_retry_later(turn, trace):
                 self._recorder.wait_until_quiet(SHORT_WAIT)
                 trace = self._recorder.trace(run)
         outcome.calls, outcome.own, self._gaps = trace.calls, trace.own, dict(trace.gaps)
+        if duplicate:
+            self._judge_duplicate(duplicate, trace)
+            return
         anomalies = self._judged(turn, trace, lost)
         outcome.anomalies += anomalies
         stops = any(fault_class(spec).kills_clients for spec in turn)
         if not self._selection.is_clean and (self._selection.stays or anomalies or stops or not run.passed):
             self._recover()
+        self._require_running()
+
+    def _judge_duplicate(self, spec: FaultSpec, trace: Trace) -> None:
+        """A copy may break the test's own assertions in either order, so only the replies count."""
+        outcome, known = self._outcome, self._learning.races
+        if (handling := races.Handling.of(trace, self._baseline)) is None:
+            outcome.needs_new_nodes = True
+            raise FaultHadNoEffect(f"{spec}: {MISSED} in the usual course of {self._selection}")
+        outcome.anomalies += self._strictly(known.judge(spec, handling))
+        if outcome.anomalies:
+            words = f"{outcome.anomalies[0].title} {outcome.anomalies[0].evidence}"
+            outcome.diagram = race_diagram(handling, known.in_turn(spec, self._baseline), words)
+        outcome.is_masked = True
+        if not self._selection.is_clean and (outcome.proven or not trace.run.passed):
+            outcome.needs_new_nodes = not self._run_again().passed
         self._require_running()
 
     def _judged(self, turn: Sequence[FaultSpec], trace: Trace, lost: Sequence[Anomaly]) -> list[Anomaly]:
@@ -244,6 +265,8 @@ class _CommandTrial:
 
     def _may_retry_later(self, turn: Sequence[FaultSpec], trace: Trace) -> bool:
         """Whether a node may repeat work that no request waits for."""
+        if races.duplicate_in(self._schedule):
+            return False
         hits = [call for call in trace.calls if call.effect]
         is_abandoned = any(
             call not in trace.roots or (trace.roots[call].abandoned and trace.roots[call] is not call)
@@ -291,13 +314,10 @@ class _CommandTrial:
         for attempt in range(1, 1000):
             self._require_running()
             since = time.time()
-            with runner.prepared(self._selection) as execution:
-                if execution.failed_set_up is None:
-                    self._recorder.wait_until_quiet(self._baseline.lag if self._selection.pauses else 0.0)
-                    execution.start()
-                if (run := self._finish(execution)).passed:
-                    self._note_lasting_losses(self._wait_for_writes(run))
-                    return
+            if (
+                run := self._run_again(lambda run: self._note_lasting_losses(self._wait_for_writes(run)))
+            ).passed:
+                return
             is_down = self._is_down(self._recorder.trace(replace(run, start=since)))
             if attempt >= _MIN_RETRIES and (not is_down or time.monotonic() > began + timeout):
                 break
@@ -311,12 +331,22 @@ class _CommandTrial:
             )
         self._outcome.needs_new_nodes = True
 
+    def _run_again(self, if_passed: Callable[[CommandRun], None] = lambda run: None) -> CommandRun:
+        """Run the test without faults. `if_passed` is called before its teardown."""
+        with self._learning.runner.prepared(self._selection) as execution:
+            if execution.failed_set_up is None:
+                self._recorder.wait_until_quiet(self._baseline.lag if self._selection.pauses else 0.0)
+                execution.start()
+            if (run := self._finish(execution)).passed:
+                if_passed(run)
+            return run
+
     def _is_down(self, trace: Trace) -> bool:
         """Whether the services have failed a test, rather than refused what it asked of them."""
         if not trace.own:
             wanted = {(call.target, call.port) for call in self._baseline.traces[-1].own}
             return any(port not in self._interception.listening_ports(node) for node, port in wanted)
-        is_conflict = any(call.write and call.status.startswith(("ERROR 23", "409")) for call in trace.calls)
+        is_conflict = any(call.write and call.status.startswith(_CONFLICTS) for call in trace.calls)
         usual = {(call.name, call.status) for call in self._baseline.traces[-1].own}
         return not is_conflict and any(
             is_server_error(call) and (call.abandoned or (call.name, call.status) not in usual)
@@ -352,7 +382,7 @@ class _CommandTrial:
             outcome.anomalies = [
                 replace(one, doubt=one.doubt or "no replay has shown it again") for one in outcome.anomalies
             ]
-        for rule in (LOST, REPEATED, WRONG):
+        for rule in RULES:
             self._evaluate(rule, [one for one in outcome.proven if one.rule == rule])
         record.judgements = [replace(judgement, workload=WORKLOAD) for judgement in _RULES.judge(self._ops)]
         note_violations(history, record.judgements)

@@ -14,8 +14,19 @@ from laila.lab.campaign.calls import ObservedCall
 from laila.lab.remote.protocols.base import ROLLBACK_TO, SAVEPOINT
 
 CERTAIN, POSSIBLE, NONE = "certain", "possible", "none"
-_SERVER_CLASSES = ("08", "40", "53", "57", "58", "XX")
-"""The classes of SQLSTATE that say nothing about the statement: connections, conflicts, resources and failures."""
+_SERVER_CLASSES = (
+    "08",
+    "40",
+    "53",
+    "57",
+    "58",
+    "XX",
+    "WriteConflict",
+    "ExceededTimeLimit",
+    "NotWritable",
+    "Interrupted",
+)
+"""The classes of SQLSTATE, and errors of MongoDB, that say nothing about the statement."""
 
 
 @dataclass(slots=True)
@@ -62,9 +73,12 @@ def writes_in(calls: Iterable[ObservedCall]) -> list[Write]:
     writes: list[Write] = []
     connections: dict[tuple[str, int], _Connection] = defaultdict(_Connection)
     numbers = itertools.count(1)
+    attempts: dict[int, int] = {}
     for call in calls:
-        connection, effect = connections[call.link, call.connection], _effect(call)
-        if call.position == 1:  # a new connection may have the number of an old one
+        connection, effect = connections[call.link, call.operation or call.connection], _effect(call)
+        if call.operation and _is_retried(call, effect, attempts, writes):
+            continue
+        if call.position == 1 and not call.operation:  # a new connection may have the number of an old one
             connection.end(next(numbers), NONE, was_cut_off=True)
         is_in_transaction = bool(connection.writes)
         if call.write:
@@ -89,6 +103,24 @@ def writes_in(calls: Iterable[ObservedCall]) -> list[Write]:
     for connection in connections.values():
         connection.end(next(numbers), NONE, was_cut_off=True)
     return writes
+
+
+def _is_retried(call: ObservedCall, effect: str, attempts: dict[int, int], writes: list[Write]) -> bool:
+    """Whether a call is dealt with, because its server recognizes a retry: MongoDB's writes and COMMITs are.
+
+    `attempts` has the place of each retryable write among the `writes`.
+    """
+    if (
+        call.context
+    ):  # a COMMIT that has not arrived leaves its transaction open, whatever becomes of its connection
+        return call.effect == "drop request" or not call.end
+    if call.uncommitted or not call.write:
+        return False
+    if (first := attempts.setdefault(call.operation, len(writes))) == len(writes):
+        return False
+    if writes[first].effect != CERTAIN and effect != NONE:
+        writes[first].call, writes[first].effect = call, effect
+    return True
 
 
 def _effect(call: ObservedCall) -> str:

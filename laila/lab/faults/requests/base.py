@@ -38,6 +38,7 @@ class RuleStatus:
     matched: int = 0
     hits: Mapping[str, int] = field(default_factory=dict)
     busy: bool = False
+    stage: str = ""
     evidence: str = ""
 
     @property
@@ -96,7 +97,7 @@ class RequestFault(Fault):
 
     def inject(self) -> None:
         require_state(self.driver, self.server, ALIVE, "intercept the requests to")
-        interception = _interception(self.context, self.spec)
+        interception = self._interception
         self._reset, interception.unreported = interception.begin([self.server]) + interception.unreported, 0
         self._arm()
 
@@ -120,8 +121,12 @@ class RequestFault(Fault):
         proxied = not unsupported_reason(self.driver, Links)
         return 0 if proxied and self.port == self.driver.topology.node(self.server).port else self.port
 
+    @property
+    def _interception(self) -> Interception:
+        return _interception(self.context, self.spec)
+
     def _call(self, command: str, **arguments: Any) -> dict[str, Any]:
-        return _interception(self.context, self.spec).call(self.server, command, rule=self.id, **arguments)
+        return self._interception.call(self.server, command, rule=self.id, **arguments)
 
     def _poll(self) -> RuleStatus:
         """Return the rule's status, or its last one if the rule has gone with its node."""
@@ -149,7 +154,7 @@ class RequestFault(Fault):
         if not restarted:
             return ()
         status = self._poll()
-        self._reset += _interception(self.context, self.spec).begin([self.server])
+        self._reset += self._interception.begin([self.server])
         if self._call("status") or 0 < self.count <= status.total:
             return ()
         self._earlier = status

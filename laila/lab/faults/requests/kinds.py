@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
+import dataclasses
 import threading
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor, wait
-from dataclasses import replace
 from typing import Any, ClassVar
 
 from laila.errors import BadConfig, LailaError
 from laila.lab.drivers.base import ALIVE, Driver
-from laila.lab.faults.base import FaultContext, Option
+from laila.lab.faults.base import FaultContext, FaultHadNoEffect, Option
 from laila.lab.faults.probes import exit_message
 from laila.lab.faults.process_faults import NodeProcesses, restart_exited
-from laila.lab.faults.requests.base import POLL_INTERVAL, RequestFault
+from laila.lab.faults.requests.base import MISSED, POLL_INTERVAL, RequestFault, RuleStatus
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.remote.interference import LONGEST_WAIT, Action
+from laila.lab.remote.interference import (
+    COPY_ANSWERED,
+    LONGEST_WAIT,
+    NOT_COPIED,
+    ORDERS,
+    ORIGINAL_ANSWERED,
+    OVERLAP,
+    Action,
+)
 from laila.lab.remote.protocols.base import REPLY, REQUEST
 
 _DELAY = f"the delay; 0 waits until the client closes the connection, for at most {LONGEST_WAIT:g} s"
@@ -23,6 +32,9 @@ _SIDE = f"the direction to act on: {REPLY} or {REQUEST}"
 _EMPTY = "0 spares replies without data, such as those to a poll of an empty queue"
 _STATUS = "the status for HTTP; other protocols have their own error"
 _MAX_MS = 600_000
+_STEP_INTERVAL = 0.005
+_LONGEST_HOLD = 2.0
+"""Seconds after which the calls of other work no longer prolong a hold."""
 _SIGNAL_HEAD_START = 0.3
 """Seconds for which a message is still held after SIGTERM. A node may need it to finish its work."""
 
@@ -116,6 +128,103 @@ class LimitData(RequestFault, kind="limit-data"):
 
     def _action(self) -> Action:
         return Action("limit", _checked_side(self.spec, self.side), bytes=self.bytes)
+
+
+class Duplicate(RequestFault, kind="duplicate"):
+    """A request of HTTP or gRPC is sent twice, as by a double click or a retry."""
+
+    order = Option(OVERLAP, f"when the copy is sent: {', '.join(ORDERS)}")
+    of = Option("", "send a copy of the latest earlier request with this name instead")
+    hold = Option("", "hold the first of the two at this call, until the second has finished or waits")
+    hold_after = Option("", "hold only a call that follows this one in its transaction")
+    at = Option("", "the node that gets the call to hold")
+    ms = Option(
+        300.0, "the time without a call after which the second is taken to wait", " ms", maximum=10_000
+    )
+    repeatable = False
+
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
+        super().__init__(context, spec)
+        self.driver.topology.check_nodes(str(spec), [self.at] if self.at else [])
+        self._healing = threading.Event()
+        self._conductor = threading.Thread(target=self._conduct, name=f"hold at {self.at}", daemon=True)
+        self._held = ""
+        self._error: LailaError | None = None
+
+    def _action(self) -> Action:
+        if self.order not in ORDERS:
+            raise BadConfig(f"{self.spec}: order must be one of {', '.join(ORDERS)}")
+        if bool(self.hold) != bool(self.at) or (self.hold and self.order != OVERLAP):
+            raise BadConfig(f"{self.spec}: write hold=CALL together with at=NODE, and without order")
+        return Action("duplicate", REQUEST, order=self.order, copy_of=self.of, in_steps=bool(self.hold))
+
+    @classmethod
+    def prepare(cls, context: FaultContext, spec: FaultSpec) -> None:
+        super().prepare(context, spec)
+        if (node := spec.options.get("at")) in context.names:
+            super().prepare(context, dataclasses.replace(spec, groups=((node,),)))
+
+    def inject(self) -> None:
+        super().inject()
+        if self.hold:
+            self._interception.begin([self.at])
+            self._conductor.start()
+
+    def _at_hold(self, command: str, **arguments: Any) -> RuleStatus:
+        return RuleStatus(**self._interception.call(self.at, command, rule=f"{self.id} hold", **arguments))
+
+    def _conduct(self) -> None:
+        """The two relays are in different containers, so the lab tells each when the other is ready."""
+        try:
+            if not self._until(lambda: self._poll().stage):
+                return
+            action = dataclasses.asdict(Action("suspend", REQUEST, deliver=True))
+            self._at_hold("arm", action=action, call=self.hold, after=self.hold_after)
+            self._call("proceed")
+            self._until(lambda: self._at_hold("status").total or self._poll().stage == COPY_ANSWERED)
+            if held := self._at_hold("status").evidence:
+                self._call("proceed")
+                self._held = f"the first was held at {held.rpartition(':')[0]} {self._wait_for_the_second()}"
+            self._at_hold("disarm")
+            self._call("proceed")
+        except LailaError as error:
+            self._error = error
+
+    def _wait_for_the_second(self) -> str:
+        began = changed = time.monotonic()
+        seen = self._at_hold("status").seen
+        while not self._healing.wait(_STEP_INTERVAL) and self._poll().stage != ORIGINAL_ANSWERED:
+            before, seen, now = seen, self._at_hold("status").seen, time.monotonic()
+            changed = now if seen != before else changed
+            if now > min(changed, began + _LONGEST_HOLD) + self.ms / 1000:
+                return "until the second waited"
+        return "until the second was answered"
+
+    def _until(self, condition: Callable[[], object]) -> bool:
+        while not condition():
+            if self._healing.wait(_STEP_INTERVAL) or (self._status.total and not self._poll().busy):
+                return False
+        return True
+
+    def prove_again(self, masked: Mapping[str, str]) -> str:
+        proof = super().prove_again(masked)
+        if self.hold:
+            self._conductor.join()
+        if self._error is not None:
+            raise self._error
+        if NOT_COPIED in proof:
+            raise FaultHadNoEffect(f"{self.spec}: {MISSED} that could be copied; a stream cannot")
+        if self.hold and not self._held:
+            raise FaultHadNoEffect(f"{self.spec}: {MISSED} to hold: {self.at} got no {self.hold} meanwhile")
+        return "; ".join(filter(None, (proof, self._held)))
+
+    def heal(self) -> None:
+        self._healing.set()
+        if self._conductor.is_alive():
+            self._conductor.join()
+        super().heal()
+        if self.hold and self.context.interception is not None:
+            self._at_hold("disarm")
 
 
 class _KillOnMessage(RequestFault):
@@ -212,4 +321,4 @@ class KillOnReply(_KillOnMessage, kind="kill-on-reply"):
     held = REPLY
 
     def _action(self) -> Action:
-        return replace(super()._action(), empty=bool(self.empty))
+        return dataclasses.replace(super()._action(), empty=bool(self.empty))

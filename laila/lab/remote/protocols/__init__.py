@@ -11,15 +11,18 @@ import re
 from .base import Observer, Reader
 from .raw import Raw
 
-LIBRARIES = ("h11", "hpack", "pamqp")
-"""The packages that readers import. They are pure Python, and are sent to fault agents along with this one."""
+LIBRARIES = ("h11", "hpack", "pamqp", "bson")
+"""The packages that readers import. They work as pure Python, and are sent to fault agents along with this one."""
 _OPENINGS = {
     "http2": re.compile(rb"PRI \* HTTP/2\.0\r\n"),
     "http1": re.compile(rb"[A-Z]{3,12} [!-~]+ HTTP/1\.[01]\r\n"),
     "postgres": re.compile(rb"\0\0..\0\x03\0[\0\x02][a-z_]", re.DOTALL),
     "redis": re.compile(rb"\*\d+\r\n\$\d+\r\n"),
     "amqp": re.compile(rb"AMQP\0\0\x09\x01"),
+    "mongodb": re.compile(rb"...\0....\0\0\0\0[\xd4\xdd]\x07\0\0", re.DOTALL),
+    "smtp": re.compile(rb"(?i)(?:EHLO|HELO) [^\n]*\n$"),
 }
+_MYSQL_GREETING = re.compile(rb".\0\0\0\x0a\d+\.\d+\.[ -~]+\0", re.DOTALL)
 _PREAMBLE = re.compile(rb"\0\0\0.\x04\xd2\x16[\x2e-\x30]", re.DOTALL)
 """PostgreSQL's requests for a cancellation, TLS and GSSAPI. The real opening follows the last two."""
 
@@ -33,6 +36,15 @@ def reader_for(data: bytes, observer: Observer) -> Reader:
     """Return the reader for a connection whose client has begun with these bytes."""
     for name, opening in _OPENINGS.items():
         if opening.match(data):
-            reader: type[Reader] = importlib.import_module(f".{name}", __name__).READER
-            return reader(observer)
+            return _load(name)(observer)
     return Raw(observer)
+
+
+def reader_for_greeting(data: bytes, observer: Observer) -> Reader | None:
+    """Return the reader for a connection whose server has spoken first, if these bytes show its protocol."""
+    return _load("mysql")(observer) if _MYSQL_GREETING.match(data) else None
+
+
+def _load(name: str) -> type[Reader]:
+    reader: type[Reader] = importlib.import_module(f".{name}", __name__).READER
+    return reader

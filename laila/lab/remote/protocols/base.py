@@ -13,10 +13,10 @@ import abc
 import functools
 import re
 import zlib
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import ClassVar, Protocol
+from typing import Protocol
 
 REQUEST, REPLY = "request", "reply"
 """The two directions of a connection: from the side that has dialed, and towards it."""
@@ -32,7 +32,10 @@ SAVEPOINT, RELEASE, ROLLBACK_TO = "SAVEPOINT", "RELEASE", "ROLLBACK TO"
 """The names of the calls that concern a savepoint."""
 MAX_MESSAGE = 16 << 20
 """The most bytes that a reader holds back while it waits for the end of a message."""
+MAX_BODY = 256 << 10
 _MAX_NAME = 100
+_LAST_USE = re.compile(r"(?i)last_?(login|seen|sign_?in|access|activ|used|visit|request)")
+_BESIDE_LAST_USE = re.compile(r"(?i)last.*|.*(_at|_count|_ip)|_?(updated|modified).*")
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _IDENTIFIER = re.compile(r"(?<![^\W_])(?!v\d{1,2}(?![^\W_]))(?:[^\W_]*\d[^\W_]*|[^\W_]{32,})")
 
@@ -60,6 +63,12 @@ class Call:
         uncommitted: Whether a transaction is still open after the reply.
         rows: The rows that it has written, as its server has counted them; None in a protocol without rows.
         savepoint: A checksum of the savepoint that it names.
+        operation: A checksum that the attempts of one write share, or the calls of one transaction, if the server
+            recognizes them on any connection.
+        copyable: Whether it can be sent again on a new connection.
+        copy: If `Observer.began` sets it, the reader adds the bytes that do so.
+        is_sent: Whether its request is complete.
+        body: If `Observer.began` sets it, the reader adds the beginning of the reply's content.
     """
 
     name: str
@@ -76,7 +85,16 @@ class Call:
     uncommitted: bool = False
     rows: int | None = None
     savepoint: int = 0
+    operation: int = 0
+    copyable: bool = False
+    copy: bytearray | None = None
+    is_sent: bool = False
+    body: bytearray | None = None
     done: bool = False
+
+    def add_to_body(self, data: bytes) -> None:
+        if self.body is not None:
+            self.body += data[: MAX_BODY - len(self.body)]
 
 
 class Observer(Protocol):
@@ -98,7 +116,9 @@ class Reader(abc.ABC):
     Bytes leave `unread` only when they are forwarded or replaced, so another reader can take over after any error.
     """
 
-    name: ClassVar[str]
+    name: str
+    expects_tls = False
+    """Whether the two ends have just agreed to continue with TLS."""
 
     def __init__(self, observer: Observer) -> None:
         self.unread = {REQUEST: bytearray(), REPLY: bytearray()}
@@ -116,6 +136,10 @@ class Reader(abc.ABC):
             raise UnreadableError(f"{self.name}: {error!r}") from error
         if len(unread) > MAX_MESSAGE:
             raise UnreadableError(f"{self.name}: a message is larger than {MAX_MESSAGE} bytes")
+
+    def plain_part(self, data: bytes) -> int:
+        """Return how many of the client's next bytes come before a TLS handshake that may follow without a pause."""
+        return len(data)
 
     @abc.abstractmethod
     def _read_request(self, unread: bytearray) -> bool:
@@ -166,6 +190,11 @@ def http_write(method: bytes, headers: Iterable[tuple[bytes, bytes]]) -> str:
     if method in (b"POST", b"PATCH"):
         return IDEMPOTENT if any(b"idempoten" in name for name, _ in headers) else SUBMISSION
     return IDEMPOTENT if method in (b"PUT", b"DELETE") else ""
+
+
+def is_last_use(columns: Collection[str]) -> bool:
+    """Whether an update of these columns only notes when something was last used."""
+    return any(map(_LAST_USE.match, columns)) and all(map(_BESIDE_LAST_USE.fullmatch, columns))
 
 
 def as_pattern(name: str) -> str:

@@ -9,6 +9,7 @@ from http import HTTPStatus
 import h11
 
 from .base import REPLY, REQUEST, Call, Observer, Reader, UnreadableError, http_write, route
+from .operations import operation_of
 
 _MAX_HEAD = 1 << 20
 _NO_DATA = (204, 304, 404)
@@ -18,6 +19,11 @@ _ERROR_IN_BODY = re.compile(
 )
 """How GraphQL, JSON-RPC and their like report an error with the status 200."""
 _SEARCHED = 2048
+_SMALL_DOCUMENT = re.compile(
+    rb"""(?isx) POST\  (?=.*\ncontent-type:[^\n]*(?:json|graphql|urlencoded)) (?!.*\nexpect:)
+    .*\ncontent-length:\s*(\d{1,5})\r"""
+)
+"""The head of a request whose body is waited for, because it may name an operation."""
 
 
 class _Message:
@@ -27,16 +33,21 @@ class _Message:
         self.parser = h11.Connection(role, _MAX_HEAD)
         self.head: h11.Request | h11.Response | None = None
         self.complete = False
+        self.content = bytearray()
+        """The part of its body that the last `read` has found."""
         self._fed = 0
 
     def read(self, unread: bytearray) -> int:
         """Return how many of the bytes are parsed. The caller must remove those. A part of a head does not count."""
+        self.content.clear()
         if new := bytes(unread[self._fed :]):
             self.parser.receive_data(new)
         while not self.complete and (event := self.parser.next_event()) is not h11.NEED_DATA:
             self.complete = isinstance(event, h11.EndOfMessage)
             if isinstance(event, h11.Request | h11.Response):
                 self.head = event
+            elif isinstance(event, h11.Data):
+                self.content += event.data
             elif isinstance(event, h11.InformationalResponse):
                 break
         self._fed = len(self.parser.trailing_data[0])
@@ -54,6 +65,13 @@ class _Message:
         return b"close" in options or self.head.http_version < b"1.1"
 
 
+def _lacks_document(unread: bytearray) -> bool:
+    if (end := unread.find(b"\r\n\r\n")) < 0:
+        return False
+    head = _SMALL_DOCUMENT.match(unread, 0, end + 2)
+    return head is not None and len(unread) < end + 4 + int(head[1])
+
+
 class Http1(Reader):
     name = "HTTP"
 
@@ -65,9 +83,14 @@ class Http1(Reader):
 
     def _read_request(self, unread: bytearray) -> bool:
         request = self._request
+        if self._call is None and _lacks_document(unread):
+            return False
         if not (length := request.read(unread)) or not isinstance(request.head, h11.Request):
             return False
         call = self._call = self._call or self._begin(request.head, bytes(unread[:length]))
+        if call.copy is not None:
+            call.copy += unread[:length]
+        call.is_sent = request.complete
         if call.fails_at == REQUEST:
             self._replace(REQUEST, length)
         else:
@@ -84,7 +107,10 @@ class Http1(Reader):
         # An answer must neither overtake another one, nor wait for a body that the client holds back.
         waits = self._awaited or self._request.header(b"expect")
         call = Call(route(head.method, head.target), text, failable=(REPLY,) if waits else (REQUEST, REPLY))
-        call.write = http_write(head.method, head.headers)
+        call.write, call.copyable = http_write(head.method, head.headers), not self._awaited
+        if head.method == b"POST":
+            operation, reads = operation_of(dict(head.headers), bytes(self._request.content))
+            call.name, call.write = f"{call.name} {operation}".rstrip(), "" if reads else call.write
         self._observer.began(call)
         if call.fails_at != REQUEST:
             response = _Message(h11.CLIENT)
@@ -106,11 +132,9 @@ class Http1(Reader):
                 self._fail(call, closes=response.closes or not (delimited or response.complete))
         else:
             code = response.head.status_code
-            call.status, call.empty, call.refused = (
-                call.status or str(code),
-                code in _NO_DATA,
-                code >= HTTPStatus.BAD_REQUEST,
-            )
+            call.status = call.status or str(code)
+            call.empty, call.refused = code in _NO_DATA, code >= HTTPStatus.BAD_REQUEST
+            call.add_to_body(bytes(response.content))
             if code == HTTPStatus.OK and _ERROR_IN_BODY.search(unread, 0, min(length, _SEARCHED)):
                 call.status = f"{code} with an error"
             self._pass(REPLY, length, call)

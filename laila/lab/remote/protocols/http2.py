@@ -6,7 +6,6 @@ direction are written anew, without a table. The flow-control credit of data tha
 
 from __future__ import annotations
 
-import re
 import struct
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -25,17 +24,16 @@ from .base import (
     http_write,
     route,
 )
+from .operations import is_read, operation_of
 
-_PREFACE = 24
+_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _HEADER = struct.Struct(">BHBBI")
-_DATA, _HEADERS, _RST_STREAM, _PUSH_PROMISE, _WINDOW_UPDATE, _CONTINUATION = 0, 1, 3, 5, 8, 9
+_DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PUSH_PROMISE, _WINDOW_UPDATE, _CONTINUATION = 0, 1, 3, 4, 5, 8, 9
 _END_STREAM, _END_HEADERS, _PADDED, _PRIORITY = 1, 4, 8, 32
 _NO_ERROR, _CANCEL = 0, 8
 _MAX_PAYLOAD = 16384
 _EMPTY_TABLE = b"\x20"
 _HEALTH_CHECKS = (b"/grpc.health.", b"/grpc.reflection.")
-_GRPC_READ = re.compile(r"/(Batch)?(Get|List|Search|Watch|Describe|Read|Query)\w*$")
-"""The conventional names of methods that change nothing."""
 _GRPC_STATUS = {b"0": "OK", b"1": "CANCELLED", b"4": "DEADLINE_EXCEEDED", b"14": "UNAVAILABLE"}
 _OPPOSITE = {REQUEST: REPLY, REPLY: REQUEST}
 Headers = list[tuple[bytes, bytes]]
@@ -79,7 +77,7 @@ def _next_frame(unread: bytearray) -> _Frame | None:
 
 
 def _pack(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
-    return _HEADER.pack(0, len(payload), kind, flags, stream) + payload
+    return _HEADER.pack(*divmod(len(payload), 1 << 16), kind, flags, stream) + payload
 
 
 def _pack_headers(stream: int, headers: Iterable[tuple[bytes, bytes]], flags: int) -> bytes:
@@ -93,6 +91,13 @@ def _pack_headers(stream: int, headers: Iterable[tuple[bytes, bytes]], flags: in
         frames.append(_pack(kind, flags, stream, block[at : at + _MAX_PAYLOAD]))
         kind, flags = _CONTINUATION, 0
     return b"".join(frames)
+
+
+def _opening() -> bytes:
+    """Return the beginning of a connection that refuses pushes, and takes a reply of any size without an update."""
+    window = 1 << 30
+    settings = _pack(_SETTINGS, 0, 0, struct.pack(">HIHI", 2, 0, 4, window))
+    return _PREFACE + settings + _pack(_WINDOW_UPDATE, 0, 0, window.to_bytes(4, "big"))
 
 
 class Http2(Reader):
@@ -114,16 +119,24 @@ class Http2(Reader):
 
     def _read_request(self, unread: bytearray) -> bool:
         if not self._has_preface:
-            self._has_preface = len(unread) >= _PREFACE
+            self._has_preface = len(unread) >= len(_PREFACE)
             if self._has_preface:
-                self._pass(REQUEST, _PREFACE)
+                self._pass(REQUEST, len(_PREFACE))
             return self._has_preface
         if (frame := _next_frame(unread)) is None:
             return False
         headers = self._decode(REQUEST, frame)
         if frame.kind == _HEADERS and frame.stream > self._last_stream:
             self._begin(frame, headers)
-        self._handle(REQUEST, frame, headers, self._calls.get(frame.stream))
+        if (call := self._calls.get(frame.stream)) is not None and frame.kind in (_DATA, _HEADERS):
+            call.is_sent = bool(frame.flags & _END_STREAM)
+            if call.copy is not None and frame.kind == _DATA:
+                call.copy += _pack(_DATA, frame.flags, 1, frame.payload)
+            elif call.copy is not None:
+                call.copy += (b"" if call.copy else _opening()) + _pack_headers(
+                    1, headers, frame.flags & _END_STREAM
+                )
+        self._handle(REQUEST, frame, headers, call)
         if frame.kind == _RST_STREAM:
             self._close(frame.stream, CANCELLED)
         return True
@@ -138,9 +151,9 @@ class Http2(Reader):
             return
         name = path[1:].decode("ascii") if is_grpc else route(fields[b":method"], path)
         text = b"\r\n".join(map(b": ".join, headers))
-        call = self._calls[frame.stream] = Call(name, text, failable=(REQUEST, REPLY))
-        if not (is_grpc and _GRPC_READ.search(name)):
-            call.write = http_write(fields[b":method"], headers)
+        operation, reads = ("", is_read(name)) if is_grpc else operation_of(fields, b"")
+        call = Call(f"{name} {operation}".rstrip(), text, failable=(REQUEST, REPLY), copyable=True)
+        self._calls[frame.stream], call.write = call, "" if reads else http_write(fields[b":method"], headers)
         if is_grpc:
             self._grpc.add(frame.stream)
         self._observer.began(call)
@@ -164,6 +177,8 @@ class Http2(Reader):
             call.status, call.refused = _GRPC_STATUS.get(code, f"status {code.decode()}"), code != b"0"
         elif call is not None and (code := fields.get(b":status")):
             call.status, call.refused = code.decode(), code >= b"400"
+        if call is not None and frame.kind == _DATA:
+            call.add_to_body(frame.payload)
         if call is not None and call.fails_at == REPLY and frame.kind == _HEADERS:
             self._leave_out(REPLY, frame)
         else:

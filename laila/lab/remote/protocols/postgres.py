@@ -6,54 +6,17 @@ is reported as aborted is aborted. After a statement has taken effect, a server 
 
 from __future__ import annotations
 
-import functools
 import re
 import struct
-import zlib
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from .base import (
-    ADDITIVE,
-    IDEMPOTENT,
-    RELEASE,
-    REPLY,
-    REQUEST,
-    ROLLBACK_TO,
-    SAVEPOINT,
-    SCRIPT,
-    TOUCH,
-    Call,
-    Observer,
-    Reader,
-    UnreadableError,
-    fingerprint,
-    template,
-)
+from . import sql
+from .base import ADDITIVE, IDEMPOTENT, REPLY, REQUEST, Call, Observer, Reader, UnreadableError, template
 
-_LITERAL = re.compile(
-    r"""(?sx) --[^\n]* | /\*.*?\*/ | \b[eE]'(?:[^'\\]|\\.|'')*' | '(?:[^']|'')*'
-    | \$(?P<tag>[A-Za-z_]*)\$.*?\$(?P=tag)\$
-    | \$\d+ | (?<![A-Za-z\d])\d+(?:\.\d+)? | \d{3,}"""
-)
-_LIST = re.compile(r"[(\[][?,\s-]*[)\]](?:\s*,\s*\([?,\s-]*\))*")
-_OBJECT = re.compile(
-    r'(?i)\b(?:into|update|from|table)\s+(?:only |if (?:not )?exists )?([\w."]+)|\b(?:select|call)\s+([\w.]+)\('
-)
-_MAX_STATEMENT = 20_000
-_BEGINS, _COMMITS, _ROLLBACKS = ("BEGIN", "START"), ("COMMIT", "END"), ("ROLLBACK", "ABORT")
-_CAN_CONFLICT = re.compile(r"(SELECT|INSERT|UPDATE|DELETE|MERGE|WITH|CALL) (?!pg_)\S+ \w{4}")
-"""The names of statements that may touch a table. Others, such as `SELECT 1`, cannot conflict with anything."""
-_SAVEPOINT = re.compile(
-    r"""(?ix) \s* (?: (savepoint) | (release) (?:\s+savepoint)? | rollback (?:\s+\w+)?? \s+ to (?:\s+savepoint)? )
-    \s+ "?([^\s";]+)"? \s* (?: ;? \s* $ | ; \s* release \s )"""
-)
 _COUNTED = re.compile(r"(?:INSERT \d+|UPDATE|DELETE|MERGE) (\d+)")
 """The command tags that count written rows."""
-_ASSIGNMENTS = re.compile(r"(?is)\bset\b(.*?)(?:\b(?:where|from|returning)\b|$)")
-_LAST_USE = re.compile(r"last_?(login|seen|sign_?in|access|activ|used|visit|request)")
-_BESIDE_LAST_USE = re.compile(r"last.*|.*(_at|_count|_ip)|(updated|modified).*")
 _RAISE = b"DO $$BEGIN RAISE serialization_failure; END$$"
 
 
@@ -69,55 +32,8 @@ _CONFLICT = _error(b"ERROR", b"40001", b"could not serialize access due to concu
 _SHUTDOWN = _error(b"FATAL", b"57P01", b"terminating connection due to administrator command")
 
 
-@functools.lru_cache(256)
-def statement_name(sql: str) -> str:
-    """Name a statement by its verb, its table and a fingerprint of its text without literals.
-
-    Example:
-        >>> statement_name("insert into users values (7, 'a')") == statement_name("INSERT INTO users VALUES ($1, $2)")
-        True
-    """
-    if savepoint := _SAVEPOINT.match(sql):
-        return SAVEPOINT if savepoint[1] else RELEASE if savepoint[2] else ROLLBACK_TO
-    plain = _without_literals(sql)
-    verb = next(iter(re.findall(r"[a-z]+", plain)), "").upper()
-    if not verb or (
-        verb in (*_BEGINS, *_COMMITS, *_ROLLBACKS) and not re.search(r";| to | prepared ", plain)
-    ):
-        return verb
-    match = _OBJECT.search(plain)
-    subject = template((match[1] or match[2]).replace('"', "")) if match else ""
-    return " ".join(filter(None, (verb, subject, fingerprint(plain))))
-
-
-def _without_literals(sql: str) -> str:
-    plain = _LITERAL.sub(lambda literal: " " if literal[0][0] in "-/" else "?", sql)
-    return " ".join(_LIST.sub("()", plain).lower().split()).rstrip(" ;")
-
-
-@functools.lru_cache(256)
-def write_of(sql: str) -> str:
-    """Return the kind of write of a statement. Whether it writes, and how many rows, is left to the server's reply.
-
-    Example:
-        >>> write_of("UPDATE accounts SET charged = charged + 10"), write_of("UPDATE users SET last_login = now()")
-        ('additive', 'touch')
-    """
-    if not re.search(r"(?i)\b(insert|update|delete|merge)\b", sql):
-        return ""
-    plain = _without_literals(sql).replace('"', "")
-    verbs = set(re.findall(r"(?:^|[;()]) ?(insert|update|delete|merge) ", plain))
-    if plain.startswith("with") and verbs and not re.search(r"\) ?(insert|update|delete|merge) ", plain):
-        return SCRIPT  # its reply counts the rows that it has selected
-    if "insert" in verbs:
-        return IDEMPOTENT if " on conflict" in plain else ADDITIVE
-    if verbs == {"update"} and (assignments := _ASSIGNMENTS.search(plain)):
-        columns = re.findall(r"(\w+) ?=", assignments[1])
-        if any(map(_LAST_USE.match, columns)) and all(map(_BESIDE_LAST_USE.fullmatch, columns)):
-            return TOUCH
-        if re.search(r"\b(\w+) ?= ?\(?(?:\w+\.)?\1 ?[+-]", assignments[1]):
-            return ADDITIVE
-    return IDEMPOTENT if verbs else ""
+def _text(statement: bytes) -> str:
+    return statement[: sql.MAX_STATEMENT].decode(errors="replace")
 
 
 def _messages(unread: bytearray) -> Iterator[tuple[bytes, bytes, int]]:
@@ -158,7 +74,7 @@ class Postgres(Reader):
         self._statements: dict[bytes, tuple[str, bytes]] = {}
         self._portals: dict[bytes, tuple[str, bytes]] = {}
         """The name and the text of each statement."""
-        self._transaction: list[str] = []
+        self._session = sql.Session()
 
     def _read_request(self, unread: bytearray) -> bool:
         if not self._has_started:
@@ -185,7 +101,7 @@ class Postgres(Reader):
             cycle.call = self._begin(executed, bytes(unread[:length]), is_whole=bool(cycle.closed_by))
         if cycle.call is not None and cycle.call.fails_at == REQUEST:
             # A COMMIT that fails ends its transaction.
-            ends = any(name in _COMMITS for name, _ in executed)
+            ends = any(name in sql.COMMITS for name, _ in executed)
             self._replace(REQUEST, length, _message(b"Q", b"ROLLBACK; " * ends + _RAISE + b"\0"))
         else:
             self._pass(REQUEST, length, cycle.call)
@@ -196,38 +112,23 @@ class Postgres(Reader):
         first, _, rest = body.partition(b"\0")
         second = rest.partition(b"\0")[0]
         if kind == b"P":
-            self._statements[first] = statement_name(second[:_MAX_STATEMENT].decode(errors="replace")), second
+            self._statements[first] = sql.statement_name(_text(second)), second
         elif kind == b"B":  # SQL's PREPARE creates statements too
             self._portals[first] = self._statements.get(second, (f"EXECUTE {template(second.decode())}", b""))
         elif kind == b"C":
             (self._statements if first[:1] == b"S" else self._portals).pop(first[1:], None)
         elif kind == b"E" and first in self._portals:
             return [self._portals.pop(first)] if self._portals[first][0] else []
-        elif kind == b"Q" and (name := statement_name(first[:_MAX_STATEMENT].decode(errors="replace"))):
+        elif kind == b"Q" and (name := sql.statement_name(_text(first))):
             return [(name, first)]
         return []
 
     def _begin(self, executed: list[tuple[str, bytes]], data: bytes, *, is_whole: bool) -> Call:
-        names = list(dict.fromkeys(name for name, _ in executed))
-        names = [name for name in names if name not in _BEGINS] or names
         texts = list(dict.fromkeys(text for _, text in executed))
-        call = Call("; ".join(names[:3]), b" ".join([*(text for text in texts if text not in data), data]))
-        statements = [text[:_MAX_STATEMENT].decode(errors="replace") for text in texts]
-        writes = set(map(write_of, statements))
-        call.write = next((write for write in (ADDITIVE, IDEMPOTENT, SCRIPT, TOUCH) if write in writes), "")
-        if savepoint := next(filter(None, map(_SAVEPOINT.match, statements)), None):
-            call.savepoint = zlib.crc32(savepoint[3].lower().encode())
-        if names[0] in (*_COMMITS, *_ROLLBACKS) and self._transaction:
-            call.context = self._transaction[-1]
-            if len(self._transaction) > 1:
-                call.context += f" in {fingerprint(str(sorted(self._transaction)))}"
-        for name in names:
-            if name not in (*_BEGINS, SAVEPOINT, RELEASE, ROLLBACK_TO, *self._transaction):
-                self._transaction.append(name)
-        if is_whole and any(
-            map(_CAN_CONFLICT.match, self._transaction if names[0] in _COMMITS else names[:1])
-        ):
-            call.failable = REQUEST, REPLY
+        searched = b" ".join([*(text for text in texts if text not in data), data])
+        call = self._session.call([name for name, _ in executed], list(map(_text, texts)), searched)
+        if not is_whole:
+            call.failable = ()
         self._observer.began(call)
         return call
 
@@ -258,7 +159,7 @@ class Postgres(Reader):
         if last == b"Z":
             self._end(self._cycles.popleft().call)
             if body == b"I" and not self._cycles:
-                self._transaction.clear()
+                self._session.end_transaction()
         return True
 
     @staticmethod

@@ -6,7 +6,8 @@
     TOP = 58,
     WIDTH = 540,
     MARGIN = 46,
-    CHARACTER = 6.7;
+    CHARACTER = 6.7,
+    TITLES = ["With the fault", "A similar operation without faults"];
 
   failures.forEach((failure, index) => {
     const title = (failure.accepted ? "Known: " : "") + failure.headline,
@@ -25,9 +26,10 @@
   }
 
   function explain(failure) {
-    const {broken = [], healthy = [], faults = []} = failure.diagram,
+    const {broken = [], healthy = [], faults = [], lanes: order = [], titles = TITLES} = failure.diagram,
       calls = [...broken, ...healthy],
-      lanes = [...new Set([...calls.flatMap((call) => [call.source, call.target]), ...faults.flatMap((one) => one.nodes)])];
+      ends = calls.flatMap((call) => [call.source, call.target]),
+      lanes = [...new Set([...order, ...ends, ...faults.flatMap((one) => one.nodes)])];
     const facts = [
       ["Accepted", failure.accepted],
       ["Fault", failure.fault],
@@ -50,8 +52,8 @@
       el(
         "div",
         {class: "diagrams"},
-        figure("With the fault", broken, faults, lanes),
-        figure("A similar operation without faults", healthy, [], lanes),
+        figure(titles[0], broken, faults, lanes),
+        figure(titles[1], healthy, [], lanes),
       ),
       el("dl", {}, ...facts.flatMap(([name, content]) => [el("dt", {}, name), el("dd", {}, content)])),
     ];

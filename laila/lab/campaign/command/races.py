@@ -1,0 +1,333 @@
+"""Judges two requests that have overlapped, by comparing them with the same two in turn.
+
+A race is an outcome that no serial order gives: in the two statuses, in the rows that were added and removed, or in
+what the test reads afterwards. Plain updates and upserts are not counted, because an ORM skips the one that changes
+nothing, and a server reports the other as an insert either way.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+from laila.lab.campaign.calls import ObservedCall
+from laila.lab.campaign.command import importance
+from laila.lab.campaign.command.baseline import Baseline
+from laila.lab.campaign.command.trace import Trace
+from laila.lab.campaign.command.writes import CERTAIN, writes_in
+from laila.lab.campaign.outcome import RACE, REPEATED, Anomaly
+from laila.lab.campaign.wording import without_fingerprints
+from laila.lab.faults.schedule import FaultSpec, Schedule
+from laila.lab.remote.interference import AFTER, BEFORE
+from laila.lab.remote.protocols.base import ADDITIVE, IDEMPOTENT, SUBMISSION, as_pattern
+from laila.system.display.formatting import quantity
+
+KIND = "duplicate"
+_OF_OVERLAP = ("hold", "hold_after", "at", "ms")
+_DELIBERATE = ("409", "423", "429", "status 6", "status 8", "status 10")
+"""The ways in which HTTP and gRPC tell a client that it has come at the same time as another."""
+_TRY_AGAIN = ("503", "UNAVAILABLE")
+_CRASHES = ("5", "status 2", "status 13")
+_PRECONDITIONS = ("412", "status 9")
+Effects = Mapping[tuple[str, str], int]
+"""For each link and table, the rows that were added less those that were removed; for other writes, their number."""
+
+
+def duplicate_in(schedule: Schedule) -> FaultSpec | None:
+    """Return the fault of a schedule that only sends a request twice."""
+    specs = [spec for turn in schedule for spec in turn]
+    return specs[0] if len(specs) == 1 and specs[0].kind == KIND else None
+
+
+def serial_orders(spec: FaultSpec) -> list[FaultSpec]:
+    """Return the faults that send the same two requests in turn; none if this one does."""
+    if spec.options.get("order") in (BEFORE, AFTER):
+        return []
+    options = {name: value for name, value in spec.options.items() if name not in _OF_OVERLAP}
+    orders = (AFTER, BEFORE) if "of" in options else (AFTER,)
+    return [replace(spec, options={**options, "order": order}) for order in orders]
+
+
+def has_key(call: ObservedCall) -> bool:
+    """Whether a request is idempotent by its key, and not by its method."""
+    return call.write == IDEMPOTENT and not call.name.startswith(("PUT ", "DELETE "))
+
+
+def is_error(status: str) -> bool:
+    return not status.startswith(("2", "3", "OK")) or "error" in status
+
+
+@dataclass(frozen=True)
+class Handling:
+    """How the system has handled one request of a run, with its copy if it has one."""
+
+    trace: Trace
+    request: ObservedCall
+    copy: ObservedCall | None
+    baseline: Baseline
+
+    @classmethod
+    def of(cls, trace: Trace, baseline: Baseline) -> Handling | None:
+        """Return None unless a request was copied, after those before it had got their usual replies."""
+        hit = {call.effect.partition(" ")[0]: call for call in trace.own}
+        if KIND not in hit or "copy" not in hit:
+            return None
+        handling = cls(trace, hit[KIND], hit["copy"], baseline)
+        is_usual = all(map(baseline.is_usual, handling.own[: handling.own.index(handling.request)]))
+        return handling if is_usual else None
+
+    @cached_property
+    def own(self) -> list[ObservedCall]:
+        return [call for call in self.trace.own if call is not self.copy]
+
+    @property
+    def requests(self) -> list[ObservedCall]:
+        return sorted(filter(None, (self.request, self.copy)), key=lambda call: call.start)
+
+    @property
+    def statuses(self) -> list[str]:
+        return sorted(call.status or "nothing" for call in self.requests)
+
+    @cached_property
+    def calls(self) -> list[ObservedCall]:
+        """Those that the requests have waited for."""
+        roots, requests = self.trace.roots, self.requests
+        return [call for call in self.trace.calls if roots.get(call) in requests and call not in requests]
+
+    def without_copy(self) -> list[Handling]:
+        """Return the same request in the runs without faults."""
+        earlier = self.own[: self.own.index(self.request)]
+        kind, handlings = self.baseline.kind(self.request), []
+        number = sum(self.baseline.kind(call) == kind for call in earlier)
+        for trace in self.baseline.traces:
+            alike = [call for call in trace.own if self.baseline.kind(call) == kind]
+            handlings += [Handling(trace, call, None, self.baseline) for call in alike[number : number + 1]]
+        return handlings
+
+    @cached_property
+    def effects(self) -> Effects:
+        effects, unknown, calls = Counter[tuple[str, str]](), set(), set(self.calls)
+        for write in writes_in(self.trace.calls):
+            if (call := write.call) not in calls or write.effect != CERTAIN:
+                continue
+            name = without_fingerprints(self.baseline.kind(call)[1])
+            verb, _, table = name.partition(" ")
+            if call.rows is None or verb == "UPDATE":
+                effects[call.link, name] += write.rows if call.write in (ADDITIVE, SUBMISSION) else 0
+            elif verb == "DELETE" or (verb in ("INSERT", "COPY") and call.write == ADDITIVE):
+                effects[call.link, f"INSERT {table}"] += -write.rows if verb == "DELETE" else write.rows
+            else:
+                unknown.add((call.link, f"INSERT {table}"))
+        return {kind: count for kind, count in effects.items() if count and kind not in unknown}
+
+    @cached_property
+    def later(self) -> Mapping[tuple[int, str, str | None], object]:
+        """The replies to the test's next requests, by their number, name and field; None stands for the status.
+
+        Polls are left out, since their number varies.
+        """
+        calls = [call for call in self.own[self.own.index(self.request) + 1 :] if call.name]
+        names = [self.baseline.kind(call)[1] for call in calls]
+        replies: dict[tuple[int, str, str | None], object] = {}
+        number = 0
+        for at, (call, name) in enumerate(zip(calls, names, strict=True)):
+            if self.baseline.lag and not call.write and names[at + 1 : at + 2] == [name]:
+                continue
+            number += 1
+            replies[number, name, None] = call.status or "nothing"
+            replies |= {(number, name, field): checksum for field, checksum in call.fields.items()}
+        return replies
+
+
+class Races:
+    """The serial runs so far, and the comparison with them."""
+
+    def __init__(self) -> None:
+        self._serial: dict[tuple[Baseline, str], list[Handling]] = defaultdict(list)
+        self._overlaps: list[tuple[Anomaly, FaultSpec, Handling]] = []
+
+    def has_run(self, spec: FaultSpec, baseline: Baseline) -> bool:
+        return bool(self._serial[baseline, _key(spec)])
+
+    def judge(self, spec: FaultSpec, handling: Handling) -> list[Anomaly]:
+        """Return what is wrong with a run in which a request was copied. A serial one is also kept."""
+        if not (orders := serial_orders(spec)):
+            self._serial[handling.baseline, _key(spec)].append(handling)
+            return list(_ignored_key(spec, handling))
+        references = [self._serial[handling.baseline, _key(order)] for order in orders]
+        differences = [list(_Comparison(handling, serial).differences()) for serial in references]
+        if not all(differences):
+            return list(_ignored_key(spec, handling))
+        title, evidence, doubt = min(differences[0], key=lambda difference: bool(difference[2]))
+        doubt = doubt or next((its[0][2] for its in differences if all(one[2] for one in its)), "")
+        assert handling.copy is not None
+        name, other = (handling.baseline.kind(call)[1] for call in (handling.request, handling.copy))
+        situation = f"{other} overlaps {name}" if "of" in spec.options else f"{name} overlaps itself"
+        identity = _subject(handling), other if "of" in spec.options else ""
+        anomaly = Anomaly(RACE, *identity, f"When {situation}, {title}", evidence, doubt, needs_replay=True)
+        self._overlaps = [*self._overlaps[-1:], (anomaly, spec, handling)]
+        return [anomaly]
+
+    def still_stands(self, anomaly: Anomaly) -> bool:
+        """Whether one of the last two anomalies remains, now that there may be further serial runs."""
+        overlaps = [
+            (spec, handling) for one, spec, handling in self._overlaps if one.evidence == anomaly.evidence
+        ]
+        return not overlaps or bool(self.judge(*overlaps[0]))
+
+    def in_turn(self, spec: FaultSpec, baseline: Baseline) -> Handling | None:
+        """Return the latest serial run that belongs to an overlap."""
+        runs = [run for order in serial_orders(spec)[:1] for run in self._serial[baseline, _key(order)]]
+        return runs[-1] if runs else None
+
+
+def _key(spec: FaultSpec) -> str:
+    return str((spec.groups, sorted(spec.options.items())))
+
+
+def _subject(handling: Handling) -> str:
+    request = handling.request
+    return f"{as_pattern(handling.baseline.kind(request)[1])}@{request.source}/{request.target}"
+
+
+def _ignored_key(spec: FaultSpec, handling: Handling) -> Iterator[Anomaly]:
+    if "of" in spec.options or not has_key(handling.request) or not (alone := handling.without_copy()):
+        return
+    name = handling.baseline.kind(handling.request)[1]
+    for kind, count in handling.effects.items():
+        if count > (usual := max(one.effects.get(kind, 0) for one in alone)) > 0:
+            title = f"{name} took effect twice, although its copy had the same idempotency key"
+            evidence = f"{' '.join(kind)} took effect {quantity(count, 'time')} instead of {usual}"
+            doubt = _doubt(handling, kind)
+            yield Anomaly(REPEATED, _subject(handling), "", title, evidence, doubt, needs_replay=True)
+            if not doubt:
+                return
+
+
+def _doubt(handling: Handling, kind: tuple[str, str]) -> str:
+    """Say why it may do no harm that a write has taken effect more or less often."""
+    role = importance.Role(kind[1], ADDITIVE, handling.baseline.kind(handling.request)[1])
+    if reason := importance.bookkeeping(role):
+        return reason
+    if kind[1].startswith("UPDATE "):
+        return "it may only count versions, and the test has read nothing that differs"
+    is_submission = any(call.write == SUBMISSION for call in handling.calls if call.link == kind[0])
+    return "its receiver may recognize the copy" if is_submission else ""
+
+
+class _Comparison:
+    """An overlap, and the runs of one serial order. Whatever varies among those proves nothing."""
+
+    def __init__(self, overlap: Handling, serial: Sequence[Handling]) -> None:
+        self._overlap, self._serial, self._alone = overlap, serial, overlap.without_copy()
+        self._is_refused = any(status in _DELIBERATE for status in overlap.statuses)
+        self._answers = (
+            f"they were answered with {' and '.join(overlap.statuses)}, "
+            f"and in turn with {' and '.join(call.status for call in serial[-1].requests)}"
+        )
+
+    def differences(self) -> Iterator[tuple[str, str, str]]:
+        """Yield each with a clause for its title, its evidence, and the reason why it may be harmless."""
+        overlap = self._overlap
+        if self._is_refused and overlap.copy and overlap.copy.digest != overlap.request.digest:
+            return  # no run shows what the other request does alone
+        if not self._is_refused and all(overlap.statuses != serial.statuses for serial in self._serial):
+            yield self._in_statuses()
+        yield from self._in_effects()
+        yield from self._in_later_replies()
+
+    @property
+    def _allowed(self) -> Sequence[Handling]:
+        """If the system has refused one request on purpose, the other may have run alone."""
+        return [*self._serial, *(self._alone if self._is_refused else ())]
+
+    def _in_effects(self) -> Iterator[tuple[str, str, str]]:
+        overlap, serial = self._overlap, self._serial[-1]
+        errors = [sum(map(is_error, one.statuses)) for one in (overlap, serial)]
+        for kind in {**overlap.effects, **serial.effects}:
+            count, usual = (one.effects.get(kind, 0) for one in (overlap, serial))
+            is_stable = all(
+                len({one.effects.get(kind, 0) for one in runs}) <= 1 for runs in (self._serial, self._alone)
+            )
+            if not is_stable or any(count == one.effects.get(kind, 0) for one in self._allowed):
+                continue
+            if errors[0] > errors[1] and abs(count) < abs(usual):
+                continue  # that is the effect of the error
+            verb, _, table = kind[1].partition(" ")
+            if verb == "INSERT" and count > usual >= 0 and self._have_both_missed(table):
+                title = f"both requests find no row in {table}, and both insert one"
+            elif verb == "INSERT":
+                rows = quantity(abs(count - usual), "row")
+                title = f"{table} has {rows} too {'many' if count > usual else 'few'}"
+            else:
+                title = f"{kind[1]} takes effect {quantity(count, 'time')} instead of {usual}"
+            yield (
+                title,
+                f"{' '.join(kind)}: {count:+} instead of {usual:+}; {self._answers}",
+                _doubt(overlap, kind),
+            )
+
+    def _have_both_missed(self, table: str) -> bool:
+        reads = [call for call in self._overlap.calls if not call.write and table_of(call) == table]
+        return sum(call.empty for call in reads) > 1
+
+    def _in_later_replies(self) -> Iterator[tuple[str, str, str]]:
+        for key, reply in self._overlap.later.items():
+            if not all(key in serial.later for serial in self._serial):
+                continue
+            is_stable = all(
+                len({one.later.get(key) for one in runs}) <= 1 for runs in (self._serial, self._alone)
+            )
+            if not is_stable or any(reply == one.later.get(key) for one in self._allowed):
+                continue
+            _, name, field = key
+            if field is None:
+                outcome = f"{name} later answers {reply} instead of {self._serial[-1].later[key]}"
+            else:
+                outcome = f"{name} later returns a different {f'value of `{field}`' if field else 'result'}"
+            is_new_error = sum(map(is_error, self._overlap.statuses)) > sum(
+                map(is_error, self._serial[-1].statuses)
+            )
+            if not is_new_error or self._is_refused:
+                yield f"{self._lost_update()}{outcome}", f"{outcome}; {self._answers}", ""
+            return
+
+    def _lost_update(self) -> str:
+        """Describe a table that both requests have read before either has updated it."""
+        reads = Counter[str]()
+        updates = Counter(table_of(call) for call in self._overlap.calls if call.name.startswith("UPDATE "))
+        for call in self._overlap.calls:
+            if call.name.startswith("UPDATE ") and updates[table := table_of(call)] > 1:
+                if reads[table] > 1:
+                    return f"both requests read {table} and then update it, and "
+            elif not call.write:
+                reads[table_of(call)] += 1
+        return ""
+
+    def _in_statuses(self) -> tuple[str, str, str]:
+        overlap, serial = self._overlap.statuses, self._serial[-1].statuses
+        new = list((Counter(overlap) - Counter(serial)).elements())
+        gone = list((Counter(serial) - Counter(overlap)).elements())
+        errors = [status for status in new if is_error(status)]
+        has_more_errors = len(errors) > sum(map(is_error, gone))
+        if errors and (has_more_errors or errors[0].startswith(_CRASHES)):
+            failed = next((call for call in self._overlap.calls if call.refused), None)
+            cause = (
+                f", after its {without_fingerprints(failed.name)} has got {failed.status}" if failed else ""
+            )
+            doubt = "that may be how it asks for a retry" if errors[0] in _TRY_AGAIN else ""
+            return f"one request is answered with {errors[0]}{cause}", self._answers, doubt
+        if not errors and (lost := [status for status in gone if status in _PRECONDITIONS]):
+            return (
+                f"both requests pass a precondition that in turn refuses one with {lost[0]}",
+                self._answers,
+                "",
+            )
+        title = f"they are answered with {' and '.join(overlap)}, which no serial order gives"
+        return title, self._answers, "the rows and the later replies are the same"
+
+
+def table_of(call: ObservedCall) -> str:
+    return without_fingerprints(call.name).partition(" ")[2]

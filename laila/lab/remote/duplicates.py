@@ -1,0 +1,190 @@
+"""Sends a copy of a request on a connection of its own: before the original, after it, or at the same time.
+
+The copy has the same bytes, so it has the same cookies and tokens. The client gets its reply only when both have
+one. If only the copy has succeeded, it gets that reply, so that its test goes on to read the result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+
+from . import protocols
+from .interference import AFTER, BEFORE, COPY_ANSWERED, NOT_COPIED, ORIGINAL_ANSWERED, READY, Interference
+from .protocols.base import REPLY, REQUEST, Call, UnreadableError
+from .recording import Recording
+from .relay import RelayedConnection
+
+_REQUEST_TIMEOUT = 2.0
+"""Seconds in which a request must be complete. A stream may wait for a reply first."""
+_TIMEOUT = 30.0
+_BLOCK = 64 << 10
+
+
+class Copy:
+    """A request that the relay sends itself. It is the observer of its own reader.
+
+    Args:
+        original: A call whose reader has filled in its `copy`.
+        is_encrypted: Whether the server expects TLS.
+        record: Returns the recording that has noted the beginning of a call, if there is one.
+    """
+
+    def __init__(
+        self, original: Call, record: Callable[[Call], Recording | None], *, is_encrypted: bool
+    ) -> None:
+        self.original, self._record, self._is_encrypted = original, record, is_encrypted
+        self.call: Call | None = None
+        self.reply: list[bytes] = []
+        """Its parts, of which an empty one ends the connection."""
+        self._recording: Recording | None = None
+        self._writer: asyncio.StreamWriter | None = None
+
+    @property
+    def is_http1(self) -> bool:
+        return not (self.original.copy or b"").startswith(b"PRI ")
+
+    async def connect(self, connection: RelayedConnection) -> None:
+        context = None
+        if self._is_encrypted:  # the relay has this server's own key
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            context.set_alpn_protocols(["http/1.1" if self.is_http1 else "h2"])
+        self._stream, self._writer = await asyncio.open_connection(
+            sock=await connection.open_onward(), ssl=context, server_hostname="" if context else None
+        )
+
+    def send(self) -> None:
+        data = bytes(self.original.copy or b"")
+        self._reader = protocols.reader_for(data, self)
+        self._reader.feed(REQUEST, data)
+
+    async def answered(self) -> None:
+        while self.call is not None and not self.call.done:
+            if not (data := await self._stream.read(_BLOCK)):
+                self.reply.append(b"")
+                self.ended(self.call)
+                return
+            self._reader.feed(REPLY, data)
+
+    def close(self) -> None:
+        if self._writer is not None:
+            self._writer.close()
+
+    def began(self, call: Call) -> None:
+        self.call, self._recording = call, self._record(call)
+
+    def forward(self, side: str, data: bytes, call: Call | None) -> None:
+        if self._recording is not None and call is not None:
+            self._recording.forwarded(call, side, data)
+        if side == REPLY:
+            self.reply.append(data)
+        elif self._writer is not None:
+            self._writer.write(data)
+
+    def ended(self, call: Call) -> None:
+        if self._recording is not None:
+            self._recording.ended(call)
+
+
+class Duplicate(Interference):
+    """Its creator sets `copy` and `released`, which is called when the original goes on to the server."""
+
+    copy: Copy
+    released: Callable[[], None]
+
+    @classmethod
+    def is_possible(cls, action: object, call: Call, *, has_begun: bool) -> bool:
+        return call.copyable and not has_begun
+
+    def selected(self) -> None:
+        self._replies: list[bytes | None] = []
+        self._is_sent, self._is_answered, self._may_go_on = (
+            asyncio.Event(),
+            asyncio.Event(),
+            asyncio.Semaphore(0),
+        )
+        if self.call.copy is None:
+            self.call.copy = bytearray()
+
+    def proceed(self) -> None:
+        self._may_go_on.release()
+
+    def receive(self, side: str, data: bytes | None, call: Call | None) -> None:
+        if side == REPLY and self.hit_at and self._is_sent.is_set():
+            self._replies.append(data)
+            if not data:
+                self.call_ended()
+        else:
+            super().receive(side, data, call)
+        if self.call.is_sent:
+            self._is_sent.set()
+
+    def call_ended(self) -> None:
+        self.stage = ORIGINAL_ANSWERED
+        self._is_answered.set()
+        self.next_request()
+
+    def _begin(self) -> None:
+        super()._begin()
+        self._task = self.connection.loop.create_task(self._run())
+
+    async def _run(self) -> None:
+        with suppress(OSError, asyncio.TimeoutError, UnreadableError):  # the evidence shows what is missing
+            await asyncio.wait_for(self._is_sent.wait(), _REQUEST_TIMEOUT)
+            await asyncio.wait_for(self._send_both(), _TIMEOUT)
+        self.end()
+
+    async def _send_both(self) -> None:
+        copy, order = self.copy, self.action.order
+        await copy.connect(self.connection)
+        if order == AFTER:
+            self._let_go()
+            await self._is_answered.wait()
+        if self.action.in_steps:
+            self.stage = READY
+            await self._may_go_on.acquire()
+        copy.send()
+        answer = asyncio.ensure_future(self._copy_answered())
+        try:
+            if order == BEFORE:
+                await answer
+            elif self.action.in_steps:
+                await self._may_go_on.acquire()
+            self._let_go()
+            await answer
+        finally:
+            answer.cancel()
+        await self._is_answered.wait()
+
+    async def _copy_answered(self) -> None:
+        await self.copy.answered()
+        self.stage = COPY_ANSWERED
+
+    def _let_go(self) -> None:
+        if self.sender.on_hold:
+            self.released()
+            super()._release()
+
+    def _release(self) -> None:
+        self._task.cancel()
+        self.copy.close()
+        self._let_go()
+        replies, copy = self._replies, self.copy
+        if copy.original is self.call and copy.is_http1 and copy.call and _rank(copy.call) < _rank(self.call):
+            replies = [*filter(None, copy.reply), *(end for end in (*copy.reply, *replies) if not end)]
+        for data in replies:
+            self._send(REPLY, data)
+
+    def evidence(self) -> str:
+        if (copy := self.copy.call) is None:
+            return NOT_COPIED
+        which = "its copy" if self.copy.original is self.call else f"a copy of {copy.name}"
+        return f"it was answered with {self.call.status or 'nothing'}, and {which} with {copy.status or 'nothing'}"
+
+
+def _rank(call: Call) -> tuple[bool, ...]:
+    """The lowest is the success. A form that is refused comes back with 200, and one that is accepted redirects."""
+    return not call.status, call.refused, "error" in call.status, call.status == "200"

@@ -1,0 +1,282 @@
+"""The client/server protocol of MySQL and MariaDB. A call is a query, or the execution of a prepared statement.
+
+For a deadlock, the server gets a ROLLBACK in place of the client's statement, because InnoDB rolls back the whole
+transaction of a deadlock's victim. After a statement has taken effect, a server can only report its own shutdown.
+
+Source: the chapters "Client/Server Protocol" of both servers' documentation.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Generator
+from dataclasses import dataclass
+
+from . import sql
+from .base import IDEMPOTENT, REPLY, REQUEST, Call, Observer, Reader, UnreadableError
+
+_HEADER, _MAX_PAYLOAD = 4, 0xFFFFFF
+_OK, _EOF, _ERROR = b"\x00", b"\xfe", b"\xff"
+_PROGRESS = b"\xff\xff\xff"
+_COMPRESS, _SSL, _DEPRECATE_EOF, _OPTIONAL_METADATA, _ZSTD, _ATTRIBUTES = (
+    1 << n for n in (5, 11, 24, 25, 26, 27)
+)
+_CACHE_METADATA = 1 << 36
+"""MariaDB's capabilities continue in bytes that MySQL reserves."""
+_IN_TRANSACTION, _MORE_RESULTS, _HAS_CURSOR = 1, 8, 64
+_QUERY, _CHANGE_USER, _PREPARE, _EXECUTE, _CLOSE, _FETCH, _BULK = 3, 17, 22, 23, 25, 28, 250
+_WITHOUT_REPLY = (1, 24, _CLOSE)
+_WITH_ONE_PACKET = (2, 9, 12, 14, 26, 27, 31)
+_LAST_PREPARED = b"\xff" * 4
+_SSL_REQUEST = _HEADER + 32
+_DEADLOCK = 1213
+_DIALECT = re.compile(
+    r"""(?sx) '(?:[^'\\]|\\.|'')*' | "(?:[^"\\]|\\.|"")*" | `([^`]*)` | \b0x\w+ | \#[^\n]*"""
+)
+
+Parser = Generator[None, bytes, None]
+"""Is sent the payloads of a reply, and returns after the last one."""
+
+
+def _packet(sequence: int, payload: bytes) -> bytes:
+    return len(payload).to_bytes(3, "little") + bytes([sequence]) + payload
+
+
+def _error(code: int, state: bytes, text: bytes) -> bytes:
+    return _packet(1, _ERROR + code.to_bytes(2, "little") + b"#" + state + text)
+
+
+_CONFLICT = _error(_DEADLOCK, b"40001", b"Deadlock found when trying to get lock; try restarting transaction")
+_SHUTDOWN = _error(1053, b"08S01", b"Server shutdown in progress")
+
+
+def _payload(unread: bytearray) -> bytes | None:
+    length = int.from_bytes(unread[:3], "little")
+    if length == _MAX_PAYLOAD:
+        raise UnreadableError("a message of several packets")
+    return bytes(unread[_HEADER : _HEADER + length]) if len(unread) >= _HEADER + length else None
+
+
+def _integer(data: bytes, at: int) -> tuple[int, int]:
+    """Return a length-encoded integer, and its end."""
+    if size := {0xFC: 2, 0xFD: 3, 0xFE: 8}.get(data[at]):
+        return int.from_bytes(data[at + 1 : at + 1 + size], "little"), at + 1 + size
+    return data[at], at + 1
+
+
+def _standard(statement: bytes) -> str:
+    """Return a statement with the quotes of standard SQL, and without the contents of its strings."""
+    text = statement[: sql.MAX_STATEMENT].decode(errors="replace")
+    return _DIALECT.sub(lambda part: " " if part[0][0] == "#" else f'"{part[1]}"' if part[1] else "''", text)
+
+
+@dataclass
+class _Command:
+    """A command that waits for its reply."""
+
+    parser: Parser
+    call: Call | None = None
+
+
+class MySql(Reader):
+    name = "MySQL"
+
+    def __init__(self, observer: Observer) -> None:
+        super().__init__(observer)
+        self._offered = self._capabilities = 0
+        self._is_logging_in = True
+        self._commands: deque[_Command] = deque()
+        self._statements: dict[bytes, bytes] = {}
+        self._session = sql.Session()
+        self._status = 0
+        self._await(self._greeting())
+
+    def plain_part(self, data: bytes) -> int:
+        is_request = not self._capabilities and data.startswith(b"\x20\0\0\x01")
+        return _SSL_REQUEST if is_request and not self.unread[REQUEST] else len(data)
+
+    def _await(self, parser: Parser, call: Call | None = None) -> None:
+        next(parser)
+        self._commands.append(_Command(parser, call))
+
+    # -- the client
+
+    def _read_request(self, unread: bytearray) -> bool:
+        if (payload := _payload(unread)) is None:
+            return False
+        call = None
+        if self._is_logging_in:
+            self._note_capabilities(payload)
+        elif unread[3]:
+            raise UnreadableError("not a command")
+        else:
+            call = self._command(payload)
+        if call is not None and call.fails_at == REQUEST:
+            attributes = b"\0\x01" if self._capabilities & _ATTRIBUTES else b""
+            self._replace(REQUEST, _HEADER + len(payload), _packet(0, b"\x03" + attributes + b"ROLLBACK"))
+        else:
+            self._pass(REQUEST, _HEADER + len(payload), call)
+        return True
+
+    def _note_capabilities(self, response: bytes) -> None:
+        self.expects_tls = False
+        if not self._capabilities:
+            self._capabilities = self._offered & int.from_bytes(response[:4] + response[28:32], "little")
+            self.expects_tls = bool(self._capabilities & _SSL)
+            if self._capabilities & (_COMPRESS | _ZSTD | _OPTIONAL_METADATA):
+                raise UnreadableError("compression, or results without metadata")
+
+    def _command(self, payload: bytes) -> Call | None:
+        kind, statement = payload[0], payload[1:]
+        if kind == _QUERY:
+            if self._capabilities & _ATTRIBUTES and statement[0]:
+                raise UnreadableError("a query with attributes")
+            return self._begin(statement[2:] if self._capabilities & _ATTRIBUTES else statement)
+        if kind in (_EXECUTE, _BULK):
+            return self._begin(self._statements[payload[1:5]])
+        if kind == _PREPARE:
+            self._statements[_LAST_PREPARED] = (
+                statement  # MariaDB's clients execute it without waiting for its id
+            )
+            self._await(self._preparation(statement))
+        elif kind == _CLOSE:
+            self._statements.pop(payload[1:5], None)
+        elif kind == _FETCH:
+            self._await(self._rows(Call("")))
+        elif kind == _CHANGE_USER:
+            self._is_logging_in = True
+            self._await(self._login())
+        elif kind in _WITH_ONE_PACKET:
+            self._await(self._skip(1))
+        elif kind not in _WITHOUT_REPLY:
+            raise UnreadableError("replication, or another rare command")
+        return None
+
+    def _begin(self, statement: bytes) -> Call:
+        text = _standard(statement)
+        call = self._session.call([sql.statement_name(text) or "QUERY"], [text], statement)
+        self._observer.began(call)
+        self._await(self._results(call), call)
+        return call
+
+    # -- the server
+
+    def _read_reply(self, unread: bytearray) -> bool:
+        if (payload := _payload(unread)) is None:
+            return False
+        length = _HEADER + len(payload)
+        if not self._commands or payload.startswith(
+            _PROGRESS
+        ):  # a server says why it closes an idle connection
+            self._pass(REPLY, length)
+            return True
+        command, is_last = self._commands[0], False
+        try:
+            command.parser.send(payload)
+        except StopIteration:
+            is_last = True
+        if (call := command.call) is None or not call.fails_at:
+            self._pass(REPLY, length, call)
+        elif not is_last:
+            self._replace(REPLY, length)
+        elif call.fails_at == REQUEST:
+            call.status, call.refused = "ERROR 40001", True
+            self._replace(REPLY, length, _CONFLICT, call)
+        else:
+            call.status = "FATAL 08S01"
+            self._replace(REPLY, len(unread), _SHUTDOWN, call)
+            for side in (REPLY, REQUEST):
+                self._observer.forward(side, b"", None)
+        if is_last:
+            self._end(self._commands.popleft().call)
+            if not self._commands and not self._status & _IN_TRANSACTION:
+                self._session.end_transaction()
+        return True
+
+    def _greeting(self) -> Parser:
+        version, _, rest = (yield)[1:].partition(b"\0")
+        self._offered = int.from_bytes(rest[13:15] + rest[18:20] + rest[27:31], "little")
+        if b"MariaDB" in version:
+            self.name = "MariaDB"
+        yield from self._login()
+
+    def _login(self) -> Parser:
+        while (yield)[:1] not in (_OK, _ERROR):
+            pass
+        self._is_logging_in = False
+
+    @staticmethod
+    def _skip(packets: int) -> Parser:
+        for _ in range(packets):
+            yield
+
+    def _preparation(self, statement: bytes) -> Parser:
+        if (first := (yield))[:1] == _OK:
+            self._statements[first[1:5]] = statement
+            for count in (int.from_bytes(first[at : at + 2], "little") for at in (5, 7)):
+                yield from self._skip(count + bool(count and not self._capabilities & _DEPRECATE_EOF))
+
+    def _results(self, call: Call) -> Parser:
+        while True:
+            if (first := (yield))[:1] == _ERROR:
+                self._note_error(call, first)
+            elif first[:1] == _OK:
+                self._note_count(call, self._note_status(first))
+            elif first[:1] == b"\xfb":
+                raise UnreadableError("a local file")
+            else:
+                yield from self._result_set(call, first)
+            call.uncommitted = bool(self._status & _IN_TRANSACTION)
+            if call.refused or not self._status & _MORE_RESULTS:
+                return
+
+    def _result_set(self, call: Call, first: bytes) -> Parser:
+        columns, end = _integer(first, 0)
+        if not self._capabilities & _CACHE_METADATA or first[end]:
+            yield from self._skip(columns)
+        if not self._capabilities & _DEPRECATE_EOF:
+            self._note_status((yield))
+            if self._status & _HAS_CURSOR:
+                return
+        yield from self._rows(call)
+
+    def _rows(self, call: Call) -> Parser:
+        count = 0
+        while (payload := (yield))[:1] not in (_EOF, _ERROR):
+            count += 1
+        if payload[:1] == _ERROR:
+            self._note_error(call, payload)
+        else:
+            self._note_status(payload)
+            self._note_count(call, count)  # a write has rows with MariaDB's RETURNING
+
+    def _note_status(self, payload: bytes) -> int:
+        """Read an OK or an EOF packet, and return the number of affected rows."""
+        affected, at = 0, 3
+        if payload[:1] == _OK or self._capabilities & _DEPRECATE_EOF:
+            affected, at = _integer(payload, 1)
+            at = _integer(payload, at)[1]
+        self._status = int.from_bytes(payload[at : at + 2], "little")
+        return affected
+
+    @staticmethod
+    def _note_count(call: Call, count: int) -> None:
+        """The status is written like PostgreSQL's command tag."""
+        call.status = verb = call.name.partition(" ")[0]
+        if verb in ("CALL", "EXECUTE") and count and call.rows is None and not call.write:
+            return  # it may count rows that were selected
+        if call.write or verb == "SELECT":
+            call.status, call.empty = f"{verb} {count}", not count
+        if call.write:
+            # An upsert counts a row that it has replaced twice.
+            is_upsert = call.write == IDEMPOTENT and verb in ("INSERT", "REPLACE")
+            call.rows = (call.rows or 0) + (min(count, 1) if is_upsert else count)
+
+    def _note_error(self, call: Call, payload: bytes) -> None:
+        call.status, call.refused = f"ERROR {payload[4:9].decode('ascii')}", True
+        if int.from_bytes(payload[1:3], "little") == _DEADLOCK:
+            self._status = 0
+
+
+READER = MySql

@@ -1,0 +1,126 @@
+"""The relay sends a request twice, to a real server."""
+
+from __future__ import annotations
+
+import http.client
+import http.server
+import socket
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from typing import Any
+
+import h2.events
+import pytest
+
+from laila.lab.remote.interference import AFTER, BEFORE, COPY_ANSWERED, OVERLAP, READY
+from laila.lab.remote.protocols.base import REQUEST
+from laila.system.concurrency import wait_until
+from tests.lab.remote.proxy import Peer, Proxy
+
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    """Answers with the next of the server's `statuses`, once as many requests have come as its barrier wants."""
+
+    protocol_version = "HTTP/1.1"
+
+    def do_POST(self) -> None:
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        self.server.handled.append((self.path, self.headers["Cookie"], body))
+        self.server.barrier.wait(30)
+        status = self.server.statuses.pop(0)
+        self.wfile.write(b'HTTP/1.1 %d X\r\nContent-Length: 10\r\n\r\n{"s": %d}' % (status, status))
+
+    def log_message(self, *arguments: object) -> None: ...
+
+
+@pytest.fixture
+def web() -> Iterator[Any]:
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.handled, server.barrier, server.statuses = [], threading.Barrier(1), [200] * 9
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        yield server
+        server.shutdown()
+        thread.join()
+
+
+def arm(proxy: Proxy, call: str = "", **action: Any) -> None:
+    proxy.call("arm", rule="r", call=call, action={"name": "duplicate", "side": REQUEST, **action})
+
+
+def post(port: int, *paths: str, body: bytes = b"x") -> list[int]:
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=30)) as client:
+        statuses = []
+        for path in paths:
+            client.request("POST", path, body, {"Cookie": "mine"})
+            with client.getresponse() as response:
+                assert response.read() == b'{"s": %d}' % response.status
+                statuses.append(response.status)
+        return statuses
+
+
+def test_both_reach_the_server_at_once_with_the_same_bytes(proxy: Proxy, web: Any) -> None:
+    web.barrier = threading.Barrier(2)
+    arm(proxy, order=OVERLAP)
+    assert post(proxy.before(web.server_port), "/loans", body=bytes(300_000)) == [200]
+    assert web.handled == [("/loans", "mine", bytes(300_000))] * 2
+    assert sorted(proxy.recorded("effect", "status")) == [
+        ("copy request", "200"),
+        ("duplicate request", "200"),
+    ]
+
+
+@pytest.mark.parametrize("order", [AFTER, BEFORE])
+@pytest.mark.parametrize(("statuses", "seen"), [([201, 409], 201), ([500, 200], 200), ([302, 200], 302)])
+def test_the_client_gets_the_success_and_goes_on(
+    proxy: Proxy, web: Any, order: str, statuses: list[int], seen: int
+) -> None:
+    web.statuses = [*statuses, 202]
+    arm(proxy, order=order)
+    assert post(proxy.before(web.server_port), "/loans", "/next") == [seen, 202]
+
+
+@pytest.mark.parametrize(("order", "paths"), [(BEFORE, "a1 a2 a2 b"), (AFTER, "a1 a2 b a2")])
+def test_an_earlier_request_is_copied(proxy: Proxy, web: Any, order: str, paths: str) -> None:
+    arm(proxy, "POST_/b", order=order, copy_of="POST_/*")
+    post(proxy.before(web.server_port), "/a1", "/a2", "/b")
+    assert [path[1:] for path, *_ in web.handled] == paths.split()
+
+
+def test_each_step_waits_for_the_lab(proxy: Proxy, web: Any) -> None:
+    arm(proxy, in_steps=True)
+    with ThreadPoolExecutor(1) as thread:
+        statuses = thread.submit(post, proxy.before(web.server_port), "/loans")
+        for handled, stage in enumerate((READY, COPY_ANSWERED)):
+            assert wait_until(lambda stage=stage: proxy.status()["stage"] == stage, 30)
+            assert len(web.handled) == handled
+            proxy.call("proceed", rule="r")
+        assert (statuses.result(), len(web.handled)) == ([200], 2)
+
+
+def test_a_request_goes_on_when_its_rule_is_removed(proxy: Proxy, web: Any) -> None:
+    arm(proxy, in_steps=True)
+    with ThreadPoolExecutor(1) as thread:
+        statuses = thread.submit(post, proxy.before(web.server_port), "/loans")
+        assert wait_until(lambda: proxy.status()["stage"], 30)
+        proxy.call("disarm", rule="r")
+        assert (statuses.result(), len(web.handled)) == ([200], 1)
+
+
+def test_a_grpc_call_is_copied_to_a_channel_of_its_own(proxy: Proxy) -> None:
+    arm(proxy, "*/Charge", order=AFTER)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(30)
+        near = socket.create_connection(("127.0.0.1", proxy.before(listener.getsockname()[1])), 30)
+        with near, listener.accept()[0] as far:
+            client, server = Peer(near, is_client=True), Peer(far, is_client=False)
+            client.call("Quote")  # the next headers refer to these
+            server.answer()
+            client.until(h2.events.StreamEnded)
+            client.call("Charge")
+            with listener.accept()[0] as second:
+                assert server.answer() == Peer(second, is_client=False).answer() == "Charge"
+                assert client.outcome() == ("0", "Charge")
+    assert proxy.recorded("status") == ["OK"] * 3
