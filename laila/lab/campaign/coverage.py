@@ -12,6 +12,7 @@ from laila.lab.campaign.candidates import SECOND_FAULT, Candidate
 from laila.lab.checkers.verdict import SOMETIMES, Verdict
 from laila.lab.faults.schedule import format_schedule
 from laila.lab.report.result import Record
+from laila.system.display.formatting import quantity
 
 _TIMES = ("from", "injected", "to", "healed")
 _NOT_REACHED = "not reached"
@@ -112,7 +113,9 @@ class Coverage:
         tried = len(agenda.planned) - len(agenda.left)
         earlier = agenda.inherited - agenda.unchanged
         remarks = [f"{earlier} in earlier campaigns"] if earlier else []
-        if missed := sum(map(len, self.not_covered().values())) - len(agenda.left):
+        if missed := sum(
+            len(places) for why, places in self.not_covered().items() if _NOT_REACHED not in why
+        ):
             remarks.append(f"{missed} without effect")
         scope = f"{len(agenda.planned)} systematic faults"
         if agenda.unchanged:
@@ -126,7 +129,8 @@ class Coverage:
         return (
             f"{tried} of the {scope} were tried"
             + (f" ({', '.join(remarks)})" if remarks else "")
-            + f"; {len(self.faults)} faults hit the system in {self.trials} trials with {self.operations:,} operations"
+            + f"; {quantity(len(self.faults), 'fault')} hit the system in {quantity(self.trials, 'trial')}"
+            + f" with {self.operations:,} operations"
         )
 
     def lines(self) -> list[str]:

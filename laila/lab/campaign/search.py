@@ -434,7 +434,7 @@ class Campaign:
         sentence, left = self._coverage.sentence(), len(self._agenda.left)
         if left:
             tried = len(self._agenda.planned) - left - self._agenda.inherited
-            if tried:
+            if tried > 1:  # the first may have started a test runner
                 rest = left * (self._searched - self._searching_since) / tried
                 sentence += f"; the rest would take about {math.ceil(rest / 60)} min"
             sentence = f"incomplete: {sentence}. The next campaign continues from here"

@@ -134,7 +134,8 @@ class Duplicate(Interference):
     async def _run(self) -> None:
         with suppress(OSError, asyncio.TimeoutError, UnreadableError):  # the evidence shows what is missing
             await asyncio.wait_for(self._is_sent.wait(), _REQUEST_TIMEOUT)
-            await asyncio.wait_for(self._send_both(), _TIMEOUT)
+            if self.copy.original.copy:
+                await asyncio.wait_for(self._send_both(), _TIMEOUT)
         self.end()
 
     async def _send_both(self) -> None:

@@ -104,6 +104,14 @@ def test_a_write_beside_the_one_that_was_asked_for(lost: Fields, expected: str) 
     )
 
 
+def test_each_write_to_the_main_table_counts_in_the_tests_own_process() -> None:
+    add, remove = (
+        STORE | {"source": "test"},
+        statement("DELETE orders", write=IDEMPOTENT, rows=1, source="test"),
+    )
+    assert verdict(baseline(add, remove).lost(trace(add, remove | DROPPED))) == "proven"
+
+
 def test_a_removal_of_a_key_that_may_expire_is_only_suspected() -> None:
     fill = CHARGE | {"name": "SET", "write": EXPIRING}
     usual = baseline(ORDER, CHARGE | {"write": REMOVAL}, fill, READ)

@@ -83,6 +83,7 @@ def test_statuses(in_turn: str, overlap: str, expected: str) -> None:
         (UPDATE, "none"),
         (UPDATE | {"write": ADDITIVE}, "suspicion"),
         (LOG, "suspicion"),
+        (LOG | {"name": "INSERT cms_pagelogentry"}, "suspicion"),
         (statement("MAIL", target="mail", write=ADDITIVE), "MAIL takes effect 2 times instead of 1"),
     ],
 )
@@ -100,6 +101,14 @@ def test_two_rows_from_two_requests_are_no_race_and_neither_is_a_conflict() -> N
         assert judge([ORDER, STORE, read(count=1)], [serial], both) == []
 
 
+def test_a_second_entry_in_a_tables_history_is_only_suspected() -> None:
+    edit = [UPDATE, LOG | {"name": "INSERT orders_version"}]
+    assert (
+        verdict(judge([ORDER, *edit], [[first(), *edit, copy()]], [first(), copy(), *edit, *edit]))
+        == "suspicion"
+    )
+
+
 def test_a_row_that_is_rolled_back_does_not_count() -> None:
     undone = [BEGIN, INSERT, COMMIT | {"name": "ROLLBACK", "status": "ROLLBACK"}]
     assert judge([ORDER, STORE], [[first(), STORE, copy()]], [first(), copy(), STORE, *undone]) == []
@@ -112,6 +121,15 @@ def test_a_lost_update_shows_only_in_a_later_reply() -> None:
     assert verdict(judge([ORDER, load, UPDATE, read(likes=1)], [serial], both)) == (
         "both requests read orders and then update it, and GET /orders later returns a different value of `likes`"
     )
+
+
+def test_a_field_that_vanishes_is_a_difference_unless_the_reply_has_none() -> None:
+    alone, serial = [ORDER, read(title=1, year=2)], [first(), copy(), read(title=1, year=2)]
+    assert (
+        verdict(judge(alone, [serial], [first(), copy(), read(title=1)]))
+        == "GET /orders later returns no `year`"
+    )
+    assert not judge(alone, [serial], [first(), copy(), read()])
 
 
 def test_a_field_that_differs_between_serial_runs_proves_nothing() -> None:

@@ -54,7 +54,7 @@ def test_the_verdict_names_every_write_that_is_not_judged() -> None:
     assert suite(MIGRATION, "order", ORDER, unread, idle, *undone, gaps=("cache",)).unjudged() == [
         "the writes on api→broker, because its protocol is not read",
         "the writes to cache, because its relay was down",
-        "1 write (INSERT orders) that the tests roll back, as Django's TestCase does",
+        "1 write (INSERT orders) that the tests roll back (only tests that commit show those)",
         "1 write (DELETE carts) without a changed row in any test",
         "1 write (INSERT migrations) that only set-up and teardown make",
     ]

@@ -229,6 +229,8 @@ class CommandCampaign(Campaign):
         unread = {
             point.link for point in suite.points if not point.label or point.target in suite.traces[0].gaps
         }
+        if self._agenda.left:
+            unjudged.insert(0, "the writes that no trial has reached yet")
         text = claim({site.point.link for site in suite.sites if site.call.write} - unread, unjudged)
         return text if race_candidates(suite) else f"{text} {_NO_RACES}"
 

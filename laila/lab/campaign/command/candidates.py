@@ -59,6 +59,9 @@ class CommandCandidates(Candidates):
         reads = [site for site in sites if site.part in (READ, AFTER_WRITE)]
         involved = self._suite.nodes
         dependencies = {target for _, target in self._links.values()}
+        dependencies |= {
+            site.point.target for site in sites if not site.call.copyable
+        }  # the tests' own databases
         workers = {site.point.source for site in sites if not site.is_awaited}
         on_nodes = [
             candidate
@@ -144,6 +147,10 @@ class CommandCandidates(Candidates):
             return []
         aimed = replace(first, turn=attempt.schedule[0], aim=attempt.outcome.aim)
         return [*self._with_late_read(aimed, attempt), *super().second_faults(aimed, attempt)]
+
+    def random_turns(self) -> Iterator[Candidate]:
+        """A test makes the same calls each time, so the systematic faults leave little to chance."""
+        return iter(())
 
     def aim_at(self, test: str) -> Aim:
         return Aim((test,) if test in self._suite.windows else ())

@@ -19,6 +19,8 @@ _LOGS = frozenset({
     "metrics", "stat", "stats", "statistics", "analytics", "telemetry", "track", "tracking", "activity", "activities",
     "visit", "visits", "views", "hits", "usage",
 })  # fmt: skip
+_JOINED_LOGS = ("logentry", "auditlog", "eventlog", "changelog", "history")
+"""Django joins the words of a model's name. A bare "log" would also match a blog and a catalog."""
 _TRANSIENT = frozenset(
     {"cache", "caches", "cached", "rate", "ratelimit", "throttle", "limiter", "lock", "locks"}
 )
@@ -66,11 +68,13 @@ class Role:
     def is_named_by_request(self) -> bool:
         """Such as `payments` by POST /pay, or `categories` by POST /category."""
         wanted = _words(re.sub(r"^[A-Z]+ ", "", self.request))
-        return any(
-            word.startswith(_stem(other)) or other.startswith(_stem(word))
-            for word in self.words
-            for other in wanted
-        )
+        return any(_is_part(word, other) or _is_part(other, word) for word in self.words for other in wanted)
+
+
+def _is_part(word: str, other: str) -> bool:
+    """Django and others join words without a separator, as in `shop_orderline`."""
+    stem = _stem(word)
+    return other.startswith(stem) or (len(stem) > 3 and stem in other)
 
 
 def _words(text: str) -> set[str]:
@@ -90,7 +94,7 @@ def bookkeeping(role: Role) -> str:
     if role.fills_a_gap:
         return "it fills a cache"
     own_words = role.words - _words(role.request)
-    if own_words & _LOGS:
+    if own_words & _LOGS or any(word.endswith(_JOINED_LOGS) for word in own_words):
         return "it seems to be a log"
     if own_words & _TRANSIENT and role.write != REMOVAL:
         return "it seems to be a cache, a limit or a lock"
@@ -116,6 +120,6 @@ def doubt(role: Role, others: Sequence[Role], *, is_repeated: bool) -> str:
         # A log of attempts comes first too, and is written again when a later statement fails.
         if is_repeated and rivals[-1].transaction != role.transaction:
             main = rivals[-1:]
-    if any(other.transaction == role.transaction for other in main):
+    if any(other.transaction == role.transaction or other.words == role.words for other in main):
         return ""
     return f"{without_fingerprints(main[0].name)} is what {role.request} asks for, and this may be optional"

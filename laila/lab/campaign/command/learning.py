@@ -16,9 +16,9 @@ from typing import NamedTuple
 
 from laila.errors import BadConfig, LabError
 from laila.lab.campaign import points
+from laila.lab.campaign.command import races
 from laila.lab.campaign.command.baseline import Baseline
 from laila.lab.campaign.command.program import CommandRun, Launcher
-from laila.lab.campaign.command.races import Races
 from laila.lab.campaign.command.readiness import Readiness
 from laila.lab.campaign.command.runner import TIMEOUT, Runner, Selection
 from laila.lab.campaign.command.suite import Suite
@@ -38,6 +38,8 @@ IDLE = 1.5
 """Seconds for which an idle system is observed."""
 _RUNS, _CHEAP_RUNS = 2, 3
 """How often a test runs for its baseline, and how often in a runner that stays alive."""
+_LONG_RUN = 60.0
+"""Seconds above which a suite runs only once. The baseline of each test shows its varying words too."""
 _QUICK_FAILURE = 10.0
 _MAX_FIRST_RUNS = 5
 _FETCH_INTERVAL, _PRINT_INTERVAL = 0.5, 15.0
@@ -74,7 +76,7 @@ class Learning:
             Readiness(lab),
         )
         self.patterns: Collection[str] = ()
-        self.races = Races()
+        self.races = races.Races()
         self._baselines: dict[Selection, Baseline | None] = {}
         self._last_failure: CommandRun | None = None
         self._runs_twice = True
@@ -97,7 +99,8 @@ class Learning:
                 roots=roots_of(first.calls, lab.topology.test_name, self.launcher.test_hosts, background),
             )
         ]
-        if patterns is None and is_for_search:
+        is_long = first.run.tests and first.run.end - first.run.start > _LONG_RUN
+        if patterns is None and is_for_search and not is_long:
             second = self._run_whole("the second run")
             traces += [second] if second.run.passed else []
             self._runs_twice = second.run.passed
@@ -167,7 +170,8 @@ class Learning:
             if (now := time.monotonic()) < fetched + _FETCH_INTERVAL:
                 return
             fetched, calls = now, len(self._lab.interception.recorded_so_far().calls)
-            text = f"{title} of the command: {quantity(tests(), 'test')} and {calls:,} calls in {now - began:.0f} s"
+            counts = f"{quantity(tests(), 'test')} and {quantity(calls, 'call')}"
+            text = f"{title} of the command: {counts} in {now - began:.0f} s"
             self._lab.progress.set_status(text)
             if now >= printed + _PRINT_INTERVAL:
                 printed = now
@@ -298,6 +302,9 @@ def _aimed(spec: FaultSpec, aim: Aim, baseline: Baseline, test: str) -> FaultSpe
     ]
     for variant in (replace(spec, options={**spec.options, **changes}) for changes in (*general, {})):
         selected = [call for call in trace.calls if points.concerns(variant, call)]
+        # With fixed names, a request may succeed only on new nodes, and the test may accept that.
+        if spec.kind == races.KIND and all(races.is_error(call.status) for call in selected):
+            continue
         if selected and (
             not issubclass(fault_class(spec), RequestFault) or spec.options.keys() & {"nth", "empty"}
         ):

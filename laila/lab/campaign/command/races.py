@@ -7,8 +7,9 @@ nothing, and a server reports the other as an insert either way.
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -31,6 +32,10 @@ _DELIBERATE = ("409", "423", "429", "status 6", "status 8", "status 10")
 _TRY_AGAIN = ("503", "UNAVAILABLE")
 _CRASHES = ("5", "status 2", "status 13")
 _PRECONDITIONS = ("412", "status 9")
+_HISTORY = re.compile(r"(?i)_(?:versions?|revisions?|aud)$|historical")
+"""The tables in which SQLAlchemy-Continuum, Envers, django-simple-history and others keep earlier states."""
+Reply = Mapping[str | None, object]
+"""The checksums of a reply's fields, and under None its status."""
 Effects = Mapping[tuple[str, str], int]
 """For each link and table, the rows that were added less those that were removed; for other writes, their number."""
 
@@ -123,21 +128,14 @@ class Handling:
         return {kind: count for kind, count in effects.items() if count and kind not in unknown}
 
     @cached_property
-    def later(self) -> Mapping[tuple[int, str, str | None], object]:
-        """The replies to the test's next requests, by their number, name and field; None stands for the status.
-
-        Polls are left out, since their number varies.
-        """
+    def later(self) -> Mapping[tuple[int, str], Reply]:
+        """The replies to the test's next requests, by their number and name. Polls vary in number, and count once."""
         calls = [call for call in self.own[self.own.index(self.request) + 1 :] if call.name]
         names = [self.baseline.kind(call)[1] for call in calls]
-        replies: dict[tuple[int, str, str | None], object] = {}
-        number = 0
+        replies: dict[tuple[int, str], Reply] = {}
         for at, (call, name) in enumerate(zip(calls, names, strict=True)):
-            if self.baseline.lag and not call.write and names[at + 1 : at + 2] == [name]:
-                continue
-            number += 1
-            replies[number, name, None] = call.status or "nothing"
-            replies |= {(number, name, field): checksum for field, checksum in call.fields.items()}
+            if not (self.baseline.lag and not call.write and names[at + 1 : at + 2] == [name]):
+                replies[len(replies), name] = dict([(None, call.status or "nothing"), *call.fields.items()])
         return replies
 
 
@@ -211,6 +209,10 @@ def _doubt(handling: Handling, kind: tuple[str, str]) -> str:
     role = importance.Role(kind[1], ADDITIVE, handling.baseline.kind(handling.request)[1])
     if reason := importance.bookkeeping(role):
         return reason
+    table, tables = kind[1].partition(" ")[2], {table_of(call) for call in handling.calls if call.write}
+    histories = {one for one in tables if _HISTORY.search(one) and _HISTORY.sub("", one) in tables}
+    if table in histories or (histories and table == "transaction"):  # Continuum numbers its entries there
+        return "it seems to be a history"
     if kind[1].startswith("UPDATE "):
         return "it may only count versions, and the test has read nothing that differs"
     is_submission = any(call.write == SUBMISSION for call in handling.calls if call.link == kind[0])
@@ -235,8 +237,8 @@ class _Comparison:
             return  # no run shows what the other request does alone
         if not self._is_refused and all(overlap.statuses != serial.statuses for serial in self._serial):
             yield self._in_statuses()
+        yield from self._in_later_replies()  # it shows the harm, and names the rows as its cause
         yield from self._in_effects()
-        yield from self._in_later_replies()
 
     @property
     def _allowed(self) -> Sequence[Handling]:
@@ -246,12 +248,10 @@ class _Comparison:
     def _in_effects(self) -> Iterator[tuple[str, str, str]]:
         overlap, serial = self._overlap, self._serial[-1]
         errors = [sum(map(is_error, one.statuses)) for one in (overlap, serial)]
-        for kind in {**overlap.effects, **serial.effects}:
+        kinds = {**overlap.effects, **serial.effects}
+        for kind in sorted(kinds, key=lambda kind: not self._have_both_missed(kind[1].partition(" ")[2])):
             count, usual = (one.effects.get(kind, 0) for one in (overlap, serial))
-            is_stable = all(
-                len({one.effects.get(kind, 0) for one in runs}) <= 1 for runs in (self._serial, self._alone)
-            )
-            if not is_stable or any(count == one.effects.get(kind, 0) for one in self._allowed):
+            if not self._differs(lambda one, kind=kind: one.effects.get(kind, 0)):
                 continue
             if errors[0] > errors[1] and abs(count) < abs(usual):
                 continue  # that is the effect of the error
@@ -274,36 +274,40 @@ class _Comparison:
         return sum(call.empty for call in reads) > 1
 
     def _in_later_replies(self) -> Iterator[tuple[str, str, str]]:
-        for key, reply in self._overlap.later.items():
-            if not all(key in serial.later for serial in self._serial):
+        overlap, serial = self._overlap, self._serial[-1]
+        if (
+            sum(map(is_error, overlap.statuses)) > sum(map(is_error, serial.statuses))
+            and not self._is_refused
+        ):
+            return  # the error is the difference
+        for key, fields in overlap.later.items():
+            if not all(key in one.later for one in self._serial):
                 continue
-            is_stable = all(
-                len({one.later.get(key) for one in runs}) <= 1 for runs in (self._serial, self._alone)
-            )
-            if not is_stable or any(reply == one.later.get(key) for one in self._allowed):
-                continue
-            _, name, field = key
-            if field is None:
-                outcome = f"{name} later answers {reply} instead of {self._serial[-1].later[key]}"
-            else:
-                outcome = f"{name} later returns a different {f'value of `{field}`' if field else 'result'}"
-            is_new_error = sum(map(is_error, self._overlap.statuses)) > sum(
-                map(is_error, self._serial[-1].statuses)
-            )
-            if not is_new_error or self._is_refused:
-                yield f"{self._lost_update()}{outcome}", f"{outcome}; {self._answers}", ""
-            return
+            # A reply without fields may only have been cut off.
+            has_fields = all(len(one.later[key]) > 1 for one in (overlap, *self._serial))
+            for field in {**fields, **serial.later[key]} if has_fields else (None,):
+                if self._differs(lambda one, key=key, field=field: one.later.get(key, {}).get(field)):
+                    outcome = f"{key[1]} later {_difference(field, fields, serial.later[key])}"
+                    yield f"{self._cause()}{outcome}", f"{outcome}; {self._answers}", ""
+                    return
 
-    def _lost_update(self) -> str:
-        """Describe a table that both requests have read before either has updated it."""
-        reads = Counter[str]()
-        updates = Counter(table_of(call) for call in self._overlap.calls if call.name.startswith("UPDATE "))
-        for call in self._overlap.calls:
-            if call.name.startswith("UPDATE ") and updates[table := table_of(call)] > 1:
-                if reads[table] > 1:
-                    return f"both requests read {table} and then update it, and "
-            elif not call.write:
-                reads[table_of(call)] += 1
+    def _differs(self, value: Callable[..., object]) -> bool:
+        """Whether the overlap has a value that no other run has, although those agree."""
+        is_stable = all(len(set(map(value, runs))) <= 1 for runs in (self._serial, self._alone))
+        return is_stable and value(self._overlap) not in map(value, self._allowed)
+
+    def _cause(self) -> str:
+        """Describe a write that took effect twice, or a table that both have read before either has updated it."""
+        for title, _, doubt in self._in_effects():
+            if not doubt or title.startswith("UPDATE "):
+                return f"{title}, and "
+        reads, calls = Counter[str](), self._overlap.calls
+        updates = [call for call in calls if call.name.startswith("UPDATE ") and call.write != ADDITIVE]
+        for call in calls:
+            table = table_of(call)
+            if call in updates and reads[table] > 1 and sum(table_of(one) == table for one in updates) > 1:
+                return f"both requests read {table} and then update it, and "
+            reads[table] += not call.write
         return ""
 
     def _in_statuses(self) -> tuple[str, str, str]:
@@ -327,6 +331,14 @@ class _Comparison:
             )
         title = f"they are answered with {' and '.join(overlap)}, which no serial order gives"
         return title, self._answers, "the rows and the later replies are the same"
+
+
+def _difference(field: str | None, reply: Reply, usual: Reply) -> str:
+    if field is None:
+        return f"answers {reply[None]} instead of {usual[None]}"
+    if not field:
+        return "returns a different result"
+    return f"returns a different value of `{field}`" if field in reply else f"returns no `{field}`"
 
 
 def table_of(call: ObservedCall) -> str:

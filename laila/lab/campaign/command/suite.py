@@ -108,7 +108,7 @@ class Suite:
         texts += [f"the writes to {node}, because {reason}" for node, reason in self.traces[0].gaps.items()]
         tried = {self._write_name(call) for call in calls if call in self._effective}
         if undone := sorted({self._write_name(call) for call in calls if call in self._undone} - tried):
-            texts.append(f"{_listed(undone)} that the tests roll back, as Django's TestCase does")
+            texts.append(f"{_listed(undone)} that the tests roll back (only tests that commit show those)")
         idle = {self._write_name(call) for call in calls if call.rows == 0 and not call.refused}
         if idle := idle - tried - set(undone):
             texts.append(f"{_listed(sorted(idle))} without a changed row in any test")

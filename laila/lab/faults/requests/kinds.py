@@ -213,7 +213,9 @@ class Duplicate(RequestFault, kind="duplicate"):
         if self._error is not None:
             raise self._error
         if NOT_COPIED in proof:
-            raise FaultHadNoEffect(f"{self.spec}: {MISSED} that could be copied; a stream cannot")
+            raise FaultHadNoEffect(
+                f"{self.spec}: {MISSED} that could be copied; streams and 64 KiB of HTTP/2 cannot"
+            )
         if self.hold and not self._held:
             raise FaultHadNoEffect(f"{self.spec}: {MISSED} to hold: {self.at} got no {self.hold} meanwhile")
         return "; ".join(filter(None, (proof, self._held)))

@@ -31,7 +31,7 @@ _HEADER = struct.Struct(">BHBBI")
 _DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PUSH_PROMISE, _WINDOW_UPDATE, _CONTINUATION = 0, 1, 3, 4, 5, 8, 9
 _END_STREAM, _END_HEADERS, _PADDED, _PRIORITY = 1, 4, 8, 32
 _NO_ERROR, _CANCEL = 0, 8
-_MAX_PAYLOAD = 16384
+_MAX_PAYLOAD, _INITIAL_WINDOW = 16384, 65535
 _EMPTY_TABLE = b"\x20"
 _HEALTH_CHECKS = (b"/grpc.health.", b"/grpc.reflection.")
 _GRPC_STATUS = {b"0": "OK", b"1": "CANCELLED", b"4": "DEADLINE_EXCEEDED", b"14": "UNAVAILABLE"}
@@ -77,7 +77,7 @@ def _next_frame(unread: bytearray) -> _Frame | None:
 
 
 def _pack(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
-    return _HEADER.pack(*divmod(len(payload), 1 << 16), kind, flags, stream) + payload
+    return _HEADER.pack(0, len(payload), kind, flags, stream) + payload
 
 
 def _pack_headers(stream: int, headers: Iterable[tuple[bytes, bytes]], flags: int) -> bytes:
@@ -98,6 +98,25 @@ def _opening() -> bytes:
     window = 1 << 30
     settings = _pack(_SETTINGS, 0, 0, struct.pack(">HIHI", 2, 0, 4, window))
     return _PREFACE + settings + _pack(_WINDOW_UPDATE, 0, 0, window.to_bytes(4, "big"))
+
+
+def _add_to_copy(call: Call, frame: _Frame, headers: Headers) -> None:
+    """The copy is sent before its server's settings are known, so it keeps to the default sizes."""
+    if call.copy is None:
+        return
+    ends = frame.flags & _END_STREAM
+    if frame.kind == _HEADERS:
+        call.copy += (b"" if call.copy else _opening()) + _pack_headers(1, headers, ends)
+        return
+    data = (
+        frame.payload[1 : len(frame.payload) - frame.payload[0]] if frame.flags & _PADDED else frame.payload
+    )
+    for at in range(0, max(1, len(data)), _MAX_PAYLOAD):
+        call.copy += _pack(
+            _DATA, ends if at + _MAX_PAYLOAD >= len(data) else 0, 1, data[at : at + _MAX_PAYLOAD]
+        )
+    if len(call.copy) > _INITIAL_WINDOW:
+        call.copy = None
 
 
 class Http2(Reader):
@@ -130,12 +149,7 @@ class Http2(Reader):
             self._begin(frame, headers)
         if (call := self._calls.get(frame.stream)) is not None and frame.kind in (_DATA, _HEADERS):
             call.is_sent = bool(frame.flags & _END_STREAM)
-            if call.copy is not None and frame.kind == _DATA:
-                call.copy += _pack(_DATA, frame.flags, 1, frame.payload)
-            elif call.copy is not None:
-                call.copy += (b"" if call.copy else _opening()) + _pack_headers(
-                    1, headers, frame.flags & _END_STREAM
-                )
+            _add_to_copy(call, frame, headers)
         self._handle(REQUEST, frame, headers, call)
         if frame.kind == _RST_STREAM:
             self._close(frame.stream, CANCELLED)

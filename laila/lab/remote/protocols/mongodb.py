@@ -127,7 +127,7 @@ def _call(command: Document) -> Call | None:
 def _note(call: Call, command: Document, reply: Document) -> None:
     verb = call.name.partition(" ")[0]
     count = None
-    if cursor := reply.get("cursor"):
+    if (cursor := reply.get("cursor")) and not call.write:
         count = len(cursor.get("firstBatch", cursor.get("nextBatch", ())))
     elif "nModified" in reply:
         count = reply["nModified"] + len(reply.get("upserted", ()))

@@ -39,6 +39,7 @@ _OBJECT = re.compile(
     r"""(?ix) \b(?:into|update|from|table) \s+ (?:only\ |ignore\ |if\ (?:not\ )?exists\ )? ([\w."]+)
     | \b(?:select|call) \s+ ([\w.]+) \("""
 )
+_INNER_WRITE = re.compile(r"[()] ?(?:insert|update|delete) ")
 _CAN_CONFLICT = re.compile(r"(SELECT|INSERT|UPDATE|DELETE|MERGE|REPLACE|WITH|CALL) (?!pg_)\S+ \w{4}")
 """The names of statements that may touch a table. Others, such as `SELECT 1`, cannot conflict with anything."""
 _SAVEPOINT = re.compile(
@@ -63,7 +64,8 @@ def statement_name(sql: str) -> str:
     verb = next(iter(re.findall(r"[a-z]+", plain)), "").upper()
     if not verb or (verb in (*BEGINS, *COMMITS, *ROLLBACKS) and not re.search(r";| to | prepared ", plain)):
         return verb
-    match = _OBJECT.search(plain)
+    write = _INNER_WRITE.search(plain) if verb == "WITH" else None
+    match = _OBJECT.search(plain, write.start() if write else 0)
     subject = template((match[1] or match[2]).replace('"', "")) if match else ""
     return " ".join(filter(None, (verb, subject, fingerprint(plain))))
 

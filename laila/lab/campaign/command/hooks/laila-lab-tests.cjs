@@ -6,6 +6,7 @@ const fs = require("fs");
 const path = require("path");
 
 const SEPARATOR = " › ";
+const WHOLE_FILE = "*";
 const session = process.env.LAILA_LAB_SESSION;
 const selected = process.env.LAILA_LAB_TEST || "";
 
@@ -21,6 +22,7 @@ function report(file, names, start, duration, passed) {
 
 module.exports = class Reporter {
   onTestCaseResult(test, result) {
+    this.hasCases = true;
     if (result) {
       const start = result.startedAt || Date.now() - result.duration;
       report(test.path, [...result.ancestorTitles, result.title], start, result.duration, result.status === "passed");
@@ -30,6 +32,11 @@ module.exports = class Reporter {
       const {startTime, duration} = test.diagnostic();
       report(test.module.moduleId, names, startTime, duration, test.result().state === "passed");
     }
+  }
+
+  // The runner of jest 26 and earlier reports only whole files.
+  onTestResult(test, {perfStats: {start, end}, numFailingTests, numPassingTests}) {
+    if (!this.hasCases && numPassingTests) report(test.path, [WHOLE_FILE], start, end - start, !numFailingTests);
   }
 };
 
@@ -56,7 +63,7 @@ if (session && runner && require("worker_threads").isMainThread) {
   else process.argv.push("--no-file-parallelism", "--reporter=default", `--reporter=${__filename}`);
   if (selected) {
     removeOptions(/^--coverage(\.enabled)?$/, /^(--testNamePattern|-t)$/); // one test reaches no threshold of coverage
-    process.argv.push(`--testNamePattern=^ ?${names.map(escaped).join("(?: | > )")}$`);
+    if (names[0] !== WHOLE_FILE) process.argv.push(`--testNamePattern=^ ?${names.map(escaped).join("(?: | > )")}$`);
     if (runner === "jest") {
       process.argv.push("--coverage=false", `--testPathIgnorePatterns=^(?!${escaped(path.resolve(file))}$)`);
     } else {
