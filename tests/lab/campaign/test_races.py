@@ -101,6 +101,11 @@ def test_two_rows_from_two_requests_are_no_race_and_neither_is_a_conflict() -> N
         assert judge([ORDER, STORE, read(count=1)], [serial], both) == []
 
 
+def test_a_write_in_the_background_that_happens_to_overlap_does_not_count() -> None:
+    batch = STORE | {"name": "INSERT events"}
+    assert judge([ORDER], [[first(), copy()]], [first(), copy(), batch]) == []
+
+
 def test_a_second_entry_in_a_tables_history_is_only_suspected() -> None:
     edit = [UPDATE, LOG | {"name": "INSERT orders_version"}]
     assert (

@@ -26,6 +26,9 @@ def note(word):
 note("import")
 
 class Shop(unittest.TestCase):
+    def setUp(self):
+        self.id = 7
+
     def test_pay(self):
         note("pay")
 

@@ -116,7 +116,7 @@ class CommandTrials(Trials):
         """Run the serial orders that an overlap is compared with. Return a trial that has not got that far."""
         choice = self._choose(schedule, aim)
         spec = races.duplicate_in(choice.schedule)
-        for serial in races.serial_orders(spec) if spec else ():
+        for serial in races.serial_orders(spec, both=again) if spec else ():
             if again or not self.learning.races.has_run(serial, choice.baseline):
                 attempt = self._try(((serial,),), replace(aim, tests=(choice.selection.test,)))
                 if not self.learning.races.has_run(serial, choice.baseline):

@@ -55,6 +55,8 @@ class CommandCandidates(Candidates):
 
     def _plan(self, by_kind: Mapping[str, Sequence[Candidate]]) -> list[Candidate]:
         sites = sorted(self._suite.sites, key=lambda site: (site.is_own, list(_QUICK).index(site.part)))
+        once = [site for site in sites if not self._suite.recurs(site.call)]  # each needs new nodes
+        sites = [site for site in sites if self._suite.recurs(site.call)]
         writes = [site for site in sites if site.part not in (READ, AFTER_WRITE)]
         reads = [site for site in sites if site.part in (READ, AFTER_WRITE)]
         involved = self._suite.nodes
@@ -78,6 +80,7 @@ class CommandCandidates(Candidates):
             *on_nodes,
             *self._slow(writes),
             *self._down_at_start(),
+            *itertools.chain(*map(self._quick, once)),
         ]
 
     def _quick(self, site: Site) -> Iterator[Candidate]:

@@ -66,8 +66,6 @@ def _requests(suite: Suite, test: str) -> Iterator[_Request]:
         if (root := roots.get(call)) is not call:
             caused[root].append(call)
     own = [call for call in suite.calls[test] if roots.get(call) is call and call.copyable]
-    # Only a first run creates a schema, a profile or a default setting.
-    lasting = {suite.name_of(call) for call in suite.traces[-1].calls if call.rows != 0}
     for at, call in enumerate(own):
         calls, name = caused[call], suite.name_of(call)
         is_a_search = calls and all(one.name and not one.write for one in calls)
@@ -82,9 +80,7 @@ def _requests(suite: Suite, test: str) -> Iterator[_Request]:
             and one.rows != 0
             and not importance.bookkeeping(importance.Role(one.name, one.write, name))
         ]
-        yield _Request(
-            call, point, aim, calls, [one for one in writes if suite.name_of(one) in lasting] or writes
-        )
+        yield _Request(call, point, aim, calls, list(filter(suite.recurs, writes)) or writes)
 
 
 def _distinct(suite: Suite, requests: Sequence[_Request]) -> list[_Request]:

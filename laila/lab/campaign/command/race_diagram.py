@@ -23,6 +23,10 @@ def race_diagram(overlap: Handling, serial: Handling | None, subject: str) -> di
     """Return the data of `diagram.diagrams`. Tables that `subject` mentions are shown first."""
     broken = _by_request(overlap, subject)
     servers = list(dict.fromkeys(call.target for call in broken if call.source != overlap.request.source))
+    statements = [call for call in broken if call.source != overlap.request.source]
+    statements.sort(
+        key=lambda call: call.end if call.effect else call.start
+    )  # one that is held takes effect late
     first, second = (_lane(overlap.request, number) for number in (1, 2))
     return {
         "broken": diagram.rows(broken),
@@ -30,11 +34,7 @@ def race_diagram(overlap: Handling, serial: Handling | None, subject: str) -> di
         "faults": [],
         "lanes": [overlap.request.source, first, *servers, second],
         "titles": ["At the same time" if serial else "Sent twice", "The same two in turn"],
-        "text": "; ".join(
-            f"{call.source} {call.label}: {call.status}"
-            for call in broken
-            if call.source != overlap.request.source
-        ),
+        "text": "; ".join(f"{call.source} {call.label}: {call.status}" for call in statements),
     }
 
 

@@ -27,7 +27,7 @@ from laila.system.display.formatting import quantity
 
 KIND = "duplicate"
 _OF_OVERLAP = ("hold", "hold_after", "at", "ms")
-_DELIBERATE = ("409", "423", "429", "status 6", "status 8", "status 10")
+_DELIBERATE = ("409", "200 with error 409", "423", "429", "status 6", "status 8", "status 10")
 """The ways in which HTTP and gRPC tell a client that it has come at the same time as another."""
 _TRY_AGAIN = ("503", "UNAVAILABLE")
 _CRASHES = ("5", "status 2", "status 13")
@@ -46,12 +46,15 @@ def duplicate_in(schedule: Schedule) -> FaultSpec | None:
     return specs[0] if len(specs) == 1 and specs[0].kind == KIND else None
 
 
-def serial_orders(spec: FaultSpec) -> list[FaultSpec]:
-    """Return the faults that send the same two requests in turn; none if this one does."""
+def serial_orders(spec: FaultSpec, *, both: bool = False) -> list[FaultSpec]:
+    """Return the faults that send the same two requests in turn; none if this one does.
+
+    For a request and its own copy the order seldom matters, but the test goes on with the reply to only one.
+    """
     if spec.options.get("order") in (BEFORE, AFTER):
         return []
     options = {name: value for name, value in spec.options.items() if name not in _OF_OVERLAP}
-    orders = (AFTER, BEFORE) if "of" in options else (AFTER,)
+    orders = (AFTER, BEFORE) if both or "of" in options else (AFTER,)
     return [replace(spec, options={**options, "order": order}) for order in orders]
 
 
@@ -151,11 +154,11 @@ class Races:
 
     def judge(self, spec: FaultSpec, handling: Handling) -> list[Anomaly]:
         """Return what is wrong with a run in which a request was copied. A serial one is also kept."""
-        if not (orders := serial_orders(spec)):
+        if not (orders := serial_orders(spec, both=True)):
             self._serial[handling.baseline, _key(spec)].append(handling)
             return list(_ignored_key(spec, handling))
         references = [self._serial[handling.baseline, _key(order)] for order in orders]
-        differences = [list(_Comparison(handling, serial).differences()) for serial in references]
+        differences = [list(_Comparison(handling, serial).differences()) for serial in references if serial]
         if not all(differences):
             return list(_ignored_key(spec, handling))
         title, evidence, doubt = min(differences[0], key=lambda difference: bool(difference[2]))
@@ -256,6 +259,8 @@ class _Comparison:
             if errors[0] > errors[1] and abs(count) < abs(usual):
                 continue  # that is the effect of the error
             verb, _, table = kind[1].partition(" ")
+            if verb == "INSERT" and not all(table in map(table_of, one.calls) for one in self._serial):
+                continue  # background work has written it while the request was under way
             if verb == "INSERT" and count > usual >= 0 and self._have_both_missed(table):
                 title = f"both requests find no row in {table}, and both insert one"
             elif verb == "INSERT":
@@ -338,6 +343,8 @@ def _difference(field: str | None, reply: Reply, usual: Reply) -> str:
         return f"answers {reply[None]} instead of {usual[None]}"
     if not field:
         return "returns a different result"
+    if field.startswith("number of "):
+        return f"returns a different number of `{field.removeprefix('number of ')}`"
     return f"returns a different value of `{field}`" if field in reply else f"returns no `{field}`"
 
 

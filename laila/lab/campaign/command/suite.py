@@ -93,12 +93,17 @@ class Suite:
         writes = writes_in(trace.calls)
         self._effective = {write.call for write in writes if write.effect != NONE and write.rows}
         self._undone = {write.call for write in writes if write.effect == NONE and not write.call.refused}
+        self._recurring = {(self.name_of(call), call.rows != 0) for call in traces[-1].calls}
         self.sites = self._find_sites(trace)
 
     @property
     def nodes(self) -> set[str]:
         """The ends of the tests' calls."""
         return {end for point in self.points for end in (point.source, point.target)}
+
+    def recurs(self, call: ObservedCall) -> bool:
+        """Whether the last run has such a call too. Only a first run creates a schema, or a default setting."""
+        return (self.name_of(call), call.rows != 0) in self._recurring
 
     def unjudged(self) -> list[str]:
         """Say which writes no trial can judge, and why."""

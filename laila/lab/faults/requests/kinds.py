@@ -33,8 +33,6 @@ _EMPTY = "0 spares replies without data, such as those to a poll of an empty que
 _STATUS = "the status for HTTP; other protocols have their own error"
 _MAX_MS = 600_000
 _STEP_INTERVAL = 0.005
-_LONGEST_HOLD = 2.0
-"""Seconds after which the calls of other work no longer prolong a hold."""
 _SIGNAL_HEAD_START = 0.3
 """Seconds for which a message is still held after SIGTERM. A node may need it to finish its work."""
 
@@ -180,23 +178,30 @@ class Duplicate(RequestFault, kind="duplicate"):
                 return
             action = dataclasses.asdict(Action("suspend", REQUEST, deliver=True))
             self._at_hold("arm", action=action, call=self.hold, after=self.hold_after)
+            began = time.monotonic()
             self._call("proceed")
             self._until(lambda: self._at_hold("status").total or self._poll().stage == COPY_ANSWERED)
             if held := self._at_hold("status").evidence:
                 self._call("proceed")
-                self._held = f"the first was held at {held.rpartition(':')[0]} {self._wait_for_the_second()}"
+                ending = self._wait_for_the_second(time.monotonic() - began)
+                self._held = f"the first was held at {held.rpartition(':')[0]} {ending}"
             self._at_hold("disarm")
             self._call("proceed")
         except LailaError as error:
             self._error = error
 
-    def _wait_for_the_second(self) -> str:
-        began = changed = time.monotonic()
+    def _wait_for_the_second(self, lead: float) -> str:
+        """Other work makes calls too. So the second gets only about twice as long as the first took to get there.
+
+        A longer hold would make the server's own timeouts fail the one that waits for a lock.
+        """
+        changed = time.monotonic()
+        latest = changed + 2 * lead + self.ms / 1000
         seen = self._at_hold("status").seen
         while not self._healing.wait(_STEP_INTERVAL) and self._poll().stage != ORIGINAL_ANSWERED:
             before, seen, now = seen, self._at_hold("status").seen, time.monotonic()
             changed = now if seen != before else changed
-            if now > min(changed, began + _LONGEST_HOLD) + self.ms / 1000:
+            if now > min(changed, latest) + self.ms / 1000:
                 return "until the second waited"
         return "until the second was answered"
 

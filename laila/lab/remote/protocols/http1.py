@@ -18,6 +18,8 @@ _ERROR_IN_BODY = re.compile(
     | "status"\s*:\s*"(?:error|fail)"""
 )
 """How GraphQL, JSON-RPC and their like report an error with the status 200."""
+_CONFLICT_IN_BODY = re.compile(rb'"(?:code|status|statusCode)": ?"?409\b')
+_CONDITIONS = (b"if-match", b"if-unmodified-since")
 _SEARCHED = 2048
 _SMALL_DOCUMENT = re.compile(
     rb"""(?isx) POST\  (?=.*\ncontent-type:[^\n]*(?:json|graphql|urlencoded)) (?!.*\nexpect:)
@@ -111,6 +113,8 @@ class Http1(Reader):
         if head.method == b"POST":
             operation, reads = operation_of(dict(head.headers), bytes(self._request.content))
             call.name, call.write = f"{call.name} {operation}".rstrip(), "" if reads else call.write
+        if call.write and any(name in _CONDITIONS for name, _ in head.headers):
+            call.name += " if unchanged"  # it promises more than the same request without a condition
         self._observer.began(call)
         if call.fails_at != REQUEST:
             response = _Message(h11.CLIENT)
@@ -136,7 +140,8 @@ class Http1(Reader):
             call.empty, call.refused = code in _NO_DATA, code >= HTTPStatus.BAD_REQUEST
             call.add_to_body(bytes(response.content))
             if code == HTTPStatus.OK and _ERROR_IN_BODY.search(unread, 0, min(length, _SEARCHED)):
-                call.status = f"{code} with an error"
+                is_conflict = _CONFLICT_IN_BODY.search(unread, 0, min(length, _SEARCHED))
+                call.status = f"{code} with {'error 409' if is_conflict else 'an error'}"
             self._pass(REPLY, length, call)
         if response.complete:
             self._end(self._awaited.popleft()[0])

@@ -193,20 +193,21 @@ def _run_alone(lab: _Lab, test: Any) -> str:
 
 def _reporting(lab: _Lab, test: Any, result: unittest.TestResult | None = None) -> Any:
     """Have a test report when its method begins and ends. The failures of subtests show only in `result`."""
-    name = test.id().rpartition(".")[2]
+    test_id = test.id()  # its set-up may use this attribute for something else
+    name = test_id.rpartition(".")[2]
     if not callable(method := getattr(test, name, None)):
         return test
 
     @contextmanager
     def reported() -> Iterator[None]:
-        lab.begin(test.id())
+        lab.begin(test_id)
         try:
             yield
         except BaseException as error:
-            lab.end(test.id(), f"{type(error).__name__}: {error}", traceback.format_exc())
+            lab.end(test_id, f"{type(error).__name__}: {error}", traceback.format_exc())
             raise
         output = "".join(text for _, text in (result.errors + result.failures if result else ()))
-        lab.end(test.id(), output and "a subtest has failed", output)
+        lab.end(test_id, output and "a subtest has failed", output)
 
     def call(*arguments: Any) -> Any:
         with reported():
