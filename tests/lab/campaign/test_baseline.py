@@ -172,7 +172,8 @@ def test_a_write_that_comes_twice(write: str, second: Fields, expected: str) -> 
         ({}, 0, False),
         ({"status": "502"}, 1, False),
         ({"abandoned": True}, 1, False),
-        ({"effect": "hold reply"}, 1, False),
+        ({"effect": "delay reply"}, 1, False),
+        ({"effect": "delay request"}, 1, True),
     ],
 )
 def test_a_test_that_fails_after_its_usual_replies_proves_a_suspicion(

@@ -106,6 +106,11 @@ def test_a_write_in_the_background_that_happens_to_overlap_does_not_count() -> N
     assert judge([ORDER], [[first(), copy()]], [first(), copy(), batch]) == []
 
 
+def test_a_refused_request_may_leave_less_behind_than_in_turn() -> None:
+    serial = [first(), STORE, copy("400"), STORE]
+    assert judge([ORDER, STORE], [serial], [first(), copy("400"), STORE]) == []
+
+
 def test_a_second_entry_in_a_tables_history_is_only_suspected() -> None:
     edit = [UPDATE, LOG | {"name": "INSERT orders_version"}]
     assert (

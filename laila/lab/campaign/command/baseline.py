@@ -319,9 +319,9 @@ class Baseline:
             or (hit and hit.start > own[-1].end)
         ):
             return None
-        if any(call.effect for call in own) or _IMPATIENCE.search(
-            run.error
-        ):  # a reply may have come too late
+        # A reply may have come too late. The relay sees that only if it has delayed the request.
+        is_late = any(call.effect and (call.effect != "delay request" or call.end > run.end) for call in own)
+        if is_late or _IMPATIENCE.search(run.error):
             return None
         if any(anomaly.doubt == EXPIRES for anomaly in doubted):
             return None

@@ -245,8 +245,8 @@ class _Comparison:
 
     @property
     def _allowed(self) -> Sequence[Handling]:
-        """If the system has refused one request on purpose, the other may have run alone."""
-        return [*self._serial, *(self._alone if self._is_refused else ())]
+        """If one request has failed, the other may have run as if alone."""
+        return [*self._serial, *(self._alone if any(map(is_error, self._overlap.statuses)) else ())]
 
     def _in_effects(self) -> Iterator[tuple[str, str, str]]:
         overlap, serial = self._overlap, self._serial[-1]

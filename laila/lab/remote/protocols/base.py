@@ -37,6 +37,7 @@ _MAX_NAME = 100
 _LAST_USE = re.compile(r"(?i)last_?(login|seen|sign_?in|access|activ|used|visit|request)")
 _BESIDE_LAST_USE = re.compile(r"(?i)last.*|.*(_at|_count|_ip)|_?(updated|modified).*")
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+_BASE64URL = re.compile(r"[\w-]{20,}")
 _IDENTIFIER = re.compile(r"(?<![^\W_])(?!v\d{1,2}(?![^\W_]))(?:[^\W_]*\d[^\W_]*|[^\W_]{32,})")
 
 
@@ -169,9 +170,18 @@ def template(text: str) -> str:
     Example:
         >>> template("/v1/orders/4711/items/a-7")
         '/v1/orders/*/items/a-*'
+        >>> template("/rooms/GeDFlEOVn-cTQxwPaLmB_dk/state")
+        '/rooms/*/state'
     """
-    masked = _IDENTIFIER.sub("*", _UUID.sub("*", text[: 4 * _MAX_NAME]))
+    masked = _IDENTIFIER.sub("*", _BASE64URL.sub(_masked, _UUID.sub("*", text[: 4 * _MAX_NAME])))
     return re.sub(r"[^ -~]+", "?", re.sub(r"\*(?:[-_.]?\*)+", "*", masked))[:_MAX_NAME]
+
+
+def _masked(match: re.Match[str]) -> str:
+    """A random token has many letters of either case, and its parts between - and _ may lack a digit."""
+    word = match[0]
+    is_mixed = 6 * min(sum(map(str.isupper, word)), sum(map(str.islower, word))) >= len(word)
+    return "*" if is_mixed and not word.isalpha() else word
 
 
 def fingerprint(text: str) -> str:
