@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 
 from laila.lab.campaign import wording
@@ -131,6 +131,15 @@ class Failures:
     def suspicions(self) -> list[Failure]:
         """One for each write that no trial has proven to be lost or repeated."""
         return [failure for identity, failure in self._suspected.items() if identity not in self._proven]
+
+    def doubt_unrepeated(self) -> None:
+        """Turn a failure that may have been chance into a suspicion, if several replays have all passed."""
+        for key, failure in list(self._by_cause.items()):
+            anomaly = failure.anomaly
+            if anomaly and anomaly.needs_replay and len(failure.replays) > 2 and not any(failure.replays):
+                failure.rule, failure.anomaly = "", replace(anomaly, doubt="no replay has shown it again")
+                self._proven.discard(anomaly.identity)
+                self._suspected[anomaly.identity] = self._by_cause.pop(key)
 
     def merge(self) -> None:
         """Join the failures that have shrunk to the same schedule."""

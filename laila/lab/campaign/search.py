@@ -427,6 +427,7 @@ class Campaign:
                         self._saved.add(_saved_form(failure.attempt), replacing=original)
 
         self._copies.each(work)
+        self.failures.doubt_unrepeated()
         self.failures.merge()
         return quantity(len(self.failures.unexpected), "cause")
 

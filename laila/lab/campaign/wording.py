@@ -54,7 +54,8 @@ def _describe(spec: FaultSpec, hits: Sequence[ObservedCall]) -> str:
     if copy := next((call for call in hits if call.effect.startswith("copy") and "of" in spec.options), None):
         text = f"{{call}} was sent beside a copy of {copy.name.translate(_BRACES)}"
     if held := next((call for call in hits if call.effect.startswith("suspend")), None):
-        text += f", and the first waited at {without_fingerprints(held.name).translate(_BRACES)}"
+        place = without_fingerprints(held.name).translate(_BRACES)
+        text += f", and the {'copy' if copy else 'first'} waited at {place}"
     return text.format(
         kind=spec.kind,
         nodes=" and ".join(groups),

@@ -3,6 +3,7 @@ services:
   api:
     extends: {file: ../services.yaml, service: http}
     command: python3 loans/app.py
+    restart: always
     environment: {DATABASE: "${DATABASE:-postgres}", PYTHONPATH: "/code:/packages"}
     volumes: ["${PACKAGES:-.}:/packages:ro"]
     ports: ["127.0.0.1:${API_PORT:-8400}:8000"]

@@ -47,7 +47,10 @@ BUGS = {
 }
 """Each bug's application. A workload that is named after an application runs it without its bug."""
 RATE = "fault-rate"
-ONE_BUG, SUITE = COMMANDS = "command-with-a-bug", "django-suite"
+ONE_BUG, SUITE = "command-with-a-bug", "django-suite"
+RACES = {"wagtail": 3, "kinto": 1, "mlflow": 5, "jupyterhub": 0}
+"""The real applications, each with the number of its races that were known before the lab could find any."""
+COMMANDS = ONE_BUG, SUITE, *RACES
 """The campaigns whose workload is a test command."""
 CONTENDERS = {
     "laila": Facts("campaign_driver", "campaign", "laila", environment="lab", checkout=True),
@@ -58,6 +61,11 @@ _FOUND = (
     ("faults", "faults in schedule", ".0f"),
 )
 _TO_EXIT = "seconds", "seconds from start to exit", ".0f"
+_RACES = (
+    ("races", "found", ".0f"),
+    ("first", "first after seconds", ".0f"),
+    ("seconds", "all in seconds", ".0f"),
+)
 _CORRECT = (("alarms", "not ok", ".0f"), ("injected", "faults that hit", ".0f"))
 
 
@@ -75,6 +83,7 @@ TABLES = {
     **{bug: _table(f"{name} with the bug {bug}", bug, _FOUND) for bug, name in BUGS.items()},
     **{name: _table(f"{name} without a bug", name, _CORRECT) for name in APPLICATIONS},
     RATE: _table("all systematic faults of the shop", RATE, (("faults", "per minute", ".1f"),)),
+    **{name: _table(f"the races of {name}", name, _RACES) for name in RACES},
     ONE_BUG: _table("a small application with one bug", ONE_BUG, (_TO_EXIT, ("findings", "findings", ".0f"))),
     SUITE: _table(
         "a Django project with 60 tests",
@@ -123,6 +132,9 @@ GROUP = Group(
         Bar("early-ack.faults", 1, at_most=True, mean=True),
         *(Bar(f"{name}.alarms", 0, at_most=True, mean=True) for name in APPLICATIONS),
         Bar(f"{RATE}.faults", 3, NAME),
+        *(Bar(f"{name}.races", known) for name, known in RACES.items() if known),
+        *(Bar(f"{name}.first", 60, at_most=True) for name, known in RACES.items() if known),
+        Bar("jupyterhub.races", 0, at_most=True, mean=True),
         Bar(f"{ONE_BUG}.seconds", 0.2, NAME, at_most=True),
         Bar(f"{SUITE}.seconds", 0.1, NAME, at_most=True),
         Bar(f"{SUITE}.changed", 5, at_most=True),

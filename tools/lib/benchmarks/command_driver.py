@@ -9,11 +9,15 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
 from typing import Any
+
+from laila.lab.faults import KINDS
 
 from .campaign_group import ONE_BUG, OWN, SUITE
 from .driver import say
-from .environments import python
+from .environments import CHECKOUT, python
 from .processes import begin_child
 
 _SEARCH = "240"
@@ -61,11 +65,26 @@ def suite(out: str) -> dict[str, float]:
     return {"seconds": seconds, "changed": changed / alone, "alarms": float(result["verdict"] == "failed")}
 
 
+def races(application: str, out: str) -> dict[str, float]:
+    """Its topology excludes every other kind of fault, so that the campaign ends with its last race."""
+    excluded = ", ".join(f'{kind} = "not a race"' for kind in KINDS if kind != "duplicate")
+    examples, topology = CHECKOUT / "docs/examples/applications", Path(out, "races.toml")
+    topology.write_text(f'compose = "{examples}/compose.yaml"\nexcluded_faults = {{{excluded}}}\n')
+    argv = [examples / "run", application, "campaign", "--out", out, "--shrink", "0", "--json"]
+    done = subprocess.run(argv, env=os.environ | {"TOPOLOGY": str(topology)}, stdout=subprocess.PIPE)
+    result = json.loads(done.stdout)
+    figures = result["summary"]["details"]["campaign"]
+    search = next(step for step in result["steps"] if step["key"] == "search")
+    began = figures["seconds"] - search["seconds"]
+    found = [failure["found_after"] - began for failure in figures["failures"]]
+    return {"races": len(found), "seconds": search["seconds"], **({"first": min(found)} if found else {})}
+
+
 if __name__ == "__main__":
     begin_child()
     work, directory = sys.argv[1:]
     try:
-        figures = {ONE_BUG: one_bug, SUITE: suite}[work](directory)
+        figures = {ONE_BUG: one_bug, SUITE: suite}.get(work, partial(races, work))(directory)
         say({f"{work}.{name}": value for name, value in figures.items()})
     except Exception as error:  # any failure is reported
         say({"error": f"{type(error).__name__}: {error}"})

@@ -20,4 +20,5 @@ c.JupyterHub.authenticator_class = "null"
 c.JupyterHub.hub_bind_url = "http://0.0.0.0:8000"
 c.JupyterHub.db_url = os.environ["DATABASE"]
 c.JupyterHub.services = [{"name": "test", "api_token": "only-for-this-test"}]
-c.JupyterHub.load_roles = [{"name": "test", "scopes": ["admin:users", "admin:groups"], "services": ["test"]}]
+scopes = ["admin:users", "admin:groups", "users:activity"]
+c.JupyterHub.load_roles = [{"name": "test", "scopes": scopes, "services": ["test"]}]

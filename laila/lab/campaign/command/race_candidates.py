@@ -20,7 +20,7 @@ from laila.lab.campaign.outcome import Aim
 from laila.lab.campaign.points import InjectionPoint
 from laila.lab.campaign.wording import without_fingerprints
 from laila.lab.remote.interference import AFTER
-from laila.lab.remote.protocols.base import as_pattern
+from laila.lab.remote.protocols.base import IDEMPOTENT, as_pattern
 
 _MAX_ALIKE = 3
 """How many requests of one test are copied that look alike. They may differ in a header, such as If-Match."""
@@ -142,7 +142,7 @@ def _pairs(suite: Suite, requests: Sequence[_Request]) -> Iterator[Candidate]:
                 (
                     write
                     for write in earlier.writes
-                    if write.rows and write.name.startswith("UPDATE ") and table_of(write) in changed
+                    if write.rows and _is_update(write) and table_of(write) in changed
                 ),
                 None,
             )
@@ -160,3 +160,9 @@ def _pairs(suite: Suite, requests: Sequence[_Request]) -> Iterator[Candidate]:
                 hold = _hold(suite, other, update)
                 yield later.candidate(f"overlap with {name}", of=as_pattern(name), **hold)
                 break
+
+
+def _is_update(write: ObservedCall) -> bool:
+    return write.name.startswith("UPDATE ") or (
+        write.name.startswith("INSERT ") and write.write == IDEMPOTENT
+    )

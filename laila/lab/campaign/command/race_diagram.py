@@ -14,6 +14,7 @@ from laila.lab.campaign import diagram
 from laila.lab.campaign.calls import ObservedCall
 from laila.lab.campaign.command.races import Handling, table_of
 from laila.lab.campaign.wording import without_fingerprints
+from laila.lab.remote.protocols.base import TOUCH
 
 _MAX_CALLS = 6
 """Of each request."""
@@ -96,8 +97,18 @@ def _essential(calls: list[ObservedCall], handling: Handling, subject: str) -> l
             not call.write or call.empty,
         )
 
+    touched = {table_of(call) for call in calls if call.write == TOUCH}
+
+    def is_routine(call: ObservedCall) -> bool:
+        """Whether it belongs to a login, which every request may have."""
+        table = table_of(call)
+        return table not in subject and (table in touched or "session" in table.lower())
+
     reads = [call for table, call in last_reads.items() if table in written]
     changes = [call for call in calls if (call.write and not call.empty) or call.effect or call.refused]
-    relevant = sorted({*reads, *changes}, key=lambda call: call.start)
+    relevant = sorted(
+        (call for call in {*reads, *changes} if call.effect or call.refused or not is_routine(call)),
+        key=lambda call: call.start,
+    )
     commit = [call for call in calls if call.context and relevant and call.start > relevant[-1].start][:1]
     return sorted([*relevant, *commit], key=rank)[:_MAX_CALLS]

@@ -32,6 +32,7 @@ _DELIBERATE = ("409", "200 with error 409", "423", "429", "status 6", "status 8"
 _TRY_AGAIN = ("503", "UNAVAILABLE")
 _CRASHES = ("5", "status 2", "status 13")
 _PRECONDITIONS = ("412", "status 9")
+_ONLY_STATUSES = "the rows and the later replies are the same"
 _HISTORY = re.compile(r"(?i)_(?:versions?|revisions?|aud)$|historical")
 """The tables in which SQLAlchemy-Continuum, Envers, django-simple-history and others keep earlier states."""
 Reply = Mapping[str | None, object]
@@ -161,7 +162,7 @@ class Races:
         differences = [list(_Comparison(handling, serial).differences()) for serial in references if serial]
         if not all(differences):
             return list(_ignored_key(spec, handling))
-        title, evidence, doubt = min(differences[0], key=lambda difference: bool(difference[2]))
+        title, evidence, doubt = min(differences[0], key=lambda one: (bool(one[2]), one[2] == _ONLY_STATUSES))
         doubt = doubt or next((its[0][2] for its in differences if all(one[2] for one in its)), "")
         assert handling.copy is not None
         name, other = (handling.baseline.kind(call)[1] for call in (handling.request, handling.copy))
@@ -258,11 +259,15 @@ class _Comparison:
                 continue
             if errors[0] > errors[1] and abs(count) < abs(usual):
                 continue  # that is the effect of the error
+            if errors[0] < errors[1] and any(count == one.effects.get(kind, 0) for one in self._alone):
+                continue  # in turn, the refused request leaves something behind
             verb, _, table = kind[1].partition(" ")
             if verb == "INSERT" and not all(table in map(table_of, one.calls) for one in self._serial):
                 continue  # background work has written it while the request was under way
-            if verb == "INSERT" and count > usual >= 0 and self._have_both_missed(table):
+            if verb == "INSERT" and (count, usual) == (2, 1) and self._have_both_missed(table):
                 title = f"both requests find no row in {table}, and both insert one"
+            elif verb == "INSERT" and count > usual and (revived := self._revived()):
+                title = f"one request deletes a row of {revived}, and the other inserts it again"
             elif verb == "INSERT":
                 rows = quantity(abs(count - usual), "row")
                 title = f"{table} has {rows} too {'many' if count > usual else 'few'}"
@@ -273,6 +278,20 @@ class _Comparison:
                 f"{' '.join(kind)}: {count:+} instead of {usual:+}; {self._answers}",
                 _doubt(overlap, kind),
             )
+
+    def _revived(self) -> str:
+        """Return a table in which an update has found no row, and was followed by an insert. Django saves that way."""
+        calls = [
+            (call.name.partition(" ")[0], table_of(call), bool(call.rows)) for call in self._overlap.calls
+        ]
+        for verb, table, has_rows in calls:
+            if (
+                verb == "UPDATE"
+                and not has_rows
+                and {("DELETE", table, True), ("INSERT", table, True)} <= {*calls}
+            ):
+                return table
+        return ""
 
     def _have_both_missed(self, table: str) -> bool:
         reads = [call for call in self._overlap.calls if not call.write and table_of(call) == table]
@@ -322,10 +341,7 @@ class _Comparison:
         errors = [status for status in new if is_error(status)]
         has_more_errors = len(errors) > sum(map(is_error, gone))
         if errors and (has_more_errors or errors[0].startswith(_CRASHES)):
-            failed = next((call for call in self._overlap.calls if call.refused), None)
-            cause = (
-                f", after its {without_fingerprints(failed.name)} has got {failed.status}" if failed else ""
-            )
+            cause = next((f", after {_failure(call)}" for call in self._overlap.calls if call.refused), "")
             doubt = "that may be how it asks for a retry" if errors[0] in _TRY_AGAIN else ""
             return f"one request is answered with {errors[0]}{cause}", self._answers, doubt
         if not errors and (lost := [status for status in gone if status in _PRECONDITIONS]):
@@ -335,7 +351,14 @@ class _Comparison:
                 "",
             )
         title = f"they are answered with {' and '.join(overlap)}, which no serial order gives"
-        return title, self._answers, "the rows and the later replies are the same"
+        return title, self._answers, _ONLY_STATUSES
+
+
+def _failure(call: ObservedCall) -> str:
+    name = without_fingerprints(call.name)
+    if call.status.startswith(("ERROR 23", "ERROR DuplicateKey")):
+        return f"its {name} has violated a constraint"
+    return f"its {name} has got {call.status}"
 
 
 def _difference(field: str | None, reply: Reply, usual: Reply) -> str:

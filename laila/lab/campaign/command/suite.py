@@ -238,7 +238,9 @@ def _why_unread(call: ObservedCall) -> str:
     if not call.encrypted:
         return f"{_KNOWN_PORTS.get(call.port, 'its protocol')} is not read"
     if option := _WITHOUT_TLS.get(call.protocol):
-        return f"its TLS is not read (add `{option}` to the command of {call.target})"
+        return (
+            f"its TLS is not read (add `{option}` to the command of {call.target}, or give its key in [tls])"
+        )
     return f"its TLS is not read (give its key in [tls.{call.target}])"
 
 

@@ -245,7 +245,8 @@ class _CommandTrial:
         start, end = (
             max(0.0, round(moment - self._context.history.started, 6)) for moment in (run.start, run.end)
         )
-        result = (OK, "") if run.passed else (FAIL, f"it {run.outcome}")
+        is_judged = not races.duplicate_in(self._schedule)  # a copy may break any assertion
+        result = (FAIL, f"it {run.outcome}") if is_judged and not run.passed else (OK, "")
         self._add(
             Op(
                 WORKLOAD,

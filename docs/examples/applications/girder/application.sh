@@ -1,0 +1,2 @@
+DATABASE=mongodb
+pypi=(girder==5.0.27)

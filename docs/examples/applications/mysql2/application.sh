@@ -1,0 +1,2 @@
+DATABASE=mysql
+npm=(mysql2@3.27.0)

@@ -1,0 +1,2 @@
+DATABASE=mongodb
+npm=(parse-server@9.12.0)

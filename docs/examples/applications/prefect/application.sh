@@ -1,0 +1,1 @@
+pypi=(prefect==3.9.9)

@@ -1,0 +1,2 @@
+DATABASE=mysql
+npm=(serverless-mysql@2.1.0)

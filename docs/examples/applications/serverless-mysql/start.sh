@@ -1,0 +1,1 @@
+exec /node/bin/node /code/server.js

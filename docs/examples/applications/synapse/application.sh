@@ -1,0 +1,1 @@
+pypi=(matrix-synapse==1.163.2 psycopg2-binary==2.9.13)
