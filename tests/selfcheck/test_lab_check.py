@@ -253,7 +253,7 @@ def test_gc_removes_what_a_killed_run_left_and_leaves_living_runs_alone(tmp_path
     [
         (["check", "nope", "--driver", "process"], "there are replicated, shared-volume"),
         (["check", "replicated", "--driver", "magic"], "choose from auto, docker, process"),
-        (["check", "replicated", "--driver", "process", "--nodes", "1"], "2 to 32"),
+        (["check", "replicated", "--driver", "process", "--nodes", "1"], "2 to 128"),
         (
             ["check", "replicated", "--driver", "process", "--out", "/proc/nowhere"],
             "choose another with --out",
@@ -262,7 +262,7 @@ def test_gc_removes_what_a_killed_run_left_and_leaves_living_runs_alone(tmp_path
             ["check", "replicated", "--driver", "docker", "--image", "no/such:image"],
             "docker driver cannot work here",
         ),
-        (["check", "--nodes", "2"], "3 to 32 to check replicas"),
+        (["check", "--nodes", "2"], "3 to 128 to check replicas"),
         (["check", "--driver", "compose"], "name the topology replicated or shared-volume"),
         (["up", "nope"], "there are replicated, shared-volume"),
         (["down", "nope"], "no lab 'nope'"),

@@ -19,6 +19,7 @@ from laila.lab.campaign.calls import ObservedCall
 from laila.lab.campaign.command.writes import CERTAIN, writes_in
 from laila.lab.campaign.wording import without_fingerprints
 from laila.lab.remote.protocols.base import ADDITIVE, IDEMPOTENT, REPLY, REQUEST, TOUCH
+from laila.system.concurrency import wait_until
 from tests.lab.remote.proxy import Proxy
 from tests.lab.remote.servers import MariaDbServer, MongoDbServer, MySqlServer
 from tests.locks.servers import certify, running
@@ -209,6 +210,20 @@ def test_a_transaction_follows_its_session(
 # -- SMTP
 
 
+class MailServer(Controller):
+    """Controller.stop leaves the sockets of unfinished sessions to the garbage collector."""
+
+    sessions: tuple[Any, ...] = ()
+
+    def factory(self) -> Any:
+        self.sessions += (super().factory(),)
+        return self.sessions[-1]
+
+    def close(self) -> None:
+        wait_until(lambda: not any(session.transport for session in self.sessions), 30)
+        self.stop()
+
+
 class Mailbox(list[bytes]):
     async def handle_DATA(self, server: Any, session: Any, envelope: Any) -> str:
         self.append(envelope.content)
@@ -221,7 +236,7 @@ def test_a_mail_is_a_call(proxy: Proxy, tmp_path: Path, side: str, delivered: in
     context, files = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), certify(tmp_path)
     context.load_cert_chain(*files)
     proxy.call("identity", pem="".join(map(Path.read_text, files)))
-    server = Controller(mailbox := Mailbox(), "127.0.0.1", free_port(), tls_context=context)
+    server = MailServer(mailbox := Mailbox(), "127.0.0.1", free_port(), tls_context=context)
     server.start()
     text = b"Subject: a\r\n\r\n.\r\nDATA\r\n" + b"a line\r\n" * 20_000
     proxy.arm("fail", side, nth=2)
@@ -231,7 +246,7 @@ def test_a_mail_is_a_call(proxy: Proxy, tmp_path: Path, side: str, delivered: in
         for _ in range(3):
             with suppress(smtplib.SMTPDataError):
                 client.sendmail("a@example.org", "b@example.org", text)
-    server.stop()
+    server.close()
     assert mailbox == [text] * delivered
     calls = observed(proxy)
     assert [(call.name, call.status) for call in calls] == [

@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from laila.lab.campaign.calls import ObservedCall
 from laila.lab.campaign.candidates import Candidate
@@ -66,13 +66,16 @@ def _requests(suite: Suite, test: str) -> Iterator[_Request]:
         if (root := roots.get(call)) is not call:
             caused[root].append(call)
     own = [call for call in suite.calls[test] if roots.get(call) is call and call.copyable]
-    for at, call in enumerate(own):
+    selected: dict[InjectionPoint, dict[ObservedCall, int]] = {}
+    for call in own:
         calls, name = caused[call], suite.name_of(call)
         is_a_search = calls and all(one.name and not one.write for one in calls)
         if not call.write or is_error(call.status) or is_a_search or (point := suite.point_of(call)) is None:
             continue
         version = version_of({f"{one.link} {suite.name_of(one) or one.label}" for one in calls})
-        aim = Aim((test,), "", version, sum(map(point.selects, own[:at])))
+        if point not in selected:
+            selected[point] = {one: number for number, one in enumerate(filter(point.selects, own))}
+        aim = Aim((test,), "", version, selected[point][call])
         writes = [
             one
             for one in calls
@@ -133,33 +136,31 @@ def _pairs(suite: Suite, requests: Sequence[_Request]) -> Iterator[Candidate]:
     shared = Counter(
         id for request in requests for id in {id for write in request.writes for id in write.ids}
     )
-    for at, later in enumerate(requests):
-        changed = {table_of(write): write for write in later.writes if write.rows}
-        for earlier in reversed(requests[:at]):
-            if any(earlier.point.selects(one.call) for one in requests[requests.index(earlier) + 1 : at]):
-                continue  # the relay keeps only the latest request of a name
-            update = next(
-                (
-                    write
-                    for write in earlier.writes
-                    if write.rows and _is_update(write) and table_of(write) in changed
-                ),
-                None,
-            )
-            if (
-                update is None
-                or earlier.call.digest == later.call.digest
-                or earlier.call.target != later.call.target
-            ):
-                continue
-            ids = [
-                {id for id in write.ids if shared[id] > 1} for write in (update, changed[table_of(update)])
-            ]
-            if ids[0] & ids[1] or not (ids[0] and ids[1]):  # small numbers are not recorded as ids
-                name, other = suite.name_of(earlier.call), replace(earlier, writes=[update])
-                hold = _hold(suite, other, update)
-                yield later.candidate(f"overlap with {name}", of=as_pattern(name), **hold)
+    latest: dict[InjectionPoint, _Request] = {}  # the relay keeps only the latest request of a name
+    planned = Counter[tuple[InjectionPoint, InjectionPoint]]()
+    for later in requests:
+        for earlier in reversed(latest.values()):
+            if update := _update_of_the_same_row(earlier, later, shared):
+                planned[earlier.point, later.point] += 1
+                if planned[earlier.point, later.point] <= _MAX_ALIKE:
+                    name, hold = suite.name_of(earlier.call), _hold(suite, earlier, update)
+                    yield later.candidate(f"overlap with {name}", of=as_pattern(name), **hold)
                 break
+        latest.pop(later.point, None)
+        latest[later.point] = later
+
+
+def _update_of_the_same_row(earlier: _Request, later: _Request, shared: Counter[int]) -> ObservedCall | None:
+    """`shared` counts the requests that write each id. Small numbers are no ids, so a table may have to do."""
+    if earlier.call.digest == later.call.digest or earlier.call.target != later.call.target:
+        return None
+    changed = {table_of(write): write for write in later.writes if write.rows}
+    for update in earlier.writes:
+        if update.rows and _is_update(update) and (change := changed.get(table_of(update))):
+            first, second = ({id for id in write.ids if shared[id] > 1} for write in (update, change))
+            if first & second or not (first and second):
+                return update
+    return None
 
 
 def _is_update(write: ObservedCall) -> bool:

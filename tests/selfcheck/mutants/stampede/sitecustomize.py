@@ -18,7 +18,7 @@ def reads_changes_writes(module):
     def register(self, *words, **more):
         path = Path(self._files.root) / "everybody.json"
         known = read(path)
-        time.sleep(0.005)
+        time.sleep(0.1)  # so that two overlap even in a short trial on a busy machine
         path.write_text(json.dumps([*known, self.agent_id]))
         return {}
 
