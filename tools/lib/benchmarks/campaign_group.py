@@ -60,11 +60,11 @@ _FOUND = (
     ("seconds", "after seconds", ".0f"),
     ("faults", "faults in schedule", ".0f"),
 )
-_TO_EXIT = "seconds", "seconds from start to exit", ".0f"
+_TO_EXIT = "seconds", "seconds", ".0f"
 _RACES = (
     ("races", "found", ".0f"),
-    ("first", "first after seconds", ".0f"),
-    ("seconds", "all in seconds", ".0f"),
+    ("first", "first, s", ".0f"),
+    ("seconds", "all, s", ".0f"),
 )
 _CORRECT = (("alarms", "not ok", ".0f"), ("injected", "faults that hit", ".0f"))
 
@@ -88,7 +88,7 @@ TABLES = {
     SUITE: _table(
         "a Django project with 60 tests",
         SUITE,
-        (_TO_EXIT, ("changed", "one change, in runs of the suite", ".1f"), ("alarms", "not ok", ".0f")),
+        (_TO_EXIT, ("changed", "PR / suite", ".1f"), ("alarms", "not ok", ".0f")),
     ),
 }
 
