@@ -245,6 +245,10 @@ class Exchanges:
             self.forward(side, data, None)
         elif not data:
             self._flush(reader, side)
+            if side == REPLY and (recording := self._rules.recordings.get(self.target)):
+                for call in self._requests:
+                    if call.body:  # a response without a length ends with its connection
+                        recording.ended(call)
             self.forward(side, data, None)
         else:
             try:

@@ -131,6 +131,13 @@ def test_rows_count_and_not_statements() -> None:
     assert verdict(usual.repeated(trace(ORDER, STORE | UNANSWERED, merged, READ))) == "proven"
 
 
+def test_replacing_rows_may_be_repeated() -> None:
+    none, one = (statement("DELETE orders 1a2b", write=IDEMPOTENT, rows=rows) for rows in (0, 1))
+    usual = baseline(ORDER, none, STORE, READ)
+    assert usual.repeated(trace(ORDER, none, STORE | UNANSWERED, one, STORE, READ)) == []
+    assert verdict(usual.repeated(trace(ORDER, none, STORE | UNANSWERED, STORE, READ, one))) == "proven"
+
+
 def test_the_commands_own_write_is_lost_if_it_passes_without_it() -> None:
     assert verdict(baseline(ORDER).lost(trace(ORDER | DROPPED))) == "proven"
     assert verdict(baseline(ORDER).lost(trace(ORDER | DROPPED, code=1))) == "none"

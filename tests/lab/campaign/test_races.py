@@ -13,7 +13,7 @@ from laila.lab.campaign.command.suite import Suite
 from laila.lab.campaign.command.trace import Background
 from laila.lab.campaign.outcome import Anomaly
 from laila.lab.faults.schedule import FaultSpec, format_schedule
-from laila.lab.remote.protocols.base import ADDITIVE, IDEMPOTENT
+from laila.lab.remote.protocols.base import ADDITIVE, IDEMPOTENT, SCRIPT
 from tests.lab.campaign.traces import BEGIN, COMMIT, INSERT, ORDER, READ, Fields, statement, trace
 
 Run = Sequence[Fields]
@@ -22,6 +22,7 @@ STORE = INSERT | {"uncommitted": False}
 UPDATE = statement("UPDATE orders", write=IDEMPOTENT, rows=1)
 UPSERT = STORE | {"write": IDEMPOTENT}
 LOG = statement("INSERT audit_log", write=ADDITIVE, rows=1)
+REFUSED = STORE | {"status": "ERROR 23505", "refused": True, "rows": None}
 OVERLAP = FaultSpec("duplicate")
 
 
@@ -65,7 +66,7 @@ def verdict(anomalies: list[Anomaly]) -> str:
         ("201 404", "201 201", "suspicion"),
         ("201 400", "201 422", "suspicion"),
         ("201 201", "201 503", "suspicion"),
-        ("201 201", "201 400", "one request is answered with 400"),
+        ("201 201", "201 400", "suspicion"),
         ("201 400", "500 201", "one request is answered with 500"),
         ("201 412", "201 201", "both requests pass a precondition that in turn refuses one with 412"),
     ],
@@ -90,6 +91,33 @@ def test_statuses(in_turn: str, overlap: str, expected: str) -> None:
 def test_a_write_that_only_one_of_them_makes_in_turn(write: Fields, expected: str) -> None:
     serial, both = [first(), MISS, write, copy()], [first(), MISS, copy(), MISS, write, write]
     assert verdict(judge([ORDER, MISS, write], [serial], both)) == expected
+
+
+def test_an_error_of_the_client_is_a_race_if_a_failed_statement_causes_it() -> None:
+    both = [first(), copy("400"), STORE, REFUSED]
+    assert verdict(judge([ORDER, STORE], [[first(), STORE, copy()]], both)) == (
+        "one request is answered with 400, after its INSERT orders has violated a constraint"
+    )
+
+
+@pytest.mark.parametrize(("field", "expected"), [("id", "none"), ("ownerId", "none"), ("link", "suspicion")])
+def test_a_sequence_may_skip_a_number(field: str, expected: str) -> None:
+    usual, later = read(**{field: 2}), read(**{field: 3})
+    serial, both = [first(), STORE, copy("409"), usual], [first(), copy("409"), STORE, REFUSED, later]
+    assert verdict(judge([ORDER, STORE, usual], [serial], both)) == expected
+
+
+def test_a_rate_limiter_may_count_a_copy_that_has_an_idempotency_key() -> None:
+    count = statement("INCR rl:*", target="cache", write=ADDITIVE)
+    alone = [ORDER, count, statement("EXPIRE rl:*", target="cache")]
+    twice = [first(write=IDEMPOTENT), count, copy(write=IDEMPOTENT), count]
+    assert verdict(judge(alone, [], twice, FaultSpec("duplicate", {"order": "after"}))) == "suspicion"
+
+
+def test_a_request_that_writes_in_a_stored_function_is_held_there() -> None:
+    calls = ["shop", ORDER | {"copyable": True}, MISS, statement("SELECT lend 1a2b", write=SCRIPT)]
+    candidates = race_candidates(Suite([trace(*calls)], Background(), ()))
+    assert candidates[-1].turn[0].options["hold"] == "SELECT_lend_*"
 
 
 def test_two_rows_from_two_requests_are_no_race_and_neither_is_a_conflict() -> None:
@@ -131,6 +159,29 @@ def test_a_lost_update_shows_only_in_a_later_reply() -> None:
     assert verdict(judge([ORDER, load, UPDATE, read(likes=1)], [serial], both)) == (
         "both requests read orders and then update it, and GET /orders later returns a different value of `likes`"
     )
+
+
+@pytest.mark.parametrize(("code_in_turn", "is_a_race"), [(1, True), (0, False)])
+def test_a_lost_update_of_a_counter_that_outlives_the_test(code_in_turn: int, is_a_race: bool) -> None:
+    load, races = statement("SELECT orders"), Races()
+    baseline = Baseline([trace(ORDER, load, UPDATE, read(likes=likes)) for likes in (1, 2)], Background())
+    in_turn = trace(first(), load, UPDATE, copy(), load, UPDATE, read(likes=4), code=code_in_turn)
+    races.judge(*serial_orders(OVERLAP), Handling.of(in_turn, baseline))
+    both = trace(first(), load, copy(), load, UPDATE, UPDATE, read(likes=5))
+    assert bool(races.judge(OVERLAP, Handling.of(both, baseline))) == is_a_race
+
+
+def test_a_mail_that_is_sent_after_the_reply_counts() -> None:
+    mail = statement("MAIL", target="mail", write=ADDITIVE)
+    alone, serial = [ORDER, READ, mail], [first(), copy(), READ, mail]
+    assert verdict(judge(alone, [serial], [*serial, mail])) == "2 mails are sent instead of 1"
+    assert not judge(alone, [serial], [*serial, ORDER, mail])
+
+
+def test_an_operation_that_is_named_like_a_read_is_copied_if_it_writes_rows() -> None:
+    scan = ORDER | {"copyable": True, "name": "Tickets/Scan", "write": ""}
+    assert race_candidates(Suite([trace("shop", scan, MISS, STORE)], Background(), ()))
+    assert not race_candidates(Suite([trace("shop", scan, MISS)], Background(), ()))
 
 
 def test_a_field_that_vanishes_is_a_difference_unless_the_reply_has_none() -> None:

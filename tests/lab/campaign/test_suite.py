@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from laila.lab.campaign.command.suite import COMMITTING, READ, UNCOMMITTED, Suite
 from laila.lab.campaign.command.trace import Background
-from laila.lab.remote.protocols.base import ADDITIVE, IDEMPOTENT
+from laila.lab.remote.protocols.base import ADDITIVE, IDEMPOTENT, SCRIPT
 from tests.lab.campaign import traces
 from tests.lab.campaign.traces import BEGIN, COMMIT, INSERT, ORDER, Fields, statement, trace
 
@@ -51,10 +51,12 @@ def test_the_verdict_names_every_write_that_is_not_judged() -> None:
     unread = statement("", target="broker", head="PUB orders")
     idle = statement("DELETE carts", write=IDEMPOTENT, rows=0)
     undone = [BEGIN, INSERT, statement("ROLLBACK", context="INSERT orders")]
-    assert suite(MIGRATION, "order", ORDER, unread, idle, *undone, gaps=("cache",)).unjudged() == [
+    function = statement("SELECT lend", write=SCRIPT)
+    assert suite(MIGRATION, "order", ORDER, unread, idle, function, *undone, gaps=("cache",)).unjudged() == [
         "the writes on api→broker, because its protocol is not read",
         "the writes to cache, because its relay was down",
         "1 write (INSERT orders) that the tests roll back (only tests that commit show those)",
         "1 write (DELETE carts) without a changed row in any test",
+        "1 write (SELECT lend) in a script or a function, unless a test checks the result",
         "1 write (INSERT migrations) that only set-up and teardown make",
     ]

@@ -95,7 +95,7 @@ def test_sql_has_names_and_committed_rows(proxy: Proxy, sql_client: Any) -> None
     calls = observed(proxy)
     assert [(without_fingerprints(call.name), call.status, call.write) for call in calls[-6:]] == [
         ("INSERT orders", "ERROR 23000", ADDITIVE),
-        ("INSERT orders", "INSERT 2", IDEMPOTENT),
+        ("INSERT orders", "INSERT 1", IDEMPOTENT),
         ("SELECT orders", "SELECT 2", ""),
         ("COMMIT", "COMMIT", ""),
         ("UPDATE orders", "UPDATE 2", ADDITIVE),

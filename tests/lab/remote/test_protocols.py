@@ -35,13 +35,14 @@ from laila.lab.remote.protocols.base import (
     REMOVAL,
     REPLY,
     REQUEST,
+    SCRIPT,
     SUBMISSION,
     Call,
     UnreadableError,
     is_named,
 )
 from laila.lab.remote.protocols.redis import command_name
-from laila.lab.remote.protocols.sql import statement_name
+from laila.lab.remote.protocols.sql import excerpt, statement_name, write_of
 from tests.lab.remote.proxy import Peer, Proxy
 from tests.locks.servers import PostgresServer, RedisServer, running
 from tests.support.effort import amount
@@ -95,6 +96,18 @@ def test_an_http_route_gets_an_error_on_a_connection_that_goes_on(
         ("POST /charge/*", str(status)),
         ("POST /charge/*", "200"),
     ]
+
+
+def test_a_response_that_ends_with_its_connection_has_fields(proxy: Proxy) -> None:
+    proxy.call("record", everything=True)
+    client, server = proxy.connect()
+    client.sendall(b"GET / HTTP/1.0\r\n\r\n")
+    server.recv(1000)
+    server.sendall(b'HTTP/1.0 200 OK\r\n\r\n{"likes": 1}')
+    server.close()
+    while client.recv(1000):
+        pass
+    assert list(*proxy.recorded("fields")) == ["likes"]
 
 
 def test_a_post_with_an_idempotency_key_may_be_repeated(proxy: Proxy, web: Any) -> None:
@@ -276,6 +289,34 @@ def test_a_commit_that_took_effect_can_only_end_in_a_shutdown(
     with pytest.raises(psycopg.errors.AdminShutdown):
         database.commit()
     assert rows(postgres) == [1]
+
+
+@pytest.mark.parametrize(
+    ("statement", "write"),
+    [
+        ('UPDATE "a" SET "n" = COALESCE("n", 0) + 1', ADDITIVE),
+        ('UPDATE "public"."a" SET "n" = ("public"."a"."n" + $1)', ADDITIVE),
+        ("UPDATE a SET title = $1, version = version + 1", IDEMPOTENT),
+        ("INSERT INTO a VALUES (1, 1) ON CONFLICT (k) DO UPDATE SET n = a.n + 1", ADDITIVE),
+        ("INSERT INTO a VALUES (1, 1) ON CONFLICT (k) DO UPDATE SET n = excluded.n + 1", IDEMPOTENT),
+        ("INSERT INTO a VALUES ('it is on conflict')", ADDITIVE),
+        pytest.param(
+            "INSERT INTO a VALUES ('x') ON CONFLICT DO NOTHING".replace("x", "x" * 50_000),
+            IDEMPOTENT,
+            id="long",
+        ),
+        ("WITH r AS (INSERT INTO a VALUES (1) RETURNING *) SELECT * FROM r", ADDITIVE),
+        ("WITH r AS (INSERT INTO a SELECT 1 WHERE false RETURNING *) SELECT * FROM r", SCRIPT),
+        ("SELECT lend($1)", SCRIPT),
+        ("SELECT * FROM shop.lend($1)", SCRIPT),
+        ("CALL lend(1)", SCRIPT),
+        ("SELECT max(n) FROM a", ""),
+        ("SELECT pg_advisory_xact_lock(1)", ""),
+        ("SELECT n FROM a FOR UPDATE", ""),
+    ],
+)
+def test_what_a_second_statement_would_do(statement: str, write: str) -> None:
+    assert write_of(excerpt(statement.encode())) == write
 
 
 def test_a_statement_is_named_without_its_literals() -> None:

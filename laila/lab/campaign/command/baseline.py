@@ -51,6 +51,7 @@ class _Usual:
         cause: The test's request that it follows; None if the test makes it itself.
         stages: For each of its calls, the requests of the test that must have succeeded, and its rows.
         most: Its rows at most, since a first run may do more.
+        replaced: The rows of its table that are deleted between its first call and its last.
         during: The kinds of the test's requests that always wait for it.
         partners: The kinds of write that are always committed with it.
     """
@@ -60,6 +61,7 @@ class _Usual:
     role: Role
     stages: Sequence[tuple[Counter[Kind], int]]
     most: int
+    replaced: int
     during: Collection[Kind]
     partners: Collection[Kind]
 
@@ -98,7 +100,10 @@ class Baseline:
             call.link for trace in traces for call in trace.calls if call.write == EXPIRING
         }
         self._expiring_keys = {
-            (call.link, _key(call)) for call in last.calls if re.match("P?EXPIRE", call.name)
+            (call.link, _key(self.kind(call)[1]))
+            for trace in traces
+            for call in trace.calls
+            if re.match("P?EXPIRE", call.name)
         }
         writes = [self._by_kind(writes_in(trace.calls)) for trace in traces]
         self._usual = {
@@ -136,9 +141,8 @@ class Baseline:
                 together[write.transaction].add(other)
         partners = set.intersection(*(together[write.transaction] for write in writes)) - {kind}
         cause, role = self._role(runs, during)
-        return _Usual(
-            writes[0].call, cause, role, stages, max(_rows(its) for _, its in runs), during, partners
-        )
+        most, replaced = max(_rows(its) for _, its in runs), _deleted_between(writes, all_writes[-1])
+        return _Usual(writes[0].call, cause, role, stages, most, replaced, during, partners)
 
     def _needed(self, trace: Trace, call: ObservedCall) -> Counter[Kind]:
         root = trace.roots.get(call)
@@ -166,7 +170,7 @@ class Baseline:
         previous = _last_before(
             [one for one in trace.calls if one.link == call.link and one is not call], call
         )
-        expires = (call.link, _key(call)) in self._expiring_keys and call.write != SUBMISSION
+        expires = self.expires(self.kind(call)) and call.write != SUBMISSION
         return cause, Role(
             self.kind(call)[1],
             EXPIRING if expires else call.write,
@@ -176,7 +180,7 @@ class Baseline:
             is_side_effect=cause is not None and bool(cause.name) and not cause.write,
             fills_a_gap=call.name.startswith("SET ")
             and previous is not None
-            and previous.name == f"GET {_key(call)}"
+            and previous.name == f"GET {_key(call.name)}"
             and previous.empty,
             is_linked=all(
                 (_ids(one.own) - self._constant_ids).intersection(write.call.ids)
@@ -261,8 +265,8 @@ class Baseline:
     def repeated(self, trace: Trace) -> list[Anomaly]:
         """Return the writes that took effect too often. The proven ones come first, and then the latest."""
         ids = _ids(trace.own) - self._constant_ids
-        anomalies = []
-        for kind, writes in self._by_kind(writes_in(trace.calls)).items():
+        anomalies, all_writes = [], self._by_kind(writes_in(trace.calls))
+        for kind, writes in all_writes.items():
             if (usual := self._usual.get(kind)) is None or usual.call.write not in (ADDITIVE, SUBMISSION):
                 continue
             applied = [write for write in writes if write.effect == CERTAIN and not write.call.empty]
@@ -270,7 +274,8 @@ class Baseline:
                 applied = [write for write in applied if ids.intersection(write.call.ids)]
             is_attributable = usual.cause is not None and (usual.role.is_linked or usual.role.is_awaited)
             is_explained = is_attributable or any(write.was_hit for write in applied)
-            if is_explained and _rows(applied) > (allowed := self._allowed(usual, trace)):
+            replaced = max(0, _deleted_between(applied, all_writes) - usual.replaced)
+            if is_explained and _rows(applied) > (allowed := self._allowed(usual, trace) + replaced):
                 anomalies.append(self._repetition(usual, applied, allowed, trace))
         return sorted(anomalies, key=lambda anomaly: (bool(anomaly.doubt), -anomaly.writes[-1].start))
 
@@ -383,6 +388,10 @@ class Baseline:
         name = next((pattern for pattern in self.patterns if is_named(call.name, pattern)), call.name)
         return call.link, without_fingerprints(name) if name.startswith("INSERT ") else name
 
+    def expires(self, kind: Kind) -> bool:
+        """Whether a write goes to a key that is given a time to live."""
+        return (kind[0], _key(kind[1])) in self._expiring_keys
+
     def _by_kind(self, writes: Sequence[Write]) -> dict[Kind, list[Write]]:
         """Group the writes that may have taken effect. A poll counts only if it has found something."""
         kinds: dict[Kind, list[Write]] = {}
@@ -400,8 +409,23 @@ def _ids(calls: Sequence[ObservedCall]) -> set[int]:
     return {id for call in calls for id in (*call.ids, *call.reply_ids)}
 
 
-def _key(call: ObservedCall) -> str:
-    return call.name.partition(" ")[2]
+def _key(name: str) -> str:
+    return name.partition(" ")[2]
+
+
+def _deleted_between(inserts: Sequence[Write], writes: dict[Kind, list[Write]]) -> int:
+    """Count the rows that leave a table between the first INSERT and the last. Replacing rows may be repeated."""
+    if not inserts or not inserts[0].call.name.startswith("INSERT "):
+        return 0
+    first, last = inserts[0].call, inserts[-1].call
+    deletion = first.link, f"DELETE {_key(without_fingerprints(first.name))}"
+    return sum(
+        write.rows
+        for (link, name), its in writes.items()
+        if (link, without_fingerprints(name)) == deletion
+        for write in its
+        if first.start < write.call.start < last.start
+    )
 
 
 def _last_before(calls: Sequence[ObservedCall], call: ObservedCall) -> ObservedCall | None:

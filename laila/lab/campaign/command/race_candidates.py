@@ -20,7 +20,7 @@ from laila.lab.campaign.outcome import Aim
 from laila.lab.campaign.points import InjectionPoint
 from laila.lab.campaign.wording import without_fingerprints
 from laila.lab.remote.interference import AFTER
-from laila.lab.remote.protocols.base import IDEMPOTENT, as_pattern
+from laila.lab.remote.protocols.base import IDEMPOTENT, SCRIPT, as_pattern
 
 _MAX_ALIKE = 3
 """How many requests of one test are copied that look alike. They may differ in a header, such as If-Match."""
@@ -70,7 +70,9 @@ def _requests(suite: Suite, test: str) -> Iterator[_Request]:
     for call in own:
         calls, name = caused[call], suite.name_of(call)
         is_a_search = calls and all(one.name and not one.write for one in calls)
-        if not call.write or is_error(call.status) or is_a_search or (point := suite.point_of(call)) is None:
+        # The name of an operation only suggests that it reads.
+        is_a_read = not call.write and (name.startswith("GET ") or not any(one.rows for one in calls))
+        if is_a_read or is_a_search or is_error(call.status) or (point := suite.point_of(call)) is None:
             continue
         version = version_of({f"{one.link} {suite.name_of(one) or one.label}" for one in calls})
         if point not in selected:
@@ -83,6 +85,7 @@ def _requests(suite: Suite, test: str) -> Iterator[_Request]:
             and one.rows != 0
             and not importance.bookkeeping(importance.Role(one.name, one.write, name))
         ]
+        writes = writes or [one for one in calls if one.write == SCRIPT]
         yield _Request(call, point, aim, calls, list(filter(suite.recurs, writes)) or writes)
 
 

@@ -22,7 +22,7 @@ from laila.lab.campaign.outcome import RACE, REPEATED, Anomaly
 from laila.lab.campaign.wording import without_fingerprints
 from laila.lab.faults.schedule import FaultSpec, Schedule
 from laila.lab.remote.interference import AFTER, BEFORE
-from laila.lab.remote.protocols.base import ADDITIVE, IDEMPOTENT, SUBMISSION, as_pattern
+from laila.lab.remote.protocols.base import ADDITIVE, EXPIRING, IDEMPOTENT, MAIL, SUBMISSION, as_pattern
 from laila.system.display.formatting import quantity
 
 KIND = "duplicate"
@@ -32,9 +32,11 @@ _DELIBERATE = ("409", "200 with error 409", "423", "429", "status 6", "status 8"
 _TRY_AGAIN = ("503", "UNAVAILABLE")
 _CRASHES = ("5", "status 2", "status 13")
 _PRECONDITIONS = ("412", "status 9")
-_ONLY_STATUSES = "the rows and the later replies are the same"
+_ONLY_STATUSES = "no difference shows in the rows or the later replies"
 _HISTORY = re.compile(r"(?i)_(?:versions?|revisions?|aud)$|historical")
 """The tables in which SQLAlchemy-Continuum, Envers, django-simple-history and others keep earlier states."""
+_IDENTIFIER = re.compile(r"(?!number of ).*(?:(?i:\b|_)(?i:id|ids|pk|uuid)|[a-z]I[dD]s?)")
+"""The fields with ids. On new data those are the same in every serial run, but an overlap takes them in any order."""
 Reply = Mapping[str | None, object]
 """The checksums of a reply's fields, and under None its status."""
 Effects = Mapping[tuple[str, str], int]
@@ -131,6 +133,13 @@ class Handling:
                 unknown.add((call.link, f"INSERT {table}"))
         return {kind: count for kind, count in effects.items() if count and kind not in unknown}
 
+    @property
+    def mails(self) -> int:
+        """Those of the whole run, since many applications send them after their reply."""
+        return sum(
+            write.call.name == MAIL and write.effect == CERTAIN for write in writes_in(self.trace.calls)
+        )
+
     @cached_property
     def later(self) -> Mapping[tuple[int, str], Reply]:
         """The replies to the test's next requests, by their number and name. Polls vary in number, and count once."""
@@ -210,7 +219,8 @@ def _ignored_key(spec: FaultSpec, handling: Handling) -> Iterator[Anomaly]:
 
 def _doubt(handling: Handling, kind: tuple[str, str]) -> str:
     """Say why it may do no harm that a write has taken effect more or less often."""
-    role = importance.Role(kind[1], ADDITIVE, handling.baseline.kind(handling.request)[1])
+    write = EXPIRING if handling.baseline.expires(kind) else ADDITIVE
+    role = importance.Role(kind[1], write, handling.baseline.kind(handling.request)[1])
     if reason := importance.bookkeeping(role):
         return reason
     table, tables = kind[1].partition(" ")[2], {table_of(call) for call in handling.calls if call.write}
@@ -243,6 +253,9 @@ class _Comparison:
             yield self._in_statuses()
         yield from self._in_later_replies()  # it shows the harm, and names the rows as its cause
         yield from self._in_effects()
+        if all(overlap.statuses == serial.statuses for serial in self._serial):
+            yield from self._in_the_tests_result()
+        yield from self._in_mails()
 
     @property
     def _allowed(self) -> Sequence[Handling]:
@@ -279,6 +292,26 @@ class _Comparison:
                 _doubt(overlap, kind),
             )
 
+    def _in_mails(self) -> Iterator[tuple[str, str, str]]:
+        """A test that has ended earlier has caused fewer."""
+        overlap, usual = self._overlap, max(one.mails for one in self._allowed)
+        requests = {sum(bool(call.write) for call in one.own) for one in (overlap, *self._serial)}
+        if overlap.mails > usual > 0 and len(requests) == 1:
+            title = f"{quantity(overlap.mails, 'mail')} are sent instead of {usual}"
+            yield title, f"{title}; {self._answers}", ""
+
+    def _in_the_tests_result(self) -> Iterator[tuple[str, str, str]]:
+        """A counter that outlives the test differs in every run. The test, which expects one step, tells."""
+        overlap = self._overlap
+        is_as_if_alone = overlap.trace.run.passed and not any(one.trace.run.passed for one in self._serial)
+        if (
+            is_as_if_alone
+            and not any(map(is_error, overlap.statuses))
+            and (table := self._read_then_updated())
+        ):
+            title = f"both requests read {table} and then update it, and only one has an effect"
+            yield title, f"the test passes as if there were one request, but not in turn; {self._answers}", ""
+
     def _revived(self) -> str:
         """Return a table in which an update has found no row, and was followed by an insert. Django saves that way."""
         calls = [
@@ -310,10 +343,21 @@ class _Comparison:
             # A reply without fields may only have been cut off.
             has_fields = all(len(one.later[key]) > 1 for one in (overlap, *self._serial))
             for field in {**fields, **serial.later[key]} if has_fields else (None,):
+                if field and _IDENTIFIER.fullmatch(field) and _inserts(overlap):
+                    continue
                 if self._differs(lambda one, key=key, field=field: one.later.get(key, {}).get(field)):
                     outcome = f"{key[1]} later {_difference(field, fields, serial.later[key])}"
-                    yield f"{self._cause()}{outcome}", f"{outcome}; {self._answers}", ""
-                    return
+                    doubt = self._doubt_about_value(field)
+                    yield f"{self._cause()}{outcome}", f"{outcome}; {self._answers}", doubt
+                    if not doubt:
+                        return
+
+    def _doubt_about_value(self, field: str | None) -> str:
+        """An id may also be a part of a link or a page, and a sequence does not take back its numbers."""
+        if field is None or field.startswith("number of ") or any(self._in_effects()):
+            return ""
+        has_more = _inserts(self._overlap) > _inserts(self._serial[-1])
+        return "an INSERT that has added no row may have used up an id" if has_more else ""
 
     def _differs(self, value: Callable[..., object]) -> bool:
         """Whether the overlap has a value that no other run has, although those agree."""
@@ -321,16 +365,21 @@ class _Comparison:
         return is_stable and value(self._overlap) not in map(value, self._allowed)
 
     def _cause(self) -> str:
-        """Describe a write that took effect twice, or a table that both have read before either has updated it."""
+        """Describe a write that took effect twice, or an update that was lost."""
         for title, _, doubt in self._in_effects():
             if not doubt or title.startswith("UPDATE "):
                 return f"{title}, and "
+        table = self._read_then_updated()
+        return f"both requests read {table} and then update it, and " if table else ""
+
+    def _read_then_updated(self) -> str:
+        """Return a table that both have read before either has updated it."""
         reads, calls = Counter[str](), self._overlap.calls
         updates = [call for call in calls if call.name.startswith("UPDATE ") and call.write != ADDITIVE]
         for call in calls:
             table = table_of(call)
             if call in updates and reads[table] > 1 and sum(table_of(one) == table for one in updates) > 1:
-                return f"both requests read {table} and then update it, and "
+                return table
             reads[table] += not call.write
         return ""
 
@@ -343,6 +392,8 @@ class _Comparison:
         if errors and (has_more_errors or errors[0].startswith(_CRASHES)):
             cause = next((f", after {_failure(call)}" for call in self._overlap.calls if call.refused), "")
             doubt = "that may be how it asks for a retry" if errors[0] in _TRY_AGAIN else ""
+            if not cause and not errors[0].startswith((*_CRASHES, *_TRY_AGAIN, "nothing")):
+                doubt = "none of its calls has failed, so that may be how it reports a conflict"
             return f"one request is answered with {errors[0]}{cause}", self._answers, doubt
         if not errors and (lost := [status for status in gone if status in _PRECONDITIONS]):
             return (
@@ -352,6 +403,10 @@ class _Comparison:
             )
         title = f"they are answered with {' and '.join(overlap)}, which no serial order gives"
         return title, self._answers, _ONLY_STATUSES
+
+
+def _inserts(handling: Handling) -> int:
+    return sum(call.name.startswith("INSERT ") for call in handling.calls)
 
 
 def _failure(call: ObservedCall) -> str:

@@ -16,7 +16,7 @@ from laila.lab.campaign.command.writes import NONE, writes_in
 from laila.lab.campaign.outcome import Aim
 from laila.lab.campaign.points import InjectionPoint
 from laila.lab.campaign.wording import without_fingerprints
-from laila.lab.remote.protocols.base import is_named
+from laila.lab.remote.protocols.base import SCRIPT, is_named
 from laila.system.display.formatting import quantity
 
 COMMITTING, UNCOMMITTED, UNREAD, FETCH, AFTER_WRITE, READ = PARTS = (
@@ -117,6 +117,8 @@ class Suite:
         idle = {self._write_name(call) for call in calls if call.rows == 0 and not call.refused}
         if idle := idle - tried - set(undone):
             texts.append(f"{_listed(sorted(idle))} without a changed row in any test")
+        if scripts := sorted({self._write_name(call) for call in calls if call.write == SCRIPT}):
+            texts.append(f"{_listed(scripts)} in a script or a function, unless a test checks the result")
         everywhere = {
             self._write_name(call) for call in self._effective if not self._background.explains(call)
         }

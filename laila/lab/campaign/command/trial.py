@@ -37,6 +37,7 @@ from laila.lab.faults.base import FaultHadNoEffect, Unrecovered
 from laila.lab.faults.requests.base import MISSED, RequestFault
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.faults.turns import ScheduledFault, run_turn
+from laila.lab.remote.protocols.base import MAIL
 from laila.lab.report.result import Summary
 from laila.lab.run import trial_steps
 from laila.lab.run.events import note_fault, note_healing, note_violations
@@ -267,7 +268,7 @@ class _CommandTrial:
     def _may_retry_later(self, turn: Sequence[FaultSpec], trace: Trace) -> bool:
         """Whether a node may repeat work that no request waits for."""
         if races.duplicate_in(self._schedule):
-            return False
+            return any(call.name == MAIL for call in self._outcome.usual) and bool(self._baseline.lag)
         hits = [call for call in trace.calls if call.effect]
         is_abandoned = any(
             call not in trace.roots or (trace.roots[call].abandoned and trace.roots[call] is not call)

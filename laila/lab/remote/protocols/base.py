@@ -30,6 +30,8 @@ notes when something was last used.
 """
 SAVEPOINT, RELEASE, ROLLBACK_TO = "SAVEPOINT", "RELEASE", "ROLLBACK TO"
 """The names of the calls that concern a savepoint."""
+MAIL = "MAIL"
+"""The name of the call that hands a mail to a server."""
 MAX_MESSAGE = 16 << 20
 """The most bytes that a reader holds back while it waits for the end of a message."""
 MAX_BODY = 256 << 10

@@ -18,12 +18,15 @@ _ERROR_IN_BODY = re.compile(
     | "status"\s*:\s*"(?:error|fail)"""
 )
 """How GraphQL, JSON-RPC and their like report an error with the status 200."""
-_CONFLICT_IN_BODY = re.compile(rb'"(?:code|status|statusCode)": ?"?409\b')
+_CONFLICT_IN_BODY = re.compile(
+    rb"""(?ix) "\w*(?:code|status|type|reason|classification)" \s*:\s*
+    "? (?: 409\b | \w*(?:conflict|aborted|stale|concurren) )"""
+)
 _CONDITIONS = (b"if-match", b"if-unmodified-since")
 _SEARCHED = 2048
 _SMALL_DOCUMENT = re.compile(
-    rb"""(?isx) POST\  (?=.*\ncontent-type:[^\n]*(?:json|graphql|urlencoded)) (?!.*\nexpect:)
-    .*\ncontent-length:\s*(\d{1,5})\r"""
+    rb"""(?isx) POST\  (?=.*\ncontent-type:[^\n]*(?:json|graphql|urlencoded))
+    (?!.*\n(?:expect|transfer-encoding):) .*\ncontent-length:\s*(\d{1,5})\r"""
 )
 """The head of a request whose body is waited for, because it may name an operation."""
 

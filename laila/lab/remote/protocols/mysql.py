@@ -14,7 +14,7 @@ from collections.abc import Generator
 from dataclasses import dataclass
 
 from . import sql
-from .base import IDEMPOTENT, REPLY, REQUEST, Call, Observer, Reader, UnreadableError
+from .base import REPLY, REQUEST, SCRIPT, Call, Observer, Reader, UnreadableError
 
 _HEADER, _MAX_PAYLOAD = 4, 0xFFFFFF
 _OK, _EOF, _ERROR = b"\x00", b"\xfe", b"\xff"
@@ -67,7 +67,7 @@ def _integer(data: bytes, at: int) -> tuple[int, int]:
 
 def _standard(statement: bytes) -> str:
     """Return a statement with the quotes of standard SQL, and without the contents of its strings."""
-    text = statement[: sql.MAX_STATEMENT].decode(errors="replace")
+    text = sql.excerpt(statement)
     return _DIALECT.sub(lambda part: " " if part[0][0] == "#" else f'"{part[1]}"' if part[1] else "''", text)
 
 
@@ -157,7 +157,7 @@ class MySql(Reader):
         text = _standard(statement)
         call = self._session.call([sql.statement_name(text) or "QUERY"], [text], statement)
         self._observer.began(call)
-        self._await(self._results(call), call)
+        self._await(self._results(call, is_upsert=sql.is_upsert(text)), call)
         return call
 
     # -- the server
@@ -217,12 +217,13 @@ class MySql(Reader):
             for count in (int.from_bytes(first[at : at + 2], "little") for at in (5, 7)):
                 yield from self._skip(count + bool(count and not self._capabilities & _DEPRECATE_EOF))
 
-    def _results(self, call: Call) -> Parser:
+    def _results(self, call: Call, *, is_upsert: bool) -> Parser:
         while True:
             if (first := (yield))[:1] == _ERROR:
                 self._note_error(call, first)
             elif first[:1] == _OK:
-                self._note_count(call, self._note_status(first))
+                count = self._note_status(first)
+                self._note_count(call, min(count, 1) if is_upsert else count)  # a replaced row counts twice
             elif first[:1] == b"\xfb":
                 raise UnreadableError("a local file")
             else:
@@ -264,14 +265,12 @@ class MySql(Reader):
     def _note_count(call: Call, count: int) -> None:
         """The status is written like PostgreSQL's command tag."""
         call.status = verb = call.name.partition(" ")[0]
-        if verb in ("CALL", "EXECUTE") and count and call.rows is None and not call.write:
+        if call.write == SCRIPT:
             return  # it may count rows that were selected
         if call.write or verb == "SELECT":
             call.status, call.empty = f"{verb} {count}", not count
         if call.write:
-            # An upsert counts a row that it has replaced twice.
-            is_upsert = call.write == IDEMPOTENT and verb in ("INSERT", "REPLACE")
-            call.rows = (call.rows or 0) + (min(count, 1) if is_upsert else count)
+            call.rows = (call.rows or 0) + count
 
     def _note_error(self, call: Call, payload: bytes) -> None:
         call.status, call.refused = f"ERROR {payload[4:9].decode('ascii')}", True

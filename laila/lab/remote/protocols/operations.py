@@ -13,8 +13,11 @@ _READ = re.compile(
     r"(?i)(?:^|[./_:])(?:batch|transact|admin)?(?:get|list|search|watch|describe|read|query|scan|find|fetch|count)"
     r"(?-i:(?![a-z]))[^./:]*$"
 )
+_CHANGES = frozenset({
+    "add", "append", "create", "delete", "increment", "insert", "modify", "put", "remove", "save", "set", "update",
+})  # fmt: skip
 _OPERATION = re.compile(
-    r"(?:^|\})\s*(query|mutation|subscription|(?=\{))\s*(\w*)[^{]*\{\s*(?:\w+\s*:\s*)?(\w*)"
+    r"(?:^|\})\s*(query|mutation|subscription|(?=\{))\s*(\w*)(?!\w)[^{]*\{\s*(?:\w+\s*:\s*)?(\w*)"
 )
 _FORM = re.compile(rb"(?:^|&)Action=(\w+)(?:&|$)")
 
@@ -25,8 +28,11 @@ def is_read(method: str) -> bool:
     Example:
         >>> is_read("shop.Orders/GetOrder"), is_read("eth_getBalance"), is_read("shop.Orders/Listen")
         (True, True, False)
+        >>> is_read("add_to_list"), is_read("getAndIncrement"), is_read("ListAddresses")
+        (False, False, True)
     """
-    return bool(_READ.search(method)) and "create" not in method.lower()
+    words = re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", re.split(r"[./:]", method)[-1])
+    return bool(_READ.search(method)) and _CHANGES.isdisjoint(map(str.lower, words))
 
 
 def operation_of(headers: Mapping[bytes, bytes], body: bytes) -> tuple[str, bool]:

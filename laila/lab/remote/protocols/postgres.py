@@ -32,10 +32,6 @@ _CONFLICT = _error(b"ERROR", b"40001", b"could not serialize access due to concu
 _SHUTDOWN = _error(b"FATAL", b"57P01", b"terminating connection due to administrator command")
 
 
-def _text(statement: bytes) -> str:
-    return statement[: sql.MAX_STATEMENT].decode(errors="replace")
-
-
 def _messages(unread: bytearray) -> Iterator[tuple[bytes, bytes, int]]:
     """Yield the kind, the body and the end of each complete message."""
     at = 0
@@ -112,21 +108,21 @@ class Postgres(Reader):
         first, _, rest = body.partition(b"\0")
         second = rest.partition(b"\0")[0]
         if kind == b"P":
-            self._statements[first] = sql.statement_name(_text(second)), second
+            self._statements[first] = sql.statement_name(sql.excerpt(second)), second
         elif kind == b"B":  # SQL's PREPARE creates statements too
             self._portals[first] = self._statements.get(second, (f"EXECUTE {template(second.decode())}", b""))
         elif kind == b"C":
             (self._statements if first[:1] == b"S" else self._portals).pop(first[1:], None)
         elif kind == b"E" and first in self._portals:
             return [self._portals.pop(first)] if self._portals[first][0] else []
-        elif kind == b"Q" and (name := sql.statement_name(_text(first))):
+        elif kind == b"Q" and (name := sql.statement_name(sql.excerpt(first))):
             return [(name, first)]
         return []
 
     def _begin(self, executed: list[tuple[str, bytes]], data: bytes, *, is_whole: bool) -> Call:
         texts = list(dict.fromkeys(text for _, text in executed))
         searched = b" ".join([*(text for text in texts if text not in data), data])
-        call = self._session.call([name for name, _ in executed], list(map(_text, texts)), searched)
+        call = self._session.call([name for name, _ in executed], list(map(sql.excerpt, texts)), searched)
         if not is_whole:
             call.failable = ()
         self._observer.began(call)

@@ -64,25 +64,35 @@ _PING, _DISCARD = b"*1\r\n$4\r\nPING\r\n", b"*1\r\n$7\r\nDISCARD\r\n"
 _NOTHING = (b"", b"0", b"f")
 
 
-def _parse(unread: bytearray, at: int) -> tuple[list[bytes], int] | None:
-    """Return the strings and numbers of the value at an offset, flattened, and its end. None if it is incomplete."""
-    items, left = [], 1
-    while left:
-        if (line_end := unread.find(b"\r\n", at)) < 0:
-            return None
-        kind, line, at, left = unread[at : at + 1], bytes(unread[at + 1 : line_end]), line_end + 2, left - 1
-        if kind in b"*~>%|":
-            left += max(0, int(line)) * (2 if kind in b"%|" else 1) + (kind == b"|")
-        elif kind in b"$!=" and (size := int(line)) >= 0:
-            if len(unread) < at + size + 2:
+class _Parser:
+    """Reads the values of one direction. It remembers how far it has got, since a long one arrives in many pieces."""
+
+    def __init__(self) -> None:
+        self._items: list[bytes] = []
+        self._left, self._length = 1, 0
+
+    def parse(self, unread: bytearray, start: int) -> tuple[list[bytes], int] | None:
+        """Return the strings and numbers of the value at an offset, flattened, and its end; None until it is whole."""
+        while self._left:
+            at = start + self._length
+            if (line_end := unread.find(b"\r\n", at)) < 0:
                 return None
-            items.append(bytes(unread[at : at + size]))
-            at += size + 2
-        elif kind in b"+-:,(#":
-            items.append(line)
-        elif kind not in b"$_":
-            raise UnreadableError("not a value")
-    return items, at
+            kind, line, end = unread[at : at + 1], bytes(unread[at + 1 : line_end]), line_end + 2
+            if kind in b"*~>%|":
+                self._left += max(0, int(line)) * (2 if kind in b"%|" else 1) + (kind == b"|")
+            elif kind in b"$!=" and (size := int(line)) >= 0:
+                if len(unread) < end + size + 2:
+                    return None
+                self._items.append(bytes(unread[end : end + size]))
+                end += size + 2
+            elif kind in b"+-:,(#":
+                self._items.append(line)
+            elif kind not in b"$_":
+                raise UnreadableError("not a value")
+            self._left, self._length = self._left - 1, end - start
+        value = self._items, start + self._length
+        self._items, self._left, self._length = [], 1, 0
+        return value
 
 
 def command_name(words: list[bytes]) -> str:
@@ -116,6 +126,7 @@ class Redis(Reader):
 
     def __init__(self, observer: Observer) -> None:
         super().__init__(observer)
+        self._requests, self._replies = _Parser(), _Parser()
         self._awaited: deque[Call | None] = deque()
         self._queued: list[str] | None = None
         self._queued_writes: set[str] = set()
@@ -128,7 +139,7 @@ class Redis(Reader):
         while not end or self._queued is not None:
             if len(unread) > end and not unread.startswith(b"*", end):
                 raise UnreadableError("an inline command")
-            if (parsed := _parse(unread, end)) is None:
+            if (parsed := self._requests.parse(unread, end)) is None:
                 break
             start, (words, end) = end, parsed
             call = self._call_of(words)
@@ -171,7 +182,7 @@ class Redis(Reader):
         return Call(command_name(words), failable=failable, write=_write_of(words))
 
     def _read_reply(self, unread: bytearray) -> bool:
-        if (parsed := _parse(unread, 0)) is None:
+        if (parsed := self._replies.parse(unread, 0)) is None:
             return False
         items, length = parsed
         call = None if unread[:1] == b">" else self._awaited.popleft()

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections import deque
 
-from .base import ADDITIVE, REPLY, REQUEST, Call, Observer, Reader, UnreadableError
+from .base import ADDITIVE, MAIL, REPLY, REQUEST, Call, Observer, Reader, UnreadableError
 
 _REPLY = re.compile(rb"(?:\d{3}-[^\n]*\n)*(\d{3})(?: [^\n]*)?\r?\n")
 _END_OF_MAIL = b"\r\n.\r\n"
@@ -36,7 +36,7 @@ class Smtp(Reader):
         if command.startswith(b"BDAT "):
             raise UnreadableError("a mail in chunks")
         if command == b"DATA":
-            self._observer.began(call := Call("MAIL", failable=(REQUEST, REPLY), write=ADDITIVE))
+            self._observer.began(call := Call(MAIL, failable=(REQUEST, REPLY), write=ADDITIVE))
         self._awaited.append((command, call))
         if call is not None and call.fails_at == REQUEST:
             self._replace(REQUEST, length, b"RSET\r\n")

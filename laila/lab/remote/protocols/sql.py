@@ -26,20 +26,21 @@ from .base import (
     template,
 )
 
-MAX_STATEMENT = 20_000
-"""How many bytes of a statement are read."""
+_MAX_STATEMENT = 20_000
+"""How many bytes are read at either end of a statement."""
 BEGINS, COMMITS, ROLLBACKS = ("BEGIN", "START"), ("COMMIT", "END"), ("ROLLBACK", "ABORT")
 _LITERAL = re.compile(
-    r"""(?sx) --[^\n]* | /\*.*?\*/ | \b[eE]'(?:[^'\\]|\\.|'')*' | '(?:[^']|'')*'
+    r"""(?sx) --[^\n]* | /\*.*?(?:\*/|\Z) | \b[eE]'(?:[^'\\]|\\.|'')*(?:'|\Z) | '(?:[^']|'')*(?:'|\Z)
     | \$(?P<tag>[A-Za-z_]*)\$.*?\$(?P=tag)\$
     | \$\d+ | (?<![A-Za-z\d])\d+(?:\.\d+)? | \d{3,}"""
 )
+"""An excerpt may end inside one."""
 _LIST = re.compile(r"[(\[][?,\s-]*[)\]](?:\s*,\s*\([?,\s-]*\))*")
 _OBJECT = re.compile(
     r"""(?ix) \b(?:into|update|from|table) \s+ (?:only\ |ignore\ |if\ (?:not\ )?exists\ )? ([\w."]+)
     | \b(?:select|call) \s+ ([\w.]+) \("""
 )
-_INNER_WRITE = re.compile(r"[()] ?(?:insert|update|delete) ")
+_INNER_WRITE = re.compile(r"[()] ?(insert|update|delete) ")
 _CAN_CONFLICT = re.compile(r"(SELECT|INSERT|UPDATE|DELETE|MERGE|REPLACE|WITH|CALL) (?!pg_)\S+ \w{4}")
 """The names of statements that may touch a table. Others, such as `SELECT 1`, cannot conflict with anything."""
 _SAVEPOINT = re.compile(
@@ -47,7 +48,34 @@ _SAVEPOINT = re.compile(
     \s+ "?([^\s";]+)"? \s* (?: ;? \s* $ | ; \s* release \s )"""
 )
 _ASSIGNMENTS = re.compile(r"(?is)\bset\b(.*?)(?:\b(?:where|from|returning)\b|$)")
-_UPSERT = re.compile(r" on (?:conflict|duplicate key)|^insert ignore ")
+_UPSERT = re.compile(r"(?i)\son\s+(?:conflict|duplicate\s+key)\b|^insert ignore ")
+_INCREMENT = re.compile(
+    r"""(?x) \b (?! \w*(?:version|revision)\b ) (\w+) \ ?=\ ? \(* (?:(?:coalesce|ifnull)\ ?\()?
+    (?!excluded\.) (?:\w+\.)* \1 (?:,\ ?\?\))? \ ?[+-]"""
+)
+"""A column that grows or shrinks, as Django, Rails and Prisma write it. A version may skip a number without harm."""
+_FUNCTION = re.compile(r"(?:call|select \* from|select(?!.* from )) ([\w.]+) ?\(")
+_BUILT_IN = re.compile(
+    r"(?:pg_|current_|json|to_|array_|generate_|last|next|curr|convert)[\w.]*|\w+_lock|set_config|set_?val|version"
+    r"|now|database|schema|user|found_rows|exists|count|coalesce|cast|unnest|sleep"
+)
+
+
+def excerpt(statement: bytes) -> str:
+    """Return a statement, or the beginning of a long one. An upsert keeps the clause that follows its rows."""
+    head = statement[:_MAX_STATEMENT].decode(errors="replace")
+    if len(statement) <= _MAX_STATEMENT:
+        return head
+    tail = statement[-_MAX_STATEMENT:].decode(errors="replace")
+    if clause := _UPSERT.search(tail):
+        return re.split(r"['$]", head, maxsplit=1)[0] + tail[clause.start() :]  # no literal may stay open
+    return head
+
+
+def is_upsert(sql: str) -> bool:
+    """Whether a statement inserts a row, or else replaces or skips the one that has its key."""
+    plain = _without_literals(sql)
+    return plain.startswith("replace ") or bool(_UPSERT.search(plain))
 
 
 @functools.lru_cache(256)
@@ -67,9 +95,10 @@ def statement_name(sql: str) -> str:
     write = _INNER_WRITE.search(plain) if verb == "WITH" else None
     match = _OBJECT.search(plain, write.start() if write else 0)
     subject = template((match[1] or match[2]).replace('"', "")) if match else ""
-    return " ".join(filter(None, (verb, subject, fingerprint(plain))))
+    return " ".join(filter(None, (write[1].upper() if write else verb, subject, fingerprint(plain))))
 
 
+@functools.lru_cache(256)
 def _without_literals(sql: str) -> str:
     plain = _LITERAL.sub(lambda literal: " " if literal[0][0] in "-/" else "?", sql)
     return " ".join(_LIST.sub("()", plain).lower().split()).rstrip(" ;")
@@ -83,18 +112,21 @@ def write_of(sql: str) -> str:
         >>> write_of("UPDATE accounts SET charged = charged + 10"), write_of("UPDATE users SET last_login = now()")
         ('additive', 'touch')
     """
-    if not re.search(r"(?i)\b(insert|update|delete|merge|replace into)\b", sql):
-        return ""
     plain = _without_literals(sql).replace('"', "")
+    if (function := _FUNCTION.match(plain)) and ";" not in plain:
+        return "" if _BUILT_IN.fullmatch(function[1]) else SCRIPT
     verbs = set(re.findall(r"(?:^|[;()]) ?(insert|update|delete|merge|replace) ", plain))
     if plain.startswith("with") and verbs and not re.search(r"\) ?(insert|update|delete|merge) ", plain):
-        return SCRIPT  # its reply counts the rows that it has selected
+        # Its reply counts the rows that it has selected, so only an INSERT without conditions is certain.
+        is_certain = verbs == {"insert"} and " where " not in plain and not _UPSERT.search(plain)
+        return ADDITIVE if is_certain else SCRIPT
     if "insert" in verbs:
-        return IDEMPOTENT if _UPSERT.search(plain) else ADDITIVE
+        clause = _UPSERT.search(plain)
+        return IDEMPOTENT if clause and not _INCREMENT.search(plain, clause.end()) else ADDITIVE
     if verbs == {"update"} and (assignments := _ASSIGNMENTS.search(plain)):
         if is_last_use(re.findall(r"(\w+) ?=", assignments[1])):
             return TOUCH
-        if re.search(r"\b(\w+) ?= ?\(?(?:\w+\.)?\1 ?[+-]", assignments[1]):
+        if _INCREMENT.search(assignments[1]):
             return ADDITIVE
     return IDEMPOTENT if verbs else ""
 
