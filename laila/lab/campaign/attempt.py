@@ -11,7 +11,7 @@ from laila.lab.campaign.outcome import Outcome
 from laila.lab.checkers.rules import LINEARIZABLE
 from laila.lab.checkers.verdict import SOMETIMES, Judgement, Verdict
 from laila.lab.faults.process_faults import IGNORED
-from laila.lab.faults.requests.base import MISSED
+from laila.lab.faults.requests.base import MISSED, NOTHING_TO_HOLD, UNCOPYABLE
 from laila.lab.faults.schedule import Schedule
 from laila.lab.remote.interference import GAVE_UP
 from laila.lab.report.result import RunResult
@@ -60,6 +60,9 @@ class Attempt:
         """Why a fault has had no effect on the system's own work; empty if all have had one."""
         if IGNORED in self.error:
             return "the node did not exit after SIGTERM"
+        for reason in (UNCOPYABLE, NOTHING_TO_HOLD):
+            if reason in self.error:
+                return reason
         counts = [[link["count"] for link in fault["traffic"]] for fault in self.result.faults]
         return NO_TRAFFIC if MISSED in self.error or any(links and not any(links) for links in counts) else ""
 

@@ -101,6 +101,9 @@ class Coverage:
         """For each kind of fault, the places at which this campaign has covered it."""
         return _grouped(self._covered)
 
+    def places_without_effect(self, reason: str) -> list[str]:
+        return sorted({place for (_, place), why in self._gaps.items() if why == reason})
+
     def not_covered(self) -> dict[str, list[str]]:
         """For each kind of fault and reason, the planned places at which it was not covered."""
         planned = {(candidate.kind, candidate.location) for candidate in self.agenda.planned.values()}

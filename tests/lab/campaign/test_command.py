@@ -69,6 +69,12 @@ import test_guestbook, uuid
 for table in [uuid.uuid4()] * 2:
     test_guestbook.call(f"reserve/{table}")
 """
+PATIENT_UPLOAD = """
+import http.client, os, uuid
+connection = http.client.HTTPConnection(os.environ["API"], timeout=30)
+connection.request("POST", f"/sign/{uuid.uuid4()}", headers={"Content-Length": "1", "Expect": "100-continue"})
+assert connection.getresponse().status == 200
+"""
 RACE = "When POST /reserve/* overlaps itself, POST /reserve/* later returns a different result"
 LOSS = "fail-request:call=POST_/append/*@api/store"
 TITLE = "POST /sign/* answered 200, but POST /append/* never took effect in store"
@@ -172,6 +178,17 @@ def test_a_race_is_found_first_and_drawn(
         assert "hold=POST_/" in failure["schedule"]
         assert {row["source"] for row in failure["diagram"]["broken"]} == {"test", "api (1)", "api (2)"}
         assert main(shlex.split(failure["command"])[1:]) == 1
+
+
+@pytest.mark.container
+@pytest.mark.thorough
+def test_the_verdict_names_a_request_that_cannot_be_copied(
+    campaign: Campaign, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tried = "duplicate in turn", "drop-reply"
+    monkeypatch.setattr(Coverage, "skips", lambda _, candidate: candidate.kind not in tried)
+    result = campaign([sys.executable, "-Sc", PATIENT_UPLOAD])
+    assert "Not judged: the races of test→api POST /sign/*, because the request cannot be" in result["sentence"]
 
 
 @pytest.mark.container

@@ -23,6 +23,7 @@ from laila.lab.campaign.search import Campaign, CampaignOptions
 from laila.lab.campaign.trials import Trials
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose.commands import CommandAccess
+from laila.lab.faults.requests.base import UNCOPYABLE
 from laila.lab.faults.schedule import Schedule, format_schedule
 from laila.lab.report.result import RunResult
 from laila.lab.run.lab import LabController
@@ -229,6 +230,8 @@ class CommandCampaign(Campaign):
         unread = {
             point.link for point in suite.points if not point.label or point.target in suite.traces[0].gaps
         }
+        if uncopied := self._coverage.places_without_effect(UNCOPYABLE):
+            unjudged.append(f"the races of {', '.join(uncopied)}, because {UNCOPYABLE}")
         if self._agenda.left:
             unjudged.insert(0, "the writes that no trial has reached yet")
         text = claim({site.point.link for site in suite.sites if site.call.write} - unread, unjudged)

@@ -27,6 +27,8 @@ HIT_TIMEOUT = 10.0
 """Seconds that a fault without `timeout` waits for its request."""
 POLL_INTERVAL = 0.02
 MISSED = "it hit no request"
+UNCOPYABLE, NOTHING_TO_HOLD = "the request cannot be copied", "it had no call to hold"
+"""Why a fault that has hit its request may still have no effect."""
 
 
 @dataclass(frozen=True, slots=True)

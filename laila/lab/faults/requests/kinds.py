@@ -14,7 +14,13 @@ from laila.lab.drivers.base import ALIVE, Driver
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, Option
 from laila.lab.faults.probes import exit_message
 from laila.lab.faults.process_faults import NodeProcesses, restart_exited
-from laila.lab.faults.requests.base import MISSED, POLL_INTERVAL, RequestFault, RuleStatus
+from laila.lab.faults.requests.base import (
+    NOTHING_TO_HOLD,
+    POLL_INTERVAL,
+    UNCOPYABLE,
+    RequestFault,
+    RuleStatus,
+)
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.remote.interference import (
     COPY_ANSWERED,
@@ -218,11 +224,10 @@ class Duplicate(RequestFault, kind="duplicate"):
         if self._error is not None:
             raise self._error
         if NOT_COPIED in proof:
-            raise FaultHadNoEffect(
-                f"{self.spec}: {MISSED} that could be copied; streams and 64 KiB of HTTP/2 cannot"
-            )
+            limits = "it must be complete without a reply, and below 4 MiB, or 64 KiB in HTTP/2"
+            raise FaultHadNoEffect(f"{self.spec}: {UNCOPYABLE}: {limits}")
         if self.hold and not self._held:
-            raise FaultHadNoEffect(f"{self.spec}: {MISSED} to hold: {self.at} got no {self.hold} meanwhile")
+            raise FaultHadNoEffect(f"{self.spec}: {NOTHING_TO_HOLD}: {self.at} got no {self.hold} meanwhile")
         return "; ".join(filter(None, (proof, self._held)))
 
     def heal(self) -> None:
