@@ -28,15 +28,15 @@ _FAULTS = {
     "evict": "{nodes} was evicted",
 }
 _BRACES = str.maketrans("{}", "()")
-_FINGERPRINT = re.compile(r"(?<=\S) [0-9a-f]{4}(?=;|$)")
+_FINGERPRINT = re.compile(r"(?<=\S) (?![a-f]{4})[0-9a-f]{4}(?=;|$)")
 
 
 def without_fingerprints(name: str) -> str:
     """Return the name of a call as a reader needs it.
 
     Example:
-        >>> without_fingerprints("INSERT orders 3f2a")
-        'INSERT orders'
+        >>> without_fingerprints("INSERT orders 3f2a"), without_fingerprints("INSERT feed")
+        ('INSERT orders', 'INSERT feed')
     """
     return _FINGERPRINT.sub("", name)
 

@@ -46,6 +46,11 @@ class Copy:
     def is_http1(self) -> bool:
         return not (self.original.copy or b"").startswith(b"PRI ")
 
+    @property
+    def is_stateless(self) -> bool:
+        """Whether the original can move to another connection."""
+        return self.is_http1 and not self._is_encrypted
+
     async def connect(self, connection: RelayedConnection) -> None:
         context = None
         if self._is_encrypted:  # the relay has this server's own key
@@ -94,6 +99,7 @@ class Duplicate(Interference):
 
     copy: Copy
     released: Callable[[], None]
+    _has_hung_up = False
 
     @classmethod
     def is_possible(cls, action: object, call: Call, *, has_begun: bool) -> bool:
@@ -140,6 +146,9 @@ class Duplicate(Interference):
 
     async def _send_both(self) -> None:
         copy, order = self.copy, self.action.order
+        if copy.is_stateless and (order == BEFORE or self.action.in_steps):
+            # A server with one worker, as gunicorn has by default, would wait for the original and not see the copy.
+            self._has_hung_up = self.connection.hang_up()
         await copy.connect(self.connection)
         if order == AFTER:
             self._let_go()
@@ -162,11 +171,14 @@ class Duplicate(Interference):
 
     async def _copy_answered(self) -> None:
         await self.copy.answered()
+        self.copy.close()
         self.stage = COPY_ANSWERED
 
     def _let_go(self) -> None:
         if self.sender.on_hold:
             self.released()
+            if self._has_hung_up:
+                self.connection.redial()
             super()._release()
 
     def _release(self) -> None:

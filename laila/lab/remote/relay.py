@@ -64,7 +64,7 @@ class End(asyncio.Protocol):
     def __init__(self, connection: RelayedConnection, direction: Direction, reverse: Direction) -> None:
         self.connection, self.direction, self.reverse = connection, direction, reverse
         self.transport: asyncio.Transport | None = None
-        self.eof_sent = self.write_paused = self._ended = False
+        self.eof_sent = self.write_paused = self.has_ended = False
         self._queue: deque[tuple[float, bytes | None]] = deque()
         """Data, and the time at which it may be sent. Empty data is the end of the source, None a reset."""
         self.queued = self._received = 0
@@ -98,7 +98,7 @@ class End(asyncio.Protocol):
         self.connection.receive(self, data)
 
     def eof_received(self) -> bool:
-        self._ended = True
+        self.has_ended = True
         self.connection.receive(self, b"")
         return True  # the other direction goes on
 
@@ -130,7 +130,7 @@ class End(asyncio.Protocol):
         if self.reverse.drop and self._unacked_since is None:
             self._unacked_since = now
         delay = self.direction.delay + random.uniform(-self.direction.jitter, self.direction.jitter)  # noqa: S311  no secret
-        self._ended |= not data
+        self.has_ended |= not data
         self._queue.append((now + max(0.0, delay), data))
         self.queued += len(data or b"")
         self._received += len(data or b"")
@@ -163,7 +163,7 @@ class End(asyncio.Protocol):
             self.queued < MAX_BUFFERED
             and (self.on_hold or self.direction.delay > 0 or self.direction.jitter > 0)
         )
-        if room and not held and not self._ended and not self.other.transport.is_closing():
+        if room and not held and not self.has_ended and not self.other.transport.is_closing():
             self.transport.resume_reading()
         else:
             self.transport.pause_reading()
@@ -265,6 +265,20 @@ class RelayedConnection:
             await self.loop.sock_connect(onward, self._target)
             on_error.pop_all()
         return onward
+
+    def hang_up(self) -> bool:
+        """Close the idle onward connection until `redial`, unnoticed by the client. Returns False if it has ended."""
+        far = self.ends[1]
+        if far.transport is None or far.has_ended:
+            return False
+        transport, far.transport = far.transport, None
+        transport.set_protocol(asyncio.Protocol())
+        transport.close()
+        return True
+
+    def redial(self) -> None:
+        self._dialing = None
+        self.pump()
 
     async def _dial(self) -> None:
         try:

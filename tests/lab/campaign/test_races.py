@@ -13,7 +13,7 @@ from laila.lab.campaign.command.suite import Suite
 from laila.lab.campaign.command.trace import Background
 from laila.lab.campaign.outcome import Anomaly
 from laila.lab.faults.schedule import FaultSpec, format_schedule
-from laila.lab.remote.protocols.base import ADDITIVE, IDEMPOTENT, SCRIPT
+from laila.lab.remote.protocols.base import ADDITIVE, IDEMPOTENT, SCRIPT, SUBMISSION
 from tests.lab.campaign.traces import BEGIN, COMMIT, INSERT, ORDER, READ, Fields, statement, trace
 
 Run = Sequence[Fields]
@@ -176,6 +176,23 @@ def test_a_mail_that_is_sent_after_the_reply_counts() -> None:
     alone, serial = [ORDER, READ, mail], [first(), copy(), READ, mail]
     assert verdict(judge(alone, [serial], [*serial, mail])) == "2 mails are sent instead of 1"
     assert not judge(alone, [serial], [*serial, ORDER, mail])
+
+
+def test_work_that_follows_the_reply_may_fall_into_the_time_of_the_copy() -> None:
+    hook = statement("POST /hook", target="partner", write=SUBMISSION)
+    serial, both = [first(), copy(), hook, READ, hook], [first(), copy(), READ, hook, hook]
+    assert not judge([ORDER, READ, hook], [serial], both)
+
+
+def test_a_rate_limit_that_the_trials_have_reached_is_no_race() -> None:
+    assert not judge([ORDER, READ], [[first(), copy(), READ]], [first(), copy(), READ | {"status": "429"}])
+
+
+def test_a_note_of_each_request_may_come_before_its_key_is_checked() -> None:
+    note = STORE | {"name": "INSERT inbox"}
+    twice = [first(write=IDEMPOTENT), note, STORE, copy(write=IDEMPOTENT), note]
+    spec = FaultSpec("duplicate", {"order": "after"})
+    assert verdict(judge([ORDER, note, STORE], [], twice, spec)) == "suspicion"
 
 
 def test_an_operation_that_is_named_like_a_read_is_copied_if_it_writes_rows() -> None:

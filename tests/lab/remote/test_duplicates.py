@@ -61,6 +61,16 @@ def post(port: int, *paths: str, body: bytes = b"x") -> list[int]:
         return statuses
 
 
+def test_a_server_with_one_worker_gets_the_copy_first(proxy: Proxy) -> None:
+    with http.server.HTTPServer(("127.0.0.1", 0), Handler) as server, ThreadPoolExecutor() as pool:
+        server.handled, server.barrier, server.statuses = [], threading.Barrier(1), [201, 200, 202]
+        arm(proxy, order=BEFORE)
+        statuses = pool.submit(post, proxy.before(server.server_port), "/loans", "/next")
+        for _ in ("the connection that is given up", "the copy", "the original"):
+            server.handle_request()
+        assert statuses.result() == [201, 202]
+
+
 def test_both_reach_the_server_at_once_with_the_same_bytes(proxy: Proxy, web: Any) -> None:
     web.barrier = threading.Barrier(2)
     arm(proxy, order=OVERLAP)

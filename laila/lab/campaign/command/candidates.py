@@ -41,6 +41,8 @@ _QUICK = {
 """The faults for each part that a call can play, in the order in which the parts are tried."""
 _SLOW = ("kill-on-reply", "delay-request", "delay-reply")
 _ON_NODES = ("kill", "restart", "new-address", "pause", "power-loss")
+_ATTEMPTS = "6"
+"""More than most clients make. MongoDB's drivers make two."""
 _LATE_READ_MARGIN = 0.5
 """Seconds by which a delayed read is meant to follow a repeated write."""
 
@@ -150,6 +152,18 @@ class CommandCandidates(Candidates):
             return []
         aimed = replace(first, turn=attempt.schedule[0], aim=attempt.outcome.aim)
         return [*self._with_late_read(aimed, attempt), *super().second_faults(aimed, attempt)]
+
+    def _on_retry(self, first: Candidate, attempt: Attempt) -> Candidate | None:
+        """Drop a write until its client gives up. Only then does the code behind a driver's retry see an error."""
+        (spec,), hit = first.turn, next((call for call in attempt.calls if call.effect), None)
+        if spec.kind != "drop-request" or "count" in spec.options or not (hit and (hit.write or hit.context)):
+            return super()._on_retry(first, attempt)
+        usual, now = (
+            sum((call.link, call.name) == (hit.link, hit.name) for call in calls)
+            for calls in (attempt.outcome.usual, attempt.calls)
+        )
+        every = replace(spec, options={**spec.options, "count": _ATTEMPTS})
+        return replace(first, turn=(every,), kind=f"{spec.kind} with its retries") if now > usual else None
 
     def random_turns(self) -> Iterator[Candidate]:
         """A test makes the same calls each time, so the systematic faults leave little to chance."""

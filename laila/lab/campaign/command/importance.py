@@ -94,7 +94,8 @@ def bookkeeping(role: Role) -> str:
     if role.fills_a_gap:
         return "it fills a cache"
     own_words = role.words - _words(role.request)
-    if own_words & _LOGS or any(word.endswith(_JOINED_LOGS) for word in own_words):
+    is_of_requests = role.words == own_words == {"requests"}  # but not `friend_requests`
+    if is_of_requests or own_words & _LOGS or any(word.endswith(_JOINED_LOGS) for word in own_words):
         return "it seems to be a log"
     if own_words & _TRANSIENT and role.write != REMOVAL:
         return "it seems to be a cache, a limit or a lock"

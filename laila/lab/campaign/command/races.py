@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -27,8 +27,9 @@ from laila.system.display.formatting import quantity
 
 KIND = "duplicate"
 _OF_OVERLAP = ("hold", "hold_after", "at", "ms")
-_DELIBERATE = ("409", "200 with error 409", "423", "429", "status 6", "status 8", "status 10")
+_DELIBERATE = ("409", "200 with error 409", "423", "425", "429", "status 6", "status 8", "status 10")
 """The ways in which HTTP and gRPC tell a client that it has come at the same time as another."""
+_RATE_LIMITS = ("429", "status 8")
 _TRY_AGAIN = ("503", "UNAVAILABLE")
 _CRASHES = ("5", "status 2", "status 13")
 _PRECONDITIONS = ("412", "status 9")
@@ -119,7 +120,14 @@ class Handling:
 
     @cached_property
     def effects(self) -> Effects:
-        effects, unknown, calls = Counter[tuple[str, str]](), set(), set(self.calls)
+        return self._effects_of(set(self.calls))
+
+    @cached_property
+    def later_effects(self) -> Effects:
+        return self._effects_of({call for call in self.trace.calls if call.start > self.request.end})
+
+    def _effects_of(self, calls: Collection[ObservedCall]) -> Effects:
+        effects, unknown = Counter[tuple[str, str]](), set()
         for write in writes_in(self.trace.calls):
             if (call := write.call) not in calls or write.effect != CERTAIN:
                 continue
@@ -211,10 +219,19 @@ def _ignored_key(spec: FaultSpec, handling: Handling) -> Iterator[Anomaly]:
         if count > (usual := max(one.effects.get(kind, 0) for one in alone)) > 0:
             title = f"{name} took effect twice, although its copy had the same idempotency key"
             evidence = f"{' '.join(kind)} took effect {quantity(count, 'time')} instead of {usual}"
-            doubt = _doubt(handling, kind)
+            doubt = _doubt(handling, kind) or _doubt_about_key(handling, kind, alone[-1])
             yield Anomaly(REPEATED, _subject(handling), "", title, evidence, doubt, needs_replay=True)
             if not doubt:
                 return
+
+
+def _doubt_about_key(handling: Handling, kind: tuple[str, str], alone: Handling) -> str:
+    """A service may note each request before it looks at the key."""
+    role = importance.Role(kind[1], ADDITIVE, handling.baseline.kind(handling.request)[1])
+    for other, count in handling.effects.items():
+        if count == alone.effects.get(other) and not role.is_named_by_request:
+            return f"{other[1]} has taken effect only once, so this may come before the key is checked"
+    return ""
 
 
 def _doubt(handling: Handling, kind: tuple[str, str]) -> str:
@@ -274,6 +291,8 @@ class _Comparison:
                 continue  # that is the effect of the error
             if errors[0] < errors[1] and any(count == one.effects.get(kind, 0) for one in self._alone):
                 continue  # in turn, the refused request leaves something behind
+            if any(kind in one.later_effects and kind not in one.effects for one in self._alone):
+                continue  # it follows the reply, and may fall into the time of the other request
             verb, _, table = kind[1].partition(" ")
             if verb == "INSERT" and not all(table in map(table_of, one.calls) for one in self._serial):
                 continue  # background work has written it while the request was under way
@@ -340,6 +359,8 @@ class _Comparison:
         for key, fields in overlap.later.items():
             if not all(key in one.later for one in self._serial):
                 continue
+            if any(one.later[key][None] in _RATE_LIMITS for one in (overlap, *self._serial)):
+                return  # the trials themselves use up a budget
             # A reply without fields may only have been cut off.
             has_fields = all(len(one.later[key]) > 1 for one in (overlap, *self._serial))
             for field in {**fields, **serial.later[key]} if has_fields else (None,):
@@ -374,13 +395,15 @@ class _Comparison:
 
     def _read_then_updated(self) -> str:
         """Return a table that both have read before either has updated it."""
-        reads, calls = Counter[str](), self._overlap.calls
+        calls = self._overlap.calls
         updates = [call for call in calls if call.name.startswith("UPDATE ") and call.write != ADDITIVE]
-        for call in calls:
-            table = table_of(call)
-            if call in updates and reads[table] > 1 and sum(table_of(one) == table for one in updates) > 1:
-                return table
-            reads[table] += not call.write
+        for update in updates:
+            alike = [call for call in calls if table_of(call) == table_of(update)]
+            # A read that waits for a lock begins before the update, but ends after it.
+            reads = sum(not call.write and call.end < update.end for call in alike)
+            others = [call for call in alike if call in updates and call is not update]
+            if reads > 1 and others and all(update.end < other.end for other in others):
+                return table_of(update)
         return ""
 
     def _in_statuses(self) -> tuple[str, str, str]:

@@ -187,8 +187,9 @@ def _masked(match: re.Match[str]) -> str:
 
 
 def fingerprint(text: str) -> str:
-    """Return four hex digits that tell long texts apart."""
-    return f"{zlib.crc32(text.encode()) & 0xFFFF:04x}"
+    """Return four hex digits that tell long texts apart. They never spell a word, such as the table `feed`."""
+    digits = f"{zlib.crc32(text.encode()) & 0xFFFF:04x}"
+    return f"0{digits[1:]}" if digits.isalpha() else digits
 
 
 def route(method: bytes, target: bytes) -> str:

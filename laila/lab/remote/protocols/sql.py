@@ -40,7 +40,7 @@ _OBJECT = re.compile(
     r"""(?ix) \b(?:into|update|from|table) \s+ (?:only\ |ignore\ |if\ (?:not\ )?exists\ )? ([\w."]+)
     | \b(?:select|call) \s+ ([\w.]+) \("""
 )
-_INNER_WRITE = re.compile(r"[()] ?(insert|update|delete) ")
+_INNER_WRITE = re.compile(r"[();] ?(insert|update|delete) ")
 _CAN_CONFLICT = re.compile(r"(SELECT|INSERT|UPDATE|DELETE|MERGE|REPLACE|WITH|CALL) (?!pg_)\S+ \w{4}")
 """The names of statements that may touch a table. Others, such as `SELECT 1`, cannot conflict with anything."""
 _SAVEPOINT = re.compile(
@@ -92,7 +92,7 @@ def statement_name(sql: str) -> str:
     verb = next(iter(re.findall(r"[a-z]+", plain)), "").upper()
     if not verb or (verb in (*BEGINS, *COMMITS, *ROLLBACKS) and not re.search(r";| to | prepared ", plain)):
         return verb
-    write = _INNER_WRITE.search(plain) if verb == "WITH" else None
+    write = _INNER_WRITE.search(plain) if verb in ("WITH", *BEGINS) else None
     match = _OBJECT.search(plain, write.start() if write else 0)
     subject = template((match[1] or match[2]).replace('"', "")) if match else ""
     return " ".join(filter(None, (write[1].upper() if write else verb, subject, fingerprint(plain))))
@@ -120,7 +120,7 @@ def write_of(sql: str) -> str:
         # Its reply counts the rows that it has selected, so only an INSERT without conditions is certain.
         is_certain = verbs == {"insert"} and " where " not in plain and not _UPSERT.search(plain)
         return ADDITIVE if is_certain else SCRIPT
-    if "insert" in verbs:
+    if "insert" in verbs and "delete" not in verbs:  # replacing rows may be repeated
         clause = _UPSERT.search(plain)
         return IDEMPOTENT if clause and not _INCREMENT.search(plain, clause.end()) else ADDITIVE
     if verbs == {"update"} and (assignments := _ASSIGNMENTS.search(plain)):
