@@ -19,6 +19,8 @@ from .relay import RelayedConnection
 
 _REQUEST_TIMEOUT = 2.0
 """Seconds in which a request must be complete. A stream may wait for a reply first."""
+_REPLY_TIMEOUT = 2.0
+"""Seconds after which a reply that has begun counts as complete. A stream of events may never end."""
 _TIMEOUT = 30.0
 _BLOCK = 64 << 10
 
@@ -67,12 +69,25 @@ class Copy:
         self._reader.feed(REQUEST, data)
 
     async def answered(self) -> None:
-        while self.call is not None and not self.call.done:
-            if not (data := await self._stream.read(_BLOCK)):
-                self.reply.append(b"")
-                self.ended(self.call)
-                return
-            self._reader.feed(REPLY, data)
+        if (call := self.call) is None:
+            return
+        await self._read_until(call, lambda: bool(call.status))
+        try:
+            await asyncio.wait_for(self._read_until(call, lambda: False), _REPLY_TIMEOUT)
+        except TimeoutError:
+            self._cut_off(call)
+
+    async def _read_until(self, call: Call, condition: Callable[[], bool]) -> None:
+        while not (call.done or condition()):
+            if data := await self._stream.read(_BLOCK):
+                self._reader.feed(REPLY, data)
+            else:
+                self._cut_off(call)
+
+    def _cut_off(self, call: Call) -> None:
+        self.reply.append(b"")
+        call.done = True
+        self.ended(call)
 
     def close(self) -> None:
         if self._writer is not None:
@@ -100,6 +115,7 @@ class Duplicate(Interference):
     copy: Copy
     released: Callable[[], None]
     _has_hung_up = False
+    _reply_timer: asyncio.TimerHandle | None = None
 
     @classmethod
     def is_possible(cls, action: object, call: Call, *, has_begun: bool) -> bool:
@@ -123,6 +139,8 @@ class Duplicate(Interference):
             self._replies.append(data)
             if not data:
                 self.call_ended()
+            elif self.call.status and self._reply_timer is None:
+                self._reply_timer = self.connection.loop.call_later(_REPLY_TIMEOUT, self.call_ended)
         else:
             super().receive(side, data, call)
         if self.call.is_sent:
@@ -183,6 +201,8 @@ class Duplicate(Interference):
 
     def _release(self) -> None:
         self._task.cancel()
+        if self._reply_timer is not None:
+            self._reply_timer.cancel()
         self.copy.close()
         self._let_go()
         replies, copy = self._replies, self.copy

@@ -8,7 +8,7 @@ import socket
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from typing import Any
 
 import h2.events
@@ -69,6 +69,21 @@ def test_a_server_with_one_worker_gets_the_copy_first(proxy: Proxy) -> None:
         for _ in ("the connection that is given up", "the copy", "the original"):
             server.handle_request()
         assert statuses.result() == [201, 202]
+
+
+def test_a_stream_of_events_does_not_keep_the_copy_back(proxy: Proxy) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener, ExitStack() as stack:
+        arm(proxy, order=AFTER)
+        client = stack.enter_context(
+            socket.create_connection(("127.0.0.1", proxy.before(listener.getsockname()[1])), 20)
+        )
+        client.sendall(b"POST /chat HTTP/1.1\r\nHost: a\r\n\r\n")
+        for _ in ("the original", "the copy"):
+            server = stack.enter_context(listener.accept()[0])
+            server.settimeout(20)
+            assert server.recv(1000).startswith(b"POST /chat")
+            server.sendall(b"HTTP/1.1 200 OK\r\n\r\ndata: 1\n\n")
+        assert client.recv(1000).startswith(b"HTTP/1.1 200")
 
 
 def test_both_reach_the_server_at_once_with_the_same_bytes(proxy: Proxy, web: Any) -> None:
