@@ -149,6 +149,8 @@ class Duplicate(Interference):
     def call_ended(self) -> None:
         self.stage = ORIGINAL_ANSWERED
         self._is_answered.set()
+        if self.hit_at and self.call.done and self.call.leaves_it_idle:
+            self._hang_up()  # while its reply is kept, the server might close the connection as idle
         self.next_request()
 
     def _begin(self) -> None:
@@ -164,9 +166,9 @@ class Duplicate(Interference):
 
     async def _send_both(self) -> None:
         copy, order = self.copy, self.action.order
-        if copy.is_stateless and (order == BEFORE or self.action.in_steps):
+        if order == BEFORE or self.action.in_steps:
             # A server with one worker, as gunicorn has by default, would wait for the original and not see the copy.
-            self._has_hung_up = self.connection.hang_up()
+            self._hang_up()
         await copy.connect(self.connection)
         if order == AFTER:
             self._let_go()
@@ -192,11 +194,16 @@ class Duplicate(Interference):
         self.copy.close()
         self.stage = COPY_ANSWERED
 
+    def _hang_up(self) -> None:
+        if self.copy.is_stateless and not self.ended_at:
+            self._has_hung_up |= self.connection.hang_up()
+
     def _let_go(self) -> None:
+        if self._has_hung_up:
+            self._has_hung_up = False
+            self.connection.redial()
         if self.sender.on_hold:
             self.released()
-            if self._has_hung_up:
-                self.connection.redial()
             super()._release()
 
     def _release(self) -> None:

@@ -34,13 +34,15 @@ def ids_in(text: bytes) -> list[int]:
 
 
 def fields_of(body: bytes) -> dict[str, int]:
-    """Return a checksum of each field of a JSON document, by its path. Any other content is one field without a path.
+    """Return a checksum of each field of a JSON document, by its path, or of a message of gRPC, by its number.
 
-    The items of a list share their paths, and their order does not count.
+    The items of a list share their paths, and their order does not count. Other content is one field without a path.
 
     Example:
         >>> list(fields_of(b'{"notes": [{"text": "a"}, {"text": "b"}]}'))
         ['number of notes', 'notes.text']
+        >>> list(fields_of(bytes.fromhex("00 00000006 08 96 01 1a 01 61")))
+        ['number of messages', 'field 1', 'field 3']
     """
     values: dict[str, list[str]] = defaultdict(list)
 
@@ -59,11 +61,41 @@ def fields_of(body: bytes) -> dict[str, int]:
         if body.startswith(_GZIP):
             body = zlib.decompressobj(zlib.MAX_WBITS | 16).decompress(body, MAX_BODY)
     try:
+        is_grpc = body[:5] == b"\0" + (len(body) - 5).to_bytes(4, "big", signed=True)
+        if is_grpc:
+            fields = itertools.islice(_protobuf(body[5:]).items(), _MAX_FIELDS)
+            # A message whose fields all have their defaults is empty, and must not pass for one that was cut off.
+            return {"number of messages": 1} | {name: zlib.crc32(value) for name, value in fields}
         visit("", json.loads(body))
-    except (ValueError, RecursionError):
+    except (ValueError, LookupError, RecursionError):
         return {"": zlib.crc32(body)}
     first = itertools.islice(values.items(), _MAX_FIELDS)
     return {path: zlib.crc32(ascii(sorted(its)).encode()) for path, its in first}
+
+
+def _protobuf(message: bytes) -> dict[str, bytes]:
+    """Split a message into its fields, which needs no schema (protobuf.dev, "Encoding"). Nested ones stay whole."""
+    fields: dict[str, bytes] = defaultdict(bytes)
+    at = 0
+    while at < len(message):
+        tag, start = _varint(message, at)
+        if tag & 7 in (0, 2):
+            number, at = _varint(message, start)
+            at += number if tag & 7 else 0
+        else:
+            at = start + {1: 8, 5: 4}[tag & 7]
+        fields[f"field {tag >> 3}"] += message[start:at]
+    return fields
+
+
+def _varint(data: bytes, at: int) -> tuple[int, int]:
+    """Return the number at an offset, and its end."""
+    number = 0
+    for count in range(10):
+        number |= (data[at + count] & 0x7F) << 7 * count
+        if data[at + count] < 0x80:
+            return number, at + count + 1
+    raise ValueError("not a varint")
 
 
 def _outcome(call: Call) -> dict[str, Any]:

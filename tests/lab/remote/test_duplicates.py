@@ -66,7 +66,7 @@ def test_a_server_with_one_worker_gets_the_copy_first(proxy: Proxy) -> None:
         server.handled, server.barrier, server.statuses = [], threading.Barrier(1), [201, 200, 202]
         arm(proxy, order=BEFORE)
         statuses = pool.submit(post, proxy.before(server.server_port), "/loans", "/next")
-        for _ in ("the connection that is given up", "the copy", "the original"):
+        for _ in ("the connection that is given up", "the copy", "the original", "the next request"):
             server.handle_request()
         assert statuses.result() == [201, 202]
 
@@ -74,9 +74,8 @@ def test_a_server_with_one_worker_gets_the_copy_first(proxy: Proxy) -> None:
 def test_a_stream_of_events_does_not_keep_the_copy_back(proxy: Proxy) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, ExitStack() as stack:
         arm(proxy, order=AFTER)
-        client = stack.enter_context(
-            socket.create_connection(("127.0.0.1", proxy.before(listener.getsockname()[1])), 20)
-        )
+        port = proxy.before(listener.getsockname()[1])
+        client = stack.enter_context(socket.create_connection(("127.0.0.1", port), 20))
         client.sendall(b"POST /chat HTTP/1.1\r\nHost: a\r\n\r\n")
         for _ in ("the original", "the copy"):
             server = stack.enter_context(listener.accept()[0])
@@ -84,6 +83,22 @@ def test_a_stream_of_events_does_not_keep_the_copy_back(proxy: Proxy) -> None:
             assert server.recv(1000).startswith(b"POST /chat")
             server.sendall(b"HTTP/1.1 200 OK\r\n\r\ndata: 1\n\n")
         assert client.recv(1000).startswith(b"HTTP/1.1 200")
+
+
+def test_a_connection_that_the_server_would_close_as_idle_goes_on(proxy: Proxy) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
+        listener.settimeout(20)
+        arm(proxy, order=AFTER)
+        statuses = pool.submit(post, proxy.before(listener.getsockname()[1]), "/loans", "/next")
+        for turn in ("the original", "the copy", "the next request"):
+            with listener.accept()[0] as server:
+                server.settimeout(20)
+                while not server.recv(1000).endswith(b"x"):
+                    pass
+                server.sendall(b'HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\n{"s": 200}')
+                if turn == "the original":
+                    assert not server.recv(1)
+        assert statuses.result() == [200, 200]
 
 
 def test_both_reach_the_server_at_once_with_the_same_bytes(proxy: Proxy, web: Any) -> None:

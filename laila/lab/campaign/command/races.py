@@ -30,6 +30,7 @@ _OF_OVERLAP = ("hold", "hold_after", "at", "ms")
 _DELIBERATE = ("409", "200 with error 409", "423", "425", "429", "status 6", "status 8", "status 10")
 """The ways in which HTTP and gRPC tell a client that it has come at the same time as another."""
 _RATE_LIMITS = ("429", "status 8")
+_NO_REPLY = "nothing"
 _TRY_AGAIN = ("503", "UNAVAILABLE")
 _CRASHES = ("5", "status 2", "status 13")
 _PRECONDITIONS = ("412", "status 9")
@@ -100,7 +101,7 @@ class Handling:
 
     @property
     def statuses(self) -> list[str]:
-        return sorted(call.status or "nothing" for call in self.requests)
+        return sorted(call.status or _NO_REPLY for call in self.requests)
 
     @cached_property
     def calls(self) -> list[ObservedCall]:
@@ -156,7 +157,7 @@ class Handling:
         replies: dict[tuple[int, str], Reply] = {}
         for at, (call, name) in enumerate(zip(calls, names, strict=True)):
             if not (self.baseline.lag and not call.write and names[at + 1 : at + 2] == [name]):
-                replies[len(replies), name] = dict([(None, call.status or "nothing"), *call.fields.items()])
+                replies[len(replies), name] = dict([(None, call.status or _NO_REPLY), *call.fields.items()])
         return replies
 
 
@@ -361,6 +362,8 @@ class _Comparison:
                 continue
             if any(one.later[key][None] in _RATE_LIMITS for one in (overlap, *self._serial)):
                 return  # the trials themselves use up a budget
+            if any(one.later[key][None] == _NO_REPLY for one in self._serial):
+                return
             # A reply without fields may only have been cut off.
             has_fields = all(len(one.later[key]) > 1 for one in (overlap, *self._serial))
             for field in {**fields, **serial.later[key]} if has_fields else (None,):
@@ -415,7 +418,7 @@ class _Comparison:
         if errors and (has_more_errors or errors[0].startswith(_CRASHES)):
             cause = next((f", after {_failure(call)}" for call in self._overlap.calls if call.refused), "")
             doubt = "that may be how it asks for a retry" if errors[0] in _TRY_AGAIN else ""
-            if not cause and not errors[0].startswith((*_CRASHES, *_TRY_AGAIN, "nothing")):
+            if not cause and not errors[0].startswith((*_CRASHES, *_TRY_AGAIN, _NO_REPLY)):
                 doubt = "none of its calls has failed, so that may be how it reports a conflict"
             return f"one request is answered with {errors[0]}{cause}", self._answers, doubt
         if not errors and (lost := [status for status in gone if status in _PRECONDITIONS]):

@@ -71,6 +71,7 @@ class Call:
         copyable: Whether it can be sent again on a new connection.
         copy: If `Observer.began` sets it, the reader adds the bytes that do so.
         is_sent: Whether its request is complete.
+        leaves_it_idle: Whether its connection stays open after it, with no state and no other call.
         body: If `Observer.began` sets it, the reader adds the beginning of the reply's content.
     """
 
@@ -92,6 +93,7 @@ class Call:
     copyable: bool = False
     copy: bytearray | None = None
     is_sent: bool = False
+    leaves_it_idle: bool = False
     body: bytearray | None = None
     done: bool = False
 

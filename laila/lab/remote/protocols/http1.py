@@ -118,6 +118,7 @@ class Http1(Reader):
             call.name, call.write = f"{call.name} {operation}".rstrip(), "" if reads else call.write
         if call.write and any(name in _CONDITIONS for name, _ in head.headers):
             call.name += " if unchanged"  # it promises more than the same request without a condition
+        call.leaves_it_idle = not self._request.closes
         self._observer.began(call)
         if call.fails_at != REQUEST:
             response = _Message(h11.CLIENT)
@@ -147,6 +148,7 @@ class Http1(Reader):
                 call.status = f"{code} with {'error 409' if is_conflict else 'an error'}"
             self._pass(REPLY, length, call)
         if response.complete:
+            call.leaves_it_idle &= not (response.closes or self._call or len(self._awaited) > 1)
             self._end(self._awaited.popleft()[0])
         return True
 
