@@ -8,7 +8,7 @@ import pytest
 
 from laila.lab.campaign.command.baseline import Baseline
 from laila.lab.campaign.command.race_candidates import race_candidates
-from laila.lab.campaign.command.races import Handling, Races, serial_orders
+from laila.lab.campaign.command.races import Handling, Races, serial_orders, serial_rounds
 from laila.lab.campaign.command.suite import Suite
 from laila.lab.campaign.command.trace import Background
 from laila.lab.campaign.outcome import Anomaly
@@ -212,7 +212,8 @@ def test_a_field_that_vanishes_is_a_difference_unless_the_reply_has_none() -> No
 
 def test_a_field_that_differs_between_serial_runs_proves_nothing() -> None:
     before, both, after = ([first(), copy(), read(time=time)] for time in (1, 2, 2))
-    assert judge([ORDER, read(time=1)], [before], both)
+    (anomaly,) = judge([ORDER, read(time=1)], [before], both)
+    assert serial_rounds(anomaly) > 1
     assert not judge([ORDER, read(time=1)], [before, after], both)
 
 

@@ -86,7 +86,8 @@ class CommandTrials(Trials):
             return first
         if duplicate := races.duplicate_in(first.schedule):
             # With a serial run before it and one after it, a counter or a clock cannot pass for a difference.
-            self._try_in_turn(first.schedule, outcome.aim, again=True)
+            for _ in range(races.serial_rounds(outcome.anomalies[0])):
+                self._try_in_turn(first.schedule, outcome.aim, again=True)
         elif self._is_spoiled:
             self.learning.forget(outcome.test)
         known, self._known = self._known, {*self._known, *outcome.wants_replay}

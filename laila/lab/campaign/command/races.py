@@ -31,6 +31,7 @@ _DELIBERATE = ("409", "200 with error 409", "423", "425", "429", "status 6", "st
 """The ways in which HTTP and gRPC tell a client that it has come at the same time as another."""
 _RATE_LIMITS = ("429", "status 8")
 _NO_REPLY = "nothing"
+_MANY_ROUNDS = 4
 _TRY_AGAIN = ("503", "UNAVAILABLE")
 _CRASHES = ("5", "status 2", "status 13")
 _PRECONDITIONS = ("412", "status 9")
@@ -61,6 +62,15 @@ def serial_orders(spec: FaultSpec, *, both: bool = False) -> list[FaultSpec]:
     options = {name: value for name, value in spec.options.items() if name not in _OF_OVERLAP}
     orders = (AFTER, BEFORE) if both or "of" in options else (AFTER,)
     return [replace(spec, options={**options, "order": order}) for order in orders]
+
+
+def serial_rounds(anomaly: Anomaly) -> int:
+    """Return how often both serial orders are run before a race is confirmed.
+
+    A field that is random with few values looks stable in a few runs. So a difference without a cause needs more.
+    """
+    clause = anomaly.title.partition(", ")[2]
+    return _MANY_ROUNDS if " later returns " in clause and anomaly.evidence.startswith(clause) else 1
 
 
 def has_key(call: ObservedCall) -> bool:
