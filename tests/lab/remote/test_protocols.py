@@ -319,6 +319,18 @@ def test_what_a_second_statement_would_do(statement: str, write: str) -> None:
     assert write_of(excerpt(statement.encode())) == write
 
 
+@pytest.mark.parametrize(
+    ("statement", "name"),
+    [
+        ("WITH r AS (INSERT INTO a VALUES (1) RETURNING *) SELECT * FROM r", "INSERT a"),
+        ("START TRANSACTION; INSERT INTO a VALUES (1); COMMIT", "INSERT a"),
+        ("WITH r AS (DELETE FROM a) INSERT INTO a VALUES (1)", "WITH a"),
+    ],
+)
+def test_a_statement_is_named_by_its_only_write(statement: str, name: str) -> None:
+    assert without_fingerprints(statement_name(statement)) == name
+
+
 def test_a_statement_is_named_without_its_literals() -> None:
     statements = (
         "SELECT * FROM t WHERE k IN (1, 2) AND p = 'sesame' -- x",

@@ -92,10 +92,12 @@ def statement_name(sql: str) -> str:
     verb = next(iter(re.findall(r"[a-z]+", plain)), "").upper()
     if not verb or (verb in (*BEGINS, *COMMITS, *ROLLBACKS) and not re.search(r";| to | prepared ", plain)):
         return verb
-    write = _INNER_WRITE.search(plain) if verb in ("WITH", *BEGINS) else None
-    match = _OBJECT.search(plain, write.start() if write else 0)
+    writes = list(_INNER_WRITE.finditer(plain)) if verb in ("WITH", *BEGINS) else []
+    if len(writes) == 1:  # of several, the reply does not say which it has counted
+        verb = writes[0][1].upper()
+    match = _OBJECT.search(plain, writes[0].start() if writes else 0)
     subject = template((match[1] or match[2]).replace('"', "")) if match else ""
-    return " ".join(filter(None, (write[1].upper() if write else verb, subject, fingerprint(plain))))
+    return " ".join(filter(None, (verb, subject, fingerprint(plain))))
 
 
 @functools.lru_cache(256)
