@@ -188,7 +188,9 @@ def test_the_verdict_names_a_request_that_cannot_be_copied(
     tried = "duplicate in turn", "drop-reply"
     monkeypatch.setattr(Coverage, "skips", lambda _, candidate: candidate.kind not in tried)
     result = campaign([sys.executable, "-Sc", PATIENT_UPLOAD])
-    assert "Not judged: the races of test→api POST /sign/*, because the request cannot be" in result["sentence"]
+    assert (
+        "Not judged: the races of test→api POST /sign/*, because the request cannot be" in result["sentence"]
+    )
 
 
 @pytest.mark.container
