@@ -184,6 +184,12 @@ def test_work_that_follows_the_reply_may_fall_into_the_time_of_the_copy() -> Non
     assert not judge([ORDER, READ, hook], [serial], both)
 
 
+def test_a_timeout_that_the_hold_has_caused_is_only_suspected() -> None:
+    spec = FaultSpec("duplicate", {"hold": "UPDATE_orders", "at": "db"})
+    both = [first("500"), UPDATE | {"abandoned": True}, copy(), UPDATE]
+    assert verdict(judge([ORDER, UPDATE], [[first(), UPDATE, copy(), UPDATE]], both, spec)) == "suspicion"
+
+
 def test_a_rate_limit_that_the_trials_have_reached_is_no_race() -> None:
     assert not judge([ORDER, READ], [[first(), copy(), READ]], [first(), copy(), READ | {"status": "429"}])
 

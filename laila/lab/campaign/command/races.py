@@ -192,6 +192,8 @@ class Races:
             return list(_ignored_key(spec, handling))
         title, evidence, doubt = min(differences[0], key=lambda one: (bool(one[2]), one[2] == _ONLY_STATUSES))
         doubt = doubt or next((its[0][2] for its in differences if all(one[2] for one in its)), "")
+        if "hold" in spec.options and any(call.abandoned for call in handling.calls):
+            doubt = "a call was given up, so the hold may have lasted longer than a timeout"
         assert handling.copy is not None
         name, other = (handling.baseline.kind(call)[1] for call in (handling.request, handling.copy))
         situation = f"{other} overlaps {name}" if "of" in spec.options else f"{name} overlaps itself"
