@@ -267,9 +267,10 @@ class RelayedConnection:
         return onward
 
     def hang_up(self) -> bool:
-        """Close the idle onward connection until `redial`, unnoticed by the client. Returns False if it has ended."""
+        """Close the onward connection until `redial`, unnoticed by the client. Returns False unless it is idle."""
         far = self.ends[1]
-        if far.transport is None or far.has_ended:
+        # A server may answer before it has read a large request, whose rest must not go to another connection.
+        if far.transport is None or far.has_ended or far.write_paused:
             return False
         transport, far.transport = far.transport, None
         transport.set_protocol(asyncio.Protocol())

@@ -325,7 +325,7 @@ class _Comparison:
             )
 
     def _in_mails(self) -> Iterator[tuple[str, str, str]]:
-        """A test that has ended earlier has caused fewer."""
+        """Only runs with equally many writing requests are compared, because a test that fails early sends fewer."""
         overlap, usual = self._overlap, max(one.mails for one in self._allowed)
         requests = {sum(bool(call.write) for call in one.own) for one in (overlap, *self._serial)}
         if overlap.mails > usual > 0 and len(requests) == 1:
@@ -333,7 +333,7 @@ class _Comparison:
             yield title, f"{title}; {self._answers}", ""
 
     def _in_the_tests_result(self) -> Iterator[tuple[str, str, str]]:
-        """A counter that outlives the test differs in every run. The test, which expects one step, tells."""
+        """A counter that outlives the test differs in every run, so only the test's assertion shows a lost update."""
         overlap = self._overlap
         is_as_if_alone = overlap.trace.run.passed and not any(one.trace.run.passed for one in self._serial)
         if (
