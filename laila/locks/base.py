@@ -8,6 +8,8 @@ managers, asyncio support, closing and forks are handled here. So all backends b
 Rules
 - Locks are not re-entrant. A thread or asyncio task that requests a lock it already holds gets LockReentered
   immediately, in either mode. Two services in one process exclude each other like two nodes.
+- A lock is held exactly while a hold exists. An `acquire` that returns none leaves none, and the end of a `with` block
+  releases its hold, in whichever thread or task it ends.
 - A forked child holds nothing: its copies of holds are lost, and releasing them does not affect the parent.
 - The `async` methods never block the event loop, because each wait runs in its own thread.
 
@@ -17,15 +19,24 @@ to connect it, and in return can be read without two further base classes.
 
 from __future__ import annotations
 
+import sys
 import threading
 from _thread import LockType, allocate_lock
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
-from types import EllipsisType
+from types import EllipsisType, FrameType
 from typing import Any, ClassVar, Self
 
 from laila.errors import BadValue, LockError, LockLost, LockReentered, LockTimeout, LockUnavailable
-from laila.locks.callers import Deadline, Holder, current_owner, in_thread, node_name, shares_thread
+from laila.locks.callers import (
+    Deadline,
+    Holder,
+    ThreadOwner,
+    current_owner,
+    in_thread,
+    node_name,
+    shares_thread,
+)
 from laila.system import forks
 from laila.system.closable import Closable
 from laila.system.name_rules import check_name
@@ -131,8 +142,10 @@ class Hold(ABC):
         """Release the lock. It is not an error to call this again, or after the lock was lost."""
         if not self._released.acquire(False):
             return
-        self._unlock()  # first, because others wait for it
-        self._lock._holds.pop((self._lock.name, self._owner), None)
+        try:
+            self._unlock()  # first, because others wait for it
+        finally:
+            self._lock._holds.pop((self._lock.name, self._owner), None)
 
     async def release_async(self) -> None:
         """Release the lock without blocking the event loop. A cancelled call still releases."""
@@ -163,6 +176,27 @@ class Hold(ABC):
         return f"<{type(self).__name__} {self.name!r} {mode} token={self.token} {state}>"
 
 
+class _OpenBlocks(dict[Hold, FrameType]):
+    """The holds of the `with` blocks that are open on one object, oldest first, with the frames that run the blocks.
+
+    There are several if they are shared, or if one was lost. A block in a generator may end in another thread or task
+    than it began in, but its frame stays the same.
+    """
+
+    def end(self, frame: FrameType) -> Hold:
+        """Remove and return the hold of the block that ends in this frame."""
+        while True:
+            blocks = self.copy()
+            holds = list(blocks)
+            if len(holds) > 1:
+                # Only a wrapper such as ExitStack enters and exits in different frames.
+                of_frame = [hold for hold in holds if blocks[hold] is frame]
+                of_caller = [hold for hold in holds if hold._owner is current_owner()]
+                holds = of_frame or of_caller or holds[:1]
+            if self.pop(holds[-1], None) is not None:  # or else another thread chose the same one
+                return holds[-1]
+
+
 class Lock:
     """A named readers-writer lock, returned by `LockService.lock`. Thread-safe, but not re-entrant.
 
@@ -191,7 +225,7 @@ class Lock:
         self.timeout = timeout
         self.state = service._state_for(name)
         self._holds = service._holds
-        self._entered: dict[object, Hold] = {}
+        self._blocks = _OpenBlocks()
 
     def holder(self) -> Holder | None:
         """Return the exclusive holder as far as the service knows, or None if there is none or it has died.
@@ -213,6 +247,7 @@ class Lock:
             LockTimeout: The lock was not free in time. The message names the holder.
             LockReentered: This thread or task already holds the lock.
             LockUnavailable: The service or the volume cannot lock at the moment.
+            UnsafeVolume: The lock is a file, and its volume has failed `laila volume check`.
             BadValue: `timeout` or `purpose` is not valid.
         """
         hold = self._try_until(Deadline(timeout), shared, purpose)
@@ -278,10 +313,10 @@ class Lock:
         self.service.require_open()
         holds = self._holds
         reentered = (self.name, owner) in holds
-        if not reentered and blocks and not isinstance(owner, threading.Thread):
+        if not reentered and blocks and not isinstance(owner, ThreadOwner):
             reentered = any(name == self.name and shares_thread(other) for name, other in list(holds))
         if reentered:
-            caller = "thread" if isinstance(owner, threading.Thread) else "event loop"
+            caller = "thread" if isinstance(owner, ThreadOwner) else "event loop"
             raise LockReentered(
                 f"lock {self.name!r} is already held by this {caller}"
                 " and is not re-entrant; release that hold first, or pass it on"
@@ -312,19 +347,19 @@ class Lock:
 
     def __enter__(self) -> Hold:
         hold = self.acquire(self.timeout)
-        self._entered[hold._owner] = hold
+        self._blocks[hold] = sys._getframe(1)
         return hold
 
     def __exit__(self, *error: object) -> None:
-        self._entered.pop(current_owner()).release()
+        self._blocks.end(sys._getframe(1)).release()
 
     async def __aenter__(self) -> Hold:
         hold = await self.acquire_async(self.timeout)
-        self._entered[hold._owner] = hold
+        self._blocks[hold] = sys._getframe(1)
         return hold
 
     async def __aexit__(self, *error: object) -> None:
-        await self._entered.pop(current_owner()).release_async()
+        await self._blocks.end(sys._getframe(1)).release_async()
 
     def __repr__(self) -> str:
         return f"<Lock {self.name!r} of {self.service!r}>"
@@ -332,27 +367,29 @@ class Lock:
 
 @dataclass(slots=True, eq=False, repr=False)
 class Holding:
-    """A single-use context manager that acquires on entry and releases on exit. See `Lock.hold`."""
+    """A context manager that acquires on entry and releases on exit. See `Lock.hold`."""
 
     _lock: Lock
     _timeout: float | None
     _shared: bool
     _purpose: str
-    _hold: Hold = field(init=False)
+    _blocks: _OpenBlocks = field(default_factory=_OpenBlocks, init=False)
 
     def __enter__(self) -> Hold:
-        self._hold = self._lock.acquire(self._timeout, shared=self._shared, purpose=self._purpose)
-        return self._hold
+        hold = self._lock.acquire(self._timeout, shared=self._shared, purpose=self._purpose)
+        self._blocks[hold] = sys._getframe(1)
+        return hold
 
     def __exit__(self, *error: object) -> None:
-        self._hold.release()
+        self._blocks.end(sys._getframe(1)).release()
 
     async def __aenter__(self) -> Hold:
-        self._hold = await self._lock.acquire_async(self._timeout, shared=self._shared, purpose=self._purpose)
-        return self._hold
+        hold = await self._lock.acquire_async(self._timeout, shared=self._shared, purpose=self._purpose)
+        self._blocks[hold] = sys._getframe(1)
+        return hold
 
     async def __aexit__(self, *error: object) -> None:
-        await self._hold.release_async()
+        await self._blocks.end(sys._getframe(1)).release_async()
 
 
 class LockService(Closable):

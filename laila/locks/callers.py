@@ -1,7 +1,7 @@
 """The callers of a lock: their identity, their deadlines, and how a coroutine waits for blocking work.
 
-A caller is the current asyncio task if there is one, and otherwise the current thread. Locks are not re-entrant, so a
-holder that asked again would wait for itself. `current_owner` and `shares_thread` detect that.
+A caller is the current asyncio task if there is one, and otherwise the current thread in its current context. Locks are
+not re-entrant, so a holder that asked again would wait for itself. `current_owner` and `shares_thread` detect that.
 
 A backend receives a `Deadline`: it checks `expired` between attempts, and waits with `sleep`. `in_thread` runs blocking
 work in a dedicated thread, so that the event loop keeps running and waiters cannot exhaust a shared thread pool.
@@ -19,6 +19,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -82,14 +83,32 @@ def printable_line(text: str) -> str:
     return "".join(c if c.isprintable() else " " for c in text[:MAX_PURPOSE])
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class ThreadOwner:
+    """A thread in one context of `contextvars`.
+
+    A worker thread of a web framework takes a lock for one request, and serves the next one before that has ended. The
+    two are different callers, and only their contexts show it.
+    """
+
+    thread: threading.Thread
+
+
+_thread_owner: ContextVar[ThreadOwner | None] = ContextVar("laila_lock_owner", default=None)
+
+
 def current_owner() -> object:
-    """Return the running asyncio task, or the current thread if there is none. Compare by identity."""
+    """Return the running asyncio task, or a ThreadOwner if there is none. Compare by identity."""
     asyncio = sys.modules.get("asyncio")  # a program that never imported it has no tasks
     if asyncio is not None and asyncio._get_running_loop() is not None:
         task = asyncio.current_task()
         if task is not None:
             return task
-    return threading.current_thread()
+    owner, thread = _thread_owner.get(), threading.current_thread()
+    if owner is None or owner.thread is not thread:
+        owner = ThreadOwner(thread)
+        _thread_owner.set(owner)
+    return owner
 
 
 def shares_thread(owner: object) -> bool:

@@ -102,6 +102,8 @@ class EtcdGateway:
         self.server = address.server()
         self._address = address
         self._first = 0
+        self.unanswered = 0
+        """The number of requests that failed, and may have been sent again."""
         self._login = threading.Lock()
         self._failures = (Etcd3Exception, requests.RequestException, OSError, ValueError, KeyError, TypeError)
         self._session = requests.Session()
@@ -187,6 +189,7 @@ class EtcdGateway:
             try:
                 answer = self._with_login(client, work)
             except self._failures as error:
+                self.unanswered += 1
                 failure = self.server.cannot_lock(error, _reason(error))
                 if _refused(error) or attempt == members or now() >= until:
                     break

@@ -4,6 +4,7 @@ The readers-and-writer recipe of etcd, as transactions. {base} is the prefix and
 
     {base}queue/x{id}, {base}queue/r{id}    an exclusive or a shared request: a key on the lease of its service
     {base}last                              the record of the last exclusive holder; never deleted
+    {base}ended/{id}                        the tombstone of a request whose message may still arrive; on the lease too
 
 A writer has its turn when no older key is in the queue, a reader when no older writer's key is. A turn stays valid,
 because revisions only grow. A writer then writes `last`, in a transaction that also checks that its own key is in the
@@ -52,6 +53,7 @@ class QueueKeys:
 
     def __init__(self, base: str) -> None:
         self.last = f"{base}last"
+        self.ended = f"{base}ended/"
         self.first = f"{base}queue/"
         self.all = {"key": to_base64(self.first), "range_end": to_base64(f"{base}queue0")}
         self.writers = {"key": to_base64(f"{base}queue/x"), "range_end": to_base64(f"{base}queue/y")}
@@ -65,7 +67,9 @@ class EtcdHold(LeasedHold):
     def __init__(self, service: EtcdService, lock: Lock, shared: bool, purpose: str) -> None:
         super().__init__(service, lock, shared, purpose)
         self.queue = queue = service.queue(lock)
-        self.key = ""
+        request_id = secrets.token_hex(12)
+        self.key = f"{queue.first}{'r' if shared else 'x'}{request_id}"
+        self._tombstone = {"key": to_base64(queue.ended + request_id)}
         self.lifetime = math.inf  # other holds renew the same lease
         self._conflicting = queue.writers if shared else queue.all
         self._created = self._revision = 0
@@ -77,7 +81,6 @@ class EtcdHold(LeasedHold):
         if self.queued:
             return self._check_turn()
         self.lease = lease = self.service.valid_lease()
-        self.key = f"{self.queue.first}{'r' if self.shared else 'x'}{secrets.token_hex(12)}"
         token = self._join(lease, queue)
         return self._check_turn() if token is None and self.queued else token
 
@@ -86,11 +89,15 @@ class EtcdHold(LeasedHold):
         put = {"request_put": {**self._record(self.key), "lease": lease.id}}
         # Without `queue` too: an earlier attempt of this request may have run, and its answer may have been lost.
         reads = [_range(self.key)]
-        answer = self._transact(
-            [{**self._conflicting, "target": "VERSION", "result": "EQUAL", "version": 0}],
-            [put, _range(self.queue.last) if self.shared else self._record_holder()],
-            [put, *reads] if queue else reads,
-        )
+        absent = {"target": "VERSION", "result": "EQUAL", "version": 0}
+        join = {
+            "compare": [self._conflicting | absent],
+            "success": [put, _range(self.queue.last) if self.shared else self._record_holder()],
+            "failure": [put, *reads] if queue else reads,
+        }
+        with self.asking(self.service.gateway):
+            outer = self._transact([self._tombstone | absent], [{"request_txn": join}])
+        answer = outer["responses"][0]["response_txn"] | {"header": outer["header"]}
         if answer.get("succeeded"):
             return self._token(answer)
         keys = _keys(answer, len(answer["responses"]) - 1)
@@ -147,10 +154,13 @@ class EtcdHold(LeasedHold):
         return "" if _keys(answer, 0) else "its key is gone from the server"
 
     def remove(self, timeout: float) -> None:
-        if self.lease is self.service.lease:  # otherwise the end of the lease deletes the key
-            self.service.gateway.transact(
-                timeout, [], [{"request_delete_range": {"key": to_base64(self.key)}}]
-            )
+        lease = self.service.lease
+        if lease is None or lease is not self.lease:
+            return  # the end of the lease deletes the key
+        changes: list[Any] = [{"request_delete_range": {"key": to_base64(self.key)}}]
+        if self.in_doubt:
+            changes.append({"request_put": {**self._tombstone, "lease": lease.id}})
+        self.service.gateway.transact(timeout, [], changes)
 
     def _transact(self, compare: list[Any], success: list[Any], failure: list[Any] | None = None) -> Any:
         return self.service.gateway.transact(self.service.settings.timeout, compare, success, failure)

@@ -1,7 +1,7 @@
 """Locks that use flock() on files in one directory: the default on one host, and on shared volumes that were checked.
 
 A lock named `report` is the file `report.lock`, which plain `fcntl.flock` programs may lock as well, with
-`.report.gate` and `.report.ceiling` beside it.
+`.report.gate`, `.report.ceiling` and `.report.writer` beside it.
 
 Guarantees of flock: the kernel, or the file server, admits one exclusive holder. The lock of a holder that dies is
 released at once (for a client that lost its file server: when the server's lease on it ends). A stopped holder keeps
@@ -15,11 +15,13 @@ the lock; on one host no other process gets it. Limits:
 - Programs that lock the file without laila write no token; after them, tokens prove nothing.
 - While a file server does not respond, acquiring keeps its timeout, plus at most RESPONSE_TIME. A lock that is granted
   after that is released. `check` and `release` wait for the server, like any other use of the volume.
-- A wait without a timeout happens in the kernel: Ctrl-C in the main thread ends it, closing the service does not.
+- On a local disk, a wait without a timeout happens in the kernel: Ctrl-C in the main thread ends it, but closing the
+  service does not.
 
 Waiters block in the kernel's queue and show themselves in a second file, so a holder that comes back at once does not
 overtake them. A third file keeps a ceiling for tokens, so they still increase after a lock file was truncated. It is
-apart from the second, because a lock on SMB also keeps others from writing.
+apart from the second, because a lock on SMB also keeps others from writing. The fourth makes new readers wait for a
+writer that came before them.
 """
 
 from __future__ import annotations
@@ -155,7 +157,13 @@ class FlockService(LockService):
         if file is None:
             return None
         since = time.time()
-        token = state.last_token(file) if shared else state.issue_token(file, since, purpose)
+        try:
+            token = state.last_token(file) if shared else state.issue_token(file, since, purpose)
+        except LockUnavailable:  # it has unlocked the file
+            raise
+        except BaseException:  # such as Ctrl-C, whose traceback would keep the file open
+            state.release(file)
+            raise
         hold = FlockHold(lock, token, shared, since, purpose)
         hold.file = file
         return hold

@@ -11,7 +11,8 @@ the same rate. The holder's clock keeps running while its machine is suspended.
 A response can be lost after the server has granted the lock. The renewer thread releases such a lock as soon as it can,
 and the lease expires in any case. A wait lasts at most the caller's timeout plus one request.
 
-A request whose answer was lost is released later: the server may have executed it.
+A message without a response may also still be on its way, and arrive after the release. So the release of such a
+request leaves a tombstone, which makes the server refuse that message.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import math
 import threading
 import time
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, ClassVar, Protocol
 
 from laila.errors import LockUnavailable
@@ -134,6 +135,13 @@ class LeaseRenewer:
             thread.join(timeout)
 
 
+class RetryingClient(Protocol):
+    """A client that may send a message again without telling its caller."""
+
+    unanswered: int
+    """The number of its messages that got no response."""
+
+
 class LeasedHold(Hold):
     """One request for a lock, which becomes the hold once it is granted. Until then only one thread uses it.
 
@@ -148,6 +156,8 @@ class LeasedHold(Hold):
         self.lease = Lease(now() - ttl, ttl)  # not valid yet
         self.queued = False
         """Whether it may be in the server's queue."""
+        self.in_doubt = False
+        """Whether a message that asks for the lock may yet reach the server."""
         self.held = False
         self.lifetime = ttl
         """Seconds after which the server removes it by itself."""
@@ -167,6 +177,14 @@ class LeasedHold(Hold):
     @abstractmethod
     def remove(self, timeout: float) -> None:
         """Release the lock, or leave the queue; do nothing if it is in neither. Raises LockUnavailable."""
+
+    @contextlib.contextmanager
+    def asking(self, client: RetryingClient) -> Iterator[None]:
+        """Set `in_doubt` unless the message that the block sends is answered at the first attempt."""
+        unanswered, earlier = client.unanswered, self.in_doubt
+        self.in_doubt = True
+        yield
+        self.in_doubt = earlier or client.unanswered != unanswered
 
     def _check_loss(self) -> str:
         if not self.lease.loss:
@@ -228,7 +246,7 @@ class LeaseKeeper:
         except BaseException:
             self.release_later(request)
             raise
-        if request.queued:
+        if request.queued or request.in_doubt:
             self.withdraw(request)
         else:
             self._active.discard(request)
@@ -237,12 +255,17 @@ class LeaseKeeper:
 
     def withdraw(self, request: LeasedHold) -> None:
         """Remove the request from the server now, or later if the server does not respond. Does not raise."""
-        if not (self._service.closed and self._pending):  # otherwise the server has just failed to respond
-            with contextlib.suppress(LockUnavailable):
-                request.remove(self._service.settings.timeout)
-                self._active.discard(request)
-                return
-        self.release_later(request)
+        if self._service.closed and self._pending:  # the server has just failed to respond
+            self.release_later(request)
+            return
+        try:
+            request.remove(self._service.settings.timeout)
+        except LockUnavailable:
+            self.release_later(request)
+        except BaseException:  # such as Ctrl-C; an active request would be renewed forever
+            self.release_later(request)
+            raise
+        self._active.discard(request)
 
     def release_later(self, request: LeasedHold) -> None:
         """End a request that the server may still have, and leave its removal to the renewer thread."""

@@ -4,14 +4,14 @@ How the lock is acquired, in this order:
 1. For TIME_SLICE seconds, this process may take a free lock repeatedly with a non-blocking call. After that, a thread
 that comes back quickly, and every reader, checks the gate file first (waiters.py). While others wait, it joins them
 and lets them go first.
-2. A waiter is visible at the gate file, and blocks in the kernel: directly if it has no timeout, otherwise in a helper
-   thread. All requests are in the kernel's own queue, so a process that was stopped there, or died, blocks no other.
+2. A waiter is visible at the gate file, and blocks in the kernel: in a helper thread, unless it has no timeout and
+   the disk is local. All requests are in the kernel's queue, so a process that was stopped or died blocks no other.
    Under gevent and eventlet a waiter polls instead. So it does on SMB, where no file is kept open either: after a
    reconnection, the client goes on believing in a lost lock until every descriptor of that file is closed.
-3. With a timeout, a waiter also tries by itself every RETRY_INTERVAL seconds: some file systems wake blocked requests
-   late.
-4. A reader also waits, for at most READER_WAIT seconds, while a writer is waiting and others read. Otherwise readers
-with overlapping holds would keep a writer out forever.
+3. Beside that thread, a waiter also tries by itself every RETRY_INTERVAL seconds: some file systems wake blocked
+   requests late.
+4. While others read and a writer waits for them, a new reader stays out until that writer was served, has left, or has
+   stalled (writer_heartbeat.py). Otherwise readers with overlapping holds would keep a writer out forever.
 After that the path must still lead to the locked file; if the file was replaced, the new one is locked instead.
 """
 
@@ -40,6 +40,7 @@ from laila.locks.lockfile import (
 )
 from laila.locks.token_ceiling import TokenCeiling
 from laila.locks.waiters import WaitersFile, WaiterThread
+from laila.locks.writer_heartbeat import WriterHeartbeat, Writers
 from laila.system.files.bounded_calls import BoundedCalls
 from laila.system.files.durable_files import fdatasync, try_flock
 from laila.system.files.revalidation import MISSING, SMB, listed_inode, revalidate
@@ -73,11 +74,8 @@ YIELD_TIME = 0.00005
 """Seconds that waiters get to go first after a release: about the time that waking up takes."""
 RETRY_INTERVAL = 0.25
 """Seconds after which a waiter tries by itself, and checks whether it was cancelled or its service closed."""
-READER_WAIT = 1.0
-"""Maximum seconds that a reader waits for a writer that came before."""
-READER_BACKOFF = 30.0
-"""Seconds in which readers do not wait for writers, after such a wait has timed out: that writer may be stopped."""
 _FIRST_POLL, _LONGEST_POLL = 0.001, 0.02  # seconds between two tries of a waiter that polls
+_FIRST_YIELD = 0.0002  # seconds until a reader first looks whether the writer before it was served
 _MAX_ATTEMPTS = 100  # attempts when the lock file is removed or replaced each time
 _MAX_IDLE_FILES = (
     4  # idle descriptors of one name; more are open only while more threads hold it shared at once
@@ -100,7 +98,7 @@ class LockFileState:
         self._directory = directory
         self._path = f"{directory.path}/{name}.lock"
         self._node = node
-        self._slice_ends = self._released_at = self._backoff_ends = 0.0
+        self._slice_ends = self._released_at = 0.0
         self._last_content: bytes | None = None  # the last record that this process wrote, and its token
         self._last_token = 0
         self._template = b""
@@ -113,6 +111,7 @@ class LockFileState:
         self._purpose: str | None = None
         self._idle: list[LockFile] = []
         self._gate = WaitersFile(f"{self._directory.path}/.{self.name}.gate")
+        self._heartbeat = WriterHeartbeat(f"{self._directory.path}/.{self.name}.writer")
         self._waiter_thread = WaiterThread(self.name, self.block, self.release)
 
     # --- acquiring
@@ -133,9 +132,15 @@ class LockFileState:
         now = monotonic()
         if now < self._slice_ends:
             return False
-        if (shared or now - self._released_at < TIME_SLICE) and self._gate.occupied():
+        if (shared or now - self._released_at < TIME_SLICE) and self._has_waiters():
             return True
         self._slice_ends = now + TIME_SLICE
+        return False
+
+    def _has_waiters(self) -> bool:
+        if self._gate.occupied():
+            return True
+        self._heartbeat.forget()
         return False
 
     def _verified(self, file: LockFile) -> bool:
@@ -180,14 +185,16 @@ class LockFileState:
     def _wait_in_queue(self, deadline: Deadline, shared: bool) -> LockFile | None:
         if monotonic() - self._released_at < 2 * YIELD_TIME:
             time.sleep(YIELD_TIME)
+        if shared and not self._yield_to_writer(deadline):
+            return None
         if deadline.timeout == 0:
             return self._try(shared)
-        if shared:
-            self._yield_to_writer(deadline)
         file = None
         self._gate.enter()
         try:
-            file = self.block(shared) if deadline.unbounded else self._wait(deadline, shared)
+            directly = self._gate.show() and deadline.unbounded and not self._directory.networked
+            with contextlib.nullcontext() if shared else self._heartbeat:
+                file = self.block(shared) if directly else self._wait(deadline, shared)
         finally:
             if file is None or shared:
                 self._gate.leave()
@@ -209,6 +216,7 @@ class LockFileState:
                     return answer
                 if self.closed or deadline.expired:
                     return None
+                self._gate.show()
                 self.close_idle()  # so that the next try opens the new file if the old one was replaced
                 file = self._try(shared)
                 if file is not None:
@@ -218,24 +226,20 @@ class LockFileState:
             if unused is not None and unused is not answer:
                 self.release(unused)
 
-    def _yield_to_writer(self, deadline: Deadline) -> None:
-        """Let a reader wait while others read and a writer waits for them to end.
-
-        The wait ends when a writer was served, when there are no waiters, or after READER_WAIT seconds: the waiter may
-        be stopped.
-        """
-        before = self._token_unless_held()
-        if before is None:
-            return  # a writer holds the lock: the kernel's queue decides which request is next
-        now = monotonic()
-        until, pause = now + READER_WAIT, 0.0002
-        while now >= self._backoff_ends and self._gate.occupied() and self._token_unless_held() == before:
-            if self.closed or not deadline.sleep(pause):
-                return
-            if monotonic() >= until:
-                self._backoff_ends = until + READER_BACKOFF
-                return
-            pause = min(2 * pause, 0.005)
+    def _yield_to_writer(self, deadline: Deadline) -> bool:
+        """Let a reader wait while a writer waits. Return False if that writer is still first at the deadline."""
+        if not deadline.expired and self._is_held_exclusively():
+            return True  # the kernel's queue decides which request is next
+        before, pause = self._peek(), _FIRST_YIELD
+        while self._has_waiters() and self._peek() == before:
+            writers = self._heartbeat.observe()
+            if writers is Writers.STALLED:
+                break
+            if self.closed or deadline.expired:
+                return writers is not Writers.WAITING
+            deadline.sleep(pause)
+            pause = min(2 * pause, _LONGEST_POLL)
+        return True
 
     def block(self, shared: bool) -> LockFile:
         """Return the locked file, however long that takes. Raises LockUnavailable."""
@@ -374,14 +378,21 @@ class LockFileState:
 
     # --- descriptors
 
-    def _token_unless_held(self) -> int | None:
-        """Return the last token, or None if a writer holds the lock. On SMB the file cannot be read meanwhile."""
+    def _is_held_exclusively(self) -> bool:
         file = self._try(shared=True)
-        if file is None:
-            return None
-        token = self.last_token(file)
-        self.release(file)
-        return token
+        if file is not None:
+            self.release(file)
+        return file is None
+
+    def _peek(self) -> Holder | None:
+        """Return the last writer without locking, since the locks of polling readers could keep the next one out."""
+        file = self._descriptor(shared=True)
+        try:
+            holder = _recorded_holder(file)
+        except OSError as error:
+            raise self._failed(file, error) from error
+        self._recycle(file)
+        return holder
 
     def _descriptor(self, shared: bool, create: bool = True) -> LockFile:
         """Return an unused open file. Raises LockUnavailable; FileNotFoundError without `create`."""
@@ -425,4 +436,5 @@ class LockFileState:
         """Close permanently; waiters get None within RETRY_INTERVAL seconds."""
         self.closed = True
         self._waiter_thread.close()
+        self._heartbeat.close()
         self.close_idle()

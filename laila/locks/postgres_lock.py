@@ -202,6 +202,9 @@ class PostgresService(LockService):
             stop=lambda: deadline.cancelled or self.closed,
         )
         self.require_open()
+        if not granted and not session.broken:
+            # A wait may fail after the lock was granted (findings/postgres-lock-timeout-keeps-advisory-lock.sh).
+            _on_own_backend(session, "pg_advisory_unlock_all() IS NOT NULL")
         return granted
 
     def _issue_token(self, session: PostgresSession, row: str, since: float, purpose: str) -> int:
@@ -294,11 +297,11 @@ class PostgresHold(Hold):
         with self._session_lock:  # waits for a query in progress; later ones see the release
             session = self._session
         suffix = "_shared" if self.shared else ""
-        if not session.broken:
-            try:
-                session.broken = not _on_own_backend(
-                    session, f"pg_advisory_unlock{suffix}({lock_key(self._lock.state)})"
-                )
-            except (Failed, UnsuitableServerError):
-                session.broken = True
-        self._service.sessions.release(session)
+        unlocked = False
+        try:
+            with contextlib.suppress(Failed, UnsuitableServerError):
+                unlock = f"pg_advisory_unlock{suffix}({lock_key(self._lock.state)})"
+                unlocked = not session.broken and _on_own_backend(session, unlock)
+        finally:
+            session.broken = not unlocked  # then closing the connection releases the lock
+            self._service.sessions.release(session)

@@ -11,6 +11,7 @@ Keys of one name, in one slot of a cluster:
   W   sorted    waiters -> when each counts as dead
   T   string    the last exclusive token; never expires
   T:<id>        the signal list on which one waiter blocks
+  T:<id>:ended  the tombstone of a request whose message may still arrive
 A request id is `x` or `r` (exclusive, shared) and a random suffix, new for each acquisition. All times are the server's
 milliseconds.
 
@@ -40,6 +41,9 @@ from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, LeasedHold, LeaseKeep
 from laila.locks.lock_server import ServerSettings
 from laila.system.servers.redis_client import Command, RedisClient, RedisReply
 from laila.system.servers.server_address import UnsuitableServerError, client_library
+
+TOMBSTONE_SECONDS = 1000
+"""Longer than Linux retransmits a TCP segment by default (tcp_retries2: 925 s)."""
 
 _HEAD = """
 local X, R, Q, W, T = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
@@ -79,6 +83,7 @@ end
 
 ACQUIRE = """
 local record, queue = ARGV[3], ARGV[4] == '1'
+if redis.call('EXISTS', T .. ':' .. id .. ':ended') == 1 then return {0, ttl} end
 tidy()
 if writer and redis.call('HGET', X, 'who') == id then return {1, redis.call('HGET', X, 'token')} end
 if not writer and redis.call('ZSCORE', R, id) then return {1, redis.call('GET', T) or '0'} end
@@ -151,11 +156,12 @@ redis.call('ZREM', R, id)
 redis.call('ZREM', Q, id)
 redis.call('ZREM', W, id)
 redis.call('DEL', T .. ':' .. id)
+if ARGV[3] then redis.call('SET', T .. ':' .. id .. ':ended', 1, 'EX', ARGV[3]) end
 tidy()
 wake()
 return 1
 """
-"""id, ttl -> 1: the request neither holds nor waits afterwards."""
+"""id, ttl, optionally the seconds to keep a tombstone -> 1: the request neither holds nor waits afterwards."""
 
 INSPECT = """
 local held = redis.call('HMGET', X, 'token', 'record')
@@ -178,7 +184,10 @@ class RedisHold(LeasedHold):
     def try_acquire(self, queue: bool) -> int | None:
         sent, self.since, self.queued = now(), time.time(), queue
         record = json.dumps(holder_record(self.service.node, self.since, self.purpose))
-        granted, number = self.service.run(ACQUIRE, self.keys, self.request_id, record, "1" if queue else "0")
+        with self.asking(self.service.client):
+            granted, number = self.service.run(
+                ACQUIRE, self.keys, self.request_id, record, "1" if queue else "0"
+            )
         if granted == 1:
             self.lease.renewed(sent)
             return int(number)
@@ -201,7 +210,10 @@ class RedisHold(LeasedHold):
         return self.lease.loss
 
     def remove(self, timeout: float) -> None:
-        self.service.execute(self.service.script(RELEASE, self.keys, self.request_id), timeout=timeout)
+        tombstone = [str(TOMBSTONE_SECONDS)] if self.in_doubt else []
+        self.service.execute(
+            self.service.script(RELEASE, self.keys, self.request_id, *tombstone), timeout=timeout
+        )
 
 
 class RedisService(LockService):
@@ -229,8 +241,8 @@ class RedisService(LockService):
         self.leases = LeaseKeeper(self)
         self._milliseconds = int(self.ttl * 1000)
         self.max_timeout = max(self.settings.timeout, self.poll_interval * 2)
-        self._client = RedisClient(self._url, self.max_timeout)
-        self.server = self._client.server
+        self.client = RedisClient(self._url, self.max_timeout)
+        self.server = self.client.server
 
     @property
     def ttl(self) -> float:
@@ -241,7 +253,7 @@ class RedisService(LockService):
         from redis import RedisError
 
         try:
-            return self._client.execute(*commands, timeout=timeout or self.max_timeout)
+            return self.client.execute(*commands, timeout=timeout or self.max_timeout)
         except UnsuitableServerError as error:
             failure = self.server.cannot_lock(error, advice=error.advice)
         except (RedisError, OSError) as error:
@@ -288,7 +300,7 @@ class RedisService(LockService):
 
     def _disconnect(self) -> None:
         self.leases.close()
-        self._client.close()
+        self.client.close()
 
     def __repr__(self) -> str:
         return f"<RedisService {self.server.where}{' closed' if self.closed else ''}>"

@@ -36,6 +36,7 @@ class WaitersFile:
     _file: LockFile | None = None
     _mutex: threading.Lock = field(default_factory=threading.Lock)
     _waiting: int = 0
+    _visible: bool = False
 
     def occupied(self) -> bool:
         """Whether there are waiters, of this service or of another."""
@@ -48,18 +49,22 @@ class WaitersFile:
             return not free
 
     def enter(self) -> None:
-        """Register this thread as a waiter until `leave` is called."""
+        """Register this thread as a waiter until `leave` is called. It must then call `show`."""
         with self._mutex:
             self._waiting += 1
-            if self._waiting == 1:
-                # This fails if another process checks in this microsecond; then this waiter stays invisible.
-                self._flock(fcntl.LOCK_SH)
+
+    def show(self) -> bool:
+        """Make this service's waiters visible. Return False if that fails, as it does while another process checks."""
+        with self._mutex:
+            self._visible = self._visible or self._flock(fcntl.LOCK_SH)
+            return self._visible
 
     def leave(self) -> None:
         """Undo `enter`. The gate file stays locked while other threads of this service wait."""
         with self._mutex:
             self._waiting -= 1
             if self._waiting == 0:
+                self._visible = False
                 self._flock(fcntl.LOCK_UN)
 
     def close(self) -> None:

@@ -7,17 +7,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import os
+import random
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from laila.errors import BadValue, LockLost, LockReentered, LockTimeout, LockUnavailable
-from laila.locks import LockService, connect
+from laila.locks import Hold, Lock, LockService, connect
 from tests.locks.locker import Locker
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
@@ -195,6 +197,89 @@ class LockConformance:
         mine.acquire(SOON).release()
         theirs.acquire(SOON).release()
         mine.acquire(SOON).release()
+
+    def test_short_timeouts_under_contention_leave_it_free(self, url, service):
+        """Many waits end just as the lock is granted. The services stay open, since closing would release it."""
+
+        def compete(lock: Lock) -> None:
+            for _ in range(amount(25, 1000)):
+                timeout, shared = random.uniform(0.001, 0.006), random.random() < 0.2
+                with contextlib.suppress(LockTimeout), lock.hold(timeout, shared=shared):
+                    time.sleep(0.002)
+
+        with contextlib.ExitStack() as stack, ThreadPoolExecutor(4) as pool:
+            list(pool.map(compete, [stack.enter_context(connect(url)).lock("a") for _ in range(4)]))
+            service.lock("a").acquire(SOON).release()
+
+    def test_no_reader_overtakes_a_writer_however_long_it_waits(self, service, another, other):
+        """Neither one with a long timeout, nor one that keeps trying with a short one."""
+        lock = another.lock("a")
+
+        def is_refused(timeout: float = 0) -> bool:
+            with contextlib.suppress(LockTimeout), lock.shared(timeout):
+                return False
+            return True
+
+        with service.lock("a").shared():
+            other.send("acquire", "a", None)
+            wait_until(is_refused)
+            assert all(map(is_refused, (0.01, 1.5, 0.01, 0)))
+        token = other.answer()
+        other("release", "a")
+        with lock.shared(SOON) as hold:
+            assert hold.token == token
+
+    def test_readers_go_on_when_the_writer_before_them_gives_up(self, service, another, other):
+        with service.lock("a").shared():
+            other.send("acquire", "a", 0.4)
+            time.sleep(0.2)
+            another.lock("a").acquire(SOON, shared=True).release()
+            assert "LockTimeout" in other.answer()
+
+    # --- blocks that move, as the dependencies and streamed responses of web frameworks do
+
+    def test_a_block_may_end_in_another_thread(self, service, another):
+        block = _block(service.lock("a"))
+        hold = next(block)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(next, block, None).result(SOON)
+        assert hold.loss == "it was released"
+        another.lock("a").acquire(SOON).release()
+
+    def test_a_block_may_end_in_another_task(self, service, another):
+        async def stream() -> AsyncIterator[None]:
+            async with service.lock("a"):
+                yield
+
+        async def main() -> None:
+            block = stream()
+            for _ in range(2):
+                await asyncio.gather(anext(block, None))
+
+        asyncio.run(main())
+        another.lock("a").acquire(SOON).release()
+
+    def test_a_worker_thread_may_wait_for_a_block_that_it_began_for_another_request(self, service):
+        """A framework runs each request in a context of its own, so this is no re-entry."""
+        lock = service.lock("a", timeout=0.01)
+        first, second = _block(lock), _block(lock)
+        with ThreadPoolExecutor(1) as worker:
+            worker.submit(contextvars.copy_context().run, next, first).result(SOON)
+            with pytest.raises(LockTimeout):
+                worker.submit(contextvars.copy_context().run, next, second).result(SOON)
+        first.close()
+
+    @pytest.mark.parametrize("first_to_end", [0, 1])
+    def test_a_block_releases_only_its_own_hold(self, service, first_to_end):
+        """Two blocks of one Lock object are open at once if the hold of the first has ended early."""
+        lock = service.lock("a")
+        blocks = _block(lock), _block(lock)
+        next(blocks[0]).release()
+        later = next(blocks[1])
+        blocks[first_to_end].close()
+        assert later.lost == (first_to_end == 1)
+        blocks[1 - first_to_end].close()
+        assert later.lost
 
     # --- re-entrancy
 
@@ -402,6 +487,11 @@ class LockConformance:
         finally:
             for each in lockers:
                 each.__exit__()
+
+
+def _block(lock: Lock) -> Iterator[Hold]:
+    with lock as hold:
+        yield hold
 
 
 def _descriptors() -> int:

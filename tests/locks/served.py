@@ -6,6 +6,7 @@ Subclasses give the class of the server; each is a real one. Nothing is timed, a
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import signal
 import sys
@@ -14,7 +15,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from typing import Any, ClassVar
 
@@ -26,6 +27,7 @@ from tests.locks.lock_conformance import SOON, LockConformance
 from tests.locks.locker import Locker
 from tests.locks.servers import PASSWORD, Server, running
 from tests.support.effort import amount
+from tests.support.lossy_proxy import LossyProxy
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
@@ -263,6 +265,27 @@ class ServedLock(LockConformance):
             hold.release()
             own.signal(signal.SIGCONT)
             another.lock("c").acquire(SOON).release()
+
+    @pytest.mark.parametrize("mishap", ["lose_reply", "delay_request"])
+    def test_a_message_that_is_lost_or_late_leaves_no_holder(self, server, prefix, mishap):
+        """Each message of an acquisition and its release is hit in turn. Here no lease ends in time."""
+        options = {"ttl": 600, "timeout": SOON, "prefix": prefix}
+        with (
+            LossyProxy(server.port) as proxy,
+            connect(self.at_port(server, proxy.port), **options) as service,
+            connect(server.url, **options) as another,
+        ):
+            for skip in itertools.count():
+                service.lock("a").acquire(SOON).release()  # so that there is a connection
+                planned = getattr(proxy, mishap)(skip=skip)
+                with suppress(LockUnavailable, LockTimeout):
+                    service.lock("a").acquire(0.05).release()
+                proxy.heal()
+                if not planned.hit.is_set():
+                    break
+                planned.deliver()
+                another.lock("a").acquire(SOON / 2).release()
+        assert skip >= 2
 
     # --- secrets and settings
 

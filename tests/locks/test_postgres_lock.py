@@ -10,9 +10,9 @@ from typing import Any
 import psycopg
 import pytest
 
-from laila.errors import BadConfig, LockUnavailable
+from laila.errors import BadConfig, LockTimeout, LockUnavailable
 from laila.locks import connect, postgres_lock
-from laila.locks.postgres_lock import PostgresService
+from laila.locks.postgres_lock import PostgresService, lock_key
 from laila.system.servers.postgres_session import PostgresSession, PostgresSessions
 from tests.locks.lock_conformance import SOON
 from tests.locks.served import ServedLock
@@ -65,6 +65,26 @@ class TestPostgresLock(ServedLock):
             return raw.execute(
                 "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
             ).rowcount
+
+    @pytest.mark.parametrize("shared", [False, True])
+    def test_a_lock_that_is_granted_as_the_wait_times_out_is_released(
+        self, service, raw, monkeypatch, shared
+    ):
+        """The server fails the statement although it has granted the lock, which then outlives the transaction."""
+        execute = PostgresSession.execute
+
+        def timing_out(session: PostgresSession, sql: str, *values: Any, **options: Any) -> Any:
+            if "pg_try_advisory_lock" in sql:
+                sql = "SELECT false"
+            elif "lock_timeout" in sql:
+                sql += "; DO $$ BEGIN RAISE lock_not_available; END $$"
+            return execute(session, sql, *values, **options)
+
+        monkeypatch.setattr(PostgresSession, "execute", timing_out)
+        with pytest.raises(LockTimeout):
+            service.lock("a").acquire(SOON, shared=shared)
+        key = lock_key(service.lock("a").state)
+        assert raw.execute("SELECT pg_try_advisory_xact_lock(%s)", [key]).fetchone() == (True,)
 
     def test_a_paused_holder_keeps_it(self, service, other):
         """A connection lives on while its process is stopped: nobody overtakes it, and it has lost nothing."""

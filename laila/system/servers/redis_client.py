@@ -57,6 +57,8 @@ class RedisClient:
         self._url = url
         self._timeout = timeout
         self._closed = False
+        self.unanswered = 0
+        """The number of requests that failed, and may have been sent again."""
         self._info_allowed = self._publish_allowed = True
         self._clients = {timeout: _new_client(url, timeout)}  # redis-py has one timeout per client
         options = self._clients[timeout].connection_pool.connection_kwargs
@@ -93,6 +95,7 @@ class RedisClient:
         try:
             return self._send(client, commands)
         except (UnsuitableServerError, redis.ConnectionError, redis.TimeoutError):
+            self.unanswered += 1
             if self._clients is clients:
                 self._clients = {}
             raise

@@ -1,0 +1,104 @@
+"""The file `.<name>.writer` beside a lock file: it shows readers that a writer is waiting, and is still running.
+
+flock admits a reader whenever others read, so readers have to let a waiting writer go first of their own accord. The
+gate file (waiters.py) shows that somebody waits, but a process that was stopped there would keep them out forever. So
+while writers wait, a thread keeps changing this file. Readers compare its content, and no clock of another machine.
+
+The file is never locked, because on SMB that keeps others from reading it. If it cannot be written, a writer is
+overtaken after STALLED_AFTER seconds; exclusion does not depend on it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import threading
+import time
+from enum import Enum, auto
+
+from laila.errors import LockUnavailable
+from laila.locks.lockfile import LockFile
+
+INTERVAL = 0.25
+"""Seconds between two beats."""
+STALLED_AFTER = 3.0
+"""Seconds without a beat after which readers stop waiting."""
+_WAITING, _ENDED = b"waiting ", b"ended   "
+
+
+class Writers(Enum):
+    """What the heartbeat says about those who wait for a lock."""
+
+    WAITING = auto()
+    UNKNOWN = auto()
+    """The last writer that beat has left. Another one may beat soon."""
+    STALLED = auto()
+
+
+class WriterHeartbeat:
+    """The heartbeat of one lock name, for all threads of a service. A writer waits inside `with heartbeat:`."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._changed = threading.Condition()
+        self._writers = 0
+        self._running = self._closed = False
+        self._seen: tuple[bytes, float] | None = None
+
+    def __enter__(self) -> None:
+        with self._changed:
+            if not self._running:
+                threading.Thread(target=self._run, name="laila-flock heartbeat", daemon=True).start()
+            self._running = True
+            self._writers += 1
+
+    def __exit__(self, *error: object) -> None:
+        with self._changed:
+            self._writers -= 1
+
+    def observe(self) -> Writers:
+        """Read the file, and compare it with what this service has seen before."""
+        beat, now, seen = self._read(), time.monotonic(), self._seen
+        if seen is None or seen[0] != beat:
+            self._seen = beat, now
+        elif now - seen[1] >= STALLED_AFTER:
+            return Writers.STALLED
+        return Writers.WAITING if beat.startswith(_WAITING) else Writers.UNKNOWN
+
+    def forget(self) -> None:
+        """Call this when nobody waits, so that the next writer has time for its first beat."""
+        self._seen = None
+
+    def close(self) -> None:
+        with self._changed:
+            self._closed = True
+            self._changed.notify()
+
+    def _run(self) -> None:
+        waiting = True
+        while True:
+            self._write(_WAITING if waiting else _ENDED)
+            with self._changed:
+                if waiting:
+                    self._changed.wait_for(lambda: self._closed, INTERVAL)
+                was_waiting, waiting = waiting, self._writers > 0 and not self._closed
+                if not waiting and not was_waiting:
+                    self._running = False
+                    return
+
+    # The file is opened for each use, since that is when network file systems pass changes on.
+
+    def _write(self, state: bytes) -> None:
+        with (
+            contextlib.suppress(OSError, LockUnavailable),
+            contextlib.closing(LockFile.open(self._path, create=state == _WAITING)) as file,
+        ):
+            os.pwrite(file.fd, b"%b%b\n" % (state, secrets.token_hex(8).encode()), 0)
+
+    def _read(self) -> bytes:
+        try:
+            with contextlib.closing(LockFile.open(self._path, create=False)) as file:
+                return file.read()
+        except (OSError, LockUnavailable):
+            return b""

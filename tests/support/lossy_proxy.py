@@ -1,0 +1,107 @@
+"""A TCP proxy that loses one reply, or delivers one request late, whatever the protocol."""
+
+from __future__ import annotations
+
+import contextlib
+import select
+import socket
+import socketserver
+import threading
+from dataclasses import dataclass, field
+
+_TIMEOUT = 60.0
+
+
+@dataclass
+class Mishap:
+    """What happens to the next request that contains `marker`, after `skip` of them have passed."""
+
+    marker: bytes
+    skip: int
+    late: bool
+    hit: threading.Event = field(default_factory=threading.Event)
+    may_continue: threading.Event = field(default_factory=threading.Event)
+    answered: threading.Event = field(default_factory=threading.Event)
+
+    def deliver(self) -> None:
+        """Let a late request reach the server, and wait for its answer."""
+        self.may_continue.set()
+        assert self.answered.wait(_TIMEOUT)
+
+
+class LossyProxy(socketserver.ThreadingTCPServer):
+    """Forwards `port` to the port `target` on loopback."""
+
+    def __init__(self, target: int) -> None:
+        super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
+        self.target, self.port = target, self.server_address[1]
+        self._mutex = threading.Lock()
+        self._next: Mishap | None = None
+        self._closing = False
+        threading.Thread(target=self.serve_forever, args=(0.02,)).start()
+
+    def lose_reply(self, marker: bytes = b"", *, skip: int = 0, pause: bool = False) -> Mishap:
+        """Close a connection in place of its reply; with `pause`, only once `may_continue` is set."""
+        self._next = mishap = Mishap(marker, skip, late=False)
+        if not pause:
+            mishap.may_continue.set()
+        return mishap
+
+    def delay_request(self, marker: bytes = b"", *, skip: int = 0) -> Mishap:
+        """Close a client's connection, and keep its request until `deliver` is called."""
+        self._next = mishap = Mishap(marker, skip, late=True)
+        return mishap
+
+    def heal(self) -> None:
+        with self._mutex:
+            self._next = None
+
+    def finish_request(self, client: socket.socket, client_address: object) -> None:
+        with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.target)) as server:
+            other = {client: server, server: client}
+            for each in other:
+                each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while not self._closing:
+                for source in select.select(list(other), [], [], 0.05)[0]:
+                    if not (data := source.recv(1 << 20)):
+                        return
+                    if source is client and (mishap := self._mishap_for(data)):
+                        self._break(client, server, data, mishap)
+                        return
+                    other[source].sendall(data)
+
+    def _mishap_for(self, data: bytes) -> Mishap | None:
+        with self._mutex:
+            mishap = self._next
+            if mishap is None or mishap.marker not in data:
+                return None
+            if mishap.skip:
+                mishap.skip -= 1
+                return None
+            self._next = None
+            mishap.hit.set()
+            return mishap
+
+    def _break(self, client: socket.socket, server: socket.socket, data: bytes, mishap: Mishap) -> None:
+        try:
+            if mishap.late:
+                while select.select([client], [], [], 0.1)[0] and (rest := client.recv(1 << 20)):
+                    data += rest
+                client.shutdown(socket.SHUT_RDWR)
+                mishap.may_continue.wait(_TIMEOUT)
+                server.sendall(data)
+                select.select([server], [], [], 5)  # a request that is incomplete gets no answer
+            else:
+                server.sendall(data)
+                while select.select([client, server], [], [], _TIMEOUT)[0] == [client]:
+                    if not (rest := client.recv(1 << 20)):
+                        break
+                    server.sendall(rest)
+        finally:
+            mishap.answered.set()
+        mishap.may_continue.wait(_TIMEOUT)
+
+    def server_close(self) -> None:
+        self._closing = True
+        self.shutdown()
+        super().server_close()
