@@ -19,7 +19,8 @@ _CHECK = """\
 Test a shared volume from two or more real nodes. The check verifies that a lock excludes other nodes,
 that a killed holder's lock is released, that only one node can create a given name, and that every
 read sees the last write. The verdict (SAFE, UNSAFE or UNKNOWN) is saved with its evidence in
-PATH/.laila/volume.json, where artifact stores find it. Temporary files in PATH/.laila/probe-* are removed.
+PATH/.laila/volume.json, by every node if it is UNSAFE. Locks, stores and pools then refuse the volume,
+even those that are already open. Temporary files in PATH/.laila/probe-* are removed.
 
 This process is the first node, unless --not-here is given. Name the others with --with,
 repeated or comma-separated:
@@ -118,6 +119,7 @@ def show(arguments: argparse.Namespace) -> int:
     "or user, for example because LAILA_SECRET_FILE names the cluster's secret.",
     "example:\n  laila volume restored /mnt/shared/artifacts\n\nexit codes: 0 done, 2 an error",
     option("DIRECTORY", "the directory of the store", dest="path"),
+    option("--locks URL", "the store's lock service, if it has one"),
     summary="record that a backup of shared artifacts was restored",
     failures=(),
 )
@@ -126,7 +128,7 @@ def restored(arguments: argparse.Namespace) -> None:
         raise BadConfig(f"{arguments.path} is not a directory; specify the directory of the shared store")
     from laila.artifacts.stores.shared import SharedArtifactStore
 
-    with SharedArtifactStore(arguments.path) as store:
+    with SharedArtifactStore(arguments.path, locks=arguments.locks) as store:
         store.restored()
     message = f"every reader accepts the versions in {arguments.path} from now on"
     print_result(arguments, {"restored": arguments.path}, message)

@@ -46,6 +46,7 @@ def connect(url: str, **options: Any) -> LockService:
     Raises:
         BadConfig: The scheme or an option is unknown.
         LockUnavailable: The directory's volume is not mounted. Servers are not contacted until first use.
+        UnsafeVolume: Locks on the directory's volume are known not to exclude other nodes.
     """
     scheme, colon, _ = url.partition(":")
     if not colon or "/" in scheme:

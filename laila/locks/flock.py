@@ -6,8 +6,8 @@ A lock named `report` is the file `report.lock`, which plain `fcntl.flock` progr
 Guarantees of flock: the kernel, or the file server, admits one exclusive holder. The lock of a holder that dies is
 released at once (for a client that lost its file server: when the server's lease on it ends). A stopped holder keeps
 the lock; on one host no other process gets it. Limits:
-- On some volumes the call succeeds without excluding processes on other nodes (s3fs, sshfs, NFS with `nolock` or
-  `local_lock`, SMB with `nobrl`, bind mounts of Docker Desktop). Run `laila volume check` from two nodes first.
+- On some volumes the call succeeds without excluding processes on other nodes (s3fs, sshfs, bind mounts of Docker
+  Desktop). They are refused only once `laila volume check` has shown that, so run it from two nodes first.
 - A holder is not notified when a file server gives its lock to another client. `check` detects a removed or replaced
   lock file, a greater token, and I/O errors. Tokens protect the time between `check` and the next write.
 - A waiter whose timeout has passed may still get the lock for an instant, and releases it. A request with timeout 0 may
@@ -44,6 +44,7 @@ from laila.locks.lockfile import LockDirectory, LockFile
 from laila.system.files.bounded_calls import NoResponse
 from laila.system.files.durable_files import make_directory
 from laila.system.files.mounts import remember, require_mounted
+from laila.system.files.volume_verdict import VolumeGuard
 
 _MAX_CACHED_NAMES = 128
 """Maximum number of locks per service whose files stay open between acquisitions."""
@@ -57,11 +58,14 @@ _REOPEN_ATTEMPTS = 3
 class FlockHold(Hold):
     """A lock file, locked through an open file description of its own. The module docstring lists the guarantees."""
 
-    __slots__ = ("file",)
+    __slots__ = ("file", "guard")
 
     file: LockFile
+    guard: VolumeGuard | None
 
     def _check_loss(self) -> str:
+        if self.guard is not None and (refusal := self.guard.refusal()):
+            return refusal
         return str(self._lock.state.check_loss(self.file, self.token))
 
     def _unlock(self) -> None:
@@ -72,7 +76,8 @@ class FlockService(LockService):
     """Locks that use flock() on the files `<directory>/<name>.lock`, for one host or a checked shared volume.
 
     Acquiring raises LockUnavailable if the directory does not exist or the volume does not support flock. On a
-    read-only volume only shared holds are possible, and only of lock files that already exist.
+    read-only volume only shared holds are possible, and only of lock files that already exist. An unchecked network
+    volume causes an UnprobedVolume warning.
 
     Example:
         >>> import tempfile
@@ -88,6 +93,7 @@ class FlockService(LockService):
 
     Raises:
         LockUnavailable: `create` is true and the directory's volume is not mounted.
+        UnsafeVolume: The volume has failed `laila volume check`, or a mount option keeps its locks on this machine.
     """
 
     kind: ClassVar[str] = "flock"
@@ -99,6 +105,7 @@ class FlockService(LockService):
         self._mutex = threading.Lock()
         self._states: weakref.WeakValueDictionary[str, LockFileState] = weakref.WeakValueDictionary()
         self._recent: collections.OrderedDict[str, LockFileState] = collections.OrderedDict()
+        self._guard = self._guard_for(self.directory)
         super().__init__(node)
         if create:
             try:
@@ -109,6 +116,11 @@ class FlockService(LockService):
             with contextlib.suppress(OSError):  # acquiring reports a missing directory
                 make_directory(self.directory)
         self._directory.require_mounted()  # remembers where
+
+    def _guard_for(self, directory: Path) -> VolumeGuard | None:
+        guard = VolumeGuard(directory, example='connect("redis://HOST")')
+        guard.admit()
+        return guard
 
     def _state_for(self, name: str) -> LockFileState:
         with self._mutex:
@@ -158,14 +170,16 @@ class FlockService(LockService):
             return None
         since = time.time()
         try:
+            if self._guard is not None:
+                self._guard.require()  # after the wait, during which a check may have failed
             token = state.last_token(file) if shared else state.issue_token(file, since, purpose)
         except LockUnavailable:  # it has unlocked the file
             raise
-        except BaseException:  # such as Ctrl-C, whose traceback would keep the file open
+        except BaseException:  # the traceback would keep the file open
             state.release(file)
             raise
         hold = FlockHold(lock, token, shared, since, purpose)
-        hold.file = file
+        hold.file, hold.guard = file, self._guard
         return hold
 
     def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:

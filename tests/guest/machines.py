@@ -58,7 +58,7 @@ class Client:
     """One process on a client. Calling it runs a function of a module there, and returns the result."""
 
     def __init__(self, machines: Machines, number: int, pid: int) -> None:
-        self._machines, self.number = machines, number
+        self._machines, self.number, self._pid = machines, number, pid
         self._process = ProcessPoolExecutor(1, multiprocessing.get_context("fork"), _enter, (pid,))
 
     def __call__(self, function: Callable[..., Any], *arguments: Any) -> Any:
@@ -66,6 +66,12 @@ class Client:
 
     def begin(self, function: Callable[..., Any], *arguments: Any) -> Future[Any]:
         return self._process.submit(function, *arguments)
+
+    def beside(self) -> Client:
+        """Return another process on the same machine."""
+        client = Client(self._machines, self.number, self._pid)
+        self._machines.callback(client.close)
+        return client
 
     def cut(self) -> None:
         self._machines.do("cut", self.number)

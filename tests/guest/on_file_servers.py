@@ -10,6 +10,7 @@ import itertools
 import json
 import multiprocessing
 import os
+import shlex
 import subprocess
 import sys
 import threading
@@ -28,6 +29,7 @@ from laila.artifacts.stores.shared import SharedArtifactStore
 from laila.codec import decode, encode
 from laila.errors import LailaError, LockTimeout, UnsafeVolume
 from laila.locks import connect
+from laila.locks.writer_heartbeat import STALLED_AFTER
 from laila.pools import FilesystemPool, SqlitePool
 from laila.selfcheck.file_server.session import SERVER_KINDS
 from laila.system.concurrency import wait_until
@@ -39,6 +41,7 @@ SECRET = "0123456789abcdef" * 4
 ADDED = [f"added{number}" for number in range(8)]
 NAMES = ["removed", "replaced", *ADDED]
 NOBODY = 65534
+LAILA = Path(sys.executable).with_name("laila")
 KEPT: dict[Any, Any] = {}
 
 
@@ -67,7 +70,7 @@ def kept(kind: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
 # -- locks
 
 
-def acquire(place: Path, timeout: float, shared: bool = False) -> int:
+def acquire(place: Path, timeout: float | None, shared: bool = False) -> int:
     KEPT["hold"] = kept(connect, str(place)).lock("job").acquire(timeout, shared=shared)
     return KEPT["hold"].token
 
@@ -95,6 +98,34 @@ def test_waiters_get_the_lock_in_turn(clients: tuple[Client, Client], place: Pat
         assert token == last if shared else token > last
         last, holder, waiter = token, waiter, holder
     holder(release)
+
+
+def test_a_new_reader_waits_for_an_earlier_writer(
+    machines: Machines, clients: tuple[Client, Client], place: Path
+) -> None:
+    (reader, writer), latecomer = clients, machines.client()
+    reader(acquire, place, TIMEOUT, True)
+    writing = writer.begin(acquire, place, None)
+    wait_until(
+        lambda: latecomer(is_refused_as_reader, place, 0), TIMEOUT, interval=0.2, what="a waiting writer"
+    )
+    assert latecomer(is_refused_as_reader, place, 3 * STALLED_AFTER)
+    assert writer.beside()(is_refused_as_reader, place, 2 * STALLED_AFTER)
+    assert latecomer(is_refused_as_reader, place, 1)
+    reader(release)
+    writing.result(TIMEOUT)
+    writer(release)
+    assert not latecomer(is_refused_as_reader, place, TIMEOUT)
+
+
+def is_refused_as_reader(place: Path, timeout: float) -> bool:
+    with (
+        connect(str(place)) as service,
+        contextlib.suppress(LockTimeout),
+        service.lock("job").shared(timeout),
+    ):
+        return False
+    return True
 
 
 def ask_beside_the_holder(place: Path, shared: bool) -> None:
@@ -444,3 +475,57 @@ def test_a_node_says_that_its_volume_does_not_respond(clients: tuple[Client, Cli
         wait_until(lambda: client(status)["ready"], TIMEOUT, interval=0.5, what="the node to recover")
     finally:
         client(stop_node)
+
+
+# -- mount options that keep locks on the machine
+
+AZURE_FILES = "dir_mode=0777,file_mode=0777,mfsymlinks,cache=strict,actimeo=30,nobrl"
+"""The options of the example storage class of the Azure Files CSI driver."""
+LOCAL_LOCKS = {"nfs3": ["nolock", "local_lock=flock"], "smb": [AZURE_FILES, f"{AZURE_FILES},nolease"]}
+
+
+def open_and_close(kind: Callable[[str], Any], place: Path) -> None:
+    kind(str(place)).close()
+
+
+def add_texts(place: Path, locks: str, texts: list[str]) -> list[str]:
+    store = kept(SharedArtifactStore, place, secret=SECRET, locks=locks, timeout=TIMEOUT)
+    for text in texts:
+        (store.create if text == "first" else store.add)("doc", text)
+    return [content["text"] for content in store.load("doc").get_content_list()]
+
+
+@pytest.fixture
+def lock_service(machines: Machines) -> Iterator[str]:
+    socket = machines.directory / "redis.socket"
+    command = ["redis-server", "--port", "0", "--unixsocket", str(socket), "--save", ""]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
+        wait_until(socket.exists, TIMEOUT, interval=0.2, what="Redis")
+        yield f"unix://{socket}?ttl=120&timeout=60"
+        server.terminate()
+
+
+def test_local_locks_are_refused_and_a_lock_service_replaces_them(
+    machines: Machines, place: Path, lock_service: str
+) -> None:
+    if machines.kind not in LOCAL_LOCKS:
+        machines.client("nolock")(open_and_close, connect, place)  # NFSv4 drops the option
+        return
+    for number, options in enumerate(LOCAL_LOCKS[machines.kind]):
+        pair, directory = [machines.client(options) for _ in range(2)], place / str(number)
+        for kind in (connect, SharedArtifactStore, FilesystemPool):
+            with pytest.raises(UnsafeVolume, match="its locks do not reach other machines"):
+                pair[0](open_and_close, kind, directory)
+        pair[0](add_texts, directory, lock_service, ["first"])
+        texts = {client: [f"{client.number} {turn}" for turn in range(25)] for client in pair}
+        for writing in [client.begin(add_texts, directory, lock_service, texts[client]) for client in pair]:
+            writing.result(TIMEOUT)
+        for client in pair:
+            assert sorted(client(add_texts, directory, lock_service, [])) == sorted(
+                itertools.chain(["first"], *texts.values())
+            )
+
+        first, second = (machines.command("enter", client.number, LAILA, "volume") for client in pair)
+        check = [*first, "check", str(directory), "--time", "2", "--with", f"exec:{shlex.join(second)} probe"]
+        assert subprocess.run(check, timeout=TIMEOUT, check=False).returncode == 1
+        pair[1].beside()(add_texts, directory, lock_service, ["after the check"])

@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import contextvars
 import os
-import random
 import threading
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -32,6 +31,8 @@ class LockConformance:
     """Subclasses give the fixture `url`; `freed_within` is how long a dead holder may block others, in seconds."""
 
     freed_within = 30.0
+    long_wait = 0.3
+    """Seconds that exceed any patience that the service's readers have for a writer."""
 
     @pytest.fixture
     def service(self, url: str) -> Iterator[LockService]:
@@ -202,8 +203,8 @@ class LockConformance:
         """Many waits end just as the lock is granted. The services stay open, since closing would release it."""
 
         def compete(lock: Lock) -> None:
-            for _ in range(amount(25, 1000)):
-                timeout, shared = random.uniform(0.001, 0.006), random.random() < 0.2
+            for turn in range(amount(25, 1000)):
+                timeout, shared = 0.001 * (1 + turn % 6), turn % 5 == 4
                 with contextlib.suppress(LockTimeout), lock.hold(timeout, shared=shared):
                     time.sleep(0.002)
 
@@ -223,7 +224,7 @@ class LockConformance:
         with service.lock("a").shared():
             other.send("acquire", "a", None)
             wait_until(is_refused)
-            assert all(map(is_refused, (0.01, 1.5, 0.01, 0)))
+            assert all(map(is_refused, (0.01, self.long_wait, 0.01, 0)))
         token = other.answer()
         other("release", "a")
         with lock.shared(SOON) as hold:

@@ -20,6 +20,7 @@ import pytest
 
 from laila.errors import BadName, BadValue, LockLost, LockReentered, LockTimeout, LockUnavailable
 from laila.locks import FlockService, LockService, connect
+from laila.locks.writer_heartbeat import STALLED_AFTER
 from tests.locks.lock_conformance import SOON, LockConformance
 from tests.locks.locker import ROOT, Locker
 from tests.support.effort import amount
@@ -29,6 +30,8 @@ pytestmark = pytest.mark.real
 
 class TestFlock(LockConformance):
     """The suite, and the behaviour of `Lock` that is the same for every service."""
+
+    long_wait = STALLED_AFTER + 1
 
     @pytest.fixture
     def url(self, tmp_path: Path) -> str:

@@ -15,6 +15,7 @@ from laila.errors import BadValue, StorageError
 from laila.system.files import mounts as mount
 from laila.system.files.mounts import Mount, mount_of, parse
 from laila.system.tables import build
+from tests.system.mount_samples import SAMPLES
 
 NFS = (
     "97 27 0:52 / /mnt/a\\040b rw,relatime shared:3 - nfs4 srv:/ex\\134port "
@@ -45,6 +46,20 @@ def test_lines_are_read_with_their_escapes() -> None:
     assert found[98].options == ("local_lock=all", "nolock", "vers=3")
     assert found[101].options == ("cache=strict", "nobrl", "vers=3.1.1"), "and no user's name"
     assert found[103] == Mount("fuse.s3fs", "s3fs", (), "0:65", "/", "/mnt/bare")
+
+
+def test_file_systems_are_recognized_as_the_kernel_shows_them() -> None:
+    for name, shown in SAMPLES.items():
+        assert parse(f"1 0 0:1 / /mnt rw - {shown} rw")[1].fstype == name
+    assert mount.NETWORK.issubset(SAMPLES)
+
+
+@pytest.mark.parametrize(
+    "shown", ["loose", "fscache", "cache=loose", "cache=f", "cache=0x8f", "cache=5", "mmap"]
+)
+def test_the_loose_cache_of_9p_is_recognized_in_each_spelling(shown: str) -> None:
+    options = parse(f"1 0 0:1 / /mnt rw - 9p tag rw,{shown}")[1].options
+    assert ("cache=loose" in options) == (shown not in ("cache=5", "mmap"))
 
 
 def test_a_bind_mount_is_the_same_volume() -> None:
@@ -165,7 +180,7 @@ outer, inner = place / "outer", place / "outer" / "in ner"
 outer.mkdir()
 sh("mount", "-t", "tmpfs", "first", str(outer))
 inner.mkdir()
-keep(outer, VolumeVerdict("UNSAFE", "as tried", (), mount_of(outer), mounts=(mount_of(outer),)))
+keep(outer, VolumeVerdict("SAFE", "as tried", (), mount_of(outer), mounts=(mount_of(outer),)))
 print(verdict_of(outer), verdict_of(inner))
 sh("mount", "-t", "tmpfs", "second", str(inner))
 print(mount_of(inner).source, verdict_of(inner))
@@ -184,7 +199,7 @@ print(mount_of(outer).source, verdict_of(outer), verdict_of(bound))
 
 
 @pytest.mark.real
-def test_a_verdict_holds_for_its_mount_only(tmp_path: Path) -> None:
+def test_a_safe_verdict_holds_for_its_mount_only(tmp_path: Path) -> None:
     """Real mounts: below it on the same one, not on one nested in it or laid over it, again through a bind mount."""
     if os.geteuid() != 0 or subprocess.run(["unshare", "-m", "true"], capture_output=True).returncode != 0:
         if os.environ.get("CI"):
@@ -198,11 +213,11 @@ def test_a_verdict_holds_for_its_mount_only(tmp_path: Path) -> None:
     )
     assert done.stderr == ""
     assert done.stdout.splitlines() == [
-        "UNSAFE UNSAFE",
+        "SAFE SAFE",
         "second None",
         "None SAFE",
-        "UNSAFE first",
-        "third None UNSAFE",
+        "SAFE first",
+        "third None SAFE",
     ]
 
 
@@ -214,7 +229,7 @@ def test_a_mount_point_may_be_written_in_several_ways(tmp_path: Path, argument: 
     argv = [
         "--enable-lock-forwarding",
         "-o",
-        "mfsnobsdlocks,attr_timeout=0",
+        "kernel_cache,attr_timeout=0",
         "/srv/data",
         argument.format(point),
     ]
@@ -227,7 +242,7 @@ def test_a_mount_point_may_be_written_in_several_ways(tmp_path: Path, argument: 
         process.stdout.readline()
         assert mount._client_options(str(point)) == {
             "enable-lock-forwarding",
-            "mfsnobsdlocks",
+            "kernel_cache",
             "attr_timeout=0",
         }
     finally:

@@ -27,21 +27,21 @@ from laila.system.display.formatting import quantity
 from laila.system.files.mounts import Mount
 from laila.system.files.volume_verdict import (
     BAD,
+    CACHE_OPTIONS,
     FILE,
     LAILA,
-    MOUNT_OPTIONS,
+    LOCK_OPTIONS,
     NOTE,
     OK,
     ONE_KERNEL,
     SAFE,
-    STALE_OPTIONS,
     UNKNOWN,
     UNSAFE,
     Evidence,
     VolumeVerdict,
     exclusion_checks,
+    option_evidence,
     shows_stale,
-    stale_option,
 )
 
 MIN_SECONDS, MAX_SECONDS = 1.0, 600.0
@@ -141,10 +141,7 @@ def _connect_nodes(group: Participants) -> list[Evidence]:
     if known := dead_machine_note(member.mount for member in group.members):
         evidence.append(Evidence("dead machine", NOTE, known))
     for mount, names in seen.items():
-        if option := stale_option(mount):
-            evidence.append(
-                Evidence(MOUNT_OPTIONS, BAD, f"{names[0]} may read old files, because of {option}")
-            )
+        evidence += option_evidence(mount, f"the volume of {names[0]}")
     return evidence
 
 
@@ -182,7 +179,11 @@ def _unsafe_reason(bad: Sequence[Evidence], mounts: Sequence[Mount]) -> str:
         hint = "" if all(mount.one_kernel for mount in mounts) else "; if it is one, use another volume"
         return f"{not_shared[0].text}{known}; mount one volume on all nodes{hint}"
     stale = shows_stale(bad)
-    first = (locks or bad)[0]
+    if bad[0].check == CACHE_OPTIONS:
+        return bad[0].text
+    if bad[0].check == LOCK_OPTIONS and not stale:
+        return f"{bad[0].text}, or {alternative(stale=False)}"
+    first = bad[0] if bad[0].check == LOCK_OPTIONS else (locks or bad)[0]
     if first.check == RENAME:
         return f"{first.text}; artifacts are published by renaming over the old version: use another volume"
     why = likely_cause(mounts, locks=not stale and bool(locks))
@@ -209,21 +210,26 @@ def _store_verdict(group: Participants, verdict: VolumeVerdict) -> VolumeVerdict
     if not problems:
         return verdict
     text = f"the verdict could not be stored at {group.members[0].path}/{LAILA}/{FILE}: {'; '.join(problems)}"
+    if verdict.answer == UNSAFE:
+        text += ". Programs that do not find it go on using the volume, so stop them"
     return replace(verdict, evidence=(*verdict.evidence, Evidence("kept", NOTE, text)))
 
 
 # -- Advice for an unsafe volume: the mount option or file system that is the likely cause, and an alternative. The
 # facts are from the manuals of the file systems. The results of a check decide the verdict, never these tables.
+# tests/system/mount_samples.py has the origin of each type's name.
 
 _NO_LOCKS = {
     "fuse.s3fs": "s3fs keeps files in an object store, which has no locks",
     "fuse.goofys": "goofys keeps files in an object store, which has no locks",
     "fuse.mountpoint-s3": "mountpoint-s3 keeps files in an object store, which has no locks",
     "fuse.gcsfuse": "gcsfuse keeps files in an object store, which has no locks",
+    "fuse.blobfuse": "blobfuse keeps files in an object store, which has no locks",
     "fuse.blobfuse2": "blobfuse keeps files in an object store, which has no locks",
     "fuse.rclone": "rclone mount has no locks between machines",
     "fuse.sshfs": "sshfs keeps locks on each machine",
-    "fuse.bindfs": "bindfs keeps locks local to each mount, unless it has --enable-lock-forwarding",
+    "fuse": "FUSE keeps locks local to each mount unless its program passes them on, as bindfs does with "
+    "--enable-lock-forwarding",
     "fuse.mergerfs": "mergerfs keeps locks local to each mount",
     "fuse.gocryptfs": "gocryptfs keeps locks local to each mount",
     "fuse.grpcfuse": "bind mounts of Docker Desktop keep locks on each side",
@@ -235,10 +241,7 @@ _NO_LOCKS = {
     "gpfs": "GPFS keeps flock on each machine",
     "beegfs": "BeeGFS keeps locks on each machine unless tuneUseGlobalFileLocks is on",
 }
-_LOCAL_LOCKS = (
-    "nolock", "nobrl", "localflock", "noflock", "mfsnobsdlock", "mfsnobsdlocks", "mfsnoposixlock", "mfsnoposixlocks",
-)  # fmt: skip
-_STALE = (*STALE_OPTIONS, "cache=mmap", "cache=fscache", "kernel_cache", "fsc")
+_STALE = ("kernel_cache", "fsc")
 _CACHES = {
     "overlay": "overlay is a container's own layer: nothing is mounted there",
     **dict.fromkeys(("nfs", "nfs4"), "NFS caches attributes: mount with noac,lookupcache=none"),
@@ -249,7 +252,7 @@ _CACHES = {
     "fuse.sshfs": "sshfs caches attributes: mount with -o dir_cache=no,attr_timeout=0,entry_timeout=0",
     "fuse.s3fs": "s3fs caches attributes and passes changes on as whole objects",
     "fuse.rclone": "rclone mount caches listings and passes changes on as whole files",
-    "fuse.bindfs": "bindfs caches attributes: mount with -o attr_timeout=0,entry_timeout=0,negative_timeout=0",
+    "fuse": "FUSE caches attributes: mount with -o attr_timeout=0,entry_timeout=0,negative_timeout=0",
     "fuse.mergerfs": "mergerfs caches: mount with cache.files=off,cache.attr=0,cache.entry=0,cache.negative_entry=0",
 }
 
@@ -262,7 +265,7 @@ _DEAD_MACHINES = {
     "client whose bricks restart in turn",
     "fuse.mfs": "MooseFS keeps the locks of a machine that died for a day: set SESSION_SUSTAIN_TIME = 60 on the master",
 }
-_DEAD_MACHINES["fuse.ceph"] = _DEAD_MACHINES["fuse.ceph-fuse"] = _DEAD_MACHINES["ceph"]
+_DEAD_MACHINES["fuse.ceph-fuse"] = _DEAD_MACHINES["ceph"]
 
 
 def dead_machine_note(mounts: Iterable[Mount]) -> str:
@@ -277,9 +280,6 @@ def likely_cause(mounts: Iterable[Mount], *, locks: bool) -> str:
     """Return the likely cause, or "" if unknown. `locks` is true if locking failed, and false if reads were stale."""
     for mount in mounts:
         for option in mount.options:
-            name, _, value = option.partition("=")
-            if locks and (name in _LOCAL_LOCKS or (name == "local_lock" and value != "none")):
-                return f"mounted with {option}, which keeps locks on each machine"
             if not locks and option in _STALE:
                 return f"mounted with {option}, which serves stale bytes"
         if known := (_NO_LOCKS if locks else _CACHES).get(mount.fstype):

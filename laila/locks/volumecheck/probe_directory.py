@@ -61,7 +61,7 @@ def open_volume(path: str, roots: Sequence[Path] | None = None) -> int:
 
 def _make_laila(volume: int) -> int:
     """Open `.laila` in the directory `volume`; create it with the mode of `volume` if it is missing. Raises OSError."""
-    return _make(LAILA, volume, stat.S_IMODE(os.fstat(volume).st_mode) & 0o1777)
+    return _make(LAILA, volume, stat.S_IMODE(os.fstat(volume).st_mode) & 0o3777)
 
 
 def _make(name: str, parent: int, mode: int) -> int:
@@ -102,15 +102,21 @@ def write_and_rename(descriptor: int, temporary: str, name: str, directory: int,
         raise
 
 
-def keep(path: str | os.PathLike[str], verdict: VolumeVerdict) -> Path:
-    """Write the verdict to `path`/.laila/volume.json, atomically and durably; return that path. Raises StorageError."""
+def keep(path: str | os.PathLike[str], verdict: VolumeVerdict, roots: Sequence[Path] | None = None) -> Path:
+    """Write the verdict to `path`/.laila/volume.json, atomically and durably; return that path.
+
+    Raises as `open_volume` does.
+    """
     temporary = f"{FILE}.{secrets.token_hex(4)}"
     data = json.dumps(verdict.to_dict(), ensure_ascii=False, indent=1).encode("utf-8", "replace")
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-    parent = open_volume(str(Path(path).absolute()))
+    parent = open_volume(str(Path(path).absolute()), roots)
     with closing(parent), reported(f"store the verdict at {path}/{LAILA}/{FILE}"):
         with closing(_make_laila(parent)) as laila:
-            write_and_rename(os.open(temporary, flags, 0o644, dir_fd=laila), temporary, FILE, laila, data)
+            descriptor = os.open(temporary, flags, 0o644, dir_fd=laila)
+            with contextlib.suppress(OSError):  # a volume without modes
+                os.fchmod(descriptor, 0o644)  # whatever the umask: every user of the volume must obey it
+            write_and_rename(descriptor, temporary, FILE, laila, data)
             sync_directory_entries(laila)
         sync_directory_entries(parent)
     return Path(path, LAILA, FILE)

@@ -3,9 +3,9 @@
 `laila volume probe` answers JSON lines such as `{"id": 1, "step": {"do": "hello"}}`, one step at a time. When
 its input ends, or it gets SIGTERM or SIGHUP, it releases every lock and removes the files of its check.
 
-The service lets a peer run steps only on the volumes that the node offers. The caller is an authenticated peer,
-but can access only `<volume>/.laila/probe-*`: see probe_directory.py. A check belongs to the peer that began it.
-Abandoned checks are ended when the next one begins, or with the node.
+The service lets a peer run steps only on the volumes that the node offers. The caller knows the cluster's secret,
+but can access only `<volume>/.laila/probe-*` and the verdict: see probe_directory.py. A check belongs to the peer that
+began it. Abandoned checks are ended when the next one begins, or with the node.
 """
 
 from __future__ import annotations

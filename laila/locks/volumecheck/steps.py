@@ -98,6 +98,13 @@ ARGUMENTS: Mapping[str, Kind] = {
 """The arguments of steps by name."""
 
 
+class _LocksUnderTest(FlockService):
+    """Locks that ignore the last verdict, so that a volume can be checked again after its repair."""
+
+    def _guard_for(self, directory: Path) -> None:
+        return None
+
+
 class ProbeRunner:
     """Runs the steps of one check at a time, only below `roots` if given. Not thread-safe. Must be closed."""
 
@@ -186,11 +193,7 @@ class ProbeRunner:
 
     def keep(self, path: str, verdict: object) -> Answer:
         """Store a verdict on the volume at `path`."""
-        if self._roots is not None:
-            raise BadValue(
-                "a verdict cannot be stored over peering; run `laila volume check` on a node itself"
-            )
-        return {"at": str(keep(path, VolumeVerdict.from_dict(verdict)))}
+        return {"at": str(keep(path, VolumeVerdict.from_dict(verdict), self._roots))}
 
     # ---- steps: one file, one lock ----
 
@@ -356,7 +359,7 @@ class ProbeRunner:
         path, written = self.files.path_of(file), list[int]()
         for name in (f"{file}.lock", f".{file}.gate", f".{file}.ceiling"):  # nodes may run as different users
             os.close(self.files.open_for_all(name, os.O_RDWR))
-        with FlockService(self.files.location, create=False) as service:
+        with _LocksUnderTest(self.files.location, create=False) as service:
             end = _await_start(start) + seconds
             while (left := end - time.monotonic()) > 0 and len(written) < MAX_ROUNDS:
                 try:

@@ -83,7 +83,7 @@ from laila.system.files.mounts import ONE_KERNEL, Disk, remember, require_mounte
 from laila.system.files.record_locks import OPEN_FLAGS, RecordLock
 from laila.system.files.revalidation import SMB, await_current, read_current, refresh_listing, revalidate
 from laila.system.files.staging import DIRECT, Changes, Staging
-from laila.system.files.volume_verdict import check_volume
+from laila.system.files.volume_verdict import VolumeGuard
 from laila.system.forks import unlocked_in_child
 
 T = TypeVar("T")
@@ -151,8 +151,9 @@ class FilesystemBackend(Backend, Shared, GroupCommitting):
         with reported(f"open the pool directory {self.path}"):
             if not self.path.is_dir() or not any(self.path.iterdir()):
                 require_mounted(self.path)
+            self._volume = VolumeGuard(self.path)
+            self._volume.admit()
             self._begin()
-            check_volume(self.path)
             remember(self.path)
             refuse_links(
                 self.path / TEMPORARY,
@@ -494,6 +495,7 @@ class FilesystemBackend(Backend, Shared, GroupCommitting):
     @contextlib.contextmanager
     def _changing(self, *, exclusive: bool) -> Iterator[Changes]:
         """Lock `.swap`, and yield the means to rename and remove files under that lock."""
+        self._volume.require()
         on_smb = self._disk.fstype in SMB
         exclusive = exclusive or on_smb
         with self._swap_lock_on_smb() if on_smb else self._swap_lock(exclusive=exclusive):

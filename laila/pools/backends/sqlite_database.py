@@ -33,7 +33,7 @@ from laila.errors import BadValue, Corrupt, LailaError, LimitExceeded, StorageEr
 from laila.system import forks
 from laila.system.files.durable_files import identity, make_directory, reported, share, sync_directory
 from laila.system.files.mounts import NETWORK, Disk, remember, require_mounted
-from laila.system.files.volume_verdict import SAFE, assess, check_volume
+from laila.system.files.volume_verdict import SAFE, VolumeGuard, assess
 
 WAIT_SECONDS = 30.0
 """Seconds that a write waits for other writers before it fails with EBUSY."""
@@ -107,7 +107,6 @@ def _require_one_machine(path: Path) -> None:
             "the file; keep it on a local disk, or use a FilesystemPool there",
             reason="UNSAFE",
         )
-    check_volume(path.parent)
 
 
 class Database:
@@ -128,6 +127,8 @@ class Database:
             if not path.exists():
                 require_mounted(path.parent)
             _require_one_machine(path)
+            self._volume = VolumeGuard(path.parent)
+            self._volume.admit()
             make_directory(path.parent)
             remember(path.parent)
         self._open()
@@ -150,6 +151,7 @@ class Database:
     @contextlib.contextmanager
     def transaction(self) -> Iterator[sqlite3.Connection]:
         """Write in a transaction: on disk when the block ends, rolled back when it raises."""
+        self._volume.require()
         if not self._writable():
             self._check_file()  # otherwise a new file would be created where its disk is no longer mounted
             self._reopen()  # it may be writable now

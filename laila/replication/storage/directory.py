@@ -52,6 +52,7 @@ from laila.system.files.durable_files import (
 )
 from laila.system.files.format_file import REPLICA, SHARED, FormatFile, unknown_format
 from laila.system.files.revalidation import SMB
+from laila.system.files.volume_verdict import VolumeGuard
 
 log = logging.getLogger("laila.replication")
 
@@ -107,6 +108,7 @@ class Directory:
         self._format = FormatFile(root, self._metadata / "format", REPLICA, adopts=(SHARED,))
         self._lock_path = self._metadata / "lock"
         self._subdirectories = self._metadata / "log", self.values.directory, self._incoming, self.quarantine
+        self._volume = VolumeGuard(root)
         self.identity = Identity("")
         self.lock_file = -1
         self.reserve = _MIN_RESERVE
@@ -124,6 +126,7 @@ class Directory:
 
     def lock(self) -> bool:
         """Take the directory, unless another process has it. A directory of an unknown format is refused untouched."""
+        self._volume.require()
         if not (self._metadata / "member.json").exists():
             self._prepare()
         self._format.check()

@@ -5,7 +5,8 @@ guessing by prefix; /proc/self/mountinfo describes it. The identity omits everyt
 mount point, the read-only flag, and for network volumes the device number, which every machine chooses itself. A FUSE
 file system does not show its cache options there; they are read from the command line of its process, if that is
 visible. GlusterFS lists its active caches below each mount, because the options of a volume can change while it is
-mounted. On macOS, statfs gives the mount, without options.
+mounted. MooseFS overwrites its command line, and shows its options only to root. On macOS, statfs gives the mount,
+without options.
 
 `require_mounted` detects an empty directory whose disk is not mounted, so that no store is created in an unused mount
 point. There are two signs: /etc/fstab names a mount point at or above the directory, or a store of this user was on a
@@ -37,11 +38,10 @@ ONE_KERNEL = frozenset(
     {"ext2", "ext3", "ext4", "xfs", "btrfs", "tmpfs", "overlay", "zfs", "f2fs", "apfs", "hfs"}
 )
 """File systems that only one kernel uses at a time: all locks on them go through that kernel."""
-NETWORK = (
-    NFS
-    | SMB
-    | {"ceph", "fuse.ceph", "fuse.ceph-fuse", "fuse.glusterfs", "fuse.mfs", "lustre", "gpfs", "beegfs"}
-)
+NETWORK = NFS | SMB | {
+    "smbfs", "afpfs", "ceph", "lustre", "gpfs", "beegfs", "gfs2", "ocfs2",
+    "fuse.ceph-fuse", "fuse.glusterfs", "fuse.mfs", "fuse.juicefs", "fuse.seaweedfs",
+}  # fmt: skip
 """File systems that are made to be mounted by several machines. Others that are not `ONE_KERNEL` may be."""
 
 MOUNTINFO = Path("/proc/self/mountinfo")
@@ -49,17 +49,24 @@ _PROC = Path("/proc")
 _MACOS_DATA = "/System/Volumes/Data"
 """macOS shows the directories of this volume below `/`, as /Users and /private."""
 _ESCAPE = re.compile(r"\\([0-7]{3})")
+_NAMED_BY_SOURCE = re.compile(r"(\w+)#.*|(mountpoint-s3|blobfuse2?)")
+"""The sources by which a mount of the plain type `fuse` is recognized (findings/moosefs-mounts-as-plain-fuse.sh)."""
+_9P_LOOSE = 0x8
+"""CACHE_LOOSE in fs/9p/v9fs.h. Newer kernels show the cache mode as a hexadecimal mask."""
+# As each file system's `show_options` spells them, which is not always as `mount` takes them.
 _RELEVANT_OPTIONS = {
     "nfs": {
-        "vers", "nolock", "local_lock", "noac", "actimeo", "acregmin", "acregmax", "acdirmin", "acdirmax",
+        "vers", "nolock", "local_lock", "noac", "acregmin", "acregmax", "acdirmin", "acdirmax",
         "lookupcache", "soft", "softerr", "nosharecache", "nocto", "fsc",
     },
     "cifs": {
-        "vers", "nobrl", "forcemandatorylock", "cache", "actimeo", "acregmax", "acdirmax", "nostrictsync", "nolease",
+        "vers", "nobrl", "forcemand", "cache", "actimeo", "acregmax", "acdirmax", "nostrictsync", "nolease", "fsc",
     },
     "9p": {"trans", "version", "cache", "access"},
     "lustre": {"flock", "localflock", "noflock"},
-    "ceph": {"noasyncreaddir", "nocto"},
+    "gfs2": {"localflocks"},
+    "ocfs2": {"localflocks"},
+    "ceph": {"noasyncreaddir"},
 }  # fmt: skip
 _RELEVANT_OPTIONS |= {"nfs4": _RELEVANT_OPTIONS["nfs"], "smb3": _RELEVANT_OPTIONS["cifs"]}
 _FUSE_OPTIONS = {
@@ -69,8 +76,6 @@ _FUSE_OPTIONS = {
     "max_stat_cache_size", "enable_noobj_cache", "vfs-cache-mode", "dir-cache-time",
     "cache.files", "cache.attr", "cache.entry", "cache.negative_entry", "cache.writeback",
     "enable-lock-forwarding", "disable-lock-forwarding",
-    "mfsnobsdlock", "mfsnobsdlocks", "mfsnoposixlock", "mfsnoposixlocks", "mfscachemode", "mfscachefiles",
-    "mfsattrcacheto", "mfsentrycacheto", "mfsdirentrycacheto", "mfsnegentrycacheto",
 }  # fmt: skip
 _TRANSLATORS = (
     "flush-behind", "io-cache", "md-cache", "open-behind", "quick-read", "read-ahead", "readdir-ahead", "write-behind",
@@ -82,7 +87,7 @@ class Mount:
     """One mounted file system.
 
     Attributes:
-        fstype: The type, such as "ext4" or "nfs4".
+        fstype: The type, such as "ext4" or "nfs4". It is "fuse.NAME" also where only the source gives that name.
         source: The device or server path that is mounted.
         options: The options that affect locking or caching, sorted.
         device: The device number, as "major:minor".
@@ -135,7 +140,7 @@ def mount_of(path: str | os.PathLike[str] | int) -> Mount:
             reason="ENOENT",
         )
     if mount.fstype.startswith("fuse"):
-        hidden = _client_options(mount.point) | _translators(mount)
+        hidden = _client_options(mount.point) | _translators(mount) | _moosefs_options(mount)
         mount = replace(mount, options=tuple(sorted({*mount.options, *hidden})))
     return mount
 
@@ -151,11 +156,21 @@ def parse(table: str) -> dict[int, Mount]:
         root, point = _unescape(left[3]), _unescape(left[4])
         fstype, source = _unescape(right[0]), _unescape(right[1])
         options = {*left[5].split(","), *(right[2] if len(right) > 2 else "").split(",")}
+        if fstype == "fuse" and (named := _NAMED_BY_SOURCE.fullmatch(source)):
+            fstype = f"fuse.{named[1] or named[2]}"
+        if fstype == "9p":
+            options = {"cache=loose" if _is_loose_9p_cache(option) else option for option in options}
         kept = {option for option in options if option.partition("=")[0] in _RELEVANT_OPTIONS.get(fstype, ())}
         mounts[int(left[0])] = Mount(
             fstype, source, tuple(sorted(map(_unescape, kept))), left[2], root, point
         )
     return mounts
+
+
+def _is_loose_9p_cache(option: str) -> bool:
+    if mask := re.fullmatch(r"cache=((?:0x)?[0-9a-f]+)", option):
+        return bool(int(mask[1], 16) & _9P_LOOSE)
+    return option.removeprefix("cache=") in ("loose", "fscache")
 
 
 def fstab_points(file: Path) -> list[str]:
@@ -244,6 +259,16 @@ def _translators(mount: Mount) -> set[str]:
         return {
             f"performance.{kind}" for kind in _TRANSLATORS if any(name.endswith(f"-{kind}") for name in names)
         }
+    return set()
+
+
+def _moosefs_options(mount: Mount) -> set[str]:
+    """The options with which a MooseFS client keeps locks to itself, if this process may read them."""
+    if mount.fstype != "fuse.mfs":
+        return set()
+    with contextlib.suppress(OSError):
+        lines = Path(mount.point, ".params").read_text(errors="replace").splitlines()
+        return {name for name in ("mfsnobsdlocks", "mfsnoposixlocks") if f"{name}: (defined)" in lines}
     return set()
 
 

@@ -1,8 +1,11 @@
 """The verdict about a volume: SAFE, UNSAFE or UNKNOWN, with the evidence, stored on the volume itself.
 
-A check stores its verdict at `PATH/.laila/volume.json`, together with the identities of the checked mounts; a store on
-another mount ignores it. Without a check, only file systems that a single kernel uses count as SAFE. An unreadable file
-counts as no verdict.
+A check stores its verdict at `PATH/.laila/volume.json`, together with the checked mounts. SAFE counts only for those,
+and UNSAFE for every mount like them. Without a check, only file systems that a single kernel uses count as SAFE, and
+mount options can make one UNSAFE. An unreadable file counts as no verdict.
+
+`VolumeGuard` is the one place that decides whether a volume may be used. Everything that relies on a file lock has one:
+lock services, stores, agents, pools and replicas.
 
 Stale reads are refused with any lock service: a writer that reads an old version under a perfect lock overwrites the
 newer one.
@@ -10,8 +13,11 @@ newer one.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
+import stat
+import sys
 import threading
 import time
 import warnings
@@ -20,7 +26,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from laila.errors import BadValue, UnsafeVolume
+from laila.errors import BadValue, StorageError, UnsafeVolume
 from laila.system.files.durable_files import closing
 from laila.system.files.mounts import Mount, mount_of
 from laila.system.files.revalidation import revalidate
@@ -31,12 +37,23 @@ SAFE, UNSAFE, UNKNOWN = "SAFE", "UNSAFE", "UNKNOWN"
 OK, BAD, NOTE = "ok", "bad", "note"
 LAILA, FILE = ".laila", "volume.json"
 ONE_KERNEL = "this is one kernel, and no evidence for a network volume"
-STALE_OPTIONS = ("nocto", "cache=loose")
+STALE_OPTIONS = ("nocto", "cache=loose", "cache=singleclient", "cache=ro")
 """Mount options with which opening a file does not ask the server whether it has changed (nfs(5), mount.cifs(8))."""
-MOUNT_OPTIONS, NEW_NAMES = "mount options", "new names"
-STALE_CHECKS = ("read-after-write", "rename", "replace", "one volume", MOUNT_OPTIONS, NEW_NAMES)
+LOCAL_LOCK_OPTIONS = (
+    "nolock", "local_lock=all", "local_lock=flock", "local_lock=posix",  # NFSv3; NFSv4 drops them
+    "nobrl",  # SMB
+    "localflock", "noflock",  # Lustre
+    "localflocks",  # GFS2, OCFS2
+    "mfsnobsdlocks", "mfsnoposixlocks",  # MooseFS
+)  # fmt: skip
+"""Mount options with which locks do not reach other machines."""
+CACHE_OPTIONS, LOCK_OPTIONS, NEW_NAMES = "cache options", "lock options", "new names"
+STALE_CHECKS = ("read-after-write", "rename", "replace", "one volume", CACHE_OPTIONS, NEW_NAMES)
 """The name suffixes of the checks whose failure means stale or missing data, regardless of locks."""
 
+RECHECK_INTERVAL = 1.0
+"""Seconds after which a guard reads the verdict again. On a slow volume it waits longer, by `_MAX_SHARE`."""
+_MAX_SHARE, _MAX_RECHECK_INTERVAL = 0.02, 10.0  # of a program's time that goes to reading verdicts; seconds
 _MAX_BYTES = 1 << 20
 _ANSWERS = (SAFE, UNSAFE, UNKNOWN)
 _OUTCOMES = (OK, BAD, NOTE, "unknown")
@@ -112,8 +129,16 @@ class VolumeVerdict:
         return shows_stale(self.evidence)
 
     def applies_to(self, mount: Mount) -> bool:
-        """Whether `mount` is one of the checked mounts."""
-        return mount.identity in {checked.identity for checked in (self.mount, *self.mounts)}
+        """Whether this verdict counts for `mount`, given that it was found there."""
+        mounts = (self.mount, *self.mounts)
+        if self.answer != UNSAFE:
+            return mount.identity in {checked.identity for checked in mounts}
+        # A machine that took no part may name the server differently, and a container sees no options of FUSE.
+        hidden = mount.fstype.startswith("fuse") and not mount.options
+        return any(
+            mount.fstype == checked.fstype and (hidden or mount.options == checked.options)
+            for checked in mounts
+        )
 
     def __str__(self) -> str:
         return f"{self.answer}: {self.reason}"
@@ -127,9 +152,17 @@ class VolumeVerdict:
         return build(cls, value, "the verdict", others=True, defaults=False)
 
 
-def stale_option(mount: Mount) -> str:
-    """Return the option with which this mount reads old files whatever a program does, or "" if it has none."""
-    return next((option for option in mount.options if option in STALE_OPTIONS), "")
+def option_evidence(mount: Mount, subject: str = "it") -> list[Evidence]:
+    """Return what the options of a mount say against it, whatever a trial would show."""
+    evidence = []
+    for check, harmful, effect in (
+        (CACHE_OPTIONS, STALE_OPTIONS, "so it may serve old files"),
+        (LOCK_OPTIONS, LOCAL_LOCK_OPTIONS, "so its locks do not reach other machines"),
+    ):
+        if option := next((option for option in harmful if option in mount.options), ""):
+            text = f"{subject} is mounted with {option}, {effect}; mount it without that option"
+            evidence.append(Evidence(check, BAD, text))
+    return evidence
 
 
 def assess(path: str | os.PathLike[str]) -> VolumeVerdict:
@@ -137,19 +170,18 @@ def assess(path: str | os.PathLike[str]) -> VolumeVerdict:
 
     Raises StorageError when its mount is unknown.
     """
-    verdict, why_not = find_verdict(path)
-    if verdict is not None:
-        return verdict
     mount = mount_of(path)
+    verdict, why_not = find_verdict(path, mount)
+    evidence = option_evidence(mount)
+    if verdict is not None and (verdict.answer == UNSAFE or not evidence):
+        return verdict
     if mount.one_kernel:
         layer = ", a container's own layer that no other sees" if mount.fstype == "overlay" else ""
         reason = f"{mount.fstype}{layer}: {ONE_KERNEL}"
         return VolumeVerdict(SAFE, reason, (), mount, at=time.time(), one_kernel=True)
-    if option := stale_option(mount):
-        reason = (
-            f"it is mounted with {option}, so this machine may read old files; mount it without that option"
-        )
-        return VolumeVerdict(UNSAFE, reason, (Evidence(MOUNT_OPTIONS, BAD, reason),), mount, at=time.time())
+    if evidence:
+        reason = evidence[0].text if shows_stale(evidence) else f"{evidence[0].text}, or use a lock service"
+        return VolumeVerdict(UNSAFE, reason, tuple(evidence), mount, at=time.time())
     reason = (
         f"{mount.fstype} may or may not support locks{f' ({why_not})' if why_not else ''}; "
         f"run `laila volume check {os.fspath(path)} --with NODE` from two nodes"
@@ -157,21 +189,23 @@ def assess(path: str | os.PathLike[str]) -> VolumeVerdict:
     return VolumeVerdict(UNKNOWN, reason, (), mount, at=time.time())
 
 
-def find_verdict(path: str | os.PathLike[str]) -> tuple[VolumeVerdict | None, str]:
+def find_verdict(
+    path: str | os.PathLike[str], mount: Mount | None = None
+) -> tuple[VolumeVerdict | None, str]:
     """Return the stored verdict about the mount of `path`, or None and the reason why an existing file does not count.
 
-    The file is looked for in `path` and then in its parents, up to the mount point. Above `path` a file counts only if
-    it belongs to root, to this user or to the owner of its directory. Raises StorageError when the mount cannot be
-    determined.
+    The file is looked for in `path` and in its parents, up to the mount point, and the newest counts. Raises
+    StorageError when `mount` is not given and cannot be determined.
     """
-    mount = mount_of(path)
+    mount = mount or mount_of(path)
     start, why_not = Path(path).resolve(), ""
+    verdicts = []
     for parent in (start, *start.parents):
         if not parent.is_relative_to(mount.point or "/"):
             break
         revalidate(parent / LAILA / FILE, mount.fstype)
         try:
-            verdict = _read(parent, above=parent != start)
+            verdict, by_stranger = _read(parent)
         except FileNotFoundError:
             continue
         except (OSError, ValueError, RecursionError) as error:
@@ -179,26 +213,42 @@ def find_verdict(path: str | os.PathLike[str]) -> tuple[VolumeVerdict | None, st
             continue
         if mount_of(parent).point != mount.point:
             break
-        if verdict.applies_to(mount):
-            return verdict, ""
-        why_not = f"{parent / LAILA / FILE} describes another mount: {verdict.mount}, while this is {mount}"
-    return None, why_not
+        # On a network volume, a failed check counts whoever ran it: a needless refusal is the lesser harm.
+        if by_stranger and parent != start and (mount.one_kernel or verdict.answer != UNSAFE):
+            why_not = f"{parent / LAILA / FILE} is ignored: it belongs to an unrelated user"
+        elif verdict.applies_to(mount):
+            verdicts.append(verdict)
+        else:
+            why_not = (
+                f"{parent / LAILA / FILE} describes another mount: {verdict.mount}, while this is {mount}"
+            )
+    return (max(verdicts, key=lambda verdict: verdict.at), "") if verdicts else (None, why_not)
 
 
-def _read(parent: Path, *, above: bool) -> VolumeVerdict:
-    """Read a verdict. Raises OSError, BadValue or ValueError; FileNotFoundError when there is none."""
+def _read(parent: Path) -> tuple[VolumeVerdict, bool]:
+    """Return a verdict, and whether a stranger wrote it.
+
+    Raises OSError, BadValue or ValueError; FileNotFoundError when there is none.
+    """
     flags = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
     with closing(os.open(parent, flags)) as directory:
         with closing(os.open(LAILA, flags | os.O_NOFOLLOW, dir_fd=directory)) as laila:
             file = os.open(FILE, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK, dir_fd=laila)
         with os.fdopen(file, "rb") as stream:
-            owner = os.fstat(stream.fileno()).st_uid
-            if above and owner not in (0, os.geteuid(), os.fstat(directory).st_uid):
-                raise BadValue(f"its owner, user {owner}, does not own {parent}")
+            by_stranger = _is_by_stranger(os.fstat(stream.fileno()), os.fstat(directory))
             data = stream.read(_MAX_BYTES + 1)
     if len(data) > _MAX_BYTES:
         raise BadValue(f"it has over {_MAX_BYTES} bytes")
-    return VolumeVerdict.from_dict(json.loads(data))
+    return VolumeVerdict.from_dict(json.loads(data)), by_stranger
+
+
+def _is_by_stranger(file: os.stat_result, directory: os.stat_result) -> bool:
+    """Whether an unrelated user put a file into a directory like /tmp, where users have no power over each other."""
+    return (
+        bool(directory.st_mode & stat.S_ISVTX)
+        and file.st_uid not in (0, os.geteuid(), directory.st_uid)
+        and file.st_gid not in (os.getegid(), *os.getgroups())
+    )
 
 
 warned_mounts: set[tuple[str, ...]] = set()
@@ -206,54 +256,89 @@ _mutex = unlocked_in_child(threading.Lock())
 
 
 class UnprobedVolume(UserWarning):
-    """Issued when a store or pool opens a network volume that `laila volume check` has not tested.
+    """Issued when a store, pool or lock service opens a network volume that `laila volume check` has not tested.
 
     It is then unknown whether locks exclude other nodes, and whether their writes are visible immediately.
     """
 
 
-def check_volume(
-    path: Path,
-    *,
-    has_lock_service: bool = False,
-    example: str = "",
-) -> VolumeVerdict:
-    """Check that the volume at `path` is safe for a store or pool, and return the verdict.
-
-    Warns once per process and volume if it has never been checked.
+class VolumeGuard:
+    """Refuses an unsafe volume, also if a check fails while it is in use. Thread-safe.
 
     Args:
-        path: The directory of the store.
-        has_lock_service: Whether the store uses a lock service instead of flock on the volume.
-        example: Code that opens the same store with a lock service, for the error message, if it can have one.
-
-    Raises:
-        UnsafeVolume: Nodes are known to read stale files there, or the store relies on flock and it is known not to
-            provide mutual exclusion.
+        path: The directory that is used. It may be missing.
+        file_locks: Whether its user relies on file locks there, rather than on a lock service.
+        example: Code that does the same with a lock service, if there is such code, for the error message.
     """
-    verdict = assess(path)
-    if verdict.stale:
-        raise UnsafeVolume(
-            f"{path} is a volume on which nodes silently overwrite each other's updates, whichever locks they use: "
-            f"{verdict.reason}",
-            reason="UNSAFE",
+
+    def __init__(self, path: Path, *, file_locks: bool = True, example: str = "") -> None:
+        self._path, self._file_locks, self._example = path, file_locks, example
+        self._refusal = ""
+        self._due = 0.0
+
+    def admit(self) -> None:
+        """Like `require`, for the first use. Warns once per process and volume if it has never been checked.
+
+        Raises StorageError if the mount cannot be determined.
+        """
+        verdict = self._assess()
+        self.require()
+        only_by_options = [line.check for line in verdict.evidence] == [LOCK_OPTIONS]
+        unchecked = verdict.answer == UNKNOWN or only_by_options
+        with _mutex:
+            if not unchecked or verdict.mount.identity in warned_mounts:
+                return
+            warned_mounts.add(verdict.mount.identity)
+        locks = "locks exclude other nodes and " if self._file_locks else ""
+        warnings.warn(
+            f"it is not known whether {locks}files of other nodes appear at once on {self._path} ({verdict.mount}): "
+            f"run `laila volume check {self._path} --with NODE`",
+            UnprobedVolume,
+            stacklevel=_level_of_caller(),
         )
-    if verdict.answer == UNSAFE and not has_lock_service:
-        remedy = "use a directory on another volume"
-        if example:
+
+    def require(self) -> None:
+        """Raise UnsafeVolume if nodes are known to read stale files, or file locks are needed and do not exclude."""
+        if refusal := self.refusal():
+            raise UnsafeVolume(refusal, reason="UNSAFE")
+
+    def refusal(self) -> str:
+        """Return the message of `require`'s error, or "". This is cheap enough for every acquisition of a lock."""
+        if time.monotonic() >= self._due:
+            with contextlib.suppress(
+                StorageError
+            ):  # the last verdict stands, and the caller meets this error itself
+                self._assess()
+        return self._refusal
+
+    def _assess(self) -> VolumeVerdict:
+        began = time.monotonic()
+        verdict = assess(self._path)
+        self._refusal = self._refusal_for(verdict)
+        ended = time.monotonic()
+        slow = 0.0 if verdict.mount.one_kernel else (ended - began) / _MAX_SHARE
+        self._due = ended + min(max(RECHECK_INTERVAL, slow), _MAX_RECHECK_INTERVAL)
+        return verdict
+
+    def _refusal_for(self, verdict: VolumeVerdict) -> str:
+        again = ". Once the volume is repaired, run `laila volume check` again" if verdict.nodes else ""
+        if verdict.stale:
+            return (
+                f"{self._path} is a volume on which nodes silently overwrite each other's updates, whichever locks "
+                f"they use: {verdict.reason}{again}"
+            )
+        if verdict.answer != UNSAFE or not self._file_locks:
+            return ""
+        remedy = "this needs file locks, so use a directory on another volume"
+        if self._example:
             others = '"etcd://HOST:2379", "postgresql://HOST/DB", "kubernetes://NAMESPACE"'
-            remedy = f"keep the files there, but lock elsewhere: {example}, or {others}"
-        raise UnsafeVolume(
-            f"{path} is a volume on which locks do not exclude ({verdict.reason}); {remedy}", reason="UNSAFE"
-        )
-    with _mutex:
-        if verdict.answer != UNKNOWN or verdict.mount.identity in warned_mounts:
-            return verdict
-        warned_mounts.add(verdict.mount.identity)
-    warnings.warn(
-        f"it is not known whether {'' if has_lock_service else 'locks exclude other nodes and '}files of other nodes "
-        f"appear at once on {path} ({verdict.mount}): run `laila volume check {path} --with NODE`",
-        UnprobedVolume,
-        stacklevel=3,
-    )
-    return verdict
+            remedy = f"to lock elsewhere, write {self._example}, or {others}"
+        return f"{self._path} is a volume on which locks do not exclude ({verdict.reason}); {remedy}{again}"
+
+
+def _level_of_caller() -> int:
+    """Return the `stacklevel` at which a warning points to the first code outside laila."""
+    level, frame = 1, sys._getframe(1)
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] == "laila":
+        level, frame = level + 1, frame.f_back
+    return level

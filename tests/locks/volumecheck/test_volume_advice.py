@@ -6,27 +6,24 @@ from pathlib import Path
 
 import pytest
 
+from laila.locks.volumecheck import check
 from laila.locks.volumecheck.check import alternative, dead_machine_note, likely_cause
 from laila.system.files.mounts import Mount, mount_of
 from laila.system.files.volume_verdict import BAD, Evidence, VolumeVerdict
+from tests.system.mount_samples import SAMPLES
 
 LOCAL = Mount("ext4", "/dev/vda", (), "254:0")
 LOCKS = [
-    ("nfs", ("nolock", "vers=3"), "mounted with nolock, which keeps locks on each machine"),
-    ("nfs4", ("local_lock=flock", "vers=4.2"), "mounted with local_lock=flock, which"),
-    ("cifs", ("cache=strict", "nobrl"), "mounted with nobrl, which"),
-    ("lustre", ("localflock",), "mounted with localflock, which"),
     ("fuse.s3fs", (), "s3fs keeps files in an object store, which has no locks"),
     ("fuse.sshfs", (), "sshfs keeps locks on each machine"),
-    ("fuse.bindfs", (), "--enable-lock-forwarding"),
+    ("fuse", (), "--enable-lock-forwarding"),
     ("gpfs", (), "GPFS keeps flock on each machine"),
     ("nfs4", ("local_lock=none", "vers=4.2"), ""),
     ("ext4", (), ""),
 ]
 CACHES = [
     ("nfs4", (), "noac,lookupcache=none"),
-    ("nfs", ("nocto",), "mounted with nocto, which serves stale bytes"),
-    ("9p", ("cache=loose",), "mounted with cache=loose, which"),
+    ("nfs", ("fsc",), "mounted with fsc, which serves stale bytes"),
     ("cifs", ("cache=strict",), "mount with nolease"),
     ("fuse.glusterfs", (), "attribute-timeout=0"),
     ("fuse.sshfs", (), "dir_cache=no"),
@@ -71,3 +68,7 @@ def test_lost_counts_under_locks_that_exclude_are_stale_reads(tmp_path: Path) ->
     assert stale("flock counter")
     assert not stale("flock", "flock counter")
     assert stale("flock", "flock counter", "fcntl counter")
+
+
+def test_advice_is_only_for_types_that_a_mount_can_have() -> None:
+    assert {*check._NO_LOCKS, *check._CACHES, *check._DEAD_MACHINES} <= set(SAMPLES)

@@ -8,12 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from laila.errors import AccessDenied, BadValue, Busy, Denied
+from laila.errors import AccessDenied, BadValue, Busy, Denied, UnsafeVolume
+from laila.locks import connect
 from laila.locks.volumecheck import service
 from laila.locks.volumecheck.check import run
 from laila.locks.volumecheck.nodes import AgentNode, PeerNode
 from laila.locks.volumecheck.service import VolumeService
 from laila.peering.peer import Peer
+from laila.system.files.volume_verdict import assess
 from tests.peering.support import SECRET, node
 
 PROBE = "0123456789abcdef"
@@ -46,16 +48,33 @@ def begin(path: Path, probe: str = PROBE) -> dict[str, str]:
 
 @pytest.mark.real
 def test_a_check_with_a_peer(volume: Path) -> None:
-    """A process on a line and a node over peering, the same steps, one verdict, kept by the one that may."""
+    """A process on a line and a node over peering, the same steps, one verdict."""
     with offering(volume) as (_, (peer, _)), AgentNode(name="here") as here:
         here.ask({"do": "time"}, 120)  # that it starts is not what is bounded here
         verdict = run(str(volume), [PeerNode(peer, name="n2"), here], seconds=1.0)
     assert (verdict.answer, verdict.one_kernel) == ("SAFE", True), str(verdict)
     assert verdict.nodes == ("n2", "here")
     assert [place.name for place in (volume / ".laila").iterdir()] == ["volume.json"]
-    assert verdict.evidence[-1].check == "link", (
-        "that the first could not keep it is no news when the second did"
-    )
+    assert verdict.evidence[-1].check == "link"
+
+
+@pytest.mark.real
+def test_a_failed_check_reaches_every_peer_and_can_be_repeated(
+    volume: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two directories stand for a host path that claims to be shared."""
+    monkeypatch.setattr("laila.locks.volumecheck.volume_trials.VISIBILITY_TIMEOUT", 0.1)
+    elsewhere = tmp_path / "elsewhere"
+    elsewhere.mkdir()
+    with offering(volume) as (_, (peer, _)), AgentNode(name="here") as here:
+        here.ask({"do": "time"}, 120)
+        links = [PeerNode(peer, name="n2", path=str(volume)), here]
+        assert run(str(elsewhere), links, seconds=1.0).answer == "UNSAFE"
+        for side in (volume, elsewhere):
+            with pytest.raises(UnsafeVolume):
+                connect(str(side / "locks"))
+        assert run(str(volume), links, seconds=1.0).answer == "SAFE"
+    connect(str(volume / "locks")).close()
 
 
 def test_nothing_outside_its_volumes(volume: Path, tmp_path: Path) -> None:
@@ -70,8 +89,9 @@ def test_nothing_outside_its_volumes(volume: Path, tmp_path: Path) -> None:
         peer.ask("volume", begin(volume))
         with pytest.raises(BadValue, match="not a valid file name"):
             peer.ask("volume", {"do": "write", "file": "../../x", "text": ""})
-        with pytest.raises(BadValue, match="cannot be stored over peering"):
-            peer.ask("volume", {"do": "keep", "path": str(volume), "verdict": {}})
+        for path in (outside, volume / "link"):
+            with pytest.raises(Denied):
+                peer.ask("volume", {"do": "keep", "path": str(path), "verdict": assess(volume).to_dict()})
     assert list(outside.iterdir()) == []
 
 

@@ -41,7 +41,7 @@ def test_every_user_of_the_volume_can_read_it(tmp_path: Path) -> None:
 
 
 def test_it_speaks_for_what_is_below(tmp_path: Path) -> None:
-    """A store in a directory of the volume finds it, also before the directory is made; the nearest one wins."""
+    """A store in a directory of the volume finds it, also before the directory is made; the newest one wins."""
     keep(tmp_path, verdict(tmp_path))
     below = tmp_path / "a" / "b"
     assert find_verdict(below)[0] == verdict(tmp_path)
@@ -50,6 +50,17 @@ def test_it_speaks_for_what_is_below(tmp_path: Path) -> None:
     assert find_verdict(below)[0] == verdict(tmp_path, "SAFE")
     (tmp_path / "link").symlink_to(below)
     assert find_verdict(tmp_path / "link")[0] == verdict(tmp_path, "SAFE")
+    keep(tmp_path, replace(verdict(tmp_path), at=2000.0))
+    assert assess(below).answer == "UNSAFE"
+
+
+def test_only_a_failed_check_counts_for_machines_that_took_no_part() -> None:
+    checked = Mount("fuse.glusterfs", "n1:/vol", ("attribute-timeout=1",), "0:52")
+    safe, unsafe = (VolumeVerdict(answer, "", (), checked) for answer in ("SAFE", "UNSAFE"))
+    for like_it in (replace(checked, source="n3:/vol"), replace(checked, options=())):
+        assert unsafe.applies_to(like_it)
+        assert not safe.applies_to(like_it)
+    assert not unsafe.applies_to(replace(checked, options=("attribute-timeout=0",)))
 
 
 def test_another_mount_is_not_what_was_checked(tmp_path: Path) -> None:
@@ -145,6 +156,8 @@ def test_a_stranger_does_not_speak_for_what_is_below(tmp_path: Path) -> None:
     mine.mkdir()
     keep(tmp_path, verdict(tmp_path))
     os.chown(tmp_path / ".laila" / "volume.json", 12345, 12345)
+    assert find_verdict(mine)[0] == verdict(tmp_path), "users who share a volume obey each other's checks"
+    tmp_path.chmod(0o1777)
     assert find_verdict(mine)[0] is None
     assert find_verdict(tmp_path)[0] == verdict(tmp_path), "but for its own directory it counts"
     os.chown(tmp_path, 12345, 12345)

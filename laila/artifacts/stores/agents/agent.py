@@ -44,7 +44,7 @@ from laila.peering.transport.identity import Identity
 from laila.system.clock import SYSTEM, Clock
 from laila.system.closable import Closable
 from laila.system.files.durable_files import reported
-from laila.system.files.volume_verdict import check_volume
+from laila.system.files.volume_verdict import VolumeGuard
 from laila.system.forks import unlocked_in_child
 from laila.system.keyring import Secret, cluster_keyring
 from laila.system.name_rules import check_name
@@ -276,8 +276,9 @@ class DistributedAgent(AgentDirectory, Closable):
         super().__init__(shared_path, trust, clock=clock, create=True)
         self.shared_path, self.node = str(self._files.root), node_name(node)
         example = 'DistributedAgent(id, path, locks="redis://HOST")'
-        check_volume(self._files.root, has_lock_service=locks is not None, example=example)
-        locking = StoreLocks(self._files, locks, timeout=self.timeout, node=node)
+        volume = VolumeGuard(self._files.root, file_locks=locks is None, example=example)
+        volume.admit()
+        locking = StoreLocks(self._files, volume, locks, timeout=self.timeout, node=node)
         self._files.enable_writing(identity, locking, self._clock.now)
         self._claims = Claims(self._files, self._registry, self._results)
         self._registry.own_heartbeat = weakref.WeakMethod(self._beat_if_registered)

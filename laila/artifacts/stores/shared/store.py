@@ -28,7 +28,7 @@ from laila.peering.limits import GIB
 from laila.system.closable import Closable
 from laila.system.files.durable_files import cache_home, private_directory, reported
 from laila.system.files.revalidation import SMB, await_current
-from laila.system.files.volume_verdict import check_volume
+from laila.system.files.volume_verdict import VolumeGuard
 from laila.system.keyring import Secret, cluster_keyring
 
 if TYPE_CHECKING:
@@ -94,7 +94,8 @@ class SharedArtifactStore(Closable):
         self._directory = directory = StoreDirectory(shared_path, home)
         self.shared_path = str(directory.root)
         example = 'SharedArtifactStore(path, locks="redis://HOST")'
-        check_volume(directory.root, has_lock_service=locks is not None, example=example)
+        volume = VolumeGuard(directory.root, file_locks=locks is None, example=example)
+        volume.admit()
         private = private_directory(home, directory.cache_name)
         self.local_cache = str(private)
         self._cache = Cache(private, cache_bytes)
@@ -103,7 +104,7 @@ class SharedArtifactStore(Closable):
         secret = cluster_keyring(secret)
         trust = trust or TrustSet.default(identity, secret)
         trust = trust.with_certificate_source(CertificateFile(directory.root).read)
-        self._locks = StoreLocks(directory, locks, timeout=timeout, node=node)
+        self._locks = StoreLocks(directory, volume, locks, timeout=timeout, node=node)
         self._reader = VersionReader(directory, self._locks, self._cache, self._guard, trust)
         self._reader.apply_restore_record()
         signer = Signer.of(identity, secret)

@@ -33,6 +33,7 @@ from laila.system.files.durable_files import (
 )
 from laila.system.files.revalidation import await_current
 from laila.system.files.staging import Staging
+from laila.system.files.volume_verdict import VolumeGuard
 
 if TYPE_CHECKING:
     from laila.locks import Hold, Lock, LockService
@@ -69,13 +70,19 @@ class StoreLocks:
     """
 
     def __init__(
-        self, directory: StoreDirectory, locks: LockService | str | None, *, timeout: float | None, node: str
+        self,
+        directory: StoreDirectory,
+        volume: VolumeGuard,
+        locks: LockService | str | None,
+        *,
+        timeout: float | None,
+        node: str,
     ) -> None:
         from laila.locks import FlockService, connect
         from laila.locks.callers import Deadline
 
         Deadline(timeout)
-        self._directory = directory
+        self._directory, self._volume = directory, volume
         self._timeout = timeout
         if locks is None:
             self.service: LockService = FlockService(directory.root, node=node)
@@ -96,6 +103,7 @@ class StoreLocks:
         seen = -1
         while True:
             self._directory.require()  # otherwise a lock file would be created in the empty mount point
+            self._volume.require()
             lock = self.lock(name)
             hold = lock.acquire(self._timeout, purpose=purpose) if wait else lock.try_acquire(purpose=purpose)
             if hold is None:

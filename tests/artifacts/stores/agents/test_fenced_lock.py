@@ -14,11 +14,12 @@ from laila.artifacts.stores.shared.store_locks import StoreLocks
 from laila.errors import LockLost, LockTimeout
 from laila.locks import FlockService
 from laila.peering.transport.identity import Identity
+from laila.system.files.volume_verdict import VolumeGuard
 
 
 def opened(directory: Path, timeout: float) -> AgentFiles:
     files = AgentFiles(directory, TrustSet())
-    locking = StoreLocks(files, None, timeout=timeout, node="")
+    locking = StoreLocks(files, VolumeGuard(files.root), None, timeout=timeout, node="")
     files.enable_writing(Signer(Identity.ephemeral()), locking, lambda: 0)
     return files
 

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from laila import DistributedAgent
 from laila.artifacts.stores.shared import SharedArtifactStore
-from laila.errors import LockUnavailable, StorageError, UnsafeVolume
+from laila.codec import encode
+from laila.errors import LockLost, LockUnavailable, StorageError, UnsafeVolume
+from laila.locks import connect
 from laila.locks.volumecheck.probe_directory import keep
 from laila.pools import FilesystemPool, SqlitePool
+from laila.replication.storage.directory import Directory
 from laila.system.files import volume_verdict
 from laila.system.files.mounts import mount_of
 from laila.system.files.volume_verdict import BAD, SAFE, UNKNOWN, UNSAFE, Evidence, VolumeVerdict
@@ -127,3 +133,64 @@ def test_an_option_that_serves_old_files_is_refused_by_name(
     pretend(shared, monkeypatch, fstype, option)
     with pytest.raises(UnsafeVolume, match=f"mounted with {option}"):
         SharedArtifactStore(shared, locks="redis://127.0.0.1:1/0?timeout=1")
+
+
+USERS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], object]]] = {
+    "lock": (connect, lambda service: service.lock("a").acquire(0).release()),
+    "store": (SharedArtifactStore, lambda store: store.create("doc", "one")),
+    "store with a lock directory": (
+        lambda path: SharedArtifactStore(path, locks=f"{path}/locks"),
+        lambda store: store.create("doc", "one"),
+    ),
+    "agent": (lambda path: DistributedAgent("worker", path), lambda agent: agent.register()),
+    "files": (FilesystemPool, lambda pool: pool.put("key", encode(1))),
+    "sqlite": (SqlitePool, lambda pool: pool.put("key", encode(1))),
+}
+"""Everything that relies on a file lock: how to open it, and how to make it take the lock."""
+
+
+@pytest.mark.parametrize("user", USERS)
+def test_a_check_that_fails_later_stops_those_that_are_open(
+    shared: Path, monkeypatch: pytest.MonkeyPatch, user: str
+) -> None:
+    monkeypatch.setattr(volume_verdict, "RECHECK_INTERVAL", 0)
+    open_user, use = USERS[user]
+    with open_user(str(shared / "below")) as opened:
+        use(opened)
+        judge(shared, UNSAFE)
+        with pytest.raises(UnsafeVolume, match="run `laila volume check` again"):
+            use(opened)
+        with pytest.raises(UnsafeVolume):
+            open_user(str(shared / "below"))
+        judge(shared, SAFE)
+        use(opened)
+
+
+def test_a_holder_learns_of_a_failed_check(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(volume_verdict, "RECHECK_INTERVAL", 0)
+    with connect(str(shared)) as service, service.lock("a") as hold:
+        judge(shared, UNSAFE)
+        with pytest.raises(LockLost, match="locks do not exclude"):
+            hold.check()
+
+
+def test_a_replica_obeys_the_verdict(shared: Path) -> None:
+    judge(shared, UNSAFE)
+    with pytest.raises(UnsafeVolume):
+        Directory(shared).lock()
+
+
+@pytest.mark.parametrize(
+    ("fstype", "option"),
+    [("cifs", "nobrl"), ("nfs", "nolock"), ("nfs", "local_lock=flock"), ("lustre", "localflock")],
+)
+def test_an_option_that_keeps_locks_local_needs_a_lock_service(
+    shared: Path, monkeypatch: pytest.MonkeyPatch, fstype: str, option: str
+) -> None:
+    monkeypatch.setattr(volume_verdict, "warned_mounts", set())
+    pretend(shared, monkeypatch, fstype, option)
+    for open_user in (connect, SharedArtifactStore):
+        with pytest.raises(UnsafeVolume, match=f"mounted with {option}.*without that option.*redis://"):
+            open_user(str(shared))
+    with pytest.warns(UserWarning, match="whether files of other nodes appear at once"):
+        SharedArtifactStore(shared, locks="redis://127.0.0.1:1/0?timeout=1").close()

@@ -15,6 +15,7 @@ from laila.artifacts.stores.shared.store_directory import StoreDirectory
 from laila.artifacts.stores.shared.store_locks import StoreLocks
 from laila.errors import StorageError
 from laila.pools import FilesystemPool
+from laila.system.files.volume_verdict import VolumeGuard
 
 pytestmark = pytest.mark.disk
 
@@ -30,7 +31,7 @@ def certificates(root: Path, stack: contextlib.ExitStack) -> Write:
 
 
 def fencing(root: Path, stack: contextlib.ExitStack) -> Write:
-    locks = StoreLocks(StoreDirectory(root), None, timeout=1.0, node="node")
+    locks = StoreLocks(StoreDirectory(root), VolumeGuard(root), None, timeout=1.0, node="node")
     return lambda: locks.raise_offset(7, 1)
 
 
