@@ -110,7 +110,7 @@ class LockFileState:
         """Start without descriptors and waiters. A forked child starts again, with its own pid in the records."""
         self._purpose: str | None = None
         self._idle: list[LockFile] = []
-        self._gate = WaitersFile(f"{self._directory.path}/.{self.name}.gate")
+        self._gate = WaitersFile(self._directory, self.name)
         self._heartbeat = WriterHeartbeat(f"{self._directory.path}/.{self.name}.writer")
         self._waiter_thread = WaiterThread(self.name, self.block, self.release)
 

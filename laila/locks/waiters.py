@@ -21,7 +21,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 
 from laila.errors import LockError, LockUnavailable
-from laila.locks.lockfile import LockFile
+from laila.locks.lockfile import LockDirectory, LockFile
 from laila.system.files.durable_files import try_flock
 
 
@@ -32,7 +32,8 @@ class WaitersFile:
     They share a file description, so they are counted.
     """
 
-    _path: str
+    _directory: LockDirectory
+    _name: str
     _file: LockFile | None = None
     _mutex: threading.Lock = field(default_factory=threading.Lock)
     _waiting: int = 0
@@ -80,7 +81,14 @@ class WaitersFile:
         """
         try:
             if self._file is None:
-                self._file = LockFile.open(self._path)
+                self._file = LockFile.open(
+                    f"{self._directory.path}/.{self._name}.gate", on_smb=self._directory.on_smb
+                )
+            if record_lock := self._file.record_lock:
+                locked = mode != fcntl.LOCK_UN and record_lock.try_lock(shared=mode == fcntl.LOCK_SH)
+                if not locked:
+                    self._drop()  # which is also how a record lock is released
+                return locked
             if mode != fcntl.LOCK_UN:
                 return try_flock(self._file.fd, mode)
             fcntl.flock(self._file.fd, mode)

@@ -29,7 +29,7 @@ from typing import Any
 from laila.errors import BadValue, StorageError, UnsafeVolume
 from laila.system.files.durable_files import closing
 from laila.system.files.mounts import Mount, mount_of
-from laila.system.files.revalidation import revalidate
+from laila.system.files.revalidation import SMB, revalidate
 from laila.system.forks import unlocked_in_child
 from laila.system.tables import build
 
@@ -155,12 +155,15 @@ class VolumeVerdict:
 def option_evidence(mount: Mount, subject: str = "it") -> list[Evidence]:
     """Return what the options of a mount say against it, whatever a trial would show."""
     evidence = []
+    # Under leases, renames fail and reads are stale with some clients, whichever locks are used.
+    needs_nolease = mount.fstype in SMB and "nolease" not in mount.options
+    remedy = "add nolease in any case, and mount" if needs_nolease else "mount"
     for check, harmful, effect in (
         (CACHE_OPTIONS, STALE_OPTIONS, "so it may serve old files"),
         (LOCK_OPTIONS, LOCAL_LOCK_OPTIONS, "so its locks do not reach other machines"),
     ):
         if option := next((option for option in harmful if option in mount.options), ""):
-            text = f"{subject} is mounted with {option}, {effect}; mount it without that option"
+            text = f"{subject} is mounted with {option}, {effect}; {remedy} it without that option"
             evidence.append(Evidence(check, BAD, text))
     return evidence
 
