@@ -145,11 +145,19 @@ class Hold(ABC):
         try:
             self._unlock()  # first, because others wait for it
         finally:
-            self._lock._holds.pop((self._lock.name, self._owner), None)
+            self._unregister()
+
+    def _unregister(self) -> None:
+        owner, self._owner = (
+            self._owner,
+            None,
+        )  # only once: the same caller may have a new hold by the next call
+        self._lock._holds.pop((self._lock.name, owner), None)
 
     async def release_async(self) -> None:
         """Release the lock without blocking the event loop. A cancelled call still releases."""
         if not self._released.locked():
+            self._unregister()  # a cancelled task may ask again before the release has ended
             await in_thread(self.release)
 
     def _orphan(self) -> None:
@@ -189,9 +197,10 @@ class _OpenBlocks(dict[Hold, FrameType]):
             blocks = self.copy()
             holds = list(blocks)
             if len(holds) > 1:
-                # Only a wrapper such as ExitStack enters and exits in different frames.
+                # A wrapper such as ExitStack enters and exits in different frames. Of exclusive holds, the oldest has
+                # ended already, so choosing it never takes the lock from a block that is still open.
                 of_frame = [hold for hold in holds if blocks[hold] is frame]
-                of_caller = [hold for hold in holds if hold._owner is current_owner()]
+                of_caller = [hold for hold in holds if hold.shared and hold._owner is current_owner()]
                 holds = of_frame or of_caller or holds[:1]
             if self.pop(holds[-1], None) is not None:  # or else another thread chose the same one
                 return holds[-1]

@@ -94,6 +94,7 @@ class ThreadOwner:
     thread: threading.Thread
 
 
+_MAIN = ThreadOwner(threading.main_thread())  # it is nobody's worker, so it is one caller in all contexts
 _thread_owner: ContextVar[ThreadOwner | None] = ContextVar("laila_lock_owner", default=None)
 
 
@@ -106,7 +107,7 @@ def current_owner() -> object:
             return task
     owner, thread = _thread_owner.get(), threading.current_thread()
     if owner is None or owner.thread is not thread:
-        owner = ThreadOwner(thread)
+        owner = _MAIN if thread is _MAIN.thread else ThreadOwner(thread)
         _thread_owner.set(owner)
     return owner
 

@@ -2,7 +2,8 @@
 
 flock admits a reader whenever others read, so readers have to let a waiting writer go first of their own accord. The
 gate file (waiters.py) shows that somebody waits, but a process that was stopped there would keep them out forever. So
-while writers wait, a thread keeps changing this file. Readers compare its content, and no clock of another machine.
+while writers wait, a thread keeps changing this file. Readers watch its content. Its age counts too, for a reader
+that has only just started, but with a wide margin where it comes from the clock of another machine.
 
 The file is never locked, because on SMB that keeps others from reading it. If it cannot be written, a writer is
 overtaken after STALLED_AFTER seconds; exclusion does not depend on it.
@@ -24,6 +25,7 @@ INTERVAL = 0.25
 """Seconds between two beats."""
 STALLED_AFTER = 3.0
 """Seconds without a beat after which readers stop waiting."""
+_CLOCK_MARGIN = 60.0  # seconds
 _WAITING, _ENDED = b"waiting ", b"ended   "
 
 
@@ -59,7 +61,9 @@ class WriterHeartbeat:
 
     def observe(self) -> Writers:
         """Read the file, and compare it with what this service has seen before."""
-        beat, now, seen = self._read(), time.monotonic(), self._seen
+        (beat, age), now, seen = self._read(), time.monotonic(), self._seen
+        if beat.startswith(_WAITING) and age >= STALLED_AFTER:
+            return Writers.STALLED
         if seen is None or seen[0] != beat:
             self._seen = beat, now
         elif now - seen[1] >= STALLED_AFTER:
@@ -96,9 +100,11 @@ class WriterHeartbeat:
         ):
             os.pwrite(file.fd, b"%b%b\n" % (state, secrets.token_hex(8).encode()), 0)
 
-    def _read(self) -> bytes:
+    def _read(self) -> tuple[bytes, float]:
+        """Return the last beat, and its least age in seconds."""
         try:
             with contextlib.closing(LockFile.open(self._path, create=False)) as file:
-                return file.read()
+                margin = _CLOCK_MARGIN if file.networked else 0.0
+                return file.read(), time.time() - os.fstat(file.fd).st_mtime - margin
         except (OSError, LockUnavailable):
-            return b""
+            return b"", 0.0

@@ -36,6 +36,7 @@ from laila.errors import (
     NotLeader,
     QuorumLost,
     StorageError,
+    UnsafeVolume,
 )
 from laila.replication import timeouts
 from laila.replication.addresses import is_node
@@ -365,6 +366,9 @@ class LocalTransport:
                 member.raft.campaign()
                 self._pump()
         if not (address := self._leader()):
+            for replica in self._replicas.values():
+                if isinstance(replica.error, UnsafeVolume):  # its data is intact, so it needs no recovery
+                    raise replica.error
             problems = self.problems()
             details = "; ".join(f"{where}: {problem}" for where, problem in problems.items())
             raise QuorumLost(

@@ -33,6 +33,8 @@ class Machines(contextlib.ExitStack):
     def client(self, options: str = "") -> Client:
         self._count += 1
         pid = self._start(f"client{self._count}", "client", self.kind, str(self._count), options)
+        unmount = self.command("enter", self._count, "umount", self.mount)  # shut it down in order
+        self.callback(subprocess.run, unmount, check=False, timeout=TIMEOUT)
         client = Client(self, self._count, pid)
         self.callback(client.close)
         return client

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import fcntl
 import json
 import os
@@ -72,6 +73,31 @@ class TestFlock(LockConformance):
 
         asyncio.run(asyncio.wait_for(main(), SOON))
         lock.acquire(SOON).release()  # a waiter that gave up may have it for an instant yet
+
+    def test_a_task_may_ask_again_while_its_cancelled_release_runs(self, service, monkeypatch):
+        lock, may_unlock = service.lock("a"), threading.Event()
+        unlock = lock.state.release
+        monkeypatch.setattr(lock.state, "release", lambda file: may_unlock.wait(SOON) and unlock(file))
+
+        async def main() -> None:
+            with pytest.raises(asyncio.CancelledError):
+                async with lock:
+                    asyncio.current_task().cancel()
+            assert lock.try_acquire() is None
+            may_unlock.set()
+            async with lock as hold:
+                assert lock.held is hold
+
+        asyncio.run(main())
+
+    def test_an_exit_stack_never_releases_a_later_hold(self, service):
+        lock, first = service.lock("a"), contextlib.ExitStack()
+        first.enter_context(lock).release()
+        with contextlib.ExitStack() as second:
+            later = second.enter_context(lock)
+            first.close()
+            assert not later.lost
+        assert later.lost
 
     def test_context_managers_release(self, service, another):
         """`with lock`, `lock.hold()` and `lock.shared()` hold inside and release at the end, also after an error."""
@@ -392,6 +418,9 @@ class TestQueue:
             for shared in (False, True) * 10:
                 with service.lock("a").acquire(SOON, shared=shared) as later:
                     assert later.token >= hold.token
+            os.utime(place / ".a.writer", (1, 1))  # for a reader that has not watched it
+            with FlockService(place) as fresh:
+                fresh.lock("a").acquire(0, shared=True).release()
             reader.go_on()
             assert reader.answer() >= hold.token
             reader("release", "a")

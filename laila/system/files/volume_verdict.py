@@ -133,10 +133,12 @@ class VolumeVerdict:
         mounts = (self.mount, *self.mounts)
         if self.answer != UNSAFE:
             return mount.identity in {checked.identity for checked in mounts}
-        # A machine that took no part may name the server differently, and a container sees no options of FUSE.
-        hidden = mount.fstype.startswith("fuse") and not mount.options
+        # A failure stands until a check passes, unless it came from an option that this mount may no longer have.
+        by_option = any(map(option_evidence, mounts)) and not mount.fstype.startswith(
+            "fuse"
+        )  # FUSE may hide it
         return any(
-            mount.fstype == checked.fstype and (hidden or mount.options == checked.options)
+            mount.fstype == checked.fstype and (not by_option or mount.options == checked.options)
             for checked in mounts
         )
 
@@ -324,7 +326,12 @@ class VolumeGuard:
         return verdict
 
     def _refusal_for(self, verdict: VolumeVerdict) -> str:
-        again = ". Once the volume is repaired, run `laila volume check` again" if verdict.nodes else ""
+        again = ""
+        if verdict.nodes:
+            again = (
+                f". This verdict is in {LAILA}/{FILE} in that directory or above it. Once the volume is repaired, run "
+                "`laila volume check` again there; if the files were copied from another volume, delete that file"
+            )
         if verdict.stale:
             return (
                 f"{self._path} is a volume on which nodes silently overwrite each other's updates, whichever locks "

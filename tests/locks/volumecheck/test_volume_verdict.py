@@ -57,10 +57,11 @@ def test_it_speaks_for_what_is_below(tmp_path: Path) -> None:
 def test_only_a_failed_check_counts_for_machines_that_took_no_part() -> None:
     checked = Mount("fuse.glusterfs", "n1:/vol", ("attribute-timeout=1",), "0:52")
     safe, unsafe = (VolumeVerdict(answer, "", (), checked) for answer in ("SAFE", "UNSAFE"))
-    for like_it in (replace(checked, source="n3:/vol"), replace(checked, options=())):
+    for like_it in (replace(checked, source="n3:/vol"), replace(checked, options=("attribute-timeout=0",))):
         assert unsafe.applies_to(like_it)
         assert not safe.applies_to(like_it)
-    assert not unsafe.applies_to(replace(checked, options=("attribute-timeout=0",)))
+    with_option = Mount("cifs", "//server/share", ("nobrl",), "0:52")
+    assert not replace(unsafe, mount=with_option).applies_to(replace(with_option, options=()))
 
 
 def test_another_mount_is_not_what_was_checked(tmp_path: Path) -> None:

@@ -48,6 +48,7 @@ class WriterHold(Closable):
     fence: int
     """The fencing token for the next version."""
     _undo: contextlib.ExitStack
+    _volume: VolumeGuard
 
     @property
     def token(self) -> int:
@@ -55,7 +56,8 @@ class WriterHold(Closable):
         return self._hold.token
 
     def check(self) -> None:
-        """Raise LockLost if the lock service knows that the lock was lost."""
+        """Raise LockLost if the lock service knows that the lock was lost, or UnsafeVolume."""
+        self._volume.require()
         self._hold.check()
 
     def close(self) -> None:
@@ -121,7 +123,7 @@ class StoreLocks:
                 if fence <= current == seen:
                     fence = self.raise_offset(current, hold.token)
                 if fence > current:
-                    return WriterHold(hold, staging, fence, undo.pop_all())
+                    return WriterHold(hold, staging, fence, undo.pop_all(), self._volume)
             seen = current  # another holder may have overtaken it: a new hold is later than that version
 
     def settled(self, name: str) -> AbstractContextManager[object]:

@@ -10,14 +10,13 @@ from typing import Any
 
 import pytest
 
-from laila import DistributedAgent
+from laila import DistributedAgent, ReplicatedPool
 from laila.artifacts.stores.shared import SharedArtifactStore
 from laila.codec import encode
 from laila.errors import LockLost, LockUnavailable, StorageError, UnsafeVolume
 from laila.locks import connect
 from laila.locks.volumecheck.probe_directory import keep
 from laila.pools import FilesystemPool, SqlitePool
-from laila.replication.storage.directory import Directory
 from laila.system.files import volume_verdict
 from laila.system.files.mounts import mount_of
 from laila.system.files.volume_verdict import BAD, SAFE, UNKNOWN, UNSAFE, Evidence, VolumeVerdict
@@ -174,10 +173,21 @@ def test_a_holder_learns_of_a_failed_check(shared: Path, monkeypatch: pytest.Mon
             hold.check()
 
 
+def test_an_edit_under_other_locks_is_not_published_after_stale_reads_were_found(
+    shared: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(volume_verdict, "RECHECK_INTERVAL", 0)
+    with SharedArtifactStore(shared, locks=str(tmp_path / "locks")) as store:
+        store.create("doc", "one")
+        with pytest.raises(UnsafeVolume), store.edit("doc") as artifact:
+            artifact.add_text("two")
+            judge(shared, UNSAFE, "read-after-write")
+
+
 def test_a_replica_obeys_the_verdict(shared: Path) -> None:
     judge(shared, UNSAFE)
-    with pytest.raises(UnsafeVolume):
-        Directory(shared).lock()
+    with pytest.raises(UnsafeVolume), ReplicatedPool([shared / name for name in "abc"]) as pool:
+        pool["key"] = 1
 
 
 @pytest.mark.parametrize(
