@@ -12,6 +12,7 @@ import contextlib
 import errno
 import logging
 import os
+import stat
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -30,13 +31,14 @@ from laila.node.pools import PoolConfig, default_max_bytes, open_pool
 from laila.node.replicas import ServedReplica
 from laila.node.secrets import NodeSecrets
 from laila.node.settings import ListenAddress
-from laila.node.status import NodeStatus, routes
+from laila.node.status import NodeStatus, routes, write_problem
 from laila.node.stopping import StopGuard
 from laila.peering.policy import Policy
 from laila.peering.transport.tcp import Listener
 from laila.pools.backends.memory import MemoryPool
 from laila.pools.pool_registry import ALPHA
 from laila.system import startup
+from laila.system.files.mounts import mount_of
 from laila.system.open_files import raise_file_limit
 from laila.system.secret import exposure
 from laila.version import VERSION
@@ -104,6 +106,7 @@ class Daemon:
             state.replicated_pools = dict(self._serve_replicated_pools(policy))
         state.policy = policy
         state.directories, state.volumes = tuple(_data_directories(config)), config.volumes
+        state.read_only_volumes = tuple(_read_only_volumes(config))
         state.listen = str(ListenAddress(config.listen.host, connection.port))
         dial = partial(policy.communication.maintain, secret=secrets.keyring)
         discovery = Discovery(
@@ -261,6 +264,20 @@ def _warnings(config: NodeConfig) -> Iterator[str]:
             yield exposed
     if config.state_dir is None:
         yield "no state_dir is set: this node has a new identity at every start"
+
+
+def _read_only_volumes(config: NodeConfig) -> Iterator[Path]:
+    """Yield the volumes that are plain directories on the node's own disk, which another user shares only for reading.
+
+    Nothing is wrong with their mount or their group, so they get a warning, and do not affect readiness.
+    """
+    for volume in config.volumes:
+        status, mount = volume.stat(), mount_of(volume)
+        is_local = mount.one_kernel and mount == mount_of(config.state_dir or "/")
+        is_foreign = status.st_uid != os.getuid() and not status.st_mode & stat.S_IWGRP
+        if is_local and is_foreign and (problem := write_problem(volume)):
+            log.warning("a volume is read-only for this node", extra={"reason": problem})
+            yield volume
 
 
 def _data_directories(config: NodeConfig) -> Iterator[Path]:

@@ -14,6 +14,7 @@ import json
 import logging
 import os
 import platform
+import stat
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -112,6 +113,25 @@ def disk_problems(directories: Iterable[Path]) -> list[str]:
     return list(problems.values())
 
 
+def write_problem(volume: Path) -> str:
+    """Say why this process cannot write to a shared volume; empty if it can. May block, and raises OSError."""
+    usage, status = os.statvfs(volume), volume.stat()
+    if usage.f_flag & os.ST_RDONLY:
+        reason = "it is mounted read-only; mount it read-write"
+    elif not os.access(volume, os.R_OK | os.W_OK | os.X_OK):
+        groups = ", ".join(map(str, sorted({os.getgid(), *os.getgroups()})))
+        reason = (
+            f"it belongs to {status.st_uid}:{status.st_gid} with mode {stat.S_IMODE(status.st_mode):o}, and this "
+            f"node runs as user {os.getuid()} (groups: {groups}); make it writable for a group of the node. "
+            "On Kubernetes, every pod that mounts it needs the same fsGroup as the nodes"
+        )
+    elif usage.f_blocks and not usage.f_bavail:  # some FUSE file systems report no size
+        reason = "it is full; free some space, or enlarge it"
+    else:
+        return ""
+    return f"the volume {volume} cannot be written: {reason}"
+
+
 @dataclass(slots=True)
 class NodeStatus:
     """The state of a node. `phase` is "starting", "ready" or "draining"."""
@@ -136,36 +156,45 @@ class NodeStatus:
     """The directories where this node stores data."""
     volumes: tuple[Path, ...] = ()
     """The shared volumes that it offers."""
+    read_only_volumes: tuple[Path, ...] = ()
+    """Those of them that it need not be able to write."""
     _probes: dict[Path, BoundedCalls] = field(default_factory=dict)
     _logged_reasons: tuple[str, ...] = ()
 
     def reasons(self) -> list[str]:
         """The reasons why this node is not ready; empty when it is. May wait for the disks of its pools."""
-        return self._reasons(self._silent_volumes())
+        return self._reasons(*self._probe_volumes())
 
-    def _silent_volumes(self) -> list[str]:
-        """Return a message for each directory whose file system does not respond within PROBE_TIMEOUT."""
+    def _probe_volumes(self) -> tuple[list[str], list[str]]:
+        """Return messages for the directories that do not respond in time, and for the unwritable shared volumes."""
+        unwritable = []
+
+        def examine(directory: Path) -> str:
+            os.statvfs(directory)  # no client answers this from its cache
+            must_write = directory in self.volumes and directory not in self.read_only_volumes
+            return write_problem(directory) if must_write else ""
 
         def probe(directory: Path) -> str:
             calls = self._probes.setdefault(directory, BoundedCalls("laila-volume-probe"))
             try:
-                calls.run(
-                    lambda: os.statvfs(directory), PROBE_TIMEOUT
-                )  # no client answers this from its cache
+                if problem := calls.run(lambda: examine(directory), PROBE_TIMEOUT):
+                    unwritable.append(problem)
             except NoResponse:
                 return f"the volume of {directory} does not respond; check its server and the network"
             except OSError as error:
                 return str(storage_error(f"reach {directory}", error)) if directory in self.volumes else ""
             return ""
 
-        return list(filter(None, in_parallel(probe, {*self.directories, *self.volumes}).values()))
+        silent = list(filter(None, in_parallel(probe, {*self.directories, *self.volumes}).values()))
+        return silent, unwritable
 
-    def _reasons(self, silent: list[str]) -> list[str]:
+    def _reasons(self, silent: list[str], unwritable: list[str]) -> list[str]:
         if self.policy is None or self.phase != "ready":
             return [f"the node is {self.phase}"]
         pools = self.policy.memory.pools
         local = {name: pool for name, pool in pools.items() if name not in self.replicated_pools}
         reasons = sorted(silent) or [*pool_problems(local), *disk_problems(self.directories)]
+        reasons += sorted(unwritable)
         if of_replicas := list(filter(None, (served.not_ready_reason() for served in self.replicas))):
             reasons += of_replicas
             if self.scaler is not None:
@@ -183,8 +212,8 @@ class NodeStatus:
     def document(self) -> dict[str, Any]:
         """The complete status as plain JSON values. May wait for the disks of the pools."""
         policy = self.policy
-        silent = self._silent_volumes()
-        reasons, pools = self._reasons(silent), {} if policy is None else policy.memory.pools
+        silent, unwritable = self._probe_volumes()
+        reasons, pools = self._reasons(silent, unwritable), {} if policy is None else policy.memory.pools
         return {
             "name": self.name,
             "id": None if policy is None else policy.global_id,

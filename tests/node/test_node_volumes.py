@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from laila.node import status
+from laila.node import daemon, status
 from tests.support.running_nodes import Nodes, laila
 
 pytestmark = pytest.mark.real
@@ -67,3 +67,37 @@ def test_the_status_names_a_volume_that_does_not_respond(
     answering.set()
     monkeypatch.setattr(status, "PROBE_TIMEOUT", 60)
     assert node.reasons() == []
+
+
+@pytest.mark.parametrize(
+    ("call", "result", "reason"),
+    [
+        ("access", False, "the same fsGroup"),
+        ("statvfs", Mock(f_flag=os.ST_RDONLY), "mounted read-only"),
+        ("statvfs", Mock(f_flag=0, f_blocks=100, f_bavail=0), "it is full"),
+    ],
+)
+def test_a_node_is_not_ready_while_it_cannot_write_its_volume(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, result: object, reason: str
+) -> None:
+    monkeypatch.setattr(status, "PROBE_TIMEOUT", 60)
+    node = status.NodeStatus("n1", "1", "ready", policy=Mock(**{"memory.pools": {}}), volumes=(tmp_path,))
+    with monkeypatch.context() as patch:
+        patch.setattr(os, call, lambda *_: result)
+        (message,) = node.reasons()
+    assert f"the volume {tmp_path} cannot be written" in message
+    assert reason in message
+    assert node.reasons() == []
+
+
+@pytest.mark.parametrize(
+    ("mode", "state_dir", "exempt"), [(0o755, "state", True), (0o775, "state", False), (0o755, "/dev", False)]
+)
+def test_only_another_users_local_directory_may_be_read_only(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: int, state_dir: str, exempt: bool
+) -> None:
+    tmp_path.chmod(mode)
+    config = Mock(volumes=(tmp_path,), state_dir=tmp_path / state_dir)
+    monkeypatch.setattr(os, "getuid", lambda: os.geteuid() + 1)
+    monkeypatch.setattr(os, "access", lambda *_: False)
+    assert (tmp_path in daemon._read_only_volumes(config)) == exempt
