@@ -208,7 +208,8 @@ class TrustSet:
         if self.authorities:
             return (
                 "its signer and this program use different secrets: give both the same one; while a cluster rotates "
-                "its secret, name the file of the old one in LAILA_ALSO_ACCEPT"
+                "its secret, name the file of the old one in LAILA_ALSO_ACCEPT. If the secret has been replaced, "
+                "repair a shared store with `laila secret renew DIRECTORY --also-accept OLD_SECRET_FILE`"
             )
         return (
             f"its signer belongs to a cluster, and this program does not have its secret{self._missing_file_hint()}: "

@@ -67,7 +67,7 @@ class NodeSecrets:
         """The value of `_changes` when the last successful pass began."""
         self._peers_switched = True
         self._replica_error: str | None = None
-        self._volume_errors: list[str] = []
+        self._volume_errors: dict[str, str] = {}
         self._stopped, self._wake = threading.Event(), threading.Event()
         self._threads: list[threading.Thread] = []
 
@@ -154,7 +154,9 @@ class NodeSecrets:
             return
         for served in replicas:
             _certify_replica(served, self.trusted, secrets)
-        errors = [error for volume in self._volumes for error in _certify_volume(volume, secrets)]
+        errors = {
+            str(volume): error for volume in self._volumes if (error := _certify_volume(volume, secrets))
+        }
         with self._lock:
             self._certified, self._volume_errors = changes, errors
             if changes == self._changes:
@@ -193,8 +195,8 @@ def _certify_replica(served: ServedReplica, trusted: Keyring, secrets: Sequence[
         log.info("certified signers under every secret", extra={"replica": served.name, "keys": keys})
 
 
-def _certify_volume(volume: Path, secrets: Sequence[str]) -> list[str]:
-    """Certify the signers of every store on a volume, and return the errors."""
+def _certify_volume(volume: Path, secrets: Sequence[str]) -> str:
+    """Certify the signers of every store on a volume, and return the errors, if any."""
     from laila.artifacts.stores.shared.certificate_file import renew, store_directories
 
     errors: list[Exception] = []
@@ -205,4 +207,4 @@ def _certify_volume(volume: Path, secrets: Sequence[str]) -> list[str]:
             errors.append(error)
     for failure in errors:
         log.warning("could not certify signers", extra={"volume": str(volume), "reason": str(failure)})
-    return list(map(str, errors))
+    return "; ".join(map(str, errors))

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -16,6 +17,7 @@ from laila.system.keyring import Role
 from laila.system.secret import new_secret, read_secrets
 
 OLD = new_secret()
+READ_ONLY = {"volume_errors": {"/shared": "read-only"}}
 
 
 class InstantNodes(LocalDeployment):
@@ -25,12 +27,13 @@ class InstantNodes(LocalDeployment):
 
     def report(self, node: str) -> SecretReport:
         held = read_secrets(Path(node))
-        empty = dict.fromkeys(("reasons", "error", "stores", "behind", "unreachable", "volume_errors"), ())
+        empty = dict.fromkeys(("reasons", "error", "stores", "behind", "unreachable"), ())
         loaded = {
             "files": [node],
             "secrets": len(held),
             "fingerprints": fingerprints(held),
             "certified": True,
+            "volume_errors": {},
         }
         return {**empty, **loaded, **(self.overrides or {})}
 
@@ -43,12 +46,18 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
     return [tmp_path / "a", tmp_path / "b"]
 
 
-def rotate(files: list[Path], overrides: SecretReport | None = None, *, force: bool = False) -> None:
+def rotate(
+    files: list[Path],
+    overrides: SecretReport | None = None,
+    *,
+    force: bool = False,
+    warn: Callable[[str], None] = pytest.fail,
+) -> dict[str, Any]:
     nodes = InstantNodes(list(map(str, files)))
     nodes.overrides = overrides
     credentials = list(map(LocalSecretFile, sorted(files[0].parent.glob("*-credential"))))
-    rotation.SecretRotation(
-        nodes, credentials, files[0].with_name("old"), 0, 0, force, lambda line: None
+    return rotation.SecretRotation(
+        nodes, credentials, files[0].with_name("old"), 0, 0, force, lambda line: None, warn
     ).run()
 
 
@@ -113,7 +122,11 @@ def test_the_credential_of_another_cluster_is_not_replaced(files: list[Path]) ->
         ({"certified": False}, True, "is certifying"),
         ({"behind": ["app"]}, False, "app, connected to"),
         ({"unreachable": ["n3:7400"]}, False, "cannot reach its peer"),
-        ({"volume_errors": ["read-only"]}, False, "cannot certify a volume"),
+        (
+            READ_ONLY,
+            False,
+            "cannot certify a volume.* UNREADABLE .*`laila secret renew /shared --also-accept /",
+        ),
     ],
 )
 def test_no_round_ends_without_evidence(
@@ -122,6 +135,32 @@ def test_no_round_ends_without_evidence(
     with pytest.raises(DeadlineExceeded, match=reason):
         rotate(files, overrides, force=force)
     assert read_secrets(files[0])[0] == OLD
+
+
+def test_force_warns_before_it_makes_a_volume_unreadable(files: list[Path]) -> None:
+    warnings = []
+    result = rotate(
+        files, READ_ONLY, force=True, warn=lambda text: warnings.append((text, read_secrets(files[0])[0]))
+    )
+    assert result["repair"] == f"laila secret renew /shared --also-accept {result['old_secret_file']}"
+    ((text, secret_in_use),) = warnings
+    assert result["repair"] in text
+    assert secret_in_use == OLD
+
+
+def test_force_skips_no_volume_if_the_old_secret_is_discarded(files: list[Path]) -> None:
+    files[0].with_name("old").symlink_to("/dev/null")
+    with pytest.raises(DeadlineExceeded, match="needs a file in --save-old"):
+        rotate(files, READ_ONLY, force=True)
+    assert read_secrets(files[0])[0] == OLD
+
+
+def test_a_volume_that_fails_in_the_last_round_needs_a_repair(files: list[Path]) -> None:
+    new = rotation.successor(OLD)
+    files[0].write_text(new)
+    files[1].write_text(f"{new}\n{OLD}")
+    with pytest.raises(DeadlineExceeded, match=r"the secret was rotated, but .*secret renew /shared"):
+        rotate(files, READ_ONLY)
 
 
 def test_what_it_cannot_rotate_stays_unchanged(files: list[Path]) -> None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from laila.cli.command import UsageError, command, group, option, timeout_option
 from laila.cli.output import address_of, print_result
 from laila.cli.secret.report import SecretReport, node_report
-from laila.errors import BadConfig
+from laila.errors import BadConfig, LailaError, StorageError
 from laila.system.keyring import Role, command_keyring
 from laila.system.secret import new_secret
 
@@ -82,11 +82,13 @@ def credential(arguments: argparse.Namespace) -> None:
 @command(
     "Keep existing artifacts trusted when the secret is rotated. Each signer that is trusted under one\n"
     "of the secrets is certified under all of them. Run this on the directories of shared stores and\n"
-    "agents that no node mounts; nodes do it automatically for their replicas and `volumes`.\n"
+    "agents that no node can write; nodes do it automatically for their replicas and `volumes`.\n"
     "The certificates are written to DIRECTORY/.laila/vouchers, which is not confidential.",
     "examples:\n  laila secret renew /shared --secret-file new --also-accept old\n"
     "  LAILA_SECRET_FILE=new LAILA_ALSO_ACCEPT=old laila secret renew /shared /agents",
-    option("DIRECTORY...", "the directory of a shared store, of agents, or of a replica"),
+    option(
+        "DIRECTORY...", "the directory of a shared store, of agents or of a replica, or a volume with several"
+    ),
     option("--secret-file FILE", "the secret of the cluster (or LAILA_SECRET_FILE)"),
     option("--also-accept FILE[,FILE…]", "additional secrets, such as the old one (or LAILA_ALSO_ACCEPT)"),
     summary="keep artifacts signed under an old secret trusted under the new one",
@@ -105,9 +107,18 @@ def renew(arguments: argparse.Namespace) -> None:
     directories = [Path(item) for item in arguments.directory]
     if missing := next((item for item in directories if not item.is_dir()), None):
         raise BadConfig(f"{missing} is not a directory; specify the directory that contains the artifacts")
+    errors: list[Exception] = []
     for directory in directories:
-        renewal = certificate_file.renew(directory, secrets)
-        print_result(arguments, {"directory": str(directory), **asdict(renewal)}, f"{directory}: {renewal}")
+        # A store reads only its own certificates, not those of the volume above it.
+        for store in list(certificate_file.store_directories(directory, errors.append)) or [directory]:
+            try:
+                renewal = certificate_file.renew(store, secrets)
+            except LailaError as error:
+                errors.append(error)
+            else:
+                print_result(arguments, {"directory": str(store), **asdict(renewal)}, f"{store}: {renewal}")
+    if errors:
+        raise StorageError(f"not everything was renewed: {'; '.join(map(str, errors))}")
 
 
 def _deployment_options(parser: argparse.ArgumentParser) -> None:
@@ -145,7 +156,11 @@ def _deployment_options(parser: argparse.ArgumentParser) -> None:
     ),
     option("--min-round SECONDS=0", "the least time between two rounds, for programs that are not connected"),
     timeout_option(300.0, "time to wait in each round"),
-    option("--force", "after the timeout, continue without the programs and volumes that have not followed"),
+    option(
+        "--force",
+        "after the timeout, continue without the programs and volumes that have not followed; "
+        "artifacts on such a volume are unreadable until `laila secret renew` is run on it",
+    ),
     summary="replace the secret of a running cluster",
 )
 def rotate(arguments: argparse.Namespace) -> None:
@@ -164,6 +179,7 @@ def rotate(arguments: argparse.Namespace) -> None:
         min_round=arguments.min_round,
         force=arguments.force,
         progress=lambda line: None if arguments.json else print(line, file=sys.stderr, flush=True),
+        warn=lambda text: print(f"warning: a volume is not certified. {text}", file=sys.stderr, flush=True),
     )
     print_result(arguments, rotation.run(), _rotation_lines)
 
@@ -202,6 +218,9 @@ def _rotation_lines(result: dict[str, Any]) -> Iterator[str]:
     yield f"the old secret, under which earlier backups are signed, was written to {result['old_secret_file']}"
     yield "to restore such a backup, pass --trust and its signer; this command, on this machine, confirms the signer:"
     yield f"  laila replicas restore BACKUP --verify-only --also-accept {result['old_secret_file']}"
+    if result["repair"]:
+        yield "the skipped stores are UNREADABLE until a user who can write there runs this with the new secret:"
+        yield f"  {result['repair']}"
 
 
 @command(
@@ -226,7 +245,7 @@ def _status_lines(report: SecretReport) -> Iterator[str]:
     if not report["certified"]:
         yield "it is certifying signers"
     yield from (f"{peer} has not followed" for peer in report["behind"])
-    yield from (f"error: {error}" for error in (report["error"], *report["volume_errors"]) if error)
+    yield from (f"error: {error}" for error in (report["error"], *report["volume_errors"].values()) if error)
 
 
 GROUP = group(

@@ -12,10 +12,11 @@ from __future__ import annotations
 import contextlib
 import hmac
 import os
+import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import permutations
 from pathlib import Path
 from typing import Any
@@ -36,7 +37,8 @@ HASTEN_INTERVAL = 5.0
 _TAG_LENGTH = 8
 _PROGRAM_ADVICE = (
     "A program follows if it has this version of laila and reads the changed secret through LAILA_SECRET_FILE (on "
-    "Kubernetes also LAILA_ALSO_ACCEPT); name its own copy with --secret-file. --force continues without it"
+    "Kubernetes also LAILA_ALSO_ACCEPT); name its own copy with --secret-file. --force continues without it, "
+    "and it can then neither connect nor sign artifacts that others trust until it has the new secret"
 )
 
 
@@ -97,7 +99,7 @@ def _secret_position(contents: Mapping[SecretCopy, tuple[str, ...]]) -> tuple[st
 
 @dataclass
 class SecretRotation:
-    """One run of `laila secret rotate`. The fields are its options."""
+    """One run of `laila secret rotate`. The arguments are its options."""
 
     deployment: DeployedNodes
     other_copies: Sequence[SecretCopy]
@@ -106,6 +108,9 @@ class SecretRotation:
     min_round: float
     force: bool
     progress: Callable[[str], None]
+    warn: Callable[[str], None]
+    _uncertified: list[str] = field(default_factory=list, init=False)
+    """The volumes on which a node could not certify the signers, at the last survey."""
 
     def run(self) -> dict[str, Any]:
         """Begin or continue the rotation, and return a summary. Raises LailaError, after which it can be run again."""
@@ -136,7 +141,7 @@ class SecretRotation:
             for copy in sorted(copies, key=roles.__getitem__, reverse=number == 1):
                 held = _stages(old, new, roles[copy])
                 _write(copy, held[number], expected=held[: number + 1])
-            skipped += self._wait(stages[number], skipped)
+            skipped += self._wait(stages[number], skipped, saved)
         return {
             "nodes": list(reports),
             "written": [str(copy) for copy in copies if roles[copy] is Role.NODE],
@@ -144,6 +149,7 @@ class SecretRotation:
             "old_secret_file": str(saved),
             "resumed": bool(begun),
             "skipped": skipped,
+            "repair": self._repair(saved) if self._uncertified else None,
             "seconds": round(time.monotonic() - started, 1),
         }
 
@@ -159,7 +165,7 @@ class SecretRotation:
                     "put the one that it uses back there"
                 )
         if any(report["fingerprints"] != expected for report in reports.values()):
-            self._wait((secret,), ())
+            self._wait((secret,), (), None)
 
     def _save(self, old: str) -> Path:
         """Keep the old secret, under which earlier backups are signed. Never overwrites another one."""
@@ -197,9 +203,12 @@ class SecretRotation:
                 problems.append(f"{node}: {report['error']}")
         return reports, problems or list(_missing_members(reports))
 
-    def _wait(self, secrets: Sequence[str], skipped: Sequence[str]) -> list[str]:
-        """Wait until everyone has these secrets. Return what `force` skipped, or raise DeadlineExceeded."""
-        started, shown = time.monotonic(), ""
+    def _wait(self, secrets: Sequence[str], skipped: Sequence[str], saved: Path | None) -> list[str]:
+        """Wait until everyone has these secrets. Return what `force` skipped, or raise DeadlineExceeded.
+
+        `saved` is where the old secret was written; None before the first round.
+        """
+        started, shown, warned = time.monotonic(), "", False
         last = len(secrets) == 1
         hasten_at = started
         while True:
@@ -211,11 +220,21 @@ class SecretRotation:
             required, optional = self._pending(secrets)
             optional = [candidate for candidate in optional if candidate not in skipped]
             waited, pending = time.monotonic() - started, "; ".join(required or optional)
-            if not pending or (waited >= self.timeout and self.force and not required):
+            may_skip = self.force and not required
+            if may_skip and self._uncertified and saved:
+                may_skip = saved.is_file()  # nothing could repair the volumes without the old secret
+                if may_skip and optional and not warned:
+                    self.warn(self._volume_advice(saved, retired=last))
+                    warned = True
+            if not pending or (waited >= self.timeout and may_skip):
                 time.sleep(0 if last else max(0.0, self.min_round - waited))
                 return optional
             if waited >= self.timeout:
                 advice = self.deployment.advice if required else _PROGRAM_ADVICE
+                if self._uncertified and saved and not required:
+                    advice = self._volume_advice(saved, retired=last)
+                    if last:  # running the command again would begin another rotation
+                        raise DeadlineExceeded(f"the secret was rotated, but {pending}. {advice}")
                 sentences = [
                     f"the rotation stopped after waiting {self.timeout:g} s: {pending}",
                     advice,
@@ -226,6 +245,20 @@ class SecretRotation:
                 self.progress(f"  waiting: {pending}")
                 shown = pending
 
+    def _repair(self, saved: Path) -> str:
+        old = str(saved) if saved.is_file() else "OLD_SECRET_FILE"
+        return shlex.join(["laila", "secret", "renew", *self._uncertified, "--also-accept", old])
+
+    def _volume_advice(self, saved: Path, *, retired: bool) -> str:
+        artifacts = f"artifacts in {', '.join(self._uncertified)}"
+        repair = f"a user who can write there runs `{self._repair(saved)}` with the new secret"
+        if retired:
+            return f"Some {artifacts} may be unreadable until {repair}"
+        remedy = "Let the nodes read and write every store there"
+        if not saved.is_file():
+            return f"{remedy}. --force would make {artifacts} unreadable for ever, so it needs a file in --save-old"
+        return f"{remedy}. Otherwise --force makes {artifacts} UNREADABLE until {repair}"
+
     def _pending(self, secrets: Sequence[str]) -> tuple[list[str], list[str]]:
         """Return what the nodes still have to do, and what else is missing, which `force` may skip."""
         try:
@@ -233,6 +266,9 @@ class SecretRotation:
         except Unreachable as error:
             return [str(error)], []
         optional = []
+        self._uncertified = sorted(
+            {volume for report in reports.values() for volume in report["volume_errors"]}
+        )
         for node, report in reports.items():
             if report["secrets"] > len(secrets):
                 required.append(f"{node} still accepts another secret, from {' or '.join(report['files'])}")
@@ -242,7 +278,9 @@ class SecretRotation:
                 required.append(f"{node} is certifying signers")
             optional += [f"{peer}, connected to {node}, has not followed" for peer in report["behind"]]
             optional += [f"{node} cannot reach its peer {peer}" for peer in report["unreachable"]]
-            optional += [f"{node} cannot certify a volume: {error}" for error in report["volume_errors"]]
+            optional += [
+                f"{node} cannot certify a volume: {error}" for error in report["volume_errors"].values()
+            ]
         return required, optional
 
 

@@ -22,7 +22,7 @@ from laila.artifacts.trust import (
     pack_certificates,
     unpack_certificates,
 )
-from laila.errors import ArtifactError
+from laila.errors import ArtifactError, UntrustedSigner
 from laila.system.files.durable_files import make_directory, replace_durably, reported_unless_missing
 from laila.system.files.format_file import REPLICA, SHARED, FormatFile
 from laila.system.files.mounts import Disk
@@ -85,6 +85,7 @@ class Renewed:
 def renew(directory: Path, secrets: Sequence[str]) -> Renewed:
     """Certify every key that is trusted under any of the secrets under all of them, and drop other certificates.
 
+    The signers of untrusted artifacts keep theirs, so that a later call with the right secret can still renew them.
     Only heads are read. It is safe to repeat this, and to do it while the artifacts are in use. Raises StorageError.
     """
     FormatFile(directory, directory / FORMAT, SHARED, adopts=(REPLICA,)).check()
@@ -92,6 +93,7 @@ def renew(directory: Path, secrets: Sequence[str]) -> Renewed:
     trust = TrustSet(secret=Keyring(secrets))
     trust.learn(certificates.read())
     keys: set[bytes] = set()
+    unknown: set[str] = set()
     files = untrusted = 0
     with reported_unless_missing(f"read {directory}"):
         for path in _artifacts(directory):
@@ -100,7 +102,9 @@ def renew(directory: Path, secrets: Sequence[str]) -> Renewed:
                 head.require(trust)
             except FileNotFoundError:  # it was replaced, or removed, just now
                 continue
-            except ArtifactError:
+            except ArtifactError as error:
+                if isinstance(error, UntrustedSigner):
+                    unknown.add(error.signer)
                 untrusted += 1
                 continue
             files += 1
@@ -108,6 +112,8 @@ def renew(directory: Path, secrets: Sequence[str]) -> Renewed:
                 keys.add(bytes.fromhex(head.signer))
     trust.learn(certificates.read())  # another node may have renewed them meanwhile
     pairs = {*trust.learned.pairs(), *((key, certify(secret, key)) for key in keys for secret in secrets)}
+    kept = [(key, certificate) for key, certificate in certificates.read() if key.hex() in unknown]
+    pairs.update(kept[: max(0, MAX_CERTIFICATES - len(pairs))])  # unverified ones must displace no others
     if pairs != set(certificates.read()):
         certificates.write(pairs)
     return Renewed(files, untrusted, len(keys))

@@ -74,6 +74,27 @@ def test_what_is_on_a_volume_is_trusted_under_the_new_secret_after_it_was_renewe
         late.load("report")
 
 
+@pytest.mark.real
+def test_the_command_that_the_error_names_repairs_the_stores_of_a_volume(tmp_path: Path) -> None:
+    with store(tmp_path, OLD, "before") as before:
+        before.create("report", "text")
+    with store(tmp_path, NEW, "reader") as reader:
+        with pytest.raises(UntrustedSigner, match="laila secret renew DIRECTORY"):
+            reader.load("report")
+        assert secret("renew", str(tmp_path), **files(tmp_path)).returncode == 0
+        reader.load("report")
+
+
+def test_a_renewal_with_the_wrong_old_secret_does_not_prevent_the_repair(tmp_path: Path) -> None:
+    with store(tmp_path, first := new_secret(), "before") as before:
+        before.create("report", "text")
+    renew(tmp_path / "shared", [OLD, first])
+    assert renew(tmp_path / "shared", [NEW, new_secret()]).untrusted == 1
+    renew(tmp_path / "shared", [NEW, OLD])
+    with store(tmp_path, NEW, "reader") as reader:
+        reader.load("report")
+
+
 def test_agents_and_results_are_trusted_under_the_new_secret_after_they_were_renewed(tmp_path: Path) -> None:
     def agent(name: str, secret: str) -> DistributedAgent:
         return DistributedAgent(
