@@ -125,7 +125,8 @@ def _default_secret() -> Path:
         return CONTAINER_SECRET
     text = (
         "secret_file is not set; run `laila secret new > secret && chmod 600 secret`, "
-        "give every node that file, and pass --secret-file"
+        "give every node that file, and pass --secret-file. If the cluster already has data, use its secret "
+        "instead: a new one cannot read the artifacts"
     )
     raise BadConfig(text)
 

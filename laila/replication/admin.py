@@ -36,7 +36,10 @@ from laila.replication.states import BEHIND, BLANK, FOREIGN, OK, REBUILDING, UNR
 from laila.system.concurrency import in_parallel
 
 Progress = Callable[[str], object]
-_LOST = "it has lost its data; a leader rebuilds it, or else `laila replicas recover` does"
+_LOST = (
+    "it has lost its data; a leader rebuilds it, or else `laila replicas recover` does, "
+    "which gives up the writes that only the lost replicas had"
+)
 _STOPPED = "it stopped while it was read, as it does to replace a damaged table; see its log, and try again"
 Statuses = dict[str, Any]
 """By address, the status of a member, or the error in its place."""

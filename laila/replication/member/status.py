@@ -88,7 +88,8 @@ def state_of(member: Member, host: Host) -> tuple[str, str]:
             return REBUILDING, f"it is being rebuilt; {problem}" if problem else "it is being rebuilt"
         return (
             REBUILDING,
-            "it waits for a leader to rebuild it; without a majority, run `laila replicas recover`",
+            "it waits for a leader to rebuild it; without a majority, run `laila replicas recover`, "
+            "which gives up the writes that only the lost replicas had",
         )
     if not led:
         voters = sum(peer.voter for peer in raft.log.membership)
