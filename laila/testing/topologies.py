@@ -37,6 +37,12 @@ def load(name_or_file: str, nodes: int | None = None, *, context: str = "") -> T
     """
     if name_or_file in own.SHIPPED:
         return own.SHIPPED[name_or_file](3 if nodes is None else nodes)
+    if setting := _kubernetes_setting(name_or_file):
+        raise BadConfig(
+            f"{name_or_file} is not a topology; give a .toml or a compose file. For Kubernetes, write a .toml file "
+            f"with `{setting}` under [kubernetes], and test it with rules (docs/lab/kubernetes.md); "
+            "an existing test command needs a compose file"
+        )
     paths = [Path(name_or_file)]
     if not paths[0].is_file():
         paths = [Path(file) for file in name_or_file.split(":")]
@@ -73,6 +79,19 @@ def from_toml(text: str, *, source: str = "topology", context: str = "") -> Topo
         return own.from_table(table, services, source)
     system = System() if name in ("", System.name) else _load_system(name, Path(source).parent)
     return replace(topology_file.from_services(table, services, source), system=system).completed()
+
+
+def _kubernetes_setting(name: str) -> str:
+    """Return the line of `[kubernetes]` for a directory, a chart or a kustomization; empty for anything else."""
+    path = Path(name)
+    if path.name in ("Chart.yaml", "kustomization.yaml"):
+        path = path.parent
+        name = str(path)
+    if name.startswith("oci://") or path.suffix == ".tgz" or (path / "Chart.yaml").is_file():
+        return f'chart = "{name}"'
+    if (path / "kustomization.yaml").is_file():
+        return f'kustomize = "{name}"'
+    return f'manifests = "{name}"' if name and path.is_dir() else ""
 
 
 def _describes_own_nodes(table: Mapping[str, Any]) -> bool:

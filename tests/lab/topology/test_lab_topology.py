@@ -41,6 +41,15 @@ def test_too_few_and_too_many_nodes_are_refused(count: int) -> None:
         topologies.load("replicated", count)
 
 
+@pytest.mark.parametrize(
+    ("file", "key"), [("Chart.yaml", "chart"), ("kustomization.yaml", "kustomize"), ("app.yaml", "manifests")]
+)
+def test_a_directory_is_answered_with_the_topology_to_write(tmp_path: Path, file: str, key: str) -> None:
+    (tmp_path / file).touch()
+    with pytest.raises(BadConfig, match=f'`{key} = "{tmp_path}"`.* rules .* needs a compose file'):
+        topologies.load(str(tmp_path))
+
+
 def test_an_unknown_topology_is_answered_with_those_that_exist() -> None:
     with pytest.raises(BadConfig, match=r"unknown topology 'nope'; there are replicated, shared-volume"):
         topologies.load("nope")

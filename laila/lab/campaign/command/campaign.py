@@ -29,7 +29,7 @@ from laila.lab.report.result import RunResult
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, prepare_for_faults
 from laila.lab.run.steps import StepContext
-from laila.lab.topology import ComposeSpec, Topology
+from laila.lab.topology import ComposeSpec, KubernetesSpec, Topology
 from laila.system.display.formatting import quantity
 
 _NO_RACES = (
@@ -42,6 +42,10 @@ _NO_DISKS = "a test that passes shows no lost fsync; set state_mib in a topology
 def prepare_for_command(topology: Topology, argv: Sequence[str], plan: Plan | None = None) -> Topology:
     """Return the topology for a command, with what the faults of a plan need. Raises BadConfig."""
     source = topology.source
+    if isinstance(source, KubernetesSpec):
+        raise BadConfig(
+            f"{CommandAccess.missing}. On Kubernetes, write rules instead (docs/lab/kubernetes.md)"
+        )
     if not (isinstance(source, ComposeSpec) and source.files):
         raise BadConfig(
             f"{CommandAccess.missing}. If the tests start containers of their own, as with testcontainers, give those "
