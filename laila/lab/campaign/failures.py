@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 
+from laila.errors import BadConfig
 from laila.lab.campaign import wording
 from laila.lab.campaign.attempt import RECOVERY, Attempt
 from laila.lab.campaign.candidates import victims
 from laila.lab.campaign.outcome import Anomaly
+from laila.lab.drivers.compose import file as compose_file
 from laila.lab.faults.schedule import Schedule, format_schedule
+from laila.lab.topology import ComposeSpec, Topology
 
 
 @dataclass(eq=False)
@@ -18,7 +22,7 @@ class Failure:
     """Trials that have violated the same rule with a fault at the same place, or that have lost the same write.
 
     Attributes:
-        place: The point, or the node that was stopped.
+        place: The point, or the node that was stopped. Replicas count as one node.
         attempt: The first such trial; after shrinking, the smallest.
         earlier: The turns that the nodes of the first trial had survived.
         accepted: The user's reason for accepting it; empty if it fails the campaign.
@@ -68,10 +72,11 @@ class Failure:
 
 
 class Failures:
-    """Collects failed trials. `known` maps patterns of their descriptions to the reasons for accepting them."""
+    """Collects failed trials. Those that match the `known_failures` of the topology are accepted."""
 
-    def __init__(self, known: Mapping[str, str]) -> None:
-        self._known = known
+    def __init__(self, topology: Topology) -> None:
+        self._known = topology.known_failures
+        self._owners = _owners(topology)
         self._by_cause: dict[tuple[str, str, str], Failure] = {}
         self._matched: set[str] = set()
         self._suspected: dict[tuple[str, str], Failure] = {}
@@ -83,17 +88,20 @@ class Failures:
         """Note each rule that a trial has violated. Return the failures that are new."""
         self._add_outcome(attempt)
         if RECOVERY in attempt.violated:  # a system that is down violates its rules too
-            found = [Failure(RECOVERY, _place(attempt, RECOVERY), attempt, earlier)]
+            found = [Failure(RECOVERY, _place(attempt, RECOVERY, self._owners), attempt, earlier)]
         elif proven := attempt.outcome.proven:
             rule = next(rule for rule in attempt.violated if rule.endswith(proven[0].rule))
-            found = [Failure(rule, " in ".join(proven[0].identity), attempt, anomaly=proven[0])]
+            found = [Failure(rule, " in ".join(self._identity(proven[0])), attempt, anomaly=proven[0])]
         else:
-            found = [Failure(rule, _place(attempt, rule), attempt, earlier) for rule in attempt.violated]
+            found = [
+                Failure(rule, _place(attempt, rule, self._owners), attempt, earlier)
+                for rule in attempt.violated
+            ]
         new = []
         for failure in found:
             self._accept_if_known(failure)
             if failure.anomaly:
-                failure.identities = {anomaly.identity for anomaly in attempt.outcome.proven}
+                failure.identities = {self._identity(anomaly) for anomaly in attempt.outcome.proven}
             same = (
                 one
                 for one in self
@@ -109,6 +117,12 @@ class Failures:
                 first.schedules.insert(0, first.schedules.pop())
         return new
 
+    def _identity(self, anomaly: Anomaly) -> tuple[str, str]:
+        """Return an identity that is the same for all replicas at either end of `CALL@SOURCE/TARGET`."""
+        subject, request = anomaly.identity
+        call, at, link = subject.rpartition("@")
+        return call + at + "/".join(self._owners.get(node, node) for node in link.split("/")), request
+
     def _accept_if_known(self, failure: Failure) -> None:
         texts = failure.descriptions
         patterns = [one for one in self._known if any(fnmatchcase(text, f"*{one}*") for text in texts)]
@@ -117,13 +131,13 @@ class Failures:
 
     def _add_outcome(self, attempt: Attempt) -> None:
         outcome, schedule = attempt.outcome, format_schedule(attempt.schedule)
-        self._proven.update(anomaly.identity for anomaly in outcome.proven)
+        self._proven.update(self._identity(anomaly) for anomaly in outcome.proven)
         if attempt.violated or attempt.error:
             return
         if suspicion := outcome.suspicion:
             failure = Failure("", suspicion.subject, attempt, anomaly=suspicion)
             self._accept_if_known(failure)
-            self._suspected.setdefault(suspicion.identity, failure).schedules.append(schedule)
+            self._suspected.setdefault(self._identity(suspicion), failure).schedules.append(schedule)
         elif not outcome.is_masked:
             self.not_masked[schedule] = None
 
@@ -138,8 +152,8 @@ class Failures:
             anomaly = failure.anomaly
             if anomaly and anomaly.needs_replay and len(failure.replays) > 2 and not any(failure.replays):
                 failure.rule, failure.anomaly = "", replace(anomaly, doubt="no replay has shown it again")
-                self._proven.discard(anomaly.identity)
-                self._suspected[anomaly.identity] = self._by_cause.pop(key)
+                self._proven.discard(self._identity(anomaly))
+                self._suspected[self._identity(anomaly)] = self._by_cause.pop(key)
 
     def merge(self) -> None:
         """Join the failures that have shrunk to the same schedule."""
@@ -173,14 +187,34 @@ def _is_left_to_chance(attempt: Attempt) -> bool:
     return any(spec.kind == "duplicate" and not spec.options.keys() & {"hold", "order"} for spec in specs)
 
 
-def _place(attempt: Attempt, rule: str) -> str:
+def _owners(topology: Topology) -> dict[str, str]:
+    """Map each node to a name that it shares with its replicas."""
+    source = topology.source
+    services = {}
+    if isinstance(source, ComposeSpec) and source.files:
+        with contextlib.suppress(BadConfig):  # it may require variables that only the driver sets
+            services = compose_file.read(source.files, source.profiles)["services"]
+    owners = {}
+    for node in topology.nodes:
+        if node.workload:
+            owners[node.name] = f"{node.workload}/{node.container}"
+        else:
+            service = node.service or node.name
+            owners[node.name] = services.get(service, {}).get(compose_file.REPLICA_OF, service)
+    return owners
+
+
+def _place(attempt: Attempt, rule: str, owners: Mapping[str, str]) -> str:
+    def named(nodes: Iterable[str]) -> list[str]:
+        return sorted(owners.get(node, node) for node in nodes)
+
     if not attempt.schedule:
         return ""
     turn = attempt.schedule[-1]
     if len(turn) == 1 and (stopped := victims(turn[0])):
         kind = "kill" if turn[0].kind.startswith("kill-on-") else turn[0].kind
-        return f"{kind} of {' and '.join(stopped)}"
-    link = "→".join(".".join(group) for group in turn[0].groups)
+        return f"{kind} of {' and '.join(named(stopped))}"
+    link = "→".join(".".join(named(group)) for group in turn[0].groups)
     if rule == RECOVERY:  # a client that does not reconnect fails at every point of its link
         return link
     selector = [

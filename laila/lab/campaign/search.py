@@ -142,7 +142,7 @@ class Campaign:
         self._agenda = Agenda(lab.options.directory, name, options.part, only_changed=options.only_changed)
         self._agenda.load()
         self._coverage = Coverage(self._agenda)
-        self.failures = Failures(lab.topology.known_failures)
+        self.failures = Failures(lab.topology)
         self._undisturbed: list[ObservedCall] = []
         self._points: list[points.InjectionPoint] = []
         self._lock = threading.Lock()

@@ -43,6 +43,8 @@ RESTART = "x-laila-restart"
 """The key of a node's service that keeps its restart policy."""
 BY_COMPOSE = "x-laila-started-by-compose"
 """The key that marks a service with start hooks or inline files. `create` and the engine omit these."""
+REPLICA_OF = "x-laila-replica-of"
+"""The key under which a further replica names its service."""
 PROFILES = "x-laila-profiles"
 """The key that keeps the profiles of a service which is not active."""
 ON_DEMAND = "laila-on-demand"
@@ -189,6 +191,7 @@ def normalized(table: Table, *, keep_profiles: bool = False) -> Table:
                     )
                 _add_alias(instance, name)
                 instance.pop("build", None)
+                instance[REPLICA_OF] = name
     return {**table, "services": services, "volumes": table.get("volumes") or {}}
 
 
