@@ -48,7 +48,7 @@ sharedVolume:
   size: 10Gi
   storageClass: "" # must support ReadWriteMany
   existingClaim: ""
-  # An export of your NFS server, instead of a storage class. User 10001 must be able to write there.
+  # An export of your NFS server, instead of a storage class. Give it group 10001 and mode 2770.
   nfs:
     server: ""
     path: /

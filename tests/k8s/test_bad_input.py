@@ -46,9 +46,7 @@ def test_nodes_that_may_not_read_their_scale(shell: UserShell) -> None:
 
 
 def test_claims_that_were_kept_from_another_installation(shell: UserShell) -> None:
-    uninstall = (
-        "helm uninstall laila --cascade foreground --wait; kubectl wait --for=delete pod --all --timeout=240s"
-    )
+    uninstall = "helm uninstall laila --cascade foreground; kubectl wait --for=delete statefulset/laila --timeout=240s"
     shell.run(f"{INSTALL} --wait; {uninstall}; {INSTALL} --set replicaCount=1")
     shell.wait_for("it reaches no majority of the 3 members", "kubectl exec laila-0 -- laila health")
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import re
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import yaml
 from deployment import INSTALL, UPGRADE, UserShell, user_shell
 
 SECRET = "kubectl get secret laila-secret laila-{read,write}-credential -o jsonpath='{..data}'"  # noqa: S105  a command
@@ -79,6 +82,72 @@ class TestOneRelease:
             back += " --force-conflicts"
         shell.run(f"{back}; kubectl wait --for=delete pod/laila-3 --timeout=240s")
         assert shell.run(MEMBERS).count("laila://") == 3
+
+
+def test_applications_share_the_volume_with_the_nodes(tmp_path: Path) -> None:
+    node = "kubectl exec -i files-laila-0 --"
+    with user_shell(tmp_path) as shell:
+        shell.follow("Shared volume")
+        assert shell.follow("Share the volume with an application").splitlines()[-1] == "shared"
+        pod = json.loads(shell.run("kubectl get job share -o jsonpath='{.spec.template.spec}'"))
+        same_program = f"{node} {shlex.join(pod['containers'][0]['command'])}"
+        noted = yaml.safe_load(shell.run("helm get notes files | sed -n '/^  securityContext:/,/^$/p'"))
+        assert noted["securityContext"]["fsGroup"] == pod["securityContext"]["fsGroup"]
+        assert noted["volumes"][0] in pod["volumes"]
+
+        # The nodes must certify the application's key in its store, and each must change the other's files.
+        shell.run("laila secret rotate --kubernetes files-laila --save-old old")
+        assert shell.run(same_program) == "shared\n"
+        shell.run("kubectl delete job share")
+        shell.follow("Share the volume with an application")
+        assert "maif: 1 signers" in shell.run(
+            f"{node} laila secret renew /mnt/shared --also-accept /dev/stdin <old"
+        )
+
+        if shell.run(f"{node} stat -c %g /mnt/shared") != "10001\n":
+            pytest.skip("sharing works; the rest needs a storage class that applies fsGroup")
+        # The kubelet applies fsGroup only for the first pod on its machine.
+        shell.run("""
+            kubectl scale statefulset files-laila --replicas=1
+            kubectl wait --for=delete pod/files-laila-{1,2} --timeout=240s""")
+        machines = shell.run("kubectl get nodes -o jsonpath='{.items[*].metadata.name}'").split()
+        machines.remove(shell.run("kubectl get pod files-laila-0 -o jsonpath='{.spec.nodeName}'"))
+        pod["nodeName"] = machines[0]
+        pod["securityContext"]["fsGroup"] = 1000
+        manifest = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "other-group"}, "spec": pod}
+        (tmp_path / "pod.json").write_text(json.dumps(manifest))
+        shell.run(
+            "kubectl create -f pod.json; kubectl wait --for=condition=Ready=false pod/files-laila-0 --timeout=120s"
+        )
+        assert "/mnt/shared cannot be written: it belongs to 0:1000" in shell.run(
+            f"{node} laila health", fails=True
+        )
+        assert "nothing was changed" in shell.run(
+            "laila secret rotate --kubernetes files-laila --force", fails=True
+        )
+
+        shell.run("kubectl delete pod other-group")
+        shell.follow("If the nodes cannot write the volume")
+        assert shell.run(same_program) == "shared\n"
+
+
+def test_an_nfs_export_can_be_installed_again(tmp_path: Path) -> None:
+    values = "topology=shared-volume,sharedVolume.nfs.server=files.example.org,nodeSelector.no=machine"
+    install = f"""{INSTALL} --set {values}
+        kubectl wait --for=jsonpath={{.status.phase}}=Bound pvc/laila-shared --timeout=120s"""
+    with user_shell(tmp_path) as shell:
+        remedy = f"kubectl delete pv {shell.namespace}-laila-shared"
+        try:
+            for _ in range(2):  # the second time with the claim that was kept
+                shell.run(install)
+                shell.follow("Uninstall")
+            shell.run("kubectl delete secret/laila-secret pvc/state-laila-0")
+            assert "laila-shared exists, but the Secret" in shell.run(install, fails=True)
+            shell.run("kubectl delete pod,pvc,secret -l app.kubernetes.io/instance=laila")
+            assert remedy in shell.run(install, fails=True)
+            shell.run(f"{remedy}; {install}")
+        finally:
+            shell.run(f"{remedy} --wait=false --ignore-not-found")
 
 
 @pytest.mark.thorough

@@ -11,6 +11,10 @@ The credentials are hooks too. They are derived from the secret in the cluster, 
 {{- $data := (lookup "v1" "Secret" $namespace $name).data -}}
 {{- if and $connected (not .Values.secret.existingSecret) (not (lookup "v1" "Secret" $namespace $name)) -}}
 {{- $claim := printf "state-%s-0" (include "laila.fullname" .) -}}
+{{- $shared := printf "%s-shared" (include "laila.fullname" .) -}}
+{{- if and (not .Values.sharedVolume.existingClaim) (lookup "v1" "PersistentVolumeClaim" $namespace $shared) -}}
+  {{- $claim = $shared -}}
+{{- end -}}
 {{- if lookup "v1" "PersistentVolumeClaim" $namespace $claim -}}
   {{- include "laila.refuse" (list
     (printf "The volume claim %s exists, but the Secret %s does not." $claim $name)

@@ -2,6 +2,7 @@
 # do not. If the default class does not, the claim and the pods stay Pending, and `kubectl describe pvc laila-shared`
 # says why; set storageClassName. Before you rely on the volume's locks, check that they are exclusive:
 #   kubectl exec laila-0 -- laila volume check /mnt/shared --with laila-1.laila-peers:7400 --with laila-2.laila-peers:7400
+# Every pod that mounts this claim needs the fsGroup of the nodes, 10001.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
