@@ -38,7 +38,6 @@ from laila.peering.transport.tcp import Listener
 from laila.pools.backends.memory import MemoryPool
 from laila.pools.pool_registry import ALPHA
 from laila.system import startup
-from laila.system.files.mounts import mount_of
 from laila.system.open_files import raise_file_limit
 from laila.system.secret import exposure
 from laila.version import VERSION
@@ -272,6 +271,8 @@ def _read_only_volumes(config: NodeConfig) -> Iterator[Path]:
     Nothing is wrong with their mount or their group, so they get a warning, and do not affect readiness.
     """
     for volume in config.volumes:
+        from laila.system.files.mounts import mount_of  # few nodes need it
+
         status, mount = volume.stat(), mount_of(volume)
         is_local = mount.one_kernel and mount == mount_of(config.state_dir or "/")
         is_foreign = status.st_uid != os.getuid() and not status.st_mode & stat.S_IWGRP
