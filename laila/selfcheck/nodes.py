@@ -167,6 +167,8 @@ def _environment(topology: Topology, name: str) -> dict[str, str | None]:
     settings = laila_node(topology, name)
     volumes = {volume.name: f"{{volume:{volume.name}}}" for volume in topology.volumes_of(name)}
     directories = {**volumes, "state": "{state}"}
+    # A node is not ready while it cannot write one of the volumes that it offers.
+    writable = [volumes[volume.name] for volume in topology.volumes_of(name) if not volume.read_only_of]
     ping = min(2.0, topology.dead_after / 3)
     return {
         "LAILA_NAME": name,
@@ -178,7 +180,7 @@ def _environment(topology: Topology, name: str) -> dict[str, str | None]:
         "LAILA_PEERS": ",".join(f"{{address:{peer}}}" for peer in peers_of(topology, name)),
         "LAILA_POOLS": ",".join(pool.text(directories) for pool in settings.pools),
         "LAILA_LIMITS": f"dead_after={topology.dead_after:g},ping_interval={ping:g}",
-        "LAILA_VOLUMES": ",".join(volumes.values()) or None,
+        "LAILA_VOLUMES": ",".join(writable) or None,
         "LAILA_REPLICAS": ",".join(replica.text(directories) for replica in settings.replicas) or None,
         "LAILA_ACCESS": ";".join(settings.access) or None,
     }
