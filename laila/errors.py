@@ -259,13 +259,16 @@ class StorageError(LailaError, OSError):
 
     Attributes:
         reason: The system's name for the error, such as ENOSPC.
+        executed: "no" if the call is known to have changed nothing, so that it is safe to retry. With "maybe", a write
+            may have taken effect, at most once.
     """
 
     retryable = True
 
-    def __init__(self, message: str, *, reason: str = "") -> None:
+    def __init__(self, message: str, *, reason: str = "", executed: str = "maybe") -> None:
         super().__init__(message)
         self.reason = reason
+        self.executed = executed
 
 
 class PoolClosed(StorageError):
@@ -376,6 +379,8 @@ class QuorumLost(ReplicaError):
 
 class OutcomeUnknown(ReplicaError):
     """A write may or may not have taken effect, because its answer was lost. Read the value before you repeat it."""
+
+    executed = "maybe"
 
 
 class MixedReplicas(ReplicaError):

@@ -4,16 +4,28 @@ A backend maps keys to encoded records, and knows nothing of expiry, histories, 
 those once, so all pools behave alike, and one conformance suite (tests/pools/pool_conformance.py) tests them all.
 
 Records are immutable: a backend may keep and return their buffers without copying them.
+
+A change takes effect at most once. A backend never sends it again unless the first attempt is known to have failed,
+because even a plain write would then erase what others have written in between.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import NamedTuple, TypeVar
 
 from laila.codec import Encoded
-from laila.errors import BadValue, Corrupt, LimitExceeded, PoolClosed
+from laila.errors import (
+    BadValue,
+    Corrupt,
+    LailaError,
+    LimitExceeded,
+    OutcomeUnknown,
+    PoolClosed,
+    StorageError,
+)
 from laila.pools.subscriptions import Feed
 from laila.system.clock import SYSTEM
 
@@ -23,6 +35,8 @@ MAX_KEY_BYTES = 65_536
 """Longest key, in bytes of UTF-8."""
 MAYBE_CHANGED = "the change may have been made: check before trying again"
 """Ends the message of a StorageError if the outcome of the write is unknown."""
+REFUSALS = ("EACCES", "EBUSY", "EDQUOT", "ENOSPC", "EROFS")
+"""The reasons with which a disk refuses one change as a whole. After others, such as EIO, it may have been made."""
 PEEK = 1024
 """How many bytes of a record a backend reads for a listing. If the header is longer, the whole record is read."""
 
@@ -121,6 +135,9 @@ class Backend(ABC):
     def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
         """Atomically replace `before` with `after`, and return whether it did. One may be None, for no record."""
 
+    def require_exact_swap(self, after: Encoded) -> None:  # noqa: B027  # most backends have nothing to check
+        """Raise StorageError if a `swap` to this record could succeed although the old one has just been removed."""
+
     @abstractmethod
     def remove(self, keys: Sequence[str]) -> int:
         """Remove the records of one or more distinct keys, and return how many there were."""
@@ -207,7 +224,40 @@ class Transactional(Versioned):
 
 def require_open(backend: Backend) -> None:
     if backend.closed:
-        raise PoolClosed(f"{backend.owner} was closed", reason="closed")
+        raise PoolClosed(f"{backend.owner} was closed", reason="closed", executed="no")
+
+
+def may_have_run(error: LailaError) -> bool:
+    return getattr(error, "executed", "no") != "no"
+
+
+@contextmanager
+def after_change(backend: Backend, changed: object = True) -> Iterator[None]:
+    """If a call has already `changed` something, make the errors of this later step say that it may have run.
+
+    `changed` may be a collection that the block fills.
+    """
+    try:
+        yield
+    except LailaError as error:
+        if not changed or isinstance(backend, Transaction):
+            raise
+        if isinstance(error, StorageError):
+            error.executed = "maybe"
+            error.message = f"{error.message.removesuffix(f'; {MAYBE_CHANGED}')}; {MAYBE_CHANGED}"
+        if may_have_run(error):
+            raise
+        raise OutcomeUnknown(f"{error}; {MAYBE_CHANGED}") from error
+
+
+@contextmanager
+def before_change() -> Iterator[None]:
+    """Make the errors of a step that changes no entry say that the call has not run."""
+    try:
+        yield
+    except StorageError as error:
+        error.executed, error.message = "no", error.message.removesuffix(f"; {MAYBE_CHANGED}")
+        raise
 
 
 def encode_keys(backend: Backend, keys: Iterable[str]) -> list[bytes]:

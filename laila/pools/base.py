@@ -35,6 +35,7 @@ from laila.pools.backend import (
     Transaction,
     Transactional,
     Versioned,
+    before_change,
     check_key,
     encode_keys,
     require_open,
@@ -368,7 +369,7 @@ class Pool(HtmlRepr, Closable):
         Raises:
             BadValue: The key is invalid.
             LimitExceeded: The key or the record is too large, or the pool is full.
-            StorageError: The backend cannot be written. The old record is intact.
+            StorageError: The backend cannot be written. Its `executed` says whether the record may have been stored.
             PoolClosed: The pool was closed.
         """
         if self._wraps_writes and self not in _in_override.get():
@@ -431,9 +432,12 @@ class Pool(HtmlRepr, Closable):
         Raises Corrupt and the errors of `put`. If a server does not answer, the StorageError says that the change may
         have been made.
         """
-        if before is not None and self.expiry.hide([key], [before])[0] is None:
-            return False
-        ((_, after),) = items = self.expiry.before_write([(key, after)])
+        with before_change():
+            if before is not None:
+                self.backend.require_exact_swap(after)
+                if self.expiry.hide([key], [before])[0] is None:
+                    return False
+            ((_, after),) = items = self.expiry.before_write([(key, after)])
         swapped = self.backend.swap(key, before, after) or (
             before is None and self._replace_expired(key, after)
         )
@@ -474,7 +478,8 @@ class Pool(HtmlRepr, Closable):
             return self._write_if(self.backend, key, record, version)
         before = None
         if version is not None:
-            before, current = self.get_versioned(key) or (None, None)
+            with before_change():
+                before, current = self.get_versioned(key) or (None, None)
             if current != version:
                 return None
         record = dated(record, self.backend.clock)

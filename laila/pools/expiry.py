@@ -26,7 +26,7 @@ from typing import Protocol
 import msgpack
 
 from laila.codec import Encoded
-from laila.errors import Corrupt, LailaError, StorageError
+from laila.errors import Corrupt, LailaError
 from laila.pools.backend import EntrySummary, Transactional
 from laila.pools.entries import EXPIRING, MAX_TIME, deadline_of, retention_of, with_deadline
 from laila.pools.ids import COPY, EXPIRY, pin_key, split_reference
@@ -46,8 +46,6 @@ MAX_SCHEDULED = 100_000
 _MAX_SCHEDULED_KEY = 300
 _MAX_SLEEP = 10.0  # the clock may be set meanwhile
 _MIN_RETRY = 1.0  # a server may report only whole seconds
-_STUB = Encoded(msgpack.packb(["constant", None, 0, 0.0, None, 1.0, 1.0, None]))
-"""Replaces an expired record on a server that can write conditionally, but not delete conditionally."""
 
 
 class ExpiringStore(RecordStore, Protocol):
@@ -210,20 +208,14 @@ class Expiry:
         if split_reference(key)[1].startswith(COPY):
             return False
         record = self._backend.read([key])[0]
-        if record is None or not (deadline := deadline_of(record)) or record.head == _STUB.head:
+        if record is None or not (deadline := deadline_of(record)):
             return False
         # The clock is read before the pin, and a manifest writes its pin before it reads the clock.
         now = self.read_clock()
         if deadline > now or not self._unpinned([key]):
             self._schedule(key, max(deadline, now + _MIN_RETRY) if deadline > now else now + SCAN_INTERVAL)
             return False
-        try:
-            removed = self._backend.swap(key, record, None)
-        except StorageError as error:
-            if error.reason != "ENOTSUP":
-                raise
-            return self._backend.swap(key, record, _STUB)
-        if removed:
+        if removed := self._backend.swap(key, record, None):
             VariableIndex(self._pool).discard_expired(key)
         return removed
 

@@ -15,17 +15,14 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from laila.codec import Encoded
-from laila.errors import BadValue, EntryNotFound, LailaError, OutcomeUnknown, PoolClosed, StorageError
+from laila.errors import BadValue, EntryNotFound, LailaError, OutcomeUnknown, StorageError
 from laila.pools import manifest_index
-from laila.pools.backend import MAYBE_CHANGED
+from laila.pools.backend import before_change, may_have_run
 from laila.pools.entries import Entry
 from laila.pools.ids import DIGEST, MAX_NICKNAMES, MEMBERS, resolve_global_id, split_reference
 
 if TYPE_CHECKING:
     from laila.pools.base import Pool
-
-_REFUSALS = ("EACCES", "ECONNREFUSED", "ENOTSUP", "EROFS")
-"""The reasons of a StorageError with which a backend refuses a write before it begins."""
 
 
 def fetch(pool: Pool, nickname: str | None, references: Sequence[str]) -> list[Encoded | None]:
@@ -115,12 +112,12 @@ def _store_one_if(pool: Pool, key: str, record: Encoded, required: str | None) -
         raise BadValue(pool.backend.swap_refusal)
     selector = split_reference(Entry.from_record(key, record).reference)[1]
     if selector:
-        manifest_index.check_storable(pool, key + selector, record)
+        with before_change():
+            manifest_index.check_storable(pool, key + selector, record)
     try:
         version = pool.put_if(key, record, required)
     except StorageError as error:
-        refused = error.reason in _REFUSALS and MAYBE_CHANGED not in error.message
-        if refused or isinstance(error, PoolClosed):
+        if not may_have_run(error):
             raise
         raise outcome_unknown(key, error) from error
     if selector and version is not None:

@@ -76,7 +76,6 @@ class RecordStore(Protocol):
     @property
     def upstream(self) -> RecordStore | None: ...
     def contains_many(self, keys: Sequence[str]) -> list[bool]: ...
-    def swap(self, key: str, before: Encoded | None, after: Encoded) -> bool: ...
     def delete_many(self, keys: Sequence[str]) -> int: ...
 
 
@@ -291,7 +290,7 @@ class VariableIndex:
                     limit="max_versions", allowed=MAX_VERSIONS, got=count,
                 )  # fmt: skip
             record = Encoded(msgpack.packb(["constant", None, 0, *after]))
-            if after == before or self._pool.swap(global_id + INDEX, index, record):
+            if after == before or self._backend.swap(global_id + INDEX, index, record):
                 return after
         raise Busy(f"too many processes are changing the variable {global_id} at once; try again")
 

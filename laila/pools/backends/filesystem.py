@@ -38,11 +38,14 @@ from typing import BinaryIO, ClassVar, TypeVar
 from laila.codec import Encoded
 from laila.errors import LailaError, StorageError
 from laila.pools.backend import (
+    REFUSALS,
     Backend,
     GroupCommitting,
     Peek,
     Shared,
     Usage,
+    after_change,
+    before_change,
     check_key,
     encode_keys,
     encode_records,
@@ -430,11 +433,17 @@ class FilesystemBackend(Backend, Shared, GroupCommitting):
         `only_if` is called while other writers are locked out. Returns false, and changes nothing, if `only_if` does.
         """
         placed: dict[bytes, int] = {}
-        self._check_root()
+        with before_change():
+            self._check_root()
         what = f"{len(batch)} entries in {self.path}" if len(batch) > 1 else self._file(next(iter(batch)))
-        with self._writing(what), self._file_system(len(batch)) as syncfs_fd:
-            self._put_files(batch, replace, placed, syncfs_fd, only_if)
-            self._commit(placed, syncfs_fd)
+        try:
+            with after_change(self, placed), self._writing(what), self._file_system(len(batch)) as syncfs_fd:
+                self._put_files(batch, replace, placed, syncfs_fd, only_if)
+                self._commit(placed, syncfs_fd)
+        except StorageError as error:
+            if not placed and error.reason in REFUSALS:
+                error.executed = "no"
+            raise
         return bool(placed)
 
     def _commit(self, placed: dict[bytes, int], syncfs_fd: int | None) -> None:
@@ -559,7 +568,7 @@ class FilesystemBackend(Backend, Shared, GroupCommitting):
     def _unlink(self, paths: Sequence[Path], only_if: Callable[[], bool] | None = None) -> int:
         gone: list[Path] = []
         self._check_root()
-        with reported(f"delete in {self.path}"):
+        with after_change(self, gone), reported(f"delete in {self.path}"):
             try:
                 with self._changing(exclusive=only_if is not None) as changes:
                     if only_if is not None and not only_if():

@@ -7,7 +7,7 @@ an index takes short keys only. `swap` is one conditional INSERT, or an UPDATE t
 Rules
 - Every change of an entry changes its row first: the row's lock keeps its chunks consistent. Batches change their rows
   in the order of their hashes, so that two batches cannot deadlock.
-- An idempotent operation is repeated once, on a new connection, when the old one had ended; a swap never is.
+- An operation is repeated once, on a new connection, when the old one has ended; but never after its COMMIT was sent.
 - NOTIFY makes the commits of the whole server take turns, so a write notifies only while somebody listens. One listener
   says so by holding the pool's advisory lock, which each writer tries to share, without ever waiting for it.
 """
@@ -196,9 +196,7 @@ class PostgresBackend(Backend, Shared):
         row = _Row.of(key, after)
         expected = () if before is None else (_Row.of(key, before).digest,)
         sql = _UPDATE_IF if expected else _INSERT_OR_KEEP
-        return self._change(
-            "swap", lambda session: self._write(session, sql, row, *expected), [row], repeatable=False
-        )
+        return self._change("swap", lambda session: self._write(session, sql, row, *expected), [row])
 
     def _write(self, session: PostgresSession, sql: str, row: _Row, *expected: bytes) -> bool:
         """Run a statement that may write the row, and return whether it did.
@@ -221,7 +219,7 @@ class PostgresBackend(Backend, Shared):
         def remove(session: PostgresSession) -> bool:
             return bool(session.execute(_DELETE_IF, self.name, row.id, row.digest).changed)
 
-        return self._change("delete", remove, repeatable=False)
+        return self._change("delete", remove)
 
     def remove(self, keys: Sequence[str]) -> int:
         encoded = encode_keys(self, keys)
@@ -233,7 +231,7 @@ class PostgresBackend(Backend, Shared):
                 for each in sorted(map(_id, encoded))
             )
 
-        return self._change("delete", remove, repeatable=False)
+        return self._change("delete", remove)
 
     def clear(self) -> None:
         drop = "DELETE FROM laila_records WHERE pool = $1"
@@ -358,8 +356,6 @@ class PostgresBackend(Backend, Shared):
         doing: str,
         operation: Callable[[PostgresSession], Result],
         written: Sequence[_Row] = (),
-        *,
-        repeatable: bool = True,
     ) -> Result:
         """Run `operation` in a transaction: committed when this returns, rolled back when it raises.
 
@@ -376,10 +372,10 @@ class PostgresBackend(Backend, Shared):
             if written and answer[0][-1]:
                 ids = " ".join(row.id.hex() for row in written) if len(written) <= _MAX_NOTIFIED else "*"
                 session.execute(f"NOTIFY {self._channel}, '{ids}'")
-            session.execute("COMMIT")
+            session.commit()
             return result
 
-        return self._use(doing, transaction, repeatable=repeatable)
+        return self._use(doing, transaction)
 
     def _prepare(self) -> None:
         """Create the tables, unless they exist."""
@@ -389,12 +385,10 @@ class PostgresBackend(Backend, Shared):
                 self._use("prepare", _create_tables)
                 self._prepared = True
 
-    def _use(
-        self, doing: str, operation: Callable[[PostgresSession], Result], *, repeatable: bool = True
-    ) -> Result:
+    def _use(self, doing: str, operation: Callable[[PostgresSession], Result]) -> Result:
         """Run `operation` with a connection of its own, and return its result. Raises StorageError."""
         try:
-            return self._sessions.use(operation, repeatable=repeatable)
+            return self._sessions.use(operation)
         except UnsuitableServerError as error:
             failure = self._namespace.error(doing, error, error.reason, error.advice)
         except Failed as failed:

@@ -4,7 +4,7 @@ Strategy: a pool is one hash, `laila/pool/<name>`: a field per key, whose value 
 (record_format.py), with their checksum. One command reads or writes a whole batch; `swap` is a script.
 
 Rules
-- An idempotent command is sent again once, when the connection had ended; a swap never is.
+- A read is sent again once, when the connection had ended; a change never is.
 - A server that may evict keys without an expiry time would drop the whole hash. There, writes are refused, and a
   missing entry is an error. Entries that are still there can be read and deleted.
 - Each write publishes its keys, separated by NUL, on the channel with the name of the hash.
@@ -25,6 +25,7 @@ from laila.pools.backend import (
     Peek,
     Shared,
     Usage,
+    after_change,
     decode_keys,
     encode_keys,
     encode_records,
@@ -130,15 +131,14 @@ class RedisBackend(Backend, Shared):
 
     def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
         batch = encode_records(self, records)
-        for part in _parts({key: _packed(key, record) for key, record in batch.items()}):
+        for done, part in enumerate(_parts({key: _packed(key, record) for key, record in batch.items()})):
+            commands: list[Command]
             if replace:
-                self._change(
-                    "write",
-                    ("HSET", self._hash, *(each for pair in part.items() for each in pair)),
-                    keys=part,
-                )
+                commands = [("HSET", self._hash, *(each for pair in part.items() for each in pair))]
             else:
-                self._change("write", *(("HSETNX", self._hash, *pair) for pair in part.items()), keys=part)
+                commands = [("HSETNX", self._hash, *pair) for pair in part.items()]
+            with after_change(self, done or len(commands) > 1):
+                self._change("write", *commands, keys=part)
 
     def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
         (encoded,) = encode_keys(self, [key])
@@ -149,21 +149,21 @@ class RedisBackend(Backend, Shared):
     def _replace_if(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
         expected = b"" if before is None else _packed(key, before)
         swap = ("EVAL", _SWAP, 1, self._hash, key, expected, _packed(key, after))
-        return bool(self._change("swap", swap, keys=[key], repeatable=False)[0])
+        return bool(self._change("swap", swap, keys=[key])[0])
 
     def _remove_if(self, key: bytes, record: Encoded) -> bool:
         remove = ("EVAL", _REMOVE_IF, 1, self._hash, key, _packed(key, record))
         return bool(self._execute("delete", remove, repeatable=False).results[0])
 
     def remove(self, keys: Sequence[str]) -> int:
-        encoded = encode_keys(self, keys)
-        return sum(
-            self._execute("delete", ("HDEL", self._hash, *group), repeatable=False).results[0]
-            for group in _groups(encoded)
-        )
+        removed = 0
+        for group in _groups(encode_keys(self, keys)):
+            with after_change(self, removed):
+                removed += self._execute("delete", ("HDEL", self._hash, *group), repeatable=False).results[0]
+        return removed
 
     def clear(self) -> None:
-        self._execute("delete", ("UNLINK", self._hash))
+        self._execute("delete", ("UNLINK", self._hash), repeatable=False)
 
     def keys(self) -> list[str]:
         return decode_keys(self, self._summary("list", "HKEYS"))
@@ -252,14 +252,12 @@ class RedisBackend(Backend, Shared):
         seconds, microseconds = self._execute("read the time for", ("TIME",)).results[0]
         return int(seconds) + int(microseconds) / 1e6
 
-    def _change(
-        self, doing: str, *commands: Command, keys: Iterable[bytes], repeatable: bool = True
-    ) -> list[Any]:
+    def _change(self, doing: str, *commands: Command, keys: Iterable[bytes]) -> list[Any]:
         """Run commands that store entries. They succeed only in a server that keeps them."""
         if not self._eviction_checked:
             self._refuse_eviction(doing, self._execute(doing))
         publish = ("PUBLISH", self._hash, b"\0".join(keys))
-        reply = self._execute(doing, *commands, publish, repeatable=repeatable)
+        reply = self._execute(doing, *commands, publish, repeatable=False)
         self._refuse_eviction(doing, reply, unknown=True)  # the policy was set since the last request
         return reply.results
 
@@ -272,7 +270,7 @@ class RedisBackend(Backend, Shared):
             raise self._namespace.error(doing, problem, "ENOTSUP", advice, unknown=unknown)
 
     def _execute(self, doing: str, *commands: Command, repeatable: bool = True) -> RedisReply:
-        """Run the commands and translate their errors. Pass `repeatable=False` for a change that is not idempotent."""
+        """Run the commands and translate their errors. Pass `repeatable=False` for every change."""
         import redis
 
         require_open(self)
@@ -292,7 +290,9 @@ class RedisBackend(Backend, Shared):
             reason = _REASONS.get(code) or _REASONS.get(type(error).__name__) or code or "EIO"
             failure = self._namespace.error(doing, error, reason, "see its log")
         except redis.RedisError as error:
-            failure = self._namespace.error(doing, error, system_reason(error), unknown=not repeatable)
+            reason = system_reason(error)
+            was_sent = reason != "ECONNREFUSED"
+            failure = self._namespace.error(doing, error, reason, unknown=was_sent and not repeatable)
         else:
             self._eviction_checked = not _evicts_hash(reply)
             return reply

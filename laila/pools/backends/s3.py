@@ -6,8 +6,9 @@ the same (`If-Match`), or that there is no object (`If-None-Match: *`). Large ob
 condition. Batches are several requests at once.
 
 Rules
-- An idempotent request is sent again after a failure. A swap never is: the answer to a repeated one would not show
-  whether the first one had succeeded.
+- A read is sent again after a failure. A change is only if the server has refused it, or could not be reached.
+- Some servers ignore `If-Match` in a DELETE, so deleting an expired entry could delete a newer one. There its object is
+  replaced with a *tombstone* of one byte, which counts as no record.
 - A new object's name has at most 255 bytes after the pool's prefix; a longer key is named by its hash. Objects that
   were stored under a longer name keep it, so an entry has one object, on which a swap is atomic.
 
@@ -23,6 +24,7 @@ import hashlib
 import io
 import secrets
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, TypeVar
@@ -36,6 +38,7 @@ from laila.pools.backend import (
     Peek,
     Shared,
     Usage,
+    after_change,
     encode_keys,
     encode_records,
     require_open,
@@ -77,10 +80,14 @@ _DIGEST = "laila-digest"
 _CHANGED = ("PreconditionFailed", "ConditionalRequestConflict", "412", "409")
 _UNKNOWN = ("NotImplemented", "501")
 _ABSENT = ("NoSuchKey", "NotFound", "404")
+_TOMBSTONE = b"-"
+_TEMPORARY_REFUSALS = ("SlowDown", "TooManyRequests", "429")
+_RETRY_DELAY = 0.2  # seconds; it doubles with each try
 _REASONS = {
     "AccessDenied": "EACCES", "InvalidAccessKeyId": "EACCES", "SignatureDoesNotMatch": "EACCES", "403": "EACCES",
-    "ExpiredToken": "EACCES", "NoSuchBucket": "ENOENT", "SlowDown": "EBUSY", "503": "EBUSY", "QuotaExceeded": "EDQUOT",
+    "ExpiredToken": "EACCES", "NoSuchBucket": "ENOENT", "503": "EBUSY", "QuotaExceeded": "EDQUOT",
     "XMinioStorageFull": "ENOSPC", "EntityTooLarge": "EFBIG", "InternalError": "EIO", "500": "EIO",
+    **dict.fromkeys(_TEMPORARY_REFUSALS, "EBUSY"),
 }  # fmt: skip
 
 _Item = TypeVar("_Item")
@@ -91,11 +98,13 @@ _Result = TypeVar("_Result")
 class _Conditions:
     """The conditions that a server supports.
 
-    `creates`: it supports `If-None-Match`; `form`: its ETag format in `If-Match`, "" when it ignores that.
+    `creates`: it supports `If-None-Match`; `form`: its ETag format in `If-Match`, "" when it ignores that; `exact`:
+    `If-Match` also fails when there is no object.
     """
 
     creates: bool = False
     form: str = ""
+    exact: bool = False
 
 
 class S3Pool(Pool):
@@ -201,12 +210,12 @@ class S3Backend(Backend, Shared):
         batch = encode_records(self, records)
 
         def put(item: tuple[bytes, Encoded]) -> None:
-            pieces = list(pack(*item))
-            if not replace:
-                self._require(self._conditions(pieces).creates, pieces)
-            self._put(self._locate(item[0]), pieces, {} if replace else {"IfNoneMatch": "*"})
+            if replace:
+                self._put(self._locate(item[0]), pack(*item), {})
+            else:
+                self._replace_if(item[0], None, item[1])
 
-        self._each(put, list(batch.items()))
+        self._change_each(put, list(batch.items()))
 
     def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
         (encoded,) = encode_keys(self, [key])
@@ -214,52 +223,61 @@ class S3Backend(Backend, Shared):
             return before is not None and self._remove_if(encoded, before)
         return self._replace_if(encoded, before, after)
 
+    def require_exact_swap(self, after: Encoded) -> None:
+        supported = self._conditions(pack(b"", after))
+        if supported.form and not supported.exact:
+            raise StorageError(
+                f"{self.server} ignores If-Match for an object that was deleted, so a conditional write could bring a "
+                "forgotten entry back; docs/operate/servers.md says which servers honour it (ENOTSUP)",
+                reason="ENOTSUP",
+                executed="no",
+            )
+
     def _replace_if(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
         pieces = pack(key, after)
         supported = self._conditions(pieces)
         self._require(supported.creates if before is None else bool(supported.form), pieces)
         name = self._locate(key)
         head = self._head(name)
-        if before is None:
-            return head is None and self._put(name, pieces, {"IfNoneMatch": "*"}, once=True)
-        if head is None or head["Metadata"].get(_DIGEST) != _digest(pack(key, before)):
+        if head is None:
+            return before is None and self._put(name, pieces, {"IfNoneMatch": "*"})
+        if head["Metadata"].get(_DIGEST) != _digest([_TOMBSTONE] if before is None else pack(key, before)):
             return False
-        return self._put(name, pieces, {"IfMatch": supported.form.format(head["ETag"].strip('"'))}, once=True)
+        self._require(bool(supported.form), pieces)
+        return self._put(name, pieces, {"IfMatch": supported.form.format(head["ETag"].strip('"'))})
 
     def _remove_if(self, key: bytes, record: Encoded) -> bool:
         form = self._conditions([]).form
-        self._require(bool(form) and self._deletes_conditionally(form), [])
+        self._require(bool(form), [])
+        deletes = self._deletes_conditionally(form)
         name = self._locate(key)
         head = self._head(name)
         if head is None or head["Metadata"].get(_DIGEST) != _digest(pack(key, record)):
             return False
-        return self._delete_if_match(name, form.format(head["ETag"].strip('"')))
+        condition = {"IfMatch": form.format(head["ETag"].strip('"'))}
+        return self._delete(name, condition) if deletes else self._put(name, [_TOMBSTONE], condition)
 
-    def _delete_if_match(self, name: str, tag: str) -> bool:
-        with self._translate_errors("delete", changed_is_none=True):
-            self._client().delete_object(Bucket=self.bucket, Key=name, IfMatch=tag)
-            return True
-        return False
+    def _delete(self, name: str, condition: dict[str, str]) -> bool:
+        delete = self._client(once=True).delete_object
+        return self._change("delete", lambda: delete(Bucket=self.bucket, Key=name, **condition), condition)
 
     def remove(self, keys: Sequence[str]) -> int:
-        encoded = encode_keys(self, keys)
-
         def remove(key: bytes) -> bool:
             # A put that raced with a delete can leave both names. The hidden one goes first, so it never shows.
-            names = [name for name in dict.fromkeys((self._name(key), self._locate(key))) if self._head(name)]
-            with self._translate_errors("delete"):
-                for name in names:
-                    self._client().delete_object(Bucket=self.bucket, Key=name)
-            return bool(names)
+            heads = {name: self._head(name) for name in dict.fromkeys((self._name(key), self._locate(key)))}
+            for name, head in heads.items():
+                if head is not None:
+                    self._delete(name, {})
+            return any(map(_is_record, heads.values()))
 
-        return sum(self._each(remove, encoded))
+        return sum(self._change_each(remove, encode_keys(self, keys)))
 
     def clear(self) -> None:
-        names = [listed["Key"] for listed in self._list()]
-        with self._translate_errors("delete"):
+        names = [listed["Key"] for listed in self._list(tombstones=True)]
+        with after_change(self), self._translate_errors("delete"):
             for start in range(0, len(names), 1000):
                 group = [{"Key": name} for name in names[start : start + 1000]]
-                answer = self._client().delete_objects(
+                answer = self._client(once=True).delete_objects(
                     Bucket=self.bucket, Delete={"Objects": group, "Quiet": True}
                 )
                 if errors := answer.get("Errors"):  # they come with status 200
@@ -294,10 +312,10 @@ class S3Backend(Backend, Shared):
 
     def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
         prefixes = self._each(lambda key: self._read_prefix(self._locate(key), size), keys)
-        return [None if prefix is None else prefix[1] for prefix in prefixes]
+        return [prefix[1] if prefix and _is_record(prefix[0]) else None for prefix in prefixes]
 
     def find(self, keys: Sequence[str]) -> list[bool]:
-        return self._each(lambda key: self._head(self._locate(key)) is not None, encode_keys(self, keys))
+        return self._each(lambda key: _is_record(self._head(self._locate(key))), encode_keys(self, keys))
 
     def _entry(self, key: bytes) -> Encoded | None:
         """Return an object's record; read it again when the connection ended in the middle."""
@@ -308,7 +326,7 @@ class S3Backend(Backend, Shared):
             for again in range(TRIES - 1, -1, -1):
                 response = self._client().get_object(Bucket=self.bucket, Key=name)
                 with contextlib.closing(response["Body"]) as body:
-                    if _is_directory(response):
+                    if _is_directory(response) or not _is_record(response):
                         return None
                     if len(whole) != response["ContentLength"]:
                         whole = buffers.allocate(response["ContentLength"])
@@ -350,7 +368,7 @@ class S3Backend(Backend, Shared):
             return {"Metadata": {}}, b""  # an empty object is damaged, but it exists and can be deleted
         return None
 
-    def _list(self, start: str = "") -> Iterator[Mapping[str, Any]]:
+    def _list(self, start: str = "", *, tombstones: bool = False) -> Iterator[Mapping[str, Any]]:
         """Yield the listing of every entry's object whose name, after the pool's prefix, begins with `start`."""
         with self._translate_errors("list"):
             pages = self._client().get_paginator("list_objects_v2")
@@ -360,39 +378,48 @@ class S3Backend(Backend, Shared):
                     listed
                     for listed in page.get("Contents", ())
                     if listed["Key"].endswith((RECORD_SUFFIX, HASHED_SUFFIX))
+                    and (tombstones or listed["Size"] != len(_TOMBSTONE))
                 )
 
     def _key_inside(self, name: str) -> str | None:
         """Return the key of an object whose name is a hash."""
         beginning = self._read_prefix(self._prefix + name, MAX_KEY_BYTES * 4)
-        if beginning is None:
+        if beginning is None or not _is_record(beginning[0]):
             return None
         return key_in(io.BytesIO(beginning[1]), name, f"{name} in {self.server}", MAX_NAME)
 
     # -- writing -----------------------------------------------------------------------------------------
 
-    def _put(
-        self, name: str, pieces: list[bytes | memoryview], condition: dict[str, str], *, once: bool = False
-    ) -> bool:
-        """Store an object; return whether the condition was true."""
-        with self._translate_errors("write", once=once, changed_is_none=bool(condition)):
-            self._upload(name, pieces, condition, once=once, large=_size(pieces) > PART)
-            return True
-        return False
+    def _put(self, name: str, pieces: list[bytes | memoryview], condition: dict[str, str]) -> bool:
+        large = _size(pieces) > PART
+        return self._change("write", lambda: self._upload(name, pieces, condition, large=large), condition)
+
+    def _change(self, doing: str, request: Callable[[], object], condition: dict[str, str]) -> bool:
+        """Make a request that takes effect at most once, and return whether its condition held."""
+        tries = 1
+        while True:
+            try:
+                with self._translate_errors(doing, once=True, changed_is_none=bool(condition)):
+                    request()
+                    return True
+                return False
+            except StorageError as error:
+                if (
+                    tries == TRIES
+                    or error.executed != "no"
+                    or error.reason not in ("EBUSY", "ECONNREFUSED", "ETIMEDOUT")
+                ):
+                    raise
+            time.sleep(_RETRY_DELAY * 2 ** (tries - 1))
+            tries += 1
 
     def _upload(
-        self,
-        name: str,
-        pieces: list[bytes | memoryview],
-        condition: dict[str, str],
-        *,
-        once: bool,
-        large: bool,
+        self, name: str, pieces: list[bytes | memoryview], condition: dict[str, str], *, large: bool
     ) -> None:
-        """Upload an object, a `large` one in parts. With `once`, the request with the condition is never repeated."""
+        """Upload an object, a `large` one in parts. The request that stores it is not repeated."""
         place = {"Bucket": self.bucket, "Key": name}
         metadata = {"Metadata": {_DIGEST: _digest(pieces)}}
-        client = self._client(once=once)
+        client = self._client(once=True)
         if not large:
             client.put_object(**place, **metadata, **condition, Body=b"".join(pieces))
             return
@@ -441,8 +468,7 @@ class S3Backend(Backend, Shared):
 
         def put(**condition: str) -> bool:
             with self._translate_errors("swap", changed_is_none=True):
-                # A repeated request would be refused, even by a correct server.
-                self._upload(place["Key"], [b"probe"], condition, once=True, large=large)
+                self._upload(place["Key"], [b"probe"], condition, large=large)
                 return True
             return False
 
@@ -452,7 +478,11 @@ class S3Backend(Backend, Shared):
             forms = [form for form in ('"{}"', "{}") if put(IfMatch=form.format(tag))]
             enforced = bool(forms) and not put(IfMatch=forms[0].format("0" * 32))
             self._client().delete_object(**place)
-            return _Conditions(creates, forms[0] if enforced else "")
+            if not enforced:
+                return _Conditions(creates)
+            if recreated := put(IfMatch=forms[0].format(tag)):
+                self._client().delete_object(**place)
+            return _Conditions(creates, forms[0], exact=not recreated)
         return _Conditions()
 
     def _deletes_conditionally(self, form: str) -> bool:
@@ -467,8 +497,10 @@ class S3Backend(Backend, Shared):
                         .strip('"')
                     )
                     try:
-                        refused = not self._delete_if_match(name, form.format("0" * 32))
-                        self._conditional_deletes = refused and self._delete_if_match(name, form.format(tag))
+                        refused = not self._delete(name, {"IfMatch": form.format("0" * 32)})
+                        self._conditional_deletes = refused and self._delete(
+                            name, {"IfMatch": form.format(tag)}
+                        )
                     except StorageError:  # the server, or an old boto3, does not know the header
                         self._conditional_deletes = False
                     self._client().delete_object(Bucket=self.bucket, Key=name)
@@ -481,6 +513,7 @@ class S3Backend(Backend, Shared):
                 f"{self.server} ignores If-Match or If-None-Match{large}, so compare-and-swap is not safe there; "
                 "docs/operate/servers.md says which servers honour them (ENOTSUP)",
                 reason="ENOTSUP",
+                executed="no",
             )
 
     # -- the server --------------------------------------------------------------------------------------
@@ -509,6 +542,22 @@ class S3Backend(Backend, Shared):
         )
         return list(results.values())
 
+    def _change_each(self, change: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
+        """Like `_each`. The error says that the call may have run unless every change was refused."""
+        unrefused: set[int] = set()
+
+        def run(index: int) -> _Result:
+            unrefused.add(index)
+            try:
+                return change(items[index])
+            except StorageError as error:
+                if error.executed == "no":
+                    unrefused.discard(index)
+                raise
+
+        with after_change(self, unrefused):
+            return self._each(run, range(len(items)))
+
     def _client(self, *, once: bool = False) -> Any:
         """Return a boto3 client; with `once`, one that never repeats a request."""
         with self._client_lock:
@@ -530,7 +579,14 @@ class S3Backend(Backend, Shared):
         self, doing: str, *, once: bool = False, absent_is_none: bool = False, changed_is_none: bool = False
     ) -> Iterator[None]:
         """Translate boto's errors. With `absent_is_none` or `changed_is_none`, that error only ends the block."""
-        from botocore.exceptions import BotoCoreError, ClientError, HTTPClientError
+        from botocore.exceptions import (
+            BotoCoreError,
+            ClientError,
+            ConnectTimeoutError,
+            EndpointConnectionError,
+            HTTPClientError,
+            NoCredentialsError,
+        )
 
         try:
             yield
@@ -539,14 +595,19 @@ class S3Backend(Backend, Shared):
             if (absent_is_none and code in _ABSENT) or (changed_is_none and code in _CHANGED + _ABSENT):
                 return
             reason, advice = _REASONS.get(code) or code or "EIO", _ACCESS_ADVICE
-            failure = self._namespace.error(doing, error, reason, advice, unknown=once)
+            status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 500)
+            refused = status < 500 or code in _TEMPORARY_REFUSALS
+            failure = self._namespace.error(doing, error, reason, advice, unknown=once and not refused)
         except (BotoCoreError, HTTPClientError, OSError) as error:
             if isinstance(error, StorageError):
                 raise
             timed_out = "timed out" in str(error).lower() or "Timeout" in type(error).__name__
             reason = "ETIMEDOUT" if timed_out else system_reason(error)
+            was_sent = not isinstance(
+                error, ConnectTimeoutError | EndpointConnectionError | NoCredentialsError
+            )
             failure = self._namespace.error(
-                doing, error, reason, "check that it is running and reachable", unknown=once
+                doing, error, reason, "check that it is running and reachable", unknown=once and was_sent
             )
         else:
             return
@@ -561,7 +622,7 @@ class S3Backend(Backend, Shared):
         name, long_name = self._name(key), file_name(key, MAX_STORED_NAME)
         # A listing works on every server, whereas MinIO answers a GET of a long name with an error.
         if name != self._prefix + long_name:
-            for listed in self._list(long_name[: MAX_NAME + 1]):
+            for listed in self._list(long_name[: MAX_NAME + 1], tombstones=True):
                 if listed["Key"] == self._prefix + long_name:
                     return self._prefix + long_name
         return name
@@ -639,6 +700,10 @@ def parse_address(url: str) -> tuple[tuple[str, str] | None, str, str]:
     if parts.scheme != "s3" or not bucket or parts.query or (login and not all(login)):
         raise BadConfig(f"this is not a valid S3 address; write it as {EXAMPLE}")
     return login, bucket, unquote(parts.path).lstrip("/")
+
+
+def _is_record(answer: Mapping[str, Any] | None) -> bool:
+    return answer is not None and answer["Metadata"].get(_DIGEST) != _digest([_TOMBSTONE])
 
 
 def _is_directory(answer: Mapping[str, Any]) -> bool:

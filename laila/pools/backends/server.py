@@ -78,7 +78,7 @@ class ServerNamespace:
             advice += f"; {MAYBE_CHANGED}"
         problem = self.server.describe_error(error)
         text = f"cannot {doing} pool {self.name!r} in {self.server}: {problem} ({reason}); {advice}"
-        failure = StorageError(text, reason=reason)
+        failure = StorageError(text, reason=reason, executed="maybe" if unknown else "no")
         return failure if isinstance(error, str) else self.server.caused(failure, error)
 
 

@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from laila.errors import BadValue, Corrupt, LailaError, LimitExceeded, StorageError, UnsafeVolume
+from laila.pools.backend import REFUSALS
 from laila.system import forks
 from laila.system.files.durable_files import identity, make_directory, reported, share, sync_directory
 from laila.system.files.mounts import NETWORK, Disk, remember, require_mounted
@@ -157,13 +158,16 @@ class Database:
             self._reopen()  # it may be writable now
             if not self._writable():
                 raise StorageError(
-                    f"cannot write {self.path}: it is read-only ({self._refusal})", reason=self._refusal
+                    f"cannot write {self.path}: it is read-only ({self._refusal})",
+                    reason=self._refusal,
+                    executed="no",
                 )
         writing = self._writing
         if not writing.acquire(timeout=WAIT_SECONDS):
             raise StorageError(
                 f"cannot write {self.path}: other threads kept it locked for {WAIT_SECONDS:g} s (EBUSY)",
                 reason="EBUSY",
+                executed="no",
             )
         try:
             with self._borrowed("write") as connection:
@@ -381,7 +385,11 @@ def _translated(error: sqlite3.Error, path: Path, doing: str) -> LailaError:
         reason = "ENOSPC"  # the log's index could not grow
     elif primary in _REFUSED:
         reason = _refusal(path)
-    return StorageError(f"cannot {doing} {path}: {error} ({reason})", reason=reason)
+    return StorageError(
+        f"cannot {doing} {path}: {error} ({reason})",
+        reason=reason,
+        executed="no" if reason in REFUSALS else "maybe",
+    )
 
 
 def _refusal(path: Path) -> str:

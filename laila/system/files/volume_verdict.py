@@ -305,7 +305,7 @@ class VolumeGuard:
     def require(self) -> None:
         """Raise UnsafeVolume if nodes are known to read stale files, or file locks are needed and do not exclude."""
         if refusal := self.refusal():
-            raise UnsafeVolume(refusal, reason="UNSAFE")
+            raise UnsafeVolume(refusal, reason="UNSAFE", executed="no")
 
     def refusal(self) -> str:
         """Return the message of `require`'s error, or "". This is cheap enough for every acquisition of a lock."""

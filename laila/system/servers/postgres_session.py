@@ -199,6 +199,14 @@ class PostgresSession:
         except self._failures as error:
             raise Failed(error) from error
 
+    def commit(self) -> None:
+        """Commit the transaction. Raises Failed, which is `unknown` unless the server has asked for a retry."""
+        try:
+            self.execute("COMMIT")
+        except Failed as failed:
+            failed.unknown = failed.sqlstate not in _RETRY_SQLSTATES
+            raise
+
     def read_results(self, timeout: float, stop: Callable[[], bool]) -> list[PGresult]:
         """Return all results; the time limit starts again whenever data was sent or received."""
         self.broken = True  # until all results are here
@@ -306,11 +314,11 @@ class PostgresSessions:
         self._max_idle = max_idle
         self._idle: list[PostgresSession] = []
 
-    def use(self, operation: Callable[[PostgresSession], Result], *, repeatable: bool = True) -> Result:
+    def use(self, operation: Callable[[PostgresSession], Result]) -> Result:
         """Run `operation` with a session of its own, and return its result. Raises Failed.
 
-        A `repeatable` operation is retried once, on a new connection, if the old one was lost. Any operation is retried
-        up to MAX_TRIES times after a serialization failure or a deadlock.
+        It is retried once, on a new connection, if the old one was lost before a `commit`. It is retried up to
+        MAX_TRIES times after a serialization failure or a deadlock.
         """
         lost, ended = False, 0
         while True:
@@ -321,10 +329,9 @@ class PostgresSessions:
                 session.close()
                 if failed.sqlstate in _RETRY_SQLSTATES and ended < MAX_TRIES:
                     ended += 1
-                elif failed.lost and repeatable and not lost:
+                elif failed.lost and not failed.unknown and not lost:
                     lost = True
                 else:
-                    failed.unknown = not repeatable and not failed.sqlstate
                     raise
             except BaseException:
                 session.close()

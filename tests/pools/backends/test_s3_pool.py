@@ -67,14 +67,18 @@ class TestS3Pool(ServedPoolConformance):
     def refused(self, wrong: str) -> list[str]:
         return []  # moto's server asks nobody who he is
 
-    def test_where_deletes_ignore_conditions_a_stub_replaces_an_expired_entry(self, pool: Any) -> None:
+    def test_where_deletes_ignore_conditions_a_tombstone_replaces_an_expired_entry(self, pool: Any) -> None:
         def drop_condition(params: dict[str, Any], **_: Any) -> None:
             params.pop("IfMatch", None)
 
-        pool.backend._client().meta.events.register("before-parameter-build.s3.DeleteObject", drop_condition)
+        pool.backend._client(once=True).meta.events.register(
+            "before-parameter-build.s3.DeleteObject", drop_condition
+        )
         pool["k"] = constant(bytes(100_000), ttl=0.05)
         wait_until(lambda: pool.nbytes() < 1000)
-        assert ("k" in pool.keys(include_index=True), "k" in pool, pool.remove_expired()) == (True, False, 0)
+        assert ("k" in pool.keys(include_index=True), "k" in pool, pool.remove_expired()) == (False, False, 0)
+        assert (pool.get("k"), pool.backend.find(["k"])) == (None, [False])
+        assert 1 in [listed["Size"] for listed in pool.backend._list(tombstones=True)]
         assert pool.put_if("k", record(), None)
 
     def damage(self, pool: Any) -> None:
@@ -134,7 +138,7 @@ def test_object_names_fit_minio_seaweedfs_and_garage(server: S3Server) -> None:
 def test_an_entry_stored_under_a_long_name_stays_one_usable_entry(server: S3Server, key: str) -> None:
     with S3Pool(server.at(pool="stored")) as pool:
         name = pool.backend._prefix + file_name(key.encode(), 800)
-        pool.backend._upload(name, list(pack(key.encode(), record(b"one"))), {}, once=False, large=False)
+        pool.backend._upload(name, list(pack(key.encode(), record(b"one"))), {}, large=False)
         assert content(pool.get(key)) == content(record(b"one"))
         assert not pool.exists(key + "k")
         assert not pool.swap(key, None, record(b"two"))
@@ -171,7 +175,7 @@ def test_objects_that_the_server_did_not_delete_are_reported(
     with S3Pool(server.at(pool="kept")) as pool:
         pool.put("k", record())
         refusal = {"Errors": [{"Key": pool.backend._name(b"k"), "Code": "AccessDenied"}]}
-        monkeypatch.setattr(pool.backend._client(), "delete_objects", lambda **request: refusal)
+        monkeypatch.setattr(pool.backend._client(once=True), "delete_objects", lambda **request: refusal)
         with pytest.raises(errors.StorageError, match="not deleted") as caught:
             pool.empty()
         assert caught.value.reason == "EACCES"

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+import laila
 from laila import errors
 from laila.pools import S3Pool
 from laila.pools.backends import s3 as s3_module
@@ -20,7 +21,13 @@ from tests.pools.pool_conformance import record
 
 
 @contextmanager
-def small_server(*, lost: int = 0, conditions: str = "kept", whole_checksum: bool = False) -> Iterator[str]:
+def small_server(
+    *,
+    lost: int = 0,
+    conditions: str = "kept",
+    whole_checksum: bool = False,
+    throttled: list[int] | None = None,
+) -> Iterator[str]:
     """S3 in thirty lines. Conditions are kept, unknown or ignored; the answers to the first `lost` puts get lost."""
     objects: dict[str, tuple[bytes, str]] = {}
     left = [lost]
@@ -32,11 +39,14 @@ def small_server(*, lost: int = 0, conditions: str = "kept", whole_checksum: boo
             body = self.rfile.read(int(self.headers["Content-Length"]))
             there, name = objects.get(self.path), self.path
             tag = there and f'"{zlib.crc32(there[0])}"'
+            if throttled:
+                self.answer(throttled.pop())
+                return
             if (self.headers["If-None-Match"] or self.headers["If-Match"]) and conditions == "unknown":
                 self.answer(501)
                 return
             wrong = (self.headers["If-None-Match"] and there) or (self.headers["If-Match"] or tag) != tag
-            if wrong and conditions == "kept":
+            if wrong and (conditions == "kept" or (there and conditions == "only for objects")):
                 self.answer(412)
                 return
             objects[name] = body, self.headers["x-amz-meta-laila-digest"] or ""
@@ -133,3 +143,21 @@ def test_a_server_that_ignores_conditions_is_refused_by_the_first_swap() -> None
         assert caught.value.reason == "ENOTSUP"
         with pytest.raises(errors.StorageError, match="ignores If-Match"):
             pool.put_many([("k", record())], replace=False)  # what fills a cache would replace what is newer
+
+
+def test_a_server_that_would_bring_a_forgotten_entry_back_is_refused_only_that() -> None:
+    """MinIO 2025-01-20 is one."""
+    with small_server(conditions="only for objects") as url, S3Pool(url) as pool, laila.Policy() as policy:
+        variable = laila.variable(0, nickname="v")
+        policy.memorize(variable, if_absent=True, pool=pool).wait()
+        policy.memorize(variable.evolve(1), pool=pool).wait()
+        with pytest.raises(errors.StorageError, match="bring a forgotten entry back") as caught:
+            policy.update("v", lambda number: number + 1, pool=pool)
+        assert (caught.value.executed, policy.remember("v", pool=pool).data) == ("no", 1)
+
+
+def test_a_put_is_sent_again_only_if_it_was_refused() -> None:
+    with small_server(lost=1, throttled=[429]) as url, S3Pool(url) as pool:
+        with pytest.raises(errors.StorageError, match="may have been made") as caught:
+            pool["k"] = 1
+        assert (caught.value.executed, pool["k"]) == ("maybe", 1)
