@@ -103,6 +103,8 @@ class Backend(ABC):
     """Seconds after which a caller that waits for a key reads it again, for writes that were not reported."""
     peeks_cheaply = False
     """Whether `peek` costs no more than `find`."""
+    writes_in_order = True
+    """Whether a `write` that fails has stored no record without all that come before it."""
     durability = "no"
     """What a notebook shows as "durable" if the pool does not promise that."""
     swap_refusal = ""
@@ -258,6 +260,16 @@ def before_change() -> Iterator[None]:
     except StorageError as error:
         error.executed, error.message = "no", error.message.removesuffix(f"; {MAYBE_CHANGED}")
         raise
+
+
+def remove_if(backend: Backend, key: str, record: Encoded) -> bool:
+    """Remove a record that was just read, unless it was replaced since. Not every backend can make sure of that."""
+    try:
+        return backend.swap(key, record, None)
+    except (BadValue, StorageError) as error:
+        if isinstance(error, StorageError) and error.reason != "ENOTSUP":
+            raise
+    return bool(backend.remove([key]))
 
 
 def encode_keys(backend: Backend, keys: Iterable[str]) -> list[bytes]:

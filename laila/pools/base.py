@@ -35,6 +35,7 @@ from laila.pools.backend import (
     Transaction,
     Transactional,
     Versioned,
+    after_change,
     before_change,
     check_key,
     encode_keys,
@@ -271,8 +272,8 @@ class Pool(HtmlRepr, Closable):
         check_key(key)
 
         def remove(pool: Pool) -> bool:
-            pool.index.remove([key])
-            return pool.delete(key)
+            with after_change(pool.backend, pool.index.remove([key])):
+                return pool.delete(key)
 
         if not self.atomically(remove, frees_space=True):
             raise EntryNotFound(f"no entry {key!r} in {self!r}", missing=(key,), pool=self.global_id)

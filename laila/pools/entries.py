@@ -35,8 +35,8 @@ from laila.pools.ids import (
     DIGEST,
     EVOLUTION,
     INDEX,
+    checked_nickname_id,
     is_random_id,
-    nickname_id,
     random_id,
     resolve_global_id,
     split_reference,
@@ -175,7 +175,7 @@ class Entry(_Fields, Wrapper):
                 error.message.replace(error.path, path), path=path, type_name=error.type_name
             ) from None
         if global_id is None:
-            global_id = nickname_id(nickname) if nickname is not None else random_id()
+            global_id = checked_nickname_id(nickname) if nickname is not None else random_id()
         else:
             global_id = _checked_id(global_id, nickname)
         if not copy:
@@ -452,7 +452,7 @@ def constant(
 
     Args:
         data: The value. It is encoded immediately, so later changes to it do not affect the entry.
-        nickname: A name from which the id is derived, so that it is the same in every process.
+        nickname: A name from which the id is derived, so that it is the same in every process. It may not be a UUID.
         global_id: An explicit id. Without this and without a nickname, the id is random.
         ttl: The time to live, in seconds from each `memorize`. Then the pool treats the entry as absent and removes it.
         copy: If false, use a numpy array's memory instead of copying it. The array becomes read-only, and you must not
@@ -493,7 +493,7 @@ def variable(
 
     Args:
         data: The first value.
-        nickname: A name from which the id is derived, so that it is the same in every process.
+        nickname: A name from which the id is derived, so that it is the same in every process. It may not be a UUID.
         global_id: An explicit id. Without this and without a nickname, the id is random.
         history: How many of the most recently memorized versions a pool keeps, up to 100,000. True leaves the bound
             of a stored variable as it is, and means 10 for a new one. Each `memorize` sends and writes the payload

@@ -216,7 +216,7 @@ class Expiry:
             self._schedule(key, max(deadline, now + _MIN_RETRY) if deadline > now else now + SCAN_INTERVAL)
             return False
         if removed := self._backend.swap(key, record, None):
-            VariableIndex(self._pool).discard_expired(key)
+            VariableIndex(self._pool).discard([key])
         return removed
 
     # -- the thread --

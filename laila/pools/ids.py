@@ -10,6 +10,8 @@ import re
 import uuid
 from collections.abc import Sequence
 
+from laila.errors import BadValue
+
 NICKNAME_NAMESPACE = uuid.UUID("6c8dcd4c-d490-58bc-81a7-6afbe8d17594")
 """uuid5(NAMESPACE_DNS, "laila"), as a constant because computing it would import hashlib."""
 _NAMESPACE_BYTES = NICKNAME_NAMESPACE.bytes
@@ -24,6 +26,24 @@ def nickname_id(nickname: str) -> str:
     digits = hashlib.sha1(_NAMESPACE_BYTES + nickname.encode(), usedforsecurity=False).hexdigest()
     variant = _VARIANT[digits[16]]
     return f"{digits[:8]}-{digits[8:12]}-5{digits[13:16]}-{variant}{digits[17:20]}-{digits[20:32]}"
+
+
+def checked_nickname_id(nickname: str) -> str:
+    """Like `nickname_id`. Raises BadValue for a nickname that the verbs would take for something else."""
+    entry_id = nickname_id(nickname)
+    if (len(nickname) == 36 or ":" in nickname or "@" in nickname) and resolve_global_id(
+        nickname
+    ) != entry_id:
+        if _is_uuid(nickname):
+            raise BadValue(
+                f"{nickname!r} cannot be a nickname, because a UUID stands for an id; store the entry with global_id= "
+                f"instead, or add a prefix, as in 'job-{nickname}'"
+            )
+        raise BadValue(
+            f"{nickname!r:.200} cannot be a nickname, because it reads as a reference to "
+            f"{without_scope(split_reference(nickname)[0])!r:.200}; choose another one"
+        )
+    return entry_id
 
 
 def has_name(node_name: str, name: str) -> bool:
@@ -58,6 +78,8 @@ DIGEST, COPY = "@manifest_digest=", "@manifest_copy="
 MEMBERS, NAMED_VERSION, LOCK = "@manifest_members", "@manifest_version=", "@manifest_lock"
 NAMED_ID = "@manifest_id"
 """The records of manifest_index.py."""
+LEAVES = "@manifest_leaves="
+"""Selects a manifest by the digest of its leaves: see `manifest_index.manifest_reference`."""
 EXPIRY = "@expiry"
 """The record of expiry.py."""
 MAX_ID = 255
@@ -66,7 +88,7 @@ MAX_NICKNAMES = 10_000
 """In a larger call, every string is taken as an id, because each nickname costs the I/O thread a few microseconds."""
 _UUID = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _OF_MANIFESTS = (
-    rf"manifest_(?:(?:digest|copy)=[0-9a-f]{{32}}|members(?:={_UUID})?|version=[0-9]{{1,18}}|id|lock)"
+    rf"manifest_(?:(?:digest|copy|leaves)=[0-9a-f]{{32}}|members(?:={_UUID})?|version=[0-9]{{1,18}}|id|lock)"
 )
 _SELECTOR = (
     rf"@(?:evolution=-?[0-9]{{1,18}}|creation_timestamp=[0-9T:.+-]{{1,40}}|index|expiry|{_OF_MANIFESTS})\Z"
@@ -81,6 +103,11 @@ def split_reference(reference: str) -> tuple[str, str]:
     """Split a reference into its name and its version selector, such as "@evolution=2" ("" if it has none)."""
     match = "@" in reference and re.search(_SELECTOR, reference)
     return (reference[: match.start()], match[0]) if match else (reference, "")
+
+
+def selects(reference: str, *selectors: str) -> bool:
+    """Whether a reference ends with a selector of one of these kinds, such as DIGEST."""
+    return "@" in reference and split_reference(reference)[1].startswith(selectors)
 
 
 def pin_key(key: str) -> str | None:

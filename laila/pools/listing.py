@@ -21,7 +21,7 @@ from laila.system.buffers import counted, counting
 from laila.system.display import formatting
 from laila.system.display.prompt import Facts, HtmlRepr
 
-_BATCH = 200
+_BATCH, _BATCH_BYTES = 200, 4 << 20
 
 
 class EntryKey(str):
@@ -111,6 +111,28 @@ def deadlines(backend: Backend, keys: Sequence[str]) -> Iterator[tuple[str, floa
             yield key, None
         elif summary := _summary(backend, key, peek):
             yield key, summary.expires
+
+
+def each_record(backend: Backend, keys: Sequence[str]) -> Iterator[tuple[str, Encoded]]:
+    """Yield each key that has an undamaged record, with that record. Only a few megabytes are read at a time."""
+    batch, size = [], 0
+    for key, peek in _peeks(backend, keys):
+        batch.append(key)
+        size += peek[1]
+        if size >= _BATCH_BYTES or len(batch) == _BATCH:
+            yield from _undamaged(backend, batch)
+            batch, size = [], 0
+    if batch:
+        yield from _undamaged(backend, batch)
+
+
+def _undamaged(backend: Backend, keys: Sequence[str]) -> list[tuple[str, Encoded]]:
+    try:
+        with _outside_of_answers():
+            records = backend.read(keys)
+    except Corrupt:
+        return [item for key in keys for item in _undamaged(backend, [key])] if len(keys) > 1 else []
+    return [(key, record) for key, record in zip(keys, records, strict=True) if record is not None]
 
 
 def _peeks(backend: Backend, keys: Sequence[str]) -> Iterator[tuple[str, Peek]]:

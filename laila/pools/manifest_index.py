@@ -6,9 +6,13 @@ for manifests; `keys` lists none of them:
     ID@manifest_copy=DIGEST     an entry whose id may get other content, such as a variable; shared by all manifests
     ID@manifest_version=N       the digest of a version that a manifest names only by its number
     ID@manifest_id              keeps an entry from expiring that a manifest names only by its id
-    ID@manifest_members=TOKEN   the keys that one `memorize` of the manifest ID holds: none is removed with another one
+    ID@manifest_members=TOKEN   what one `memorize` of the manifest ID holds: none of it is removed with another one
     ID@manifest_members         the key of that list for the current blueprint
     laila@manifest_lock         exists while a program removes the entries of a manifest from a shared pool
+
+A manifest owns content, not ids. A list has the key of each copy, and a *claim*, `ID@manifest_digest=DIGEST`, for each
+entry that is stored only under its id. An entry goes with its claim only if it still has that digest, and with its copy
+only if it is still the same record. A list has a plain key only for a leaf that was given as a plain id.
 
 `store` writes its list, waits for a removal that is running, and only then writes the entries. A removal takes the lock
 before it reads the lists. So it either sees the new list, or has ended before the entries are written.
@@ -27,29 +31,43 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from itertools import compress
 from typing import TYPE_CHECKING
 
 import msgpack
 
 from laila.codec import Encoded
-from laila.errors import Busy, Corrupt, EntryNotFound, Immutable, LimitExceeded, StorageError
-from laila.pools.entries import Entry, content_digest, deadline_of
+from laila.errors import (
+    Busy,
+    Corrupt,
+    EntryNotFound,
+    Immutable,
+    LailaError,
+    LimitExceeded,
+    OutcomeUnknown,
+    StorageError,
+)
+from laila.pools.backend import after_change, before_change, may_have_run, remove_if
+from laila.pools.entries import MAX_TIME, Entry, content_digest, deadline_of, record_digest, with_deadline
 from laila.pools.ids import (
     COPY,
     DIGEST,
     EVOLUTION,
+    LEAVES,
     LOCK,
     MAX_ID,
     MEMBERS,
     NAMED_ID,
     NAMED_VERSION,
+    is_random_id,
     pin_key,
     random_id,
     resolve_global_id,
+    selects,
     split_reference,
 )
-from laila.pools.listing import deadlines
+from laila.pools.listing import deadlines, each_record
 from laila.pools.variable_index import check_id
 from laila.system.buffers import same
 
@@ -74,6 +92,11 @@ def list_record(strings: Iterable[str]) -> Encoded:
     return Encoded(msgpack.packb(["constant", None, 0, list(strings)]))
 
 
+def manifest_reference(manifest_id: str, leaves: Iterable[str]) -> str:
+    """Return the string that tells a manifest from others that were saved under the same id."""
+    return f"{manifest_id}{LEAVES}{record_digest(list_record(sorted(leaves)))}"
+
+
 def store(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -> None:
     """Store records. Under `ID@manifest_members` the caller gives the leaves of the manifest ID, as a `list_record`.
 
@@ -84,11 +107,13 @@ def store(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -> 
     keys_of: dict[str, list[str]] = {}
     manifests: dict[str, list[str]] = {}
     for reference, record in zip(references, records, strict=True):
-        if reference.endswith(MEMBERS):
+        if "@" not in reference:  # the most frequent case
+            keys_of[reference], items[reference] = [reference], record
+        elif reference.endswith(MEMBERS):
             manifests[reference.removesuffix(MEMBERS)] = read_list(reference, record)
         else:
-            keys_of[reference] = _storage_keys(reference, record)
-            items.update(dict.fromkeys(keys_of[reference], record))
+            keys_of[reference] = [reference]
+            items.update(dict.fromkeys(_storage_keys(reference, record), record))
     _refuse_other_content(pool, items)
     if manifests:
         _store_manifests(pool, manifests, items, keys_of)
@@ -102,33 +127,52 @@ def check_storable(pool: Pool, key: str, record: Encoded) -> None:
     _refuse_other_content(pool, {key: record})
 
 
-def remove(pool: Pool, keys: Sequence[str], manifests: Collection[str]) -> int:
-    """Remove these keys, and return how many there were. Raises Busy, Corrupt, and the errors of the pool.
+def remove(pool: Pool, keys: Sequence[str], manifests: Collection[str], *, missing_ok: bool) -> int:
+    """Remove these keys and claims, and return how many there were.
 
-    `manifests` are the ids of manifests to remove along with their entries. Keys that another manifest holds are kept.
+    `manifests` are the references of manifests to remove along with their entries. What another manifest holds is kept.
+    Raises EntryNotFound for one that was replaced, unless `missing_ok`; Busy, Corrupt, and the errors of the pool.
     """
-    pointers = _pointers(keys)
-    blueprints = {*manifests, *compress(pointers.values(), pool.backend.find(list(pointers)))}
+    pointers = _pointers(map(_key_of, keys))
+    names = {_name(manifest) for manifest in manifests}
+    blueprints = {*names, *compress(pointers.values(), pool.backend.find(list(pointers)))}
     if not blueprints:
         return _delete(pool, keys)
     with _locked(pool) as renew:
         lists = _lists(pool)
-        leaves = _needed(held for key, held in lists.items() if split_reference(key)[0] in manifests)
-        blueprints -= leaves - set(manifests)  # a manifest inside a forgotten one is a manifest of its own
-        own = {key: held for key, held in lists.items() if split_reference(key)[0] in blueprints}
-        needed = _needed(held for key, held in lists.items() if key not in own)
-        asked = set(keys) - (needed if manifests else needed & blueprints)
-        released = {
-            key
-            for list_key, held in own.items()
-            for key in held
-            if _is_internal(key) or split_reference(list_key)[0] in manifests
-        }
+        current = _current_lists(pool, lists, names)
+        own = {key for key in lists if _name(key) in names and not lists[key].isdisjoint(manifests)}
+        replaced = set(map(_name, current)) - set(map(_name, current & own))
+        if replaced and not missing_ok:
+            raise EntryNotFound(
+                f"another manifest has replaced the manifest {min(replaced)}; load that one to forget it",
+                missing=tuple(sorted(replaced)[:20]),
+            )
+        # A manifest inside a forgotten one is a manifest of its own.
+        blueprints -= replaced | (_Held(lists[key] for key in own).keys - names)
+        # An id that has a list, but none for what it holds now, has been overwritten with an ordinary entry.
+        overwritten = set(map(_name, own)) - set(map(_name, current))
+        abandoned = {key for key in lists if _name(key) in blueprints} - own
+        others = _Held(held for key, held in lists.items() if key not in own and key not in abandoned)
+        asked = set(keys) - replaced - overwritten
+        if manifests:
+            asked = {key for key in asked if key not in others}
+        else:
+            asked = {key for key in asked if _key_of(key) not in blueprints or key not in others}
+        released = _Held(lists[key] for key in own).items
+        for key in abandoned:
+            released.update(filter(_is_owned if _name(key) in names else _is_internal, lists[key]))
+        released = {key for key in released - asked if key not in others}
         # The blueprints go last, so that a call that was interrupted can be repeated.
-        _delete_batches(pool, released - needed - asked - blueprints, renew)
-        count = _delete_batches(pool, asked - blueprints, renew)
-        pool.delete_many([*own, *(blueprint + MEMBERS for blueprint in blueprints)])
-        return count + _delete(pool, list(asked & blueprints))
+        last = {key for key in asked | released if _key_of(key) in blueprints}
+        renew()
+        with after_change(pool.backend):
+            copies = [key for key in asked | released if selects(key, COPY)]
+            _delete_originals(pool, copies if manifests else [], others, renew)
+            _delete_batches(pool, released - last, renew)
+            count = _delete_batches(pool, asked - last, renew) + _delete_batches(pool, last, renew)
+            pool.delete_many([*own, *abandoned, *(blueprint + MEMBERS for blueprint in blueprints)])
+        return count
 
 
 # -- storing --
@@ -149,11 +193,11 @@ def _put(pool: Pool, items: Mapping[str, Encoded]) -> None:
 
 def _version_marker(key: str) -> str | None:
     """Return the key that protects this version of a variable; None for other keys."""
-    return pin_key(key) if split_reference(key)[1].startswith(EVOLUTION) else None
+    return pin_key(key) if selects(key, EVOLUTION) else None
 
 
 def _refuse_other_content(pool: Pool, items: Mapping[str, Encoded]) -> None:
-    markers = {marker: key for key in items if (marker := _version_marker(key))}
+    markers = {marker: key for key in items if "@" in key and (marker := _version_marker(key))}
     for (marker, key), stored in zip(markers.items(), pool.backend.read(list(markers)), strict=True):
         if stored is not None and read_list(marker, stored) != [content_digest(items[key])]:
             raise Immutable(
@@ -173,29 +217,65 @@ def _store_manifests(
     pins = _pins(
         pool, {leaf for leaves in manifests.values() for leaf in leaves}, stored_keys, items, keys_of
     )
+    blueprints = {name: items.pop(name) for name in manifests if name in items}
     held: dict[str, set[str]] = {}
     for name, leaves in manifests.items():  # a manifest inside another one comes first
-        inner = (held.get(split_reference(leaf)[0], ()) for leaf in leaves)
-        held[name] = {name}.union(*(keys_of[leaf] for leaf in leaves), *inner)
+        inner = (held.get(_name(leaf), ()) for leaf in leaves)
+        itself = {
+            _claim(name, blueprints[name]) if name in blueprints else name,
+            manifest_reference(name, leaves),
+        }
+        held[name] = itself.union(*(keys_of[leaf] for leaf in leaves), *inner)
     list_keys = {name: f"{name}{MEMBERS}={random_id()}" for name in manifests}
     replaced = _present_lists(pool, list(manifests))
-    blueprints = {name: items.pop(name) for name in manifests if name in items}
     try:
-        with _mutex(pool):
-            pool.put_many([(list_keys[name], list_record(sorted(keys))) for name, keys in held.items()])
-        _await_unlocked(pool)
-        _require_stored(pool, stored_keys)
-        _store_pins(pool, pins, items)
-        _put(pool, items)
-    except (Busy, EntryNotFound, LimitExceeded, StorageError):
-        with contextlib.suppress(Busy, StorageError):  # then `forget` of the manifest removes what is left
-            _release(pool, {list_keys[name]: keys for name, keys in held.items()})
+        with before_change():
+            with _mutex(pool):
+                pool.put_many([(list_keys[name], list_record(sorted(keys))) for name, keys in held.items()])
+            _await_unlocked(pool)
+            _require_stored(pool, stored_keys)
+            _store_pins(pool, pins, items)
+        pointers = {name + MEMBERS: list_record([key]) for name, key in list_keys.items()}
+        _put_in_order(pool, items, blueprints, pointers)
+    except LailaError as error:
+        if not may_have_run(error):
+            with contextlib.suppress(LailaError):  # then `forget` of the manifest removes what is left
+                _release(pool, list_keys.values(), set(filter(_is_internal, _Held(held.values()).items)))
         raise
-    pool.put_many(
-        [*blueprints.items(), *((name + MEMBERS, list_record([key])) for name, key in list_keys.items())]
-    )
-    kept = set().union(*held.values())
-    _release(pool, {key: set(keys) - kept for key, keys in replaced.items()})
+    with after_change(pool.backend):
+        _require_lists(pool, list_keys)
+        kept = _Held(held.values()).items
+        released = set(filter(_is_owned, _Held(replaced.values()).items)) - kept
+        _release(pool, replaced, released, _unnamed_copies(released, kept))
+
+
+def _put_in_order(pool: Pool, *steps: Mapping[str, Encoded]) -> None:
+    """Store the records of each step only with those of the earlier ones; if the pool can, all or none of them."""
+    if pool.backend.writes_in_order:
+        steps = ({key: record for items in steps for key, record in items.items()},)
+    for done, items in enumerate(steps):
+        with after_change(pool.backend, done):
+            _put(pool, items)
+
+
+def _require_lists(pool: Pool, list_keys: Mapping[str, str]) -> None:
+    """Raise OutcomeUnknown if a `forget` of the same id has taken the list of this write for an abandoned one."""
+    with _mutex(pool):
+        _await_unlocked(pool)
+        present = pool.backend.find(list(list_keys.values()))
+    for (name, key), is_present in zip(list_keys.items(), present, strict=True):
+        if not is_present and [key] in _read_lists(pool, [name + MEMBERS]).values():
+            raise OutcomeUnknown(
+                f"the manifest {name} was forgotten while it was being stored, and may lack entries; memorize it again"
+            )
+
+
+def _unnamed_copies(released: Iterable[str], kept: Iterable[str]) -> list[str]:
+    """Return the released copies of entries that nothing but a replaced manifest has led to."""
+    names = set(map(_name, kept))
+    return [
+        key for key in released if selects(key, COPY) and is_random_id(_name(key)) and _name(key) not in names
+    ]
 
 
 def _pins(
@@ -210,7 +290,7 @@ def _pins(
     expires = dict(deadlines(pool.backend, list(stored)))
     pins = {}
     for leaf in leaves:
-        key = keys_of[leaf][0]
+        key = _key_of(keys_of[leaf][0])
         if (pin := _version_marker(key)) and (record := items.get(key) or pool.get(key)):
             pins[key] = list_record([content_digest(record)])
         elif pin and key in stored:
@@ -248,8 +328,11 @@ def _just_removed(keys: list[str]) -> EntryNotFound:
 
 
 def _hold_stored(pool: Pool, stored_keys: Mapping[str, str | None]) -> dict[str, list[str]]:
-    """Return the keys to hold for leaves that were given as ids. `found`: the key of each, if the pool has one."""
+    """Return the keys to hold for leaves that were given as ids. `stored_keys` has the key of each, or None."""
     keys_of = {leaf: [key] if key else [resolve_global_id(leaf), leaf] for leaf, key in stored_keys.items()}
+    for leaf, key in stored_keys.items():
+        if key and key != leaf and selects(leaf, COPY, DIGEST):
+            keys_of[leaf] = [f"{key}{DIGEST}{leaf.rpartition('=')[2]}"]
     leaf_of = {split_reference(key)[0]: leaf for leaf, key in stored_keys.items() if key}
     for list_key, keys in _present_lists(pool, list(leaf_of)).items():  # the leaf is another manifest
         keys_of[leaf_of[split_reference(list_key)[0]]] += keys
@@ -258,11 +341,7 @@ def _hold_stored(pool: Pool, stored_keys: Mapping[str, str | None]) -> dict[str,
 
 def _require_stored(pool: Pool, stored_keys: Mapping[str, str | None]) -> None:
     """Raise EntryNotFound unless the pool has the entries that a manifest took over from another one."""
-    keys = {
-        leaf: key or leaf
-        for leaf, key in stored_keys.items()
-        if split_reference(leaf)[1].startswith((COPY, DIGEST))
-    }
+    keys = {leaf: key or leaf for leaf, key in stored_keys.items() if selects(leaf, COPY, DIGEST)}
     present = pool.contains_many(list(keys.values()))
     if missing := [leaf for leaf, is_present in zip(keys, present, strict=True) if not is_present]:
         raise EntryNotFound(
@@ -275,32 +354,87 @@ def _require_stored(pool: Pool, stored_keys: Mapping[str, str | None]) -> None:
 # -- removing --
 
 
-def _release(pool: Pool, lists: Mapping[str, Collection[str]]) -> None:
-    """Remove these lists, and the copies and markers among their keys that no other manifest holds."""
-    released = {key for held in lists.values() for key in held if _is_internal(key)}
-    if released:
+class _Held:
+    """What some lists hold. `in` tells whether removing a key or a claim would take something from them."""
+
+    def __init__(self, lists: Iterable[Iterable[str]]) -> None:
+        self.items = {
+            item for held in lists for item in held if not (LEAVES in item and selects(item, LEAVES))
+        }
+
+    @cached_property
+    def keys(self) -> set[str]:
+        """Their keys, and the ids of their versions: a variable is removed with its history."""
+        return set(map(_key_of, self.items)) | {_name(item) for item in self.items if EVOLUTION in item}
+
+    def __contains__(self, item: str) -> bool:
+        if selects(item, DIGEST):
+            return item in self.items or _name(item) in self.items
+        return item in self.keys
+
+
+def _name(reference: str) -> str:
+    return split_reference(reference)[0]
+
+
+def _key_of(item: str) -> str:
+    return _name(item) if selects(item, DIGEST) else item
+
+
+def _claim(key: str, record: Encoded) -> str:
+    return f"{key}{DIGEST}{content_digest(record)}"
+
+
+def _is_internal(item: str) -> bool:
+    return selects(item, COPY, NAMED_VERSION, NAMED_ID)
+
+
+def _is_owned(item: str) -> bool:
+    """Whether this item of a list goes when its manifest is replaced. An entry that has a name stays."""
+    return _is_internal(item) or (selects(item, DIGEST) and is_random_id(_name(item)))
+
+
+def _release(
+    pool: Pool, list_keys: Collection[str], items: Collection[str], copies: Collection[str] = ()
+) -> None:
+    """Remove these lists and, unless another manifest holds them, these items and the originals of these copies."""
+    if items:
         with _locked(pool) as renew:
-            needed = _needed(held for key, held in _lists(pool).items() if key not in lists)
-            _delete_batches(pool, released - needed, renew)
-    pool.delete_many(list(lists))
+            others = _Held(held for key, held in _lists(pool).items() if key not in list_keys)
+            _delete_originals(pool, [key for key in copies if key not in others], others, renew)
+            _delete_batches(pool, [item for item in items if item not in others], renew)
+    pool.delete_many(list(list_keys))
 
 
-def _is_internal(key: str) -> bool:
-    return split_reference(key)[1].startswith((COPY, NAMED_VERSION, NAMED_ID))
+def _delete_originals(pool: Pool, copies: Sequence[str], others: _Held, renew: Callable[[], None]) -> None:
+    """Remove the entries that were stored together with these copies, unless they have been written since."""
+    for start in range(0, len(copies), _BATCH):
+        renew()
+        digests = set()
+        for key, copy in each_record(pool.backend, copies[start : start + _BATCH]):
+            original = _storage_keys(key, copy)[-1]
+            if _claim(original, copy) not in others:
+                digests.add((original, record_digest(with_deadline(copy, MAX_TIME))))
+        for key, record in each_record(pool.backend, list({key for key, _ in digests})):
+            if (key, record_digest(with_deadline(record, MAX_TIME))) in digests and remove_if(
+                pool.backend, key, record
+            ):
+                pool.index.discard([key])
 
 
-def _needed(lists: Iterable[list[str]]) -> set[str]:
-    """Return the keys in these lists, and the ids of their versions: a variable is removed with its history."""
-    keys = set().union(*lists)
-    return keys | {split_reference(key)[0] for key in keys if EVOLUTION in key}
-
-
-def _delete(pool: Pool, keys: Sequence[str]) -> int:
-    unpinned = (key.replace(NAMED_VERSION, EVOLUTION) for key in keys if NAMED_VERSION in key)
-    pool.index.remove(keys)
-    count = pool.delete_many(keys)
-    pool.index.discard(keys)
-    pool.index.release(unpinned)
+def _delete(pool: Pool, items: Sequence[str]) -> int:
+    claims = {item for item in items if selects(item, DIGEST)}
+    keys = [item for item in items if item not in claims]
+    # Checking first is enough: only on purpose does a claimed id get other content.
+    claimed = set(map(_name, claims))
+    keys += claimed - {
+        key for key, record in each_record(pool.backend, list(claimed)) if _claim(key, record) not in claims
+    }
+    with after_change(pool.backend, pool.index.remove(keys)):
+        count = pool.delete_many(keys)
+    with after_change(pool.backend):
+        pool.index.discard(keys)
+        pool.index.release(key.replace(NAMED_VERSION, EVOLUTION) for key in keys if NAMED_VERSION in key)
     return count
 
 
@@ -326,10 +460,16 @@ def _present_lists(pool: Pool, ids: Sequence[str]) -> dict[str, list[str]]:
     return _read_lists(pool, [key for keys in pointers.values() for key in keys])
 
 
-def _lists(pool: Pool) -> dict[str, list[str]]:
+def _lists(pool: Pool) -> dict[str, set[str]]:
     """Return the lists of all manifests, by key."""
-    keys = [key for key in pool.backend.keys() if MEMBERS in key]  # noqa: SIM118
-    return _read_lists(pool, [key for key in keys if split_reference(key)[1].startswith(f"{MEMBERS}=")])
+    keys = [key for key in pool.backend.keys() if MEMBERS in key and selects(key, f"{MEMBERS}=")]  # noqa: SIM118
+    return {key: set(held) for key, held in _read_lists(pool, keys).items()}
+
+
+def _current_lists(pool: Pool, lists: Mapping[str, set[str]], ids: Collection[str]) -> set[str]:
+    """Return the keys of the lists that belong to the blueprints which these ids have now."""
+    claims = {name: _claim(name, record) for name, record in each_record(pool.backend, list(ids))}
+    return {key for key, held in lists.items() if claims.get(_name(key)) in held}
 
 
 def _read_lists(pool: Pool, keys: Sequence[str]) -> dict[str, list[str]]:
@@ -362,19 +502,27 @@ def _mutex(pool: Pool) -> threading.Lock:
 def _locked(pool: Pool) -> Iterator[Callable[[], None]]:
     """Keep `store` from relying on entries during the block. Call the yielded function before each removal."""
     token: Encoded | None = None
+    holder = random_id()
 
     def swap() -> bool:
         nonlocal token
-        after = list_record([random_id()])
+        after = list_record([holder, random_id()])
         try:
-            if pool.capabilities.shared and not pool.swap(LOCK_KEY, token, after):
-                return False
-        except (LimitExceeded, StorageError):
-            # A full pool must be able to forget, and so must one on an S3 server without compare-and-swap. If the pool
-            # is broken, the removal raises its error.
+            with before_change():
+                if pool.capabilities.shared and not pool.backend.swap(LOCK_KEY, token, after):
+                    return False
+        except (LimitExceeded, StorageError) as error:
+            # A full pool must be able to forget, and so must one on an S3 server without compare-and-swap.
+            if isinstance(error, StorageError) and error.reason not in ("ENOSPC", "EDQUOT", "ENOTSUP"):
+                raise
             return True
         token = after
         return True
+
+    def unlock() -> None:
+        lock = pool.backend.read([LOCK_KEY])[0] if pool.capabilities.shared else None
+        if lock is not None and holder.encode() in lock.head:  # also if the reply to its swap was lost
+            pool.delete(LOCK_KEY)
 
     def renew() -> None:
         if not swap():
@@ -382,17 +530,13 @@ def _locked(pool: Pool) -> Iterator[Callable[[], None]]:
 
     with _mutex(pool):
         deadline = time.monotonic() + MAX_WAIT
-        while not swap():
-            _await_unlocked(pool, deadline)
         try:
+            while not swap():
+                _await_unlocked(pool, deadline)
             yield renew
         finally:
-            if (
-                token is not None
-                and pool.capabilities.shared
-                and same(pool.backend.read([LOCK_KEY])[0], token)
-            ):
-                pool.delete(LOCK_KEY)
+            with contextlib.suppress(StorageError):  # the lock then expires
+                unlock()
 
 
 def _await_unlocked(pool: Pool, deadline: float | None = None) -> None:

@@ -19,7 +19,15 @@ from laila.errors import BadValue, EntryNotFound, LailaError, OutcomeUnknown, St
 from laila.pools import manifest_index
 from laila.pools.backend import before_change, may_have_run
 from laila.pools.entries import Entry
-from laila.pools.ids import DIGEST, MAX_NICKNAMES, MEMBERS, resolve_global_id, split_reference
+from laila.pools.ids import (
+    DIGEST,
+    LEAVES,
+    MAX_NICKNAMES,
+    MEMBERS,
+    resolve_global_id,
+    selects,
+    split_reference,
+)
 
 if TYPE_CHECKING:
     from laila.pools.base import Pool
@@ -71,14 +79,19 @@ def store(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -> 
 
 def forget(pool: Pool, nickname: str | None, references: Sequence[str], missing_ok: bool) -> int:
     """Remove entries, and return how many there were. After EntryNotFound, nothing has been removed."""
-    manifests = {reference.removesuffix(MEMBERS) for reference in references if reference.endswith(MEMBERS)}
-    ids = [reference for reference in references if not reference.endswith(MEMBERS)]
+    manifests = [reference for reference in references if selects(reference, LEAVES)]
+    ids = [reference for reference in references if not selects(reference, LEAVES)]
 
     def remove(view: Pool) -> int:
         keys = view.index.find(ids, view.contains_many(ids), forgetting=True)
         if not missing_ok:
             require_found(ids, keys, nickname)
-        return manifest_index.remove(view, [key for key in keys if key is not None], manifests)
+        found = [
+            reference if selects(reference, DIGEST) else key
+            for reference, key in zip(ids, keys, strict=True)
+            if key is not None
+        ]
+        return manifest_index.remove(view, found, manifests, missing_ok=missing_ok)
 
     return pool.atomically(remove, frees_space=True)
 

@@ -4,9 +4,12 @@ A variable is stored under its id, and each of its versions also under `ID@evolu
 numbers as ranges. It is changed first, by compare-and-swap, so it lists at least the versions that exist. One
 exception: a version that is stored while another program forgets the variable may stay without being listed.
 
-The same swap bounds the history: it moves the least recently stored versions from `kept` to `surplus`. They are deleted
-once the new version is stored, and the next swap drops them from the index. So a writer that dies leaks nothing. A
-manifest pins a version before it reads the index, and a writer changes the index before it looks for pins. So either
+A version is listed as `pending` at first, which has no effect on the others, so a write that fails changes nothing.
+Once it is stored, a second swap moves it to `kept`, and the least recently stored versions from there to `surplus`.
+That swap also lists the next number as pending, so most writes need only one. Surplus versions are then deleted. The
+next write drops them from the index, and adopts pending ones that exist, so a writer that dies leaks nothing.
+
+A manifest pins a version before it reads the index, and a writer changes the index before it looks for pins. So either
 the version stays, or the manifest is refused. The index also holds the bound, for versions that name none.
 
 A variable is stored twice: under its id, and as a numbered version. So batches, caches and `pool[key]` find the latest
@@ -23,7 +26,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import compress, islice, pairwise
 from typing import NamedTuple, Protocol
@@ -31,8 +34,8 @@ from typing import NamedTuple, Protocol
 import msgpack
 
 from laila.codec import Encoded
-from laila.errors import BadValue, Busy, Corrupt, LimitExceeded
-from laila.pools.backend import Backend
+from laila.errors import BadValue, Busy, Corrupt, LailaError, LimitExceeded
+from laila.pools.backend import Backend, after_change, before_change, may_have_run, remove_if
 from laila.pools.entries import DEFAULT_HISTORY, MAX_VERSIONS, record_header, retention_of
 from laila.pools.ids import (
     COPY,
@@ -58,14 +61,16 @@ Ranges = list[list[int]]
 
 
 class Versions(NamedTuple):
-    """The content of an index. A version that is listed, but neither kept nor surplus, is there for a manifest."""
+    """The content of an index. A version that is listed, but in no other list, is there for a manifest."""
 
     listed: Ranges
     kept: Ranges
     """The versions within the bound, in the order in which they were stored."""
     surplus: Ranges
-    bound: int | None = 0
+    bound: int | None
     """How many versions are kept. None means all, and 0 that only the versions themselves tell."""
+    pending: Ranges
+    """The versions that may be stored at any moment, or whose writer has not finished."""
 
 
 class RecordStore(Protocol):
@@ -181,37 +186,75 @@ class VariableIndex:
 
         Raises Busy, and the errors of `swap`.
         """
-        additions = {}
-        for global_id, keys in self._numbers(items).items():
-            bound = retention_of(items[keys[max(keys)]]).history
-            add = partial(self._with, global_id, sorted(keys), bound)
-            self._change(global_id, add)
-            additions[global_id] = (keys, add)
-        yield
+        numbered = self._numbers(items)
+        announced: dict[str, list[int]] = {}
+        try:
+            with before_change():
+                for global_id, keys in numbered.items():
+                    self._change(global_id, partial(self._announcing, global_id, keys, announced))
+            yield
+        except LailaError as error:
+            if not may_have_run(error):
+                self._retract(announced)
+            raise
         self._budget = MAX_PER_CALL
-        for global_id, (keys, add) in additions.items():
-            versions = self._read(global_id)[1]
-            unlisted = [key for number, key in keys.items() if not _has(versions.listed, number)]
-            if unlisted and any(self._backend.find(unlisted)):
-                versions = self._change(global_id, add)  # it was dropped from the index before it arrived
-            if surplus := self._unpinned(list(self._keys(global_id, versions.surplus))):
-                self._pool.delete_many(surplus)
+        with after_change(self._backend):
+            for global_id, keys in numbered.items():
+                bound = retention_of(items[keys[max(keys)]]).history
+                versions = self._change(global_id, partial(self._with, global_id, sorted(keys), bound))
+                if surplus := self._unpinned(list(self._keys(global_id, versions.surplus))):
+                    self._pool.delete_many(surplus)
+
+    def _announcing(
+        self, global_id: str, numbers: Iterable[int], announced: dict[str, list[int]], versions: Versions
+    ) -> Versions:
+        """Return the index with these versions as pending, unless they exist. Note the new ones in `announced`."""
+        check_id(global_id)
+        new = [number for number in numbers if not _has(versions.listed, number)]
+        surplus = _ranges(number for number in numbers if _has(versions.surplus, number))
+        new += self._by_presence(global_id, surplus)[1]
+        if not new:
+            return versions
+        announced[global_id] = new
+        return versions._replace(
+            listed=_merged(versions.listed + _ranges(new)),
+            surplus=_without(versions.surplus, new),
+            pending=_merged([*versions.pending, *_ranges(new)]),
+        )
+
+    def _retract(self, announced: Mapping[str, list[int]]) -> None:
+        """Take back what `_announcing` has listed for a failed write. If this fails too, the next write does it."""
+
+        def retracting(global_id: str, versions: Versions) -> Versions:
+            pending = _ranges(number for number in announced[global_id] if _has(versions.pending, number))
+            return _discarded(self._by_presence(global_id, pending)[1], versions)
+
+        with suppress(LailaError):
+            for global_id in announced:
+                self._change(global_id, partial(retracting, global_id))
+                self._remove_if_empty(global_id)
+
+    def _by_presence(self, global_id: str, ranges: Ranges) -> tuple[list[int], list[int]]:
+        """Return the numbers of those versions that exist, and of the others."""
+        keys = list(self._keys(global_id, ranges))
+        present = set(compress(keys, self._backend.find(keys))) if keys else set()
+        return sorted(map(_number, present)), [_number(key) for key in keys if key not in present]
 
     def _with(self, global_id: str, numbers: list[int], bound: int | None, versions: Versions) -> Versions:
-        """Return the index after adding these versions. If `bound` is True, the stored one applies."""
+        """Return the index after these versions were stored. If `bound` is True, the stored one applies."""
         if bound is True:
             bound = self._stored_bound(global_id, versions)
-        earlier = list(self._keys(global_id, _without(versions.surplus, numbers)))
-        present = list(compress(earlier, self._backend.find(earlier))) if earlier else []
-        gone = [_number(key) for key in set(earlier).difference(present)]
-        undeleted = [[_number(key)] * 2 for key in self._unpinned(present)]
-        added = [[number, number] for number in numbers]
-        recent = _joined([*_without(versions.kept, numbers), *added])
-        excess = 0 if bound is None else min(_count(recent) - bound, len(numbers) + _CATCH_UP)
+        undeleted, deleted = self._by_presence(global_id, _without(versions.surplus, numbers))
+        adopted, abandoned = self._by_presence(global_id, _without(versions.pending, numbers))
+        unpinned = _ranges(map(_number, self._unpinned(list(self._keys(global_id, _ranges(undeleted))))))
+        added = _ranges(adopted + numbers)
+        recent = _joined([*_without(versions.kept, adopted + numbers), *added])
+        excess = 0 if bound is None else min(_count(recent) - bound, len(added) + _CATCH_UP)
         surplus, kept = _split(recent, excess)
-        return Versions(
-            _merged([*_without(versions.listed, gone), *added]), kept, _merged(undeleted + surplus), bound
-        )
+        listed = _merged([*_without(versions.listed, deleted + abandoned), *added])
+        following = numbers[-1] + 1
+        pending = [] if _has(listed, following) else _ranges([following])
+        return Versions(_merged(listed + pending), kept, _merged(unpinned + surplus), bound, pending)
 
     def _stored_bound(self, global_id: str, versions: Versions) -> int | None:
         if versions.bound != 0:
@@ -229,8 +272,8 @@ class VariableIndex:
         """Return the versions among these keys that are listed here, but which only a manifest can keep."""
         surplus = []
         for global_id, by_number in self._numbers(keys).items():
-            listed, kept = self._read(global_id)[1][:2]
-            kept = _merged(kept)
+            versions = self._read(global_id)[1]
+            listed, kept = versions.listed, _merged([*versions.kept, *versions.pending])
             surplus += [
                 key
                 for evolution, key in by_number.items()
@@ -250,24 +293,20 @@ class VariableIndex:
             self._change(global_id, partial(_included, list(numbers)))
 
     def discard(self, keys: Sequence[str]) -> None:
-        """Remove the versions among these keys from the index, after they were deleted.
+        """Remove the deleted versions among these keys from the index, and the index itself with the last one.
 
         Raises the same errors as `storing`.
         """
         for global_id, numbers in self._numbers(keys).items():
             self._change(global_id, partial(_discarded, list(numbers)))
+            if stored_again := self._by_presence(global_id, _ranges(numbers))[0]:
+                self._change(global_id, partial(self._with, global_id, stored_again, True))
+            self._remove_if_empty(global_id)
 
-    def discard_expired(self, key: str) -> None:
-        """Remove a reclaimed version from the index, and the index itself if that was the last one."""
-        for global_id, numbers in self._numbers([key]).items():
-            self.discard([key])
-            if self._backend.find([key])[0]:  # it was stored again meanwhile
-                self._change(global_id, partial(self._with, global_id, list(numbers), True))
-            index, versions = self._read(global_id)
-            if index is None or versions.kept:
-                return
-            if not any(self._backend.find(list(self._keys(global_id, versions.listed)))):
-                self._backend.swap(global_id + INDEX, index, None)
+    def _remove_if_empty(self, global_id: str) -> None:
+        index, versions = self._read(global_id)
+        if index is not None and not versions.kept and not self._by_presence(global_id, versions.listed)[0]:
+            remove_if(self._backend, global_id + INDEX, index)
 
     def _numbers(self, keys: Iterable[str]) -> dict[str, dict[int, str]]:
         """Return the keys of versions, by the id of their variable and by their number."""
@@ -284,22 +323,22 @@ class VariableIndex:
             after = change(before)
             if after.listed:
                 check_id(global_id)
-            if (count := _count(after.listed) - _count(after.surplus)) > MAX_VERSIONS:
+            if (count := _held(after)) > MAX_VERSIONS:
                 raise LimitExceeded(
                     f"the variable {global_id} has {MAX_VERSIONS} versions; forget it, or give it a lower history=",
                     limit="max_versions", allowed=MAX_VERSIONS, got=count,
                 )  # fmt: skip
-            record = Encoded(msgpack.packb(["constant", None, 0, *after]))
+            record = Encoded(msgpack.packb(["constant", None, 0, *after[:3], [after.bound, after.pending]]))
             if after == before or self._backend.swap(global_id + INDEX, index, record):
                 return after
         raise Busy(f"too many processes are changing the variable {global_id} at once; try again")
 
     def _read(self, global_id: str) -> tuple[Encoded | None, Versions]:
         index = self._backend.read([global_id + INDEX])[0]
-        return index, Versions([], [], []) if index is None else self._parse(global_id, index)
+        return index, Versions([], [], [], 0, []) if index is None else self._parse(global_id, index)
 
-    def remove(self, global_ids: Sequence[str]) -> None:
-        """Remove the histories of those entries that have one, in this pool only."""
+    def remove(self, global_ids: Sequence[str]) -> bool:
+        """Remove the histories of those entries that have one, in this pool only. Return whether any had."""
         ids = list({global_id for global_id in global_ids if len(global_id) <= MAX_ID})
         indexes = zip(ids, self._backend.read([entry_id + INDEX for entry_id in ids]), strict=True)
         listed = {
@@ -311,7 +350,9 @@ class VariableIndex:
             self._pool.delete_many(
                 [key for global_id, ranges in listed.items() for key in self._keys(global_id, ranges)]
             )
-            self._pool.delete_many([global_id + INDEX for global_id in listed])
+            with after_change(self._backend):
+                self._pool.delete_many([global_id + INDEX for global_id in listed])
+        return bool(listed)
 
     def _parse(self, global_id: str, index: Encoded) -> Versions:
         """Read an index. A peer may have written it, so it is checked."""
@@ -320,14 +361,16 @@ class VariableIndex:
             fields = msgpack.unpackb(index.head)
             listed, *others = map(_checked, fields[3:6])
             kept, surplus = others or (_merged(listed), [])  # earlier builds wrote only the first list
-            [bound] = fields[6:] or [0]
-            valid = _count(listed) - _count(surplus) <= MAX_VERSIONS
+            [last] = fields[6:] or [0]  # with an eighth field, the record would count as one that expires
+            bound, pending = last if type(last) is list else (last, [])  # a backup may have only the bound
+            versions = Versions(_merged(listed), kept, surplus, bound, _merged(_checked(pending)))
+            valid = _held(versions) <= MAX_VERSIONS
             valid = valid and (bound is None or (type(bound) is int and bound >= 0))
         except (ValueError, TypeError, LookupError, msgpack.UnpackException):
             valid = False
         if not valid:
             raise Corrupt(f"the list of versions of {global_id} is damaged; forget {global_id + INDEX!r}")
-        return Versions(_merged(listed), kept, surplus, bound)
+        return versions
 
     def _charge(self, versions: int) -> None:
         self._budget -= versions
@@ -355,16 +398,24 @@ def _number(key: str) -> int:
     return int(key.rpartition("=")[2])
 
 
+def _ranges(numbers: Iterable[int]) -> Ranges:
+    return [[number, number] for number in numbers]
+
+
+def _held(versions: Versions) -> int:
+    return _count(versions.listed) - _count(versions.surplus) - _count(versions.pending)
+
+
 def _discarded(numbers: list[int], versions: Versions) -> Versions:
     listed, kept, surplus = (_without(ranges, numbers) for ranges in versions[:3])
-    return Versions(listed, kept, surplus, versions.bound)
+    return Versions(listed, kept, surplus, versions.bound, _without(versions.pending, numbers))
 
 
 def _included(numbers: list[int], versions: Versions) -> Versions:
     kept = _merged(versions.kept)
     added = _merged([number, number] for number in numbers if not _has(kept, number))
-    surplus = _without(versions.surplus, numbers)
-    return Versions(_merged(versions.listed + added), added + versions.kept, surplus, versions.bound)
+    surplus, pending = _without(versions.surplus, numbers), _without(versions.pending, numbers)
+    return Versions(_merged(versions.listed + added), added + versions.kept, surplus, versions.bound, pending)
 
 
 def _released(numbers: list[int], versions: Versions) -> Versions:

@@ -230,12 +230,15 @@ def test_a_full_pool_keeps_the_manifest_that_was_to_be_replaced() -> None:
 def test_a_pool_that_cannot_take_the_lock_forgets_all_the_same(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def full(*arguments: object) -> bool:
+    def full(key: str, before: Any, after: Any) -> bool:
+        if after is None:
+            return swap(key, before, after)
         raise errors.StorageError("the disk is full", reason="ENOSPC")
 
     with FilesystemPool(tmp_path) as pool:
         manifest = save("first", pool, w=laila.constant(1, nickname="w"))
-        monkeypatch.setattr(pool, "swap", full)
+        swap = pool.backend.swap
+        monkeypatch.setattr(pool.backend, "swap", full)
         manifest.forget(pool=pool).wait()
         assert leftovers(pool) == []
 
@@ -310,3 +313,49 @@ def test_a_damaged_list_says_how_to_go_on(pool: Pool) -> None:
     laila.forget(key).wait()
     laila.forget([first, second]).wait()
     assert leftovers(pool) == []
+
+
+@each_kind
+@pytest.mark.parametrize("later", [1, 2], ids=["equal", "different"])
+def test_forgetting_spares_what_was_written_since(pool: Pool, make: Any, later: int) -> None:
+    manifest = save("first", w=make(1), unnamed=(unnamed := laila.constant(1)))
+    newer = [make(later), laila.constant(2, global_id=unnamed.global_id), laila.constant(3, nickname="first")]
+    laila.memorize(newer).wait()
+    manifest.forget().wait()
+    assert laila.remember(newer).data == [later, 2, 3]
+    laila.forget(newer).wait()
+    assert pool.count() == 0
+
+
+def test_saving_again_removes_the_unnamed_entries_that_no_manifest_has(pool: Pool) -> None:
+    shared, counts = laila.constant("shared"), set()
+    save("latest", shared=shared)
+    save("best", shared=shared)
+    for step in range(3):
+        save("latest", constant=laila.constant(step), variable=laila.variable(step))
+        counts.add(pool.count())
+    assert (len(counts), load("best")) == (1, {"shared": "shared"})
+
+
+def test_forgetting_a_replaced_manifest_spares_its_successor(pool: Pool) -> None:
+    shared = laila.constant("shared")
+    old = save("latest", shared=shared)
+    save("latest", shared=shared, step=laila.constant(2))
+    with pytest.raises(errors.EntryNotFound, match="another manifest has replaced"):
+        old.forget().wait()
+    old.forget(missing_ok=True).wait()
+    assert load("latest") == {"shared": "shared", "step": 2}
+
+
+@pytest.mark.usefixtures("local")
+def test_a_save_that_a_forget_of_its_id_has_damaged_does_not_succeed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with SqlitePool(tmp_path / "pool") as janitor, SqlitePool(tmp_path / "pool") as trainer:
+        old = save("latest", janitor, w=laila.constant(1))
+        with laila.Policy() as other:
+            monkeypatch.setattr(
+                manifest_index, "_store_pins", lambda *_: other.forget(old, pool=janitor).wait()
+            )
+            with pytest.raises(errors.OutcomeUnknown, match="memorize it again"):
+                save("latest", trainer, w=old["w"], step=laila.constant(2))

@@ -256,7 +256,7 @@ def test_a_variable_keeps_its_versions(place: tuple[MemoryApi, Pool]) -> None:
     assert len(pool.keys(include_index=True)) == 6
     assert pool.index.latest(variable.global_id) == variable.reference
     assert called.forget(variable, evolution=2).data == 1
-    assert decode(pool.get(f"{variable.global_id}@index"))[3] == [[0, 1], [3, 3]]
+    assert decode(pool.get(f"{variable.global_id}@index"))[4] == [[0, 1], [3, 3]]
     assert called.remember("v@evolution=-2").data == 10
     assert (called.forget(nickname="v").data, pool.count()) == (1, 0)
 
@@ -327,16 +327,16 @@ def test_a_pool_in_front_sees_versions_that_are_stored_later(pair: Pair) -> None
 
 def test_no_version_of_two_writers_is_lost_from_the_index(monkeypatch: pytest.MonkeyPatch) -> None:
     pool = MemoryPool()
-    swap = pool.swap
+    swap = pool.backend.swap
 
     def overtaken(*arguments: object) -> bool:
         monkeypatch.undo()
         manifest_index.store(pool, ["v@evolution=5"], [laila.variable(5).record])
         return swap(*arguments)
 
-    monkeypatch.setattr(pool, "swap", overtaken)
+    monkeypatch.setattr(pool.backend, "swap", overtaken)
     manifest_index.store(pool, ["v@evolution=1"], [laila.variable(1).record])
-    assert decode(pool.get("v@index"))[3] == [[1, 1], [5, 5]]
+    assert pool.index.candidates("v") == ["v@evolution=1", "v@evolution=5"]
 
 
 @pytest.mark.parametrize(

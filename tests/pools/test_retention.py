@@ -376,3 +376,15 @@ def test_a_manifest_that_comes_too_late_for_a_version_is_refused(
     memorize_versions(variable, 1)
     assert "left its variable's history" in str(outcomes[0])
     assert not laila.exists("late").data
+
+
+def test_refused_writes_change_neither_the_history_nor_its_bound(pool: Pool) -> None:
+    variable = memorize_versions(laila.variable(0, nickname="v", history=3), 3)
+    pool.max_bytes, count = 100_000, pool.count()
+    for _ in range(3):
+        variable = variable.evolve(bytes(200_000), history=1)
+        for refused in (variable, laila.variable(bytes(200_000))):
+            assert isinstance(laila.memorize(refused).exception, errors.LimitExceeded)
+    assert pool.count() == count
+    memorize_versions(variable.evolve(7, history=True), 1)
+    assert stored_versions(pool) == [1, 2, 7]

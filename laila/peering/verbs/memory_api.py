@@ -41,9 +41,9 @@ from laila.peering.wire.messages import (
     Opcode,
 )
 from laila.pools.entries import Entry, Kind
-from laila.pools.ids import EVOLUTION, MEMBERS, nickname_id, split_reference
+from laila.pools.ids import EVOLUTION, LEAVES, MEMBERS, checked_nickname_id, selects, split_reference
 from laila.pools.listing import check_prefix
-from laila.pools.manifest_index import list_record
+from laila.pools.manifest_index import list_record, manifest_reference
 from laila.system.display.prompt import HtmlRepr
 
 if TYPE_CHECKING:
@@ -558,10 +558,8 @@ Location = tuple[MemoryApi, Any]
 def _copy(
     ids: list[str], plural: bool, source: Location, destination: Location, persist: bool = False
 ) -> CallFuture:
-    manifests = dict.fromkeys(
-        entry_id.removesuffix(MEMBERS) for entry_id in ids if entry_id.endswith(MEMBERS)
-    )
-    ids = [entry_id for entry_id in ids if not entry_id.endswith(MEMBERS)]
+    manifests = dict.fromkeys(split_reference(entry_id)[0] for entry_id in ids if selects(entry_id, LEAVES))
+    ids = [entry_id for entry_id in ids if not selects(entry_id, LEAVES)]
     future = CopyFuture(MEMORIZE, ids, plural)
     collect(future)
     try:
@@ -612,7 +610,7 @@ def _one_key(key: object, nickname: object, verb: str) -> str:
     if nickname is None and isinstance(key, str) and key:
         return str(key)
     if key is None and isinstance(nickname, str) and nickname:
-        return nickname_id(nickname)
+        return checked_nickname_id(nickname)
     raise BadValue(f"{verb} takes a single id, nickname or entry")
 
 
@@ -680,7 +678,7 @@ def _ids(
 ) -> tuple[list[str], bool]:
     """The references that the arguments of a verb name, and whether its answer is a list.
 
-    With `whole`, each manifest stands for its entries, its blueprint, and `ID@manifest_members`.
+    With `whole`, each manifest stands for its entries, its blueprint, and its `manifest_reference`.
     """
     usage = f"{verb} takes an id, entry_ids=… or nickname=…"
     if nickname is not None and (args or entry_ids is not None):
@@ -697,10 +695,14 @@ def _ids(
             elif evolution is not None:
                 raise BadValue("a manifest has no versions; leave out evolution=")
             else:
-                ids += [*members, entry.global_id, entry.global_id + MEMBERS] if whole else members
+                ids += (
+                    [*members, entry.global_id, manifest_reference(entry.global_id, members)]
+                    if whole
+                    else members
+                )
                 plural = True
         elif isinstance(entry, str) and entry:
-            ids.append(str(entry) if nickname is None else nickname_id(entry))
+            ids.append(str(entry) if nickname is None else checked_nickname_id(entry))
         elif isinstance(entry, Future):
             raise BadValue(f"{verb} takes ids, not a future: the `.data` of a memorize is the id")
         else:

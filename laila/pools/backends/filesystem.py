@@ -143,6 +143,8 @@ class FilesystemPool(Pool):
 
 
 class FilesystemBackend(Backend, Shared, GroupCommitting):
+    writes_in_order = False
+
     def __init__(self, path: Path) -> None:
         self.path, self.where = path, str(path)
         self._opening = unlocked_in_child(threading.Lock())

@@ -186,6 +186,7 @@ class S3Pool(Pool):
 class S3Backend(Backend, Shared):
     durability = "depends on the server"
     peeks_cheaply = True
+    writes_in_order = False
 
     def __init__(self, options: ServerOptions) -> None:
         self.name, self.timeout, self._options = options.name, options.timeout, options.extra
