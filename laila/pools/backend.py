@@ -148,6 +148,10 @@ class Backend(ABC):
     def keys(self) -> list[str]:
         """Return all keys."""
 
+    def keys_named(self, prefix: str) -> list[str]:
+        """Return at least the keys of the entries whose names begin with `prefix`, which is not empty."""
+        return self.keys()
+
     @abstractmethod
     def measure(self, *, sizes: bool) -> Usage:
         """Count the records. Their size is needed only with `sizes`, since it may take much longer to find."""

@@ -9,21 +9,29 @@ import os
 import re
 import uuid
 from collections.abc import Sequence
+from functools import cache
+from typing import Any
 
 from laila.errors import BadValue
 
 NICKNAME_NAMESPACE = uuid.UUID("6c8dcd4c-d490-58bc-81a7-6afbe8d17594")
 """uuid5(NAMESPACE_DNS, "laila"), as a constant because computing it would import hashlib."""
-_NAMESPACE_BYTES = NICKNAME_NAMESPACE.bytes
 _VARIANT = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
+
+
+@cache
+def _hash_of_namespace() -> Any:
+    import hashlib  # imported only for nicknames
+
+    return hashlib.sha1(NICKNAME_NAMESPACE.bytes, usedforsecurity=False)
 
 
 def nickname_id(nickname: str) -> str:
     """The id for a nickname, the same in every process: `nickname_id("remote-entry")[:8] == "f69bf63a"`."""
-    import hashlib  # imported only for nicknames
-
-    # This is uuid5, in a third of its time.
-    digits = hashlib.sha1(_NAMESPACE_BYTES + nickname.encode(), usedforsecurity=False).hexdigest()
+    # This is uuid5, in a quarter of its time.
+    digest = _hash_of_namespace().copy()
+    digest.update(nickname.encode())
+    digits = digest.hexdigest()
     variant = _VARIANT[digits[16]]
     return f"{digits[:8]}-{digits[8:12]}-5{digits[13:16]}-{variant}{digits[17:20]}-{digits[20:32]}"
 
@@ -86,7 +94,8 @@ MAX_ID = 255
 """The maximum number of characters in the id of a variable with a history."""
 MAX_NICKNAMES = 10_000
 """In a larger call, every string is taken as an id, because each nickname costs the I/O thread a few microseconds."""
-_UUID = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+_UUID = r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"
+_match_uuid = re.compile(_UUID).fullmatch
 _OF_MANIFESTS = (
     rf"manifest_(?:(?:digest|copy|leaves)=[0-9a-f]{{32}}|members(?:={_UUID})?|version=[0-9]{{1,18}}|id|lock)"
 )
@@ -96,7 +105,7 @@ _SELECTOR = (
 
 
 def _is_uuid(text: str) -> bool:
-    return len(text) == 36 and re.fullmatch(_UUID, text) is not None
+    return len(text) == 36 and _match_uuid(text) is not None
 
 
 def split_reference(reference: str) -> tuple[str, str]:
@@ -151,7 +160,7 @@ def is_node_id(text: str) -> bool:
 
 def is_random_id(text: str) -> bool:
     """Whether a string has the form of a `random_id`."""
-    return _is_uuid(text) and text[14] == "4"
+    return len(text) == 36 and text[14] == "4" and _match_uuid(text) is not None
 
 
 def resolve_ids(references: Sequence[str], *, nicknames: bool) -> Sequence[str]:

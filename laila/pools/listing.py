@@ -1,7 +1,7 @@
 """Listings with nicknames, sizes and times, which are read from the beginning of each record.
 
-`keys()` without a prefix returns bare ids, because details cost a read of each entry. An index of nicknames or
-deadlines would cost every write a second one. Only a replicated pool has one, as part of the same write.
+`keys()` without a prefix returns bare ids, because details cost a read of each entry. A backend has an index of names
+if it can keep that in the same write: in memory, SQLite, PostgreSQL and on replicas. The others look at every entry.
 """
 
 from __future__ import annotations
@@ -94,7 +94,8 @@ def check_prefix(prefix: object) -> None:
 
 def matching(backend: Backend, prefix: str) -> list[tuple[str, EntrySummary]]:
     """Return the entries whose names begin with `prefix`, sorted by name, even expired ones."""
-    keys = [key for key in backend.keys() if not split_reference(key)[1]]  # noqa: SIM118
+    candidates = backend.keys_named(prefix) if prefix else backend.keys()
+    keys = [key for key in candidates if not split_reference(key)[1]]
     summaries = ((key, _summary(backend, key, peek)) for key, peek in _peeks(backend, keys))
     rows = [
         (key, summary)

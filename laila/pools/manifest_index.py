@@ -107,9 +107,7 @@ def store(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -> 
     keys_of: dict[str, list[str]] = {}
     manifests: dict[str, list[str]] = {}
     for reference, record in zip(references, records, strict=True):
-        if "@" not in reference:  # the most frequent case
-            keys_of[reference], items[reference] = [reference], record
-        elif reference.endswith(MEMBERS):
+        if reference.endswith(MEMBERS):
             manifests[reference.removesuffix(MEMBERS)] = read_list(reference, record)
         else:
             keys_of[reference] = [reference]

@@ -73,8 +73,10 @@ def store(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -> 
     """Store entries, with their histories and manifests; see `manifest_index.store`."""
     if len(references) == 1 and "@" not in references[0]:
         pool.put(references[0], records[0])
-    else:
+    elif pool.transactional or any("@" in reference for reference in references):
         pool.atomically(lambda view: manifest_index.store(view, references, records))
+    else:
+        pool.put_many(list(zip(references, records, strict=True)))
 
 
 def forget(pool: Pool, nickname: str | None, references: Sequence[str], missing_ok: bool) -> int:

@@ -34,7 +34,7 @@ from typing import NamedTuple, Protocol
 import msgpack
 
 from laila.codec import Encoded
-from laila.errors import BadValue, Busy, Corrupt, LailaError, LimitExceeded
+from laila.errors import BadValue, Busy, Corrupt, LailaError, LimitExceeded, StorageError
 from laila.pools.backend import Backend, after_change, before_change, may_have_run, remove_if
 from laila.pools.entries import DEFAULT_HISTORY, MAX_VERSIONS, record_header, retention_of
 from laila.pools.ids import (
@@ -284,7 +284,7 @@ class VariableIndex:
     def release(self, keys: Iterable[str]) -> None:
         """Mark these versions as surplus if only a manifest kept them. Their variable's next write deletes them."""
         for global_id, numbers in self._numbers(self.beyond_bound(keys)).items():
-            self._change(global_id, partial(_released, list(numbers)))
+            self._tidy(global_id, partial(_released, list(numbers)))
 
     def include(self, keys: Iterable[str]) -> None:
         """List the versions among these keys, before a restore writes them, as the least recently stored ones."""
@@ -298,10 +298,18 @@ class VariableIndex:
         Raises the same errors as `storing`.
         """
         for global_id, numbers in self._numbers(keys).items():
-            self._change(global_id, partial(_discarded, list(numbers)))
+            self._tidy(global_id, partial(_discarded, list(numbers)))
             if stored_again := self._by_presence(global_id, _ranges(numbers))[0]:
                 self._change(global_id, partial(self._with, global_id, stored_again, True))
             self._remove_if_empty(global_id)
+
+    def _tidy(self, global_id: str, change: Callable[[Versions], Versions]) -> None:
+        """Change the index during a removal, unless the disk is full: it may list more than exists."""
+        try:
+            self._change(global_id, change)
+        except StorageError as error:
+            if error.reason not in ("ENOSPC", "EDQUOT"):
+                raise
 
     def _remove_if_empty(self, global_id: str) -> None:
         index, versions = self._read(global_id)

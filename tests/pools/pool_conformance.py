@@ -147,6 +147,13 @@ class PoolConformance:
         monkeypatch.setattr(pool.backend, "find", overtaken)
         assert (pool.remove_expired(), pool["k"]) == (0, "new")
 
+    def test_an_index_of_names_leads_only_to_matching_entries(self, pool: Pool) -> None:
+        for key, nickname in (("1", "a/1"), ("2", "b/2"), ("3", "b/3"), ("3", "c/3"), ("b/4", None)):
+            pool[key] = constant(0, nickname=nickname)
+        assert pool.keys(prefix="b/") == ["2", "b/4"]
+        if pool.kind in ("memory", "sqlite", "postgres"):
+            assert sorted(pool.backend.keys_named("b/")) == ["2", "b/4"]
+
     def test_neither_expiry_nor_the_bound_removes_what_a_manifest_names(self, pool: Pool) -> None:
         versions = [variable(0, nickname="v", history=1, ttl=3600)]
         versions += [versions[0].evolve(1), versions[0].evolve(1).evolve(2)]
@@ -235,7 +242,7 @@ class PoolConformance:
         pool.put_many([(f"k{i}", record(bytes(1000))) for i in range(self.many)])
         assert sorted(pool) == sorted(f"k{i}" for i in range(self.many))
         assert pool.count() == len(pool) == self.many
-        assert self.many * 1004 <= pool.nbytes() <= self.many * 1300
+        assert self.many * 1004 <= pool.nbytes() <= self.many * 1900
         pool.put("k0", record(bytes(100)))
         assert pool.nbytes() >= (self.many - 1) * 1004 + 104
         pool.empty()

@@ -16,6 +16,7 @@ from typing import ClassVar
 from laila.codec import Encoded
 from laila.errors import LimitExceeded
 from laila.pools.backend import Backend, Usage, Versioned, check_key, require_open
+from laila.pools.backends.name_index import NameIndex, has_same_name, indexed_name
 from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.ids import random_id
 from laila.system.buffers import readonly, same
@@ -23,6 +24,8 @@ from laila.system.forks import unlocked_in_child
 from laila.system.mutex import new_mutex
 
 _SHORT_KEY = 256  # characters; an ASCII key up to this length cannot exceed MAX_KEY_BYTES
+_RECORD_OVERHEAD, _BUFFER_OVERHEAD = 400, 450
+"""Bytes of Python objects, measured with CPython 3.11. A record takes 220, or 680 with a name, a version and a ttl."""
 
 
 class MemoryPool(Pool):
@@ -41,7 +44,8 @@ class MemoryPool(Pool):
     Args:
         nickname: The name under which `laila.memory.extend` registers the pool by default.
         max_entries: The maximum number of records. None means no limit.
-        max_bytes: The maximum total size of the encoded records, in bytes. None means no limit.
+        max_bytes: The memory that the records may take, in bytes: their encoded size, their ids, and about 400 bytes
+            for each. None means no limit.
     """
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=False, shared=False)
@@ -64,7 +68,7 @@ class MemoryPool(Pool):
 
     @property
     def max_bytes(self) -> int | None:
-        """The maximum total size of the records in bytes, or None. It can be assigned."""
+        """The memory that the records may take in bytes, or None. It can be assigned."""
         return self.backend.max_bytes
 
     @max_bytes.setter
@@ -80,6 +84,7 @@ class MemoryBackend(Backend, Versioned):
         self._records: dict[str, Encoded] = {}
         self._versions: dict[str, str] = {}
         """A record gets a random version when one is first asked for. A digest would keep the I/O thread busy."""
+        self._names = NameIndex()
         self._nbytes = 0
         self._writing = unlocked_in_child(new_mutex())
 
@@ -121,6 +126,12 @@ class MemoryBackend(Backend, Versioned):
         require_open(self)
         return list(self._records)
 
+    def keys_named(self, prefix: str) -> list[str]:
+        require_open(self)
+        with self._writing:
+            keys = self._names.keys(prefix)
+        return list(keys)
+
     def measure(self, *, sizes: bool) -> Usage:
         require_open(self)
         return Usage(len(self._records), self._nbytes)
@@ -133,6 +144,7 @@ class MemoryBackend(Backend, Versioned):
         with self._writing:
             self._versions.clear()
             self._records.clear()
+            self._names = NameIndex()
             self._nbytes = 0
 
     def read_versioned(self, key: str) -> tuple[Encoded, str] | None:
@@ -161,17 +173,22 @@ class MemoryBackend(Backend, Versioned):
     def _place(self, batch: Mapping[str, Encoded]) -> None:
         """Store the records if there is room. Their fields are read by index, which is faster than by name."""
         records, added, grown, has_buffers = self._records, 0, 0, False
+        renamed = []
         for key, record in batch.items():
-            if len(key) > _SHORT_KEY or not key.isascii():
-                check_key(key)
             if record[1]:
-                grown, has_buffers = grown + record.nbytes, True
+                grown, has_buffers = grown + _size(record), True
             else:
                 grown += len(record[0])
             if (old := records.get(key)) is None:
-                added += 1
+                added, old_name = added + 1, None
+                grown += _overhead(key)
             else:
-                grown -= old.nbytes if old[1] else len(old[0])
+                grown -= _size(old) if old[1] else len(old[0])
+                if has_same_name(old[0], record[0]):
+                    continue
+                old_name = indexed_name(key, old[0])
+            if (name := indexed_name(key, record[0])) != old_name:
+                renamed.append((key, old_name, name))
         if self.closed or self.max_entries is not None or self.max_bytes is not None:
             self._check_room(added, grown)
         if has_buffers:
@@ -179,13 +196,20 @@ class MemoryBackend(Backend, Versioned):
         if self._versions:
             for key in batch:
                 self._versions.pop(key, None)
+        for key, old_name, name in renamed:
+            if old_name:
+                self._names.remove(old_name, key)
+            if name:
+                self._names.add(name, key)
         records.update(batch)
         self._nbytes += grown
 
     def _drop(self, key: str) -> bool:
         self._versions.pop(key, None)
         if (record := self._records.pop(key, None)) is not None:
-            self._nbytes -= record.nbytes
+            self._nbytes -= _size(record) + _overhead(key)
+            if name := indexed_name(key, record.head):
+                self._names.remove(name, key)
         return record is not None
 
     def _check_room(self, entries: int, grown: int) -> None:
@@ -202,6 +226,17 @@ class MemoryBackend(Backend, Versioned):
                 f"{self.owner} is full: {nbytes} bytes would exceed max_bytes={self.max_bytes}",
                 limit="max_bytes", allowed=self.max_bytes, got=nbytes,
             )  # fmt: skip
+
+
+def _size(record: Encoded) -> int:
+    return record.nbytes + _BUFFER_OVERHEAD * len(record.buffers)
+
+
+def _overhead(key: str) -> int:
+    """Return the memory that a record takes beside its content. Its key is kept twice: also in the index of names."""
+    if len(key) <= _SHORT_KEY and key.isascii():
+        return _RECORD_OVERHEAD + 2 * len(key)
+    return _RECORD_OVERHEAD + len(check_key(key)) + len(key) * (1 if key.isascii() else 4)
 
 
 DefaultPool = MemoryPool

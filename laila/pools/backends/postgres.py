@@ -35,6 +35,7 @@ from laila.pools.backend import (
     encode_records,
     require_open,
 )
+from laila.pools.backends.name_index import indexed_name, name_range
 from laila.pools.backends.record_format import pack, peek_many, unpack
 from laila.pools.backends.server import ServerNamespace, ServerOptions, system_reason
 from laila.pools.base import Pool, PoolCapabilities
@@ -64,8 +65,10 @@ CREATE TABLE IF NOT EXISTS laila_records (
     digest bytea NOT NULL,   -- SHA-256 of the content
     size bigint NOT NULL,    -- bytes of the content
     content bytea NOT NULL,  -- its first chunk
+    name bytea NOT NULL,     -- the beginning of its name in listings, or empty
     PRIMARY KEY (pool, id)
 );
+CREATE INDEX IF NOT EXISTS laila_names ON laila_records (pool, name) WHERE name <> '';
 CREATE TABLE IF NOT EXISTS laila_chunks (
     pool text NOT NULL,
     id bytea NOT NULL,
@@ -77,14 +80,14 @@ CREATE TABLE IF NOT EXISTS laila_chunks (
 ALTER TABLE laila_records ALTER content SET STORAGE EXTERNAL;
 ALTER TABLE laila_chunks ALTER data SET STORAGE EXTERNAL;
 """
-_INSERT = "INSERT INTO laila_records VALUES ($1, $2, $3, $4, $5, $6) ON CONFLICT (pool, id) DO "
+_INSERT = "INSERT INTO laila_records VALUES ($1, $2, $3, $4, $5, $6, $7) ON CONFLICT (pool, id) DO "
 _INSERT_OR_KEEP = _INSERT + "NOTHING"
 _INSERT_OR_REPLACE = _INSERT + (
-    "UPDATE SET digest = excluded.digest, size = excluded.size, content = excluded.content"
+    "UPDATE SET digest = excluded.digest, size = excluded.size, content = excluded.content, name = excluded.name"
 )
 _UPDATE_IF = (
-    "UPDATE laila_records SET digest = $4, size = $5, content = $6 "
-    "WHERE pool = $1 AND id = $2 AND key = $3 AND digest = $7"
+    "UPDATE laila_records SET digest = $4, size = $5, content = $6, name = $7 "
+    "WHERE pool = $1 AND id = $2 AND key = $3 AND digest = $8"
 )
 _DELETE_IF = "DELETE FROM laila_records WHERE pool = $1 AND id = $2 AND digest = $3"
 _DROP_CHUNKS = "DELETE FROM laila_chunks WHERE pool = $1 AND id = $2"
@@ -204,7 +207,7 @@ class PostgresBackend(Backend, Shared):
         If it did, this transaction holds the row's lock, and goes on to write the remaining chunks.
         """
         pool, content = self.name, row.content
-        values = (pool, row.id, row.key, row.digest, len(content), content[:CHUNK])
+        values = (pool, row.id, row.key, row.digest, len(content), content[:CHUNK], row.name)
         if not session.execute(sql, *values, *expected).changed:
             return False
         if sql != _INSERT_OR_KEEP:  # a new row has no chunks
@@ -240,6 +243,12 @@ class PostgresBackend(Backend, Shared):
     def keys(self) -> list[str]:
         rows = self._query("list", "SELECT key FROM laila_records WHERE pool = $1", self.name)
         return decode_keys(self, (key for (key,) in rows))
+
+    def keys_named(self, prefix: str) -> list[str]:
+        select = "SELECT key FROM laila_records WHERE pool = $1 AND name <> '' AND name >= $2 AND name < $3"
+        return decode_keys(
+            self, (key for (key,) in self._query("list", select, self.name, *name_range(prefix)))
+        )
 
     def measure(self, *, sizes: bool) -> Usage:
         totals = "SELECT count(*), coalesce(sum(size), 0)::bigint FROM laila_records WHERE pool = $1"
@@ -417,6 +426,13 @@ def _require_fsync(rows: list[tuple[Any, ...]]) -> None:
 def _create_tables(session: PostgresSession) -> None:
     if not session.read("SELECT 1::bigint WHERE to_regclass('laila_chunks') IS NOT NULL"):
         session.execute(f"BEGIN; {_SCHEMA}; COMMIT")
+    if not session.read(
+        "SELECT 1::bigint FROM pg_attribute WHERE attrelid = 'laila_records'::regclass AND attname = 'name'"
+    ):
+        raise UnsuitableServerError(
+            "its table laila_records has a format that this version of laila does not know",
+            "use the version that created it, or another database",
+        )
 
 
 def _reason(failed: Failed) -> str:
@@ -445,8 +461,10 @@ class _Row(NamedTuple):
     id: bytes
     digest: bytes
     content: memoryview
+    name: bytes
 
     @classmethod
     def of(cls, key: bytes, record: Encoded) -> _Row:
         content = b"".join(pack(key, record))
-        return cls(key, _id(key), hashlib.sha256(content).digest(), memoryview(content))
+        name = indexed_name(key.decode(), record.head) or b""
+        return cls(key, _id(key), hashlib.sha256(content).digest(), memoryview(content), name)

@@ -19,31 +19,35 @@ from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
 from laila.codec import Encoded
-from laila.errors import Corrupt
+from laila.errors import Corrupt, StorageError
 from laila.pools.backend import (
     PEEK,
     Backend,
     Peek,
     Shared,
     Usage,
+    after_change,
     check_key,
     decode_keys,
     encode_keys,
     encode_records,
     require_open,
 )
+from laila.pools.backends.name_index import indexed_name, name_range
 from laila.pools.backends.record_format import chunks
 from laila.pools.backends.sqlite_database import Database
 from laila.pools.base import Pool, PoolCapabilities, pool_path
 from laila.system import buffers
+from laila.system.files.reserve import is_full
 
 CHUNK = 1 << 20
 """Bytes of a record in one row."""
 
-_INSERT_OR_REPLACE = (
-    "INSERT INTO records VALUES (?, ?, ?, ?, ?) ON CONFLICT (key) DO UPDATE SET lengths = excluded.lengths, "
-    "checksum = excluded.checksum, size = excluded.size, content = excluded.content"
+_INSERT = "INSERT INTO records VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (key) DO NOTHING"
+_UPDATE = (
+    "UPDATE records SET lengths = ?3, checksum = ?4, size = ?5, content = ?6 WHERE key = ?1 AND name IS ?2"
 )
+_RENAME = "UPDATE records SET name = ?2, lengths = ?3, checksum = ?4, size = ?5, content = ?6 WHERE key = ?1"
 _SELECT = "SELECT lengths, checksum, size, content FROM records WHERE key = ?"
 _PEEK = "SELECT CAST(substr(content, 1, ?) AS BLOB), CAST(size AS INTEGER) FROM records WHERE key = ?"
 _EXISTS = "SELECT 1 FROM records WHERE key = ?"
@@ -56,7 +60,8 @@ class SqlitePool(Pool):
 
     Each commit is fsynced before a put returns, and `put_many` and `delete_many` are one transaction each. Any number
     of threads and processes on one machine may share the file. A network volume is refused, because it does not support
-    SQLite's write-ahead log. The space of deleted entries is reused, but the file does not shrink.
+    SQLite's write-ahead log. The space of deleted entries is reused, and the file shrinks only if the disk is nearly
+    full. A second file, `PATH-reserve`, keeps some space free, so that entries can be removed from a full disk.
 
     Example:
         >>> from laila.pools import SqlitePool
@@ -96,48 +101,58 @@ class SqliteBackend(Backend, Shared):
 
     def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
         batch = encode_records(self, records)
-        with self._database.transaction() as connection:
+
+        def store(connection: sqlite3.Connection) -> None:
             for key, record in batch.items():
-                if replace or connection.execute(_EXISTS, (key,)).fetchone() is None:
-                    self._replace(connection, key, record)
+                _store(connection, key, record, replace=replace)
+
+        self._database.write(store)
 
     def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
         (encoded,) = encode_keys(self, [key])
-        with self._database.transaction() as connection:
+
+        def swap(connection: sqlite3.Connection) -> bool:
             if not buffers.same(self._select(connection, encoded), before):
                 return False
             if after is None:
                 _delete(connection, [encoded])
             else:
-                self._replace(connection, encoded, after)
+                _store(connection, encoded, after, replace=True)
             return True
 
-    def _replace(self, connection: sqlite3.Connection, key: bytes, record: Encoded) -> None:
-        connection.execute("DELETE FROM chunks WHERE key = ?", (key,))
-        views = [memoryview(record.head), *(memoryview(buffer) for buffer in record.buffers)]
-        lengths = struct.pack(f"<{len(views)}Q", *(view.nbytes for view in views))
-        checksum = zlib.crc32(lengths, zlib.crc32(key))
-        for view in views:
-            checksum = zlib.crc32(view, checksum)
-        first, *others = chunks(views, CHUNK)
-        size = sum(view.nbytes for view in views)
-        connection.execute(_INSERT_OR_REPLACE, (key, lengths, checksum, size, first))
-        for number, chunk in enumerate(others, 1):
-            connection.execute("INSERT INTO chunks VALUES (?, ?, ?)", (key, number, chunk))
+        return self._database.write(swap, frees_space=after is None)
 
     def remove(self, keys: Sequence[str]) -> int:
         encoded = encode_keys(self, keys)
-        with self._database.transaction() as connection:
-            return _delete(connection, encoded)
+        try:
+            return self._database.write(lambda connection: _delete(connection, encoded), frees_space=True)
+        except StorageError as error:
+            if not is_full(error) or len(keys) < 2:
+                raise
+        # The log has no room for all of them at once, but each part makes room for the next.
+        removed = self.remove(keys[: len(keys) // 2])
+        with after_change(self):
+            return removed + self.remove(keys[len(keys) // 2 :])
 
     def clear(self) -> None:
-        require_open(self)
-        with self._database.transaction() as connection:
+        def delete_all(connection: sqlite3.Connection) -> None:
             connection.execute("DELETE FROM chunks")
             connection.execute("DELETE FROM records")
 
+        require_open(self)
+        try:
+            self._database.write(delete_all, frees_space=True)
+        except StorageError as error:
+            if not is_full(error):
+                raise
+            self.remove(self.keys())
+
     def keys(self) -> list[str]:
         return decode_keys(self, (key for (key,) in self._rows("SELECT key FROM records")))
+
+    def keys_named(self, prefix: str) -> list[str]:
+        rows = self._rows("SELECT key FROM records WHERE name >= ? AND name < ?", *name_range(prefix))
+        return decode_keys(self, (key for (key,) in rows))
 
     def probe(self) -> None:
         self.measure(sizes=False)
@@ -148,9 +163,9 @@ class SqliteBackend(Backend, Shared):
             raise Corrupt(f"{self.path} is damaged: its totals are gone")
         return Usage(*rows[0])
 
-    def _rows(self, sql: str) -> list[Any]:
+    def _rows(self, sql: str, *values: bytes) -> list[Any]:
         require_open(self)
-        return self._database.read(lambda connection: connection.execute(sql).fetchall())
+        return self._database.read(lambda connection: connection.execute(sql, values).fetchall())
 
     # -- reading -----------------------------------------------------------------------------------------
 
@@ -228,6 +243,32 @@ class SqliteBackend(Backend, Shared):
 
     def close(self) -> None:
         self._database.close()
+
+
+def _store(connection: sqlite3.Connection, key: bytes, record: Encoded, *, replace: bool) -> None:
+    head = record.head
+    sizes = (
+        [len(head), *(memoryview(buffer).nbytes for buffer in record.buffers)]
+        if record.buffers
+        else [len(head)]
+    )
+    lengths = struct.pack(f"<{len(sizes)}Q", *sizes)
+    checksum = zlib.crc32(head, zlib.crc32(key + lengths))
+    for buffer in record.buffers:
+        checksum = zlib.crc32(buffer, checksum)
+    first: bytes | memoryview = head
+    others: list[bytes | memoryview] = []
+    if record.buffers or len(head) >= CHUNK:
+        first, *others = chunks([head, *record.buffers], CHUNK)
+    row = key, indexed_name(key.decode(), record.head), lengths, checksum, sum(sizes), first
+    if not connection.execute(_INSERT, row).rowcount:
+        if not replace:
+            return
+        connection.execute("DELETE FROM chunks WHERE key = ?", (key,))
+        if not connection.execute(_UPDATE, row).rowcount:  # setting the same name would write its index too
+            connection.execute(_RENAME, row)
+    for number, chunk in enumerate(others, 1):
+        connection.execute("INSERT INTO chunks VALUES (?, ?, ?)", (key, number, chunk))
 
 
 def _delete(connection: sqlite3.Connection, keys: list[bytes]) -> int:

@@ -6,6 +6,10 @@ IMMEDIATE. A connection serves one operation at a time and goes back to a stack.
 operations that ran at once, and a thread that ends leaves none open. After any error a connection is closed, not
 reused.
 
+Even a deletion adds to the log, and the log can be emptied only if the file has room to grow by the new pages in it. So
+a write commits only once a reserve covers that growth and a margin. On a full disk the reserve is released, the log is
+emptied, and free pages are given back.
+
 Rules
 - Code in this process may open and close the file through SQLite only: otherwise POSIX would drop its locks. `stat` is
   allowed.
@@ -20,7 +24,9 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import enum
+import math
 import os
+import shutil
 import sqlite3
 import stat
 import threading
@@ -30,31 +36,37 @@ from pathlib import Path
 from typing import TypeVar
 
 from laila.errors import BadValue, Corrupt, LailaError, LimitExceeded, StorageError, UnsafeVolume
-from laila.pools.backend import REFUSALS
+from laila.pools.backend import REFUSALS, before_change
 from laila.system import forks
 from laila.system.files.durable_files import identity, make_directory, reported, share, sync_directory
 from laila.system.files.mounts import NETWORK, Disk, remember, require_mounted
+from laila.system.files.reserve import Reserve, is_full
 from laila.system.files.volume_verdict import SAFE, VolumeGuard, assess
 
 WAIT_SECONDS = 30.0
 """Seconds that a write waits for other writers before it fails with EBUSY."""
 PAGE = 8192
 """Bytes of a page: reads 64 MiB 1.5 to 2 times as fast as SQLite's default of 4096, and 100 bytes equally fast."""
+MARGIN = 256 << 10
+"""Bytes that are reserved for the log of one deletion. The reserve changes in steps of this size."""
+_LOW_SPACE = 32 << 20  # bytes; with less free space, deletions shrink the file
 TIME_STEP = 0.02
 """Seconds after which a file system is certain to give a changed file a different mtime."""
 MAX_REREADS = 100
 """Maximum number of times that a read starts again because another process changed the file."""
 
 _APPLICATION = 0x4C61_696C  # "Lail", in the file's header
-_VERSION = 1
+_VERSION = 2
 _SCHEMA = (
     """CREATE TABLE records (
         key BLOB PRIMARY KEY,
+        name BLOB,                  -- the beginning of its name in listings, if it has one
         lengths BLOB NOT NULL,      -- u64 little endian each: head, then every buffer
         checksum INTEGER NOT NULL,  -- crc32 of key, lengths, content
         size INTEGER NOT NULL,      -- bytes of the content: head, then every buffer
         content BLOB NOT NULL       -- its first chunk
     )""",
+    "CREATE INDEX names ON records (name) WHERE name IS NOT NULL",
     "CREATE TABLE chunks (key BLOB, number INTEGER, data BLOB NOT NULL, PRIMARY KEY (key, number))",
     "CREATE TABLE totals (entries INTEGER NOT NULL, bytes INTEGER NOT NULL)",
     "INSERT INTO totals VALUES (0, 0)",
@@ -119,9 +131,11 @@ class Database:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._log = path.parent / f"{path.name}-wal"
+        self._reserve = Reserve(path.parent / f"{path.name}-reserve")
         self._writing = threading.Lock()
         self._idle: list[_PoolDatabase] = []
         self._opened_as = (0, 0, False)
+        self._covered_pages = self._reserved = 0
         self._refusal = ""
         self._closed = False
         with reported(f"open {path}"):
@@ -132,7 +146,14 @@ class Database:
             self._volume.admit()
             make_directory(path.parent)
             remember(path.parent)
-        self._open()
+        try:
+            self._open()
+        except StorageError as error:
+            if not is_full(error):
+                raise
+            self._reserve.release()  # the index of the log needs a new file
+            self._open()
+            self._reserve.refill(MARGIN)
         forks.connected.add(self)
 
     def read(self, operation: Callable[[sqlite3.Connection], Result]) -> Result:
@@ -149,9 +170,10 @@ class Database:
             self._reopen()
         raise StorageError(f"cannot read {self.path}: it keeps changing", reason="EBUSY")
 
-    @contextlib.contextmanager
-    def transaction(self) -> Iterator[sqlite3.Connection]:
-        """Write in a transaction: on disk when the block ends, rolled back when it raises."""
+    def write(
+        self, operation: Callable[[sqlite3.Connection], Result], *, frees_space: bool = False
+    ) -> Result:
+        """Run `operation` in a transaction that is on disk when this returns. On a full disk it is tried twice."""
         self._volume.require()
         if not self._writable():
             self._check_file()  # otherwise a new file would be created where its disk is no longer mounted
@@ -170,12 +192,68 @@ class Database:
                 executed="no",
             )
         try:
-            with self._borrowed("write") as connection:
-                connection.execute("BEGIN IMMEDIATE")
-                yield connection
-                connection.execute("COMMIT")
+            return self._transact_with_room(operation, frees_space)
         finally:
             writing.release()
+
+    def _transact_with_room(
+        self, operation: Callable[[sqlite3.Connection], Result], frees_space: bool
+    ) -> Result:
+        was_full = False
+        try:
+            return self._transact(operation, frees_space)
+        except StorageError as error:
+            if not (was_full := is_full(error)):
+                raise
+            self._make_room()
+            return self._transact(operation, frees_space)
+        finally:
+            if was_full or (frees_space and self._free_bytes() < _LOW_SPACE):
+                self._make_room()
+                self._reserve.refill(MARGIN)
+
+    def _transact(self, operation: Callable[[sqlite3.Connection], Result], frees_space: bool) -> Result:
+        with self._borrowed("write") as connection:
+            connection.execute("BEGIN IMMEDIATE")
+            result = operation(connection)
+            pages = connection.execute("PRAGMA page_count").fetchone()[0]
+            if pages != self._covered_pages and not frees_space:
+                with before_change(), reported(f"write {self.path}"):
+                    self._cover(pages)
+            connection.execute("COMMIT")
+        if self._reserved > _LOW_SPACE:  # the commit of so much has emptied the log, unless there are readers
+            with contextlib.suppress(OSError):
+                self._cover(pages)
+        return result
+
+    # -- full disks --------------------------------------------------------------------------------------
+
+    def _cover(self, pages: int) -> None:
+        """Reserve the space that the file needs to grow to this many pages, and the margin. Raises OSError."""
+        growth = max(0, pages * PAGE - self.path.stat().st_size)
+        needed, reserved = MARGIN + math.ceil(growth / MARGIN) * MARGIN, self._reserve.size()
+        if not needed <= reserved <= max(needed, _LOW_SPACE):
+            self._reserve.resize(reserved := needed)
+        self._covered_pages, self._reserved = pages, reserved
+
+    def _make_room(self) -> None:
+        """Give the disk the space of the reserve, of the log and of free pages, as far as that is possible."""
+        self._reserve.release()
+        with contextlib.suppress(StorageError), self._borrowed("write") as connection:
+            free_pages = math.inf
+            while not connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]:
+                self._covered_pages = connection.execute("PRAGMA page_count").fetchone()[0]
+                before, free_pages = free_pages, connection.execute("PRAGMA freelist_count").fetchone()[0]
+                if not 0 < free_pages < before:
+                    break
+                pages = self._free_bytes() // PAGE // 6  # moving one also changes those that point to it
+                connection.executescript(f"PRAGMA incremental_vacuum({max(1, pages)})")
+
+    def _free_bytes(self) -> int:
+        try:
+            return shutil.disk_usage(self.path).free
+        except OSError:  # the file is gone, so there is nothing to shrink
+            return _LOW_SPACE
 
     def _writable(self) -> bool:
         return self.mode is Mode.WRITABLE
@@ -185,6 +263,9 @@ class Database:
         self._closed = True
         forks.connected.discard(self)
         self._drop_idle()
+        with contextlib.suppress(OSError):
+            if self._reserved > MARGIN and not self._log.exists() and self._reserve.size():
+                self._reserve.resize(MARGIN)
 
     # -- connections -------------------------------------------------------------------------------------
 
@@ -231,10 +312,15 @@ class Database:
         try:
             if mode is Mode.WRITABLE:
                 connection.execute(f"PRAGMA page_size = {PAGE}")  # of a new file
+                if not connection.execute("PRAGMA page_count").fetchone()[
+                    0
+                ]:  # otherwise this would be a write
+                    _retry_while_busy(lambda: connection.execute("PRAGMA auto_vacuum = INCREMENTAL"))
                 _retry_while_busy(lambda: connection.execute("PRAGMA journal_mode = WAL"))
             connection.execute("PRAGMA synchronous = EXTRA")  # with a log the same as FULL
             connection.execute("PRAGMA fullfsync = ON")  # where fsync alone does not reach the disk
             connection.execute(f"PRAGMA journal_size_limit = {64 << 20}")
+            connection.execute("PRAGMA secure_delete = FAST")  # Debian's default would log every deleted page
             connection.execute("PRAGMA cell_size_check = ON")
             connection.execute("PRAGMA trusted_schema = OFF")
             connection.file = identity(self.path)

@@ -51,6 +51,7 @@ from laila.system.files.durable_files import (
     try_flock,
 )
 from laila.system.files.format_file import REPLICA, SHARED, FormatFile, unknown_format
+from laila.system.files.reserve import Reserve
 from laila.system.files.revalidation import SMB
 from laila.system.files.volume_verdict import VolumeGuard
 
@@ -227,13 +228,12 @@ class Directory:
         return usage.f_bavail * usage.f_frsize - self.reserve, total
 
     def keep_reserve(self, wanted: bool) -> None:
-        """Create or remove the file whose space lets a member remove rows after other programs have filled its disk."""
-        path = self._metadata / "reserve"
-        with contextlib.suppress(OSError):
-            if not wanted:
-                path.unlink()
-            elif not path.exists():
-                path.write_bytes(os.urandom(RESERVE_FILE))
+        """Fill or release the file whose space lets a member remove rows after other programs have filled its disk."""
+        reserve = Reserve(self._metadata / "reserve")
+        if wanted:
+            reserve.refill(RESERVE_FILE)
+        else:
+            reserve.release()
 
     def _prepare(self) -> None:
         self.require_format()

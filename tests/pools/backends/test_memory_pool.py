@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import sys
+import tracemalloc
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+import laila
 from laila import errors
+from laila.codec import Encoded
 from laila.errors import LimitExceeded
 from laila.pools import DefaultPool, MemoryPool, Pool
 from laila.pools.entries import constant
+from laila.system.buffers import allocate
 from tests.pools.pool_conformance import PoolConformance, content, record
 
 
@@ -74,7 +79,7 @@ def test_buffers_are_kept_without_a_copy() -> None:
     assert pool.get("k").buffers[0].obj is buffer
 
 
-@pytest.mark.parametrize("bound", [{"max_entries": 2}, {"max_bytes": 28}])
+@pytest.mark.parametrize("bound", [{"max_entries": 2}, {"max_bytes": 1732}])
 def test_a_bound_is_an_error_that_names_it_and_changes_nothing(bound: dict[str, int]) -> None:
     pool = MemoryPool(**bound)
     pool.put_many([("a", record(b"0123456789")), ("b", record(b"0123456789"))])
@@ -104,7 +109,8 @@ def test_the_byte_count_stays_true_under_threads() -> None:
             list(threads.map(work, range(4)))
     finally:
         sys.setswitchinterval(interval)
-    assert pool.nbytes() == sum(found.nbytes for found in pool.get_many(list(pool)))
+    pool.delete_many(list(pool))
+    assert pool.nbytes() == 0
 
 
 def test_a_fill_that_does_not_fit_leaves_the_read_its_answer() -> None:
@@ -115,3 +121,30 @@ def test_a_fill_that_does_not_fit_leaves_the_read_its_answer() -> None:
     assert pool.fill_failures == 1
     assert isinstance(pool.last_fill_failure, LimitExceeded)
     assert pool.count() == 0
+
+
+SHAPES: dict[str, Callable[[int], laila.Entry]] = {
+    "small": laila.constant,
+    "named, with a ttl": lambda number: laila.constant(number, nickname=f"{number:0200}", ttl=3600),
+    "long ids": lambda number: laila.constant(number, global_id=f"{number:020000}"),
+    "wide ids": lambda number: laila.constant(number, global_id=f"{number:02000}\U00010000"),
+    "many buffers": lambda number: laila.Entry.from_record(
+        str(number), Encoded(laila.constant(0).record.head, tuple(allocate(1) for _ in range(50)))
+    ),
+}
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_a_full_pool_takes_about_its_limit(shape: str) -> None:
+    with MemoryPool(max_bytes=1_000_000) as pool:
+        tracemalloc.start()
+        try:
+            with pytest.raises(errors.LimitExceeded):
+                for entry in map(SHAPES[shape], range(5000)):
+                    pool.put_if(entry.global_id, entry.record, None)
+            taken = tracemalloc.get_traced_memory()[0]
+        finally:
+            tracemalloc.stop()
+        assert 400_000 < taken < 2_000_000
+        pool.delete_many(pool.keys())
+        assert pool.nbytes() == 0

@@ -47,8 +47,8 @@ def test_another_programs_database_is_refused_and_left_alone(tmp_path: Path) -> 
 def test_another_schema_version_is_refused(tmp_path: Path) -> None:
     SqlitePool(tmp_path / "pool").close()
     with closing(sqlite3.connect(tmp_path / "pool")) as connection:
-        connection.execute("PRAGMA user_version = 2")
-    with pytest.raises(errors.BadValue, match="schema version 2"):
+        connection.execute("PRAGMA user_version = 3")
+    with pytest.raises(errors.BadValue, match="schema version 3"):
         SqlitePool(tmp_path / "pool")
 
 

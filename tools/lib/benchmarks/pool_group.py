@@ -1,4 +1,4 @@
-"""Writing entries of about 100 bytes to an empty filesystem pool. Each is on disk when its call completes."""
+"""Writing entries of about 100 bytes durably to an empty filesystem pool, and listing a few among a million."""
 
 from __future__ import annotations
 
@@ -23,26 +23,47 @@ TABLES: dict[str, tuple[Table, ...]] = {
     work: (Table(f"{count:,} entries {how}", ((f"{work}.rate", "entries/s", ",.0f"),)),)
     for work, (count, how) in WORKS.items()
 }
+LISTINGS = {"list-memory": "in memory", "list-sqlite": "in SQLite"}
+LISTED_AMONG = 1_000_000
+WRITES = {"batches": "in batches", "named": "named", "replaced": "replaced", "unnamed": "unnamed"}
+TABLES |= {
+    work: (
+        Table(
+            f"The first listing of 5 entries among a million {where}",
+            ((f"{work}.listings", "per CPU second", ",.2f"),),
+        ),
+        Table(
+            f"Entries written per CPU second {where}",
+            tuple((f"{work}.{how}", title, ",.0f") for how, title in WRITES.items()),
+        ),
+    )
+    for work, where in LISTINGS.items()
+}
 
 
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     """Run one workload in its own process."""
     (work,) = works
+    if work in LISTINGS:
+        return plan.measure(CONTENDERS[name], "listing_driver", work.removeprefix("list-"), LISTED_AMONG)
     return plan.measure(CONTENDERS[name], "pool_driver", work, WORKS[work][0])
 
 
 GROUP = Group(
     name="pools",
     contenders=CONTENDERS,
-    works=tuple(WORKS),
+    works=(*WORKS, *LISTINGS),
     tables=TABLES,
     references=(),
-    note="The ratio bars expect an --against build without group commit; see docs/internals/optimization.md.",
+    note="The ratio bars expect an --against build without group commit, or an index of names; see "
+    "docs/internals/optimization.md.",
     bars=tuple(
         bar
         for work in GROUPED
         for bar in (Bar(f"{work}.rate", 2570), Bar(f"{work}.rate", 5, older_build.NAME))
-    ),
+    )
+    + tuple(Bar(f"{work}.listings", 100, older_build.NAME) for work in LISTINGS)
+    + tuple(Bar(f"{work}.{how}", 0.9, older_build.NAME) for work in LISTINGS for how in WRITES),
     steps=partial(interleaved, CONTENDERS),
     do=do,
 )

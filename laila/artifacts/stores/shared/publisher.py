@@ -30,6 +30,7 @@ from laila.artifacts.stores.shared.version_reader import RESTORED, VersionReader
 from laila.errors import (
     AlreadyPublished,
     ArtifactError,
+    ArtifactNotFound,
     BadValue,
     LailaError,
     LockLost,
@@ -45,6 +46,10 @@ from laila.system.files.durable_files import (
     sync_directory,
     sync_file,
 )
+from laila.system.files.reserve import is_full
+
+RESERVE = 128 << 10
+"""Bytes that are set aside for a removal on a full volume: for its lock, its directories and its tombstone."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +93,7 @@ class Publisher:
             return
         self._directory.require()
         self._directory.format.write()
+        self._directory.reserve.refill(RESERVE)
         self._prepared = True
         with contextlib.suppress(OSError, LockUnavailable):  # the write that follows reports the same error
             for name, paths in self._directory.unfinished().items():
@@ -197,6 +203,24 @@ class Publisher:
             self._guard.record(name, HighWaterMark(version.sequence, version.root))
             return
         self.publish(name, artifact, replace(base, current=current), hold)
+
+    def remove(self, name: str) -> None:
+        """Remove an artifact, if need be with the space of the reserve. Raises ArtifactNotFound, and like `publish`."""
+        try:
+            self._remove(name)
+        except (StorageError, LockUnavailable) as error:
+            if not is_full(error):
+                raise
+            self._directory.reserve.release()
+            self._remove(name)
+        finally:
+            self._directory.reserve.refill(RESERVE)
+
+    def _remove(self, name: str) -> None:
+        with self.exclusive(name, "removing", accept_invalid=True) as (hold, base):
+            if base.current is None:
+                raise ArtifactNotFound(f"there is no artifact {name!r} in {self._directory.root} to remove")
+            self.write_tombstone(name, base, hold)
 
     def write_tombstone(self, name: str, base: BaseVersion, hold: WriterHold) -> None:
         """Remove the artifact, leaving a signed version that records the removal."""

@@ -284,10 +284,7 @@ class SharedArtifactStore(Closable):
         Raises ArtifactNotFound, LockTimeout, LockLost or StorageError.
         """
         self._path(name)
-        with self._publisher.exclusive(name, "removing", accept_invalid=True) as (hold, base):
-            if base.current is None:
-                raise ArtifactNotFound(f"there is no artifact {name!r} in {self.shared_path} to remove")
-            self._publisher.write_tombstone(name, base, hold)
+        self._publisher.remove(name)
 
     def forget_seen(self, name: str) -> None:
         """Forget which versions of `name` this user has seen, so that a deliberately restored older one is accepted."""

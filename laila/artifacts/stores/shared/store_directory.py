@@ -31,6 +31,7 @@ from laila.errors import RolledBack, StorageError
 from laila.system.files.durable_files import identity, make_directory, refuse_links, reported_unless_missing
 from laila.system.files.format_file import SHARED, FormatFile
 from laila.system.files.mounts import Mount, mount_of, remember, require_mounted
+from laila.system.files.reserve import Reserve
 from laila.system.files.revalidation import SMB, list_current, read_current, revalidate
 from laila.system.name_rules import check_name, is_name
 
@@ -59,6 +60,7 @@ class StoreDirectory:
             self.staging = self.root / METADATA_DIR / "staging"
             self.restored = self.root / METADATA_DIR / "restored.maif"
             refuse_links(self.root / METADATA_DIR, self.root / METADATA_DIR / _REMOVED)
+        self.reserve = Reserve(self.root / METADATA_DIR / "reserve")
         self.format = FormatFile(self.root, self.root / FORMAT, SHARED)
         self.format.check()
         remember(self.root, home)

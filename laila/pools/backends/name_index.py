@@ -1,0 +1,79 @@
+"""The names by which backends index their records, so that a listing by prefix need not look at the others."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Iterator
+
+from laila.pools.ids import is_random_id, split_reference
+
+MAX_NAME = 200
+"""Bytes of a name that are indexed. A listing compares the rest itself."""
+_KINDS = (b"\xa8constant", b"\xa8variable")
+_LENGTH_BYTES = {0xD9: 1, 0xDA: 2, 0xDB: 4}  # of msgpack's longer strings
+_MAX_BLOCK = 1024
+_SEPARATOR = b"\xfe"  # like 0xFF, it never occurs in UTF-8
+
+
+def indexed_name(key: str, head: bytes) -> bytes | None:
+    """Return the beginning of a record's `listed_name`, or None if no listing by prefix has the record.
+
+    Every write pays for this, so it reads the nickname at its fixed offset instead of parsing the header.
+    """
+    if "@" in key and split_reference(key)[1]:
+        return None
+    if len(head) > 10 and head[1:10] in _KINDS:
+        code = head[10]
+        if 0xA0 < code < 0xC0:
+            return head[11 : code - 0xA0 + 11]
+        if code in _LENGTH_BYTES:
+            start = 11 + _LENGTH_BYTES[code]
+            return head[start : start + min(int.from_bytes(head[11:start]), MAX_NAME)]
+    return None if is_random_id(key) else key.encode()[:MAX_NAME]
+
+
+def has_same_name(old: bytes, new: bytes) -> bool:
+    """Whether two heads plainly have the same nickname, or none. This is faster than comparing `indexed_name`."""
+    if len(old) <= 10 or not 0xA0 <= old[10] <= 0xC0:  # msgpack's short strings, and nil
+        return False
+    return new.startswith(old[: 11 + (old[10] & 0x1F)])
+
+
+def name_range(prefix: str) -> tuple[bytes, bytes]:
+    """Return the first indexed name that may begin with `prefix`, and one beyond the last."""
+    first = prefix.encode(errors="replace")[:MAX_NAME]
+    return first, first + b"\xff"
+
+
+class NameIndex:
+    """Keys in the order of their names, in sorted blocks, so that an insertion moves few others. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._blocks: list[list[bytes]] = [[]]
+        self._starts: list[bytes] = []
+        """The lower bound of each block but the first."""
+
+    def add(self, name: bytes, key: str) -> None:
+        item = name + _SEPARATOR + key.encode()
+        at = bisect_right(self._starts, item)
+        block = self._blocks[at]
+        insort(block, item)
+        if len(block) > _MAX_BLOCK:
+            half = len(block) // 2
+            self._blocks[at : at + 1] = block[:half], block[half:]
+            self._starts.insert(at, block[half])
+
+    def remove(self, name: bytes, key: str) -> None:
+        item = name + _SEPARATOR + key.encode()
+        at = bisect_right(self._starts, item)
+        block = self._blocks[at]
+        del block[bisect_left(block, item)]
+        if not block and at:
+            del self._blocks[at], self._starts[at - 1]
+
+    def keys(self, prefix: str) -> Iterator[str]:
+        """Return the keys whose names begin with `prefix`. The index may change while they are iterated."""
+        first, end = name_range(prefix)
+        blocks = self._blocks[bisect_right(self._starts, first) : bisect_right(self._starts, end) + 1]
+        parts = [block[bisect_left(block, first) : bisect_left(block, end)] for block in blocks]
+        return (item.rpartition(_SEPARATOR)[2].decode() for part in parts for item in part)

@@ -1,0 +1,74 @@
+"""Disk space that is set aside in a file, because removing data needs some space too."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from laila.system.files.durable_files import closing, open_shared
+
+_BLOCK = 1 << 20
+
+
+def is_full(error: BaseException | None) -> bool:
+    """Whether this error, or one that has caused it, says that a disk or a quota is full."""
+    while error is not None:
+        reason = getattr(error, "reason", None) or errno.errorcode.get(getattr(error, "errno", 0))
+        if reason in ("ENOSPC", "EDQUOT"):
+            return True
+        error = error.__cause__
+    return False
+
+
+@dataclass(frozen=True, slots=True)
+class Reserve:
+    """A file without content that matters. Any process that uses the same data may resize or release it."""
+
+    path: Path
+
+    def size(self) -> int:
+        try:
+            return self.path.stat().st_size
+        except OSError:
+            return 0
+
+    def resize(self, size: int) -> None:
+        """Make it take this many bytes. Raises OSError, and then leaves it as it was."""
+        with closing(open_shared(self.path, os.O_WRONLY | os.O_NOFOLLOW)) as descriptor:
+            reached = os.fstat(descriptor).st_size
+            try:
+                if size > reached:
+                    _allocate(descriptor, reached, size)
+                reached = size
+            finally:
+                os.ftruncate(descriptor, reached)
+
+    def refill(self, size: int) -> None:
+        """Make it take at least this many bytes, or else as large a part of them as there is room for."""
+        present = self.size()
+        for wanted in (size, size // 2, size // 4):
+            with contextlib.suppress(OSError):
+                if wanted > present:
+                    self.resize(wanted)
+                return
+
+    def release(self) -> None:
+        """Give its space back. The file stays, since creating one takes space as well."""
+        if self.size():
+            with contextlib.suppress(OSError):
+                self.resize(0)
+
+
+def _allocate(descriptor: int, start: int, end: int) -> None:
+    try:
+        if hasattr(os, "posix_fallocate"):
+            os.posix_fallocate(descriptor, start, end - start)
+            return
+    except OSError as error:
+        if is_full(error):
+            raise
+    while start < end:  # random, because a file system may compress
+        start += os.pwrite(descriptor, os.urandom(min(end - start, _BLOCK)), start)
