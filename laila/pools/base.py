@@ -434,10 +434,11 @@ class Pool(HtmlRepr, Closable):
         have been made.
         """
         with before_change():
-            if before is not None:
-                self.backend.require_exact_swap(after)
-                if self.expiry.hide([key], [before])[0] is None:
-                    return False
+            self.backend.require_exact_swap(
+                after
+            )  # also for a new record, or only the second `update` would fail
+            if before is not None and self.expiry.hide([key], [before])[0] is None:
+                return False
             ((_, after),) = items = self.expiry.before_write([(key, after)])
         swapped = self.backend.swap(key, before, after) or (
             before is None and self._replace_expired(key, after)

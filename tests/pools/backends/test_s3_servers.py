@@ -145,11 +145,11 @@ def test_a_server_that_ignores_conditions_is_refused_by_the_first_swap() -> None
             pool.put_many([("k", record())], replace=False)  # what fills a cache would replace what is newer
 
 
-def test_a_server_that_would_bring_a_forgotten_entry_back_is_refused_only_that() -> None:
+def test_a_server_that_would_bring_a_forgotten_entry_back_takes_no_conditions_but_keeps_histories() -> None:
     """MinIO 2025-01-20 is one."""
     with small_server(conditions="only for objects") as url, S3Pool(url) as pool, laila.Policy() as policy:
         variable = laila.variable(0, nickname="v")
-        policy.memorize(variable, if_absent=True, pool=pool).wait()
+        policy.memorize(variable, pool=pool).wait()
         policy.memorize(variable.evolve(1), pool=pool).wait()
         with pytest.raises(errors.StorageError, match="bring a forgotten entry back") as caught:
             policy.update("v", lambda number: number + 1, pool=pool)
