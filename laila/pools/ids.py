@@ -93,7 +93,7 @@ EXPIRY = "@expiry"
 MAX_ID = 255
 """The maximum number of characters in the id of a variable with a history."""
 MAX_NICKNAMES = 10_000
-"""In a larger call, every string is taken as an id, because each nickname costs the I/O thread a few microseconds."""
+"""A larger call takes only ids, because each nickname costs the I/O thread a few microseconds."""
 _UUID = r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"
 _match_uuid = re.compile(_UUID).fullmatch
 _OF_MANIFESTS = (
@@ -151,6 +151,11 @@ def resolve_global_id(reference: str, *, evolution: int | None = None) -> str:
     if not _is_uuid(name):
         name = nickname_id(name.encode(errors="replace").decode())
     return name + (selector if evolution is None else f"{EVOLUTION}{evolution}")
+
+
+def may_be_nickname(reference: str) -> bool:
+    name, selector = split_reference(reference)
+    return not _is_uuid(name) and not selector.startswith((DIGEST, COPY))
 
 
 def is_node_id(text: str) -> bool:

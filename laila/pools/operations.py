@@ -22,7 +22,6 @@ from laila.pools.entries import Entry
 from laila.pools.ids import (
     DIGEST,
     LEAVES,
-    MAX_NICKNAMES,
     MEMBERS,
     resolve_global_id,
     selects,
@@ -161,11 +160,8 @@ def require_found(references: Sequence[str], records: Sequence[object], nickname
 
         nickname = nickname or ALPHA
         shown = ", ".join(missing[:3]) + (f" and {len(missing) - 3} more" if len(missing) > 3 else "")
-        advice = "check the id or nickname, or name the pool that it is in"
-        if len(references) > MAX_NICKNAMES:
-            advice = f"a list of more than {MAX_NICKNAMES:,} takes only ids, so split one that has nicknames"
         raise EntryNotFound(
-            f"pool {nickname!r} has no entry {shown}; {advice}",
+            f"pool {nickname!r} has no entry {shown}; check the id or nickname, or name the pool that it is in",
             missing=tuple(missing[:20]),
             pool=nickname,
         )

@@ -45,6 +45,7 @@ from laila.pools.ids import (
     MAX_ID,
     MAX_NICKNAMES,
     TIMESTAMP,
+    may_be_nickname,
     pin_key,
     resolve_global_id,
     split_reference,
@@ -113,7 +114,14 @@ class VariableIndex:
         """
         pairs = list(zip(references, present, strict=True))
         missing = [reference for reference, is_key in pairs if not is_key]
-        others = iter(self._resolve(missing, len(pairs) <= MAX_NICKNAMES, forgetting))
+        nicknames = len(pairs) <= MAX_NICKNAMES
+        if not nicknames and (name := next(filter(may_be_nickname, missing), None)):
+            raise LimitExceeded(
+                f"a list of more than {MAX_NICKNAMES:,} takes only ids, so split this one: {name!r:.80} may be a "
+                "nickname",
+                limit="max_nicknames", allowed=MAX_NICKNAMES, got=len(pairs),
+            )  # fmt: skip
+        others = iter(self._resolve(missing, nicknames, forgetting))
         return [reference if is_key else next(others) for reference, is_key in pairs]
 
     def _resolve(self, references: Sequence[str], nicknames: bool, forgetting: bool) -> list[str | None]:

@@ -25,7 +25,7 @@ from laila.system.mutex import new_mutex
 
 _SHORT_KEY = 256  # characters; an ASCII key up to this length cannot exceed MAX_KEY_BYTES
 _RECORD_OVERHEAD, _BUFFER_OVERHEAD = 400, 450
-"""Bytes of Python objects, measured with CPython 3.11. A record takes 220, or 680 with a name, a version and a ttl."""
+"""Bytes of Python objects, measured with CPython 3.11. A record takes 190, or 470 with a name, a version and a ttl."""
 
 
 class MemoryPool(Pool):

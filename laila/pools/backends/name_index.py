@@ -36,7 +36,8 @@ def has_same_name(old: bytes, new: bytes) -> bool:
     """Whether two heads plainly have the same nickname, or none. This is faster than comparing `indexed_name`."""
     if len(old) <= 10 or not 0xA0 <= old[10] <= 0xC0:  # msgpack's short strings, and nil
         return False
-    return new.startswith(old[: 11 + (old[10] & 0x1F)])
+    end = 11 + (old[10] & 0x1F)
+    return new[:end] == old[:end]
 
 
 def name_range(prefix: str) -> tuple[bytes, bytes]:
@@ -67,7 +68,7 @@ class NameIndex:
         item = name + _SEPARATOR + key.encode()
         at = bisect_right(self._starts, item)
         block = self._blocks[at]
-        del block[bisect_left(block, item)]
+        del block[bisect_left(block, item) : bisect_right(block, item)]
         if not block and at:
             del self._blocks[at], self._starts[at - 1]
 
