@@ -97,6 +97,7 @@ class Daemon:
         with _attribute_errors(config, "access"):
             policy.communication.access.add(*config.access)
         policy.communication.access.allowed_nodes = frozenset(config.allow_nodes) or None
+        policy.communication.access.relayed_calls = True
         self._offer_volumes(policy)
         with policy.communication.paused():  # peers must not find a node that lacks some of its services
             connection = self._listen(policy)

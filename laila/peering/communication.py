@@ -21,6 +21,7 @@ from typing import cast
 
 from laila.codec import Encoded
 from laila.errors import (
+    AccessDenied,
     AuthenticationFailed,
     BadConfig,
     BadValue,
@@ -144,7 +145,7 @@ class Communication(Completable):
             answers,
             self.peers,
             self.links,
-            self._admits,
+            self._check_relayed,
         )
         self._budgets = Budgets(ReceiveBudget(limits.body_budget), ReceiveBudget(_INTERNAL_BUDGET))
         self._reactor: Reactor | None = None
@@ -509,6 +510,26 @@ class Communication(Completable):
         source = self._links.get(cast("Link", link))
         of_listener = source.protocol.allow if isinstance(source, ServerSocket) else None
         return all(ids is None or node_id in ids for ids in (of_listener, self.access.allowed_nodes))
+
+    def _check_relayed(self, link: Multiplexer, origin: str) -> None:
+        """Raise AccessDenied unless this node takes part in a relayed call of `origin` that arrives on this link."""
+        if not self._admits(link, origin):
+            raise AccessDenied(f"node {origin} is not in this node's list of allowed nodes")
+        chosen = self.access.relayed_calls
+        if not (self._listens_for(link, origin) if chosen is None else chosen):
+            raise AccessDenied(
+                f"{self.name or self.identity.node_id} takes no part in relayed calls; to allow them, set "
+                "`communication.access.relayed_calls = True` in that program"
+            )
+
+    def _listens_for(self, link: Multiplexer, node_id: str) -> bool:
+        """Whether a listener would admit this node with the secret of this link."""
+        source = self._links.get(cast("Link", link))
+        return source is not None and any(
+            source.context.keyring.secrets[0] in server.context.keyring.secrets
+            and (listener.allow is None or node_id in listener.allow)
+            for listener, server in list(self._listeners.items())
+        )
 
     def hello_received(self, link: Link, hello: Hello) -> None:
         source = self._links.get(link)

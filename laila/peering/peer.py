@@ -193,7 +193,7 @@ class RemoteMemory(MemoryApi):
 
     @property
     def pools(self) -> list[dict[str, Any]]:
-        """The node's pools: for each, its name, kind and durability, and whether this node may read and write it."""
+        """The pools that this node may use there: the name, kind and durability of each, and `read` and `write`."""
         return self._query(Opcode.POOLS)  # type: ignore[no-any-return]  # the answer to POOLS, see docs/reference/wire.md
 
     @property
@@ -305,7 +305,8 @@ class Peer(RemoteMemory):
     def at(self, peer: str) -> RelayedPeer:
         """Return a proxy for a peer of this peer, given by id or name. Its calls are relayed through this peer.
 
-        The target's access rules apply to both this node and the relay.
+        The relay's rules must allow `service:relay`, and the target's rules apply to both this node and the relay. A
+        program that only dials refuses such calls, unless it sets `communication.access.relayed_calls`.
         """
         if not isinstance(peer, str) or not peer:
             raise BadValue(f"a peer is named by its id or its name, not by {peer!r}")

@@ -29,17 +29,19 @@ from laila.errors import (
     PeerLost,
     ProtocolError,
     UnknownPeer,
+    UnknownPool,
 )
 from laila.peering.futures import Future
 from laila.peering.limits import Limits
-from laila.peering.peer import LinkInfo, PeerTable
-from laila.peering.services import AccessRules, Caller, Handler, Services
+from laila.peering.peer import LinkInfo, Peer, PeerTable
+from laila.peering.services import PEER_LIST, RELAY, AccessRules, Caller, Handler, Services
 from laila.peering.stats import Stats
 from laila.peering.transport.multiplexer import Multiplexer
 from laila.peering.verbs.keyed_executor import KeyedExecutor, Postponed, may_wait
 from laila.peering.verbs.long_poll import LongPoll, LongPolls
 from laila.peering.verbs.pool_operations import Put, may_block, perform
 from laila.peering.verbs.versioned_operations import (
+    READ,
     SERVICE,
     WAITS,
     WRITE,
@@ -97,24 +99,33 @@ class RequestHandler:
     answers: AnswerBudget
     peers: PeerTable
     links: Callable[[], list[LinkInfo]]
-    admits: Callable[[Multiplexer, str], bool]
+    check_relayed: Callable[[Multiplexer, str], None]
     long_polls: LongPolls = field(default_factory=LongPolls)
 
     def requested(self, link: Multiplexer, request: wire.Request) -> None:
         """Answer a request, or relay it. Raises ProtocolError when it cannot be read."""
         call = unpack_call(request.envelope)
-        op, _, route, _ = call
-        if route is not None and route[0] == "to":
-            self._relay(link, request, route[1], call)
-        elif route is not None and not self.admits(link, route[1]):
-            refusal = AccessDenied(f"node {route[1]} is not in this node's list of allowed nodes")
-            link.reply(request.request_id, refusal)
-        elif op is PEERS:
-            link.reply(request.request_id, pack([info.as_dict() for info in self.links()]))
-        elif op is INVOKE and call[1] == SERVICE:
+        op, name, route, _ = call
+        if route is not None:
+            try:
+                self.check_relayed(link, link.peer_id if route[0] == "to" else route[1])
+            except AccessDenied as refusal:
+                link.reply(request.request_id, refusal)
+                return
+            if route[0] == "to":
+                self._relay(link, request, route[1], call)
+                return
+        if op is INVOKE and name == SERVICE:
             self._serve_versioned(link, request.request_id, call, request.buffers)
         else:
             self._serve(link, request.request_id, call, request.buffers)
+
+    def body_refusal(self, link: Multiplexer) -> LailaError | None:
+        if self.access.rules and self.access.denies_everything(_caller(link, None)):
+            return AccessDenied(
+                f"this node's access rules deny this peer everything; allow its id {link.peer_id}"
+            )
+        return None
 
     def is_inline(self, service: str | None) -> bool:
         return service in self.services.inline
@@ -156,10 +167,13 @@ class RequestHandler:
         assert link.peer is not None
         activity = link.activities[request.request_id] = Activity()
         op, pool, _, arguments = call
-        waits = op is INVOKE and pool == SERVICE and type(arguments) is dict and arguments.get("do") in WAITS
+        do = arguments.get("do") if op is INVOKE and pool == SERVICE and type(arguments) is dict else None
+        waits = do in WAITS
         relay = PeerReply(link, request.request_id, activity, waits)
         try:
-            peer = self.peers.named(target)
+            caller = _caller(link, None)
+            self.access.check(caller, RELAY, write=op in WRITES and not waits and do != READ)
+            peer = self._find_peer(caller, target)
             next_hop = peer.link_for_calls
             if next_hop is None:
                 raise PeerLost(
@@ -180,8 +194,9 @@ class RequestHandler:
         started = time.perf_counter()
         op, name, route, arguments = call
         try:
-            if op is POOLS:
-                envelope, out = self._pools(_caller(link, route))
+            if op is POOLS or op is PEERS:
+                describe = self._pools if op is POOLS else self._peers
+                envelope, out = pack(describe(_caller(link, route))), ()
             elif op is INVOKE:
                 work = self._invocation(_caller(link, route), name, arguments, buffers)
                 if name in self.services.inline:
@@ -196,11 +211,12 @@ class RequestHandler:
                 )
                 return
             else:
-                nickname, pool = self.memory.find(name)
+                if self.access.rules:
+                    nickname, pool = self._find_pool(_caller(link, route), name, write=op in WRITES)
+                else:
+                    nickname, pool = self.memory.find(name)
                 if op in WRITES and (route is not None or link.role is Role.READ):
                     _caller(link, route).require(Role.WRITE, f"write to pool {nickname!r}")
-                if self.access.rules:
-                    self.access.check(_caller(link, route), nickname, write=op in WRITES)
                 if may_block(pool) or (op is KEYS and (arguments is not None or pool.expiry.in_use)):
                     work = partial(self._answer_within_budget, op, pool, nickname, arguments, buffers)
                     if op is REMEMBER or op is KEYS:
@@ -213,8 +229,8 @@ class RequestHandler:
                     return
                 envelope, out = self._answer(op, pool, nickname, arguments, buffers)
         except Exception as error:  # the caller gets the error
-            if op is INVOKE and isinstance(error, ProtocolError):
-                raise
+            if op is INVOKE and route is None and isinstance(error, ProtocolError):
+                raise  # this closes the link, which a relay shares with other callers
             self.stats.served(_NAMES[op], time.perf_counter() - started, error)
             link.reply(request_id, error)
             return
@@ -235,11 +251,11 @@ class RequestHandler:
         started = time.perf_counter()
         try:
             request, name = VersionedRequest.from_wire(call[3], buffers)
-            nickname, pool = self.memory.find(name)
-            check_key(request.key)
             caller = _caller(link, call[2])
+            # The outcome of a conditional write tells about the entry too.
+            nickname, pool = self._find_pool(caller, name, write=False)
+            check_key(request.key)
             check_access = partial(self.access.check, caller, nickname)
-            check_access(write=False)  # the outcome of a conditional write tells about the entry too
             if request.do == WRITE:
                 caller.require(Role.WRITE, f"write to pool {nickname!r}")
                 check_access(write=True)
@@ -342,19 +358,46 @@ class RequestHandler:
         heads, counts, out = split_records(value)
         return pack((heads, counts)), out
 
-    def _pools(self, caller: Caller) -> Out:
-        descriptions = [
+    def _find_pool(self, caller: Caller, name: str | None, *, write: bool) -> tuple[str, Pool]:
+        """Return a pool that the rules let the caller use, and its nickname. No error reveals another pool."""
+        try:
+            nickname, pool = self.memory.find(name)
+        except UnknownPool:
+            self.access.check(caller, name or ALPHA, write=write)
+            usable = [description["name"] for description in self._pools(caller)]
+            if len(usable) == len(self.memory.pools):
+                raise
+            raise UnknownPool(
+                f"there is no pool {name!r}; you may use: {', '.join(usable) or 'none'}"
+            ) from None
+        self.access.check(caller, nickname, write=write)
+        return nickname, pool
+
+    def _find_peer(self, caller: Caller, target: str) -> Peer:
+        """Return the target of a relayed call. The error names other peers only if the caller may list them."""
+        try:
+            return self.peers.named(target)
+        except UnknownPeer:
+            if self.access.permits(caller, PEER_LIST, write=False):
+                raise
+            raise UnknownPeer(f"{target!r} does not identify a peer of this node; give its id") from None
+
+    def _pools(self, caller: Caller) -> list[dict[str, Any]]:
+        return [
             {
                 "name": nickname,
                 "kind": pool.kind,
                 "durable": pool.capabilities.durable,
-                "read": self.access.allowed(caller.node_id, caller.name, nickname, False),
-                "write": caller.role >= Role.WRITE
-                and self.access.allowed(caller.node_id, caller.name, nickname, True),
+                "read": self.access.permits(caller, nickname, write=False),
+                "write": caller.role >= Role.WRITE and self.access.permits(caller, nickname, write=True),
             }
             for nickname, pool in self.memory.pools.items()
+            if self.access.permits_any(caller, [nickname])
         ]
-        return pack(descriptions), ()
+
+    def _peers(self, caller: Caller) -> list[dict[str, Any]]:
+        self.access.check(caller, PEER_LIST, write=False)
+        return [info.as_dict() for info in self.links()]
 
 
 def _while_awaited(link: Multiplexer, request_id: int, work: Work) -> Work:

@@ -10,7 +10,8 @@ allows. A peer proves its id but chooses its name, so only `deny` accepts a name
 
 A service is a function. It takes one map of plain values (the types of msgpack) and buffers, and returns the same;
 buffers are sent without a copy. Services run in their own worker threads, so that a slow service delays no pool. Access
-rules apply to them under the name `service:NAME`, as a write.
+rules apply to them under the name `service:NAME`, as a write. Listing the node's peers is a read of `service:peers`,
+and a call that the node relays is a read or a write of `service:relay`.
 
 An `allow` rule refuses a name instead of ignoring it, so that nobody relies on a rule that any peer can satisfy.
 Commands get a persistent id only on request, because two processes cannot connect with one key at the same time.
@@ -18,7 +19,7 @@ Commands get a persistent id only on request, because two processes cannot conne
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
@@ -33,6 +34,8 @@ from laila.pools.ids import has_name, is_node_id
 from laila.system.keyring import Role
 from laila.system.mutex import new_mutex
 
+PEER_LIST, RELAY = "service:peers", "service:relay"
+"""The names under which the rules govern listing this node's peers, and calling them through it."""
 _CACHE_SIZE = 4096
 """The maximum number of cached access decisions."""
 WORKERS = 16
@@ -51,6 +54,12 @@ class Caller:
     origin: tuple[str, str] | None = None
     role: Role = Role.NODE
     """For a relayed call, the lower of the relay's role and the original caller's."""
+
+    @property
+    def parties(self) -> list[tuple[str, str]]:
+        """The id and the name of each node that the rules must allow."""
+        own = self.node_id, self.name
+        return [own] if self.origin is None else [own, self.origin]
 
     def require(self, role: Role, action: str) -> None:
         """Raise AccessDenied unless the caller has at least this role. `action` is a phrase like "change members"."""
@@ -106,10 +115,13 @@ class AccessRules:
 
     Attributes:
         allowed_nodes: The ids of the only nodes that may have a link to this one, whichever side dials; None for any.
+        relayed_calls: Whether this node serves calls that a peer relays, and relays calls itself. With None, it does so
+            only for peers whose secret it listens with, so a program that only dials takes no part in them.
     """
 
     def __init__(self) -> None:
         self.allowed_nodes: frozenset[str] | None = None
+        self.relayed_calls: bool | None = None
         self.rules: tuple[AccessRule, ...] = ()
         self.add()
 
@@ -129,9 +141,20 @@ class AccessRules:
         allowed_ids = {rule.peer for rule in self.rules if rule.allow} - {"*"}
         return not allowed_ids or peer_id in allowed_ids
 
+    def permits(self, caller: Caller, pool: str, *, write: bool) -> bool:
+        """Whether `check` would pass."""
+        return all(self.allowed(peer_id, name, pool, write) for peer_id, name in caller.parties)
+
+    def permits_any(self, caller: Caller, pools: Iterable[str]) -> bool:
+        """Whether the caller may read or write one of these pools."""
+        return any(self.permits(caller, pool, write=write) for pool in pools for write in (False, True))
+
+    def denies_everything(self, caller: Caller) -> bool:
+        return not self.permits_any(caller, {"*", *(rule.pool for rule in self.rules)})
+
     def check(self, caller: Caller, pool: str, *, write: bool) -> None:
         """Check that the caller, and the node that it relays for, may make this access. Raises AccessDenied."""
-        for peer_id, peer_name in filter(None, [(caller.node_id, caller.name), caller.origin]):
+        for peer_id, peer_name in caller.parties:
             if not self.allowed(peer_id, peer_name, pool, write):
                 verb = "write" if write else "read"
                 raise AccessDenied(

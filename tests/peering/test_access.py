@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from laila import Policy
-from laila.errors import AccessDenied, BadConfig, UnknownPeer
+from laila import Policy, constant
+from laila.errors import AccessDenied, BadConfig, ProtocolError, UnknownPeer, UnknownPool
 from laila.peering.peer import Peer
+from laila.pools import MemoryPool
 from tests.support.waiting import wait_until
 
 
@@ -47,3 +48,69 @@ def test_the_allowed_nodes_of_a_listener_apply_to_relayed_calls() -> None:
         assert connect(known, relay).at(server.global_id).keys().data == []
         with pytest.raises(AccessDenied, match="list of allowed nodes"):
             connect(other, relay).at(server.global_id).keys().wait()
+
+
+def test_the_rules_govern_listing_and_relaying() -> None:
+    with Policy() as server, Policy() as relay, Policy() as client:
+        connect(relay, server)
+        peer, rules = connect(client, relay), relay.communication.access
+        target, key = peer.at(server.global_id), server.memorize(constant(1)).wait()
+        rules.add("deny * *", "allow * read,write alpha")
+        with pytest.raises(AccessDenied, match="service:peers"):
+            assert peer.peers
+        with pytest.raises(AccessDenied, match="service:relay"):
+            target.remember(key).wait()
+        rules.add("allow * read service:relay")
+        assert target.remember(key).data == target.remember(key, versioned=True).data == 1
+        for write in target.forget(key), target.memorize(constant(2), if_absent=True):
+            assert isinstance(write.exception, AccessDenied)
+        unknown = peer.at("nobody").keys().exception
+        assert isinstance(unknown, UnknownPeer) and server.global_id not in str(unknown)
+        rules.add("allow * read service:peers")
+        assert len(peer.peers) == 2
+
+
+@pytest.mark.parametrize("listens_to_others", [False, True])
+def test_an_application_takes_part_in_relayed_calls_only_by_choice(listens_to_others: bool) -> None:
+    with Policy() as node, Policy() as elsewhere, Policy() as application, Policy() as client:
+        if listens_to_others:
+            application.listen("127.0.0.1:0")
+        connect(application, node)
+        connect(application, elsewhere)
+        as_target = connect(client, node).at(application.global_id)
+        as_relay = node.peers[application.global_id].at(elsewhere.global_id)
+        for route in as_target, as_relay:
+            with pytest.raises(AccessDenied, match="relayed_calls = True"):
+                route.keys().wait()
+        application.communication.access.relayed_calls = True
+        assert as_target.keys().data == as_relay.keys().data == []
+
+
+def test_a_peer_learns_nothing_about_the_pools_that_it_is_denied() -> None:
+    with Policy() as server, Policy() as relay, Policy() as client:
+        server.memory.extend(MemoryPool(), "salaries")
+        server.communication.access.add(f"deny {client.global_id} salaries")
+        connect(relay, server)
+        direct = connect(client, server)
+        for route in direct, connect(client, relay).at(server.global_id):
+            assert [pool["name"] for pool in route.pools] == ["alpha"]
+            for call in route.keys(pool="salary"), route.remember("x", pool="salary", versioned=True):
+                assert isinstance(call.exception, UnknownPool) and "salaries" not in str(call.exception)
+        server.communication.access.add("deny * *")
+        assert isinstance(direct.keys(pool="salary").exception, AccessDenied)
+
+
+def test_a_peer_that_is_denied_everything_gets_no_memory() -> None:
+    with Policy() as server, Policy() as client:
+        server.communication.access.add("deny * *")
+        peer = connect(client, server)
+        assert isinstance(peer.memorize(constant(bytes(1 << 20))).exception, AccessDenied)
+        assert peer.info().bytes_out < 1 << 20
+
+
+def test_a_malformed_relayed_call_does_not_close_the_link_of_the_relay() -> None:
+    with Policy() as server, Policy() as relay, Policy() as client:
+        connect(relay, server)
+        with pytest.raises(ProtocolError):
+            connect(client, relay).at(server.global_id).ask("any", {1: 2})
+        assert server.communication.stats.links_lost == 0

@@ -102,6 +102,9 @@ class RequestServer(Protocol):
     def is_inline(self, service: str | None) -> bool:
         """Whether this node offers a service of this name that is answered without a worker."""
 
+    def body_refusal(self, link: Multiplexer) -> LailaError | None:
+        """Return an error if the other side can make no call, and so gets no memory for a request's body."""
+
     def answer_inline(self, link: Multiplexer, op: Opcode, name: str | None, items: list[Any]) -> list[Any]:
         """Return the values for the first items of a batch. The rest are passed to `requested` one by one."""
 
@@ -454,6 +457,8 @@ class Multiplexer(Channel):
                 got=event.size,
             )
             self._decline(event, error)
+        elif event.kind is FrameKind.REQUEST_BODY and (refusal := self._server.body_refusal(self)):
+            self._decline(event, refusal)
         elif event.kind is FrameKind.REPLY_BODY and event.request_id not in self.pending:
             self._decline(event, DeadlineExceeded("its caller no longer waits"))
         else:
