@@ -490,7 +490,7 @@ class Communication(Completable):
 
         future.driver = None  # a worker thread completes the future, so its caller need not read the link
         try:
-            self._executor().submit(work)
+            self._executor().submit(work, pool=self._memory.alpha_pool)
         except Closed:  # the program is ending: there are no more workers
             work()
         except LailaError as error:

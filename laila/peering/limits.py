@@ -72,7 +72,7 @@ class Limits:
         max_links: The maximum number of links. Near the process's limit of open files, fewer are accepted.
         outbox: Bytes of small frames that may queue for a peer that does not read, before its link is closed.
         spin: Seconds for which a waiting thread polls before it blocks, as long as polling pays off. 0 disables it.
-        workers: The number of worker threads for pools that block on a disk or a network.
+        workers: The number of worker threads for each pool that blocks on a disk or a network.
 
     Raises:
         BadConfig: A limit is not a positive number, or `dead_after` does not exceed `ping_interval`.

@@ -320,7 +320,7 @@ class Policy(MemoryApi, Closable):
             put = Put(store, future.ids[0], arguments[1][0], future.stored) if grouped else None
             future.driver = self._worker_calls
             call = partial(self._run, future, store, nickname, arguments)
-            (self._executor or self.executor()).submit(call, keys, put, defer=store.transactional)
+            (self._executor or self.executor()).submit(call, keys, put, pool=store, defer=store.transactional)
         else:
             self._run(future, store, nickname, arguments)
 

@@ -217,7 +217,7 @@ class RequestHandler:
                     nickname, pool = self.memory.find(name)
                 if op in WRITES and (route is not None or link.role is Role.READ):
                     _caller(link, route).require(Role.WRITE, f"write to pool {nickname!r}")
-                if may_block(pool) or (op is KEYS and (arguments is not None or pool.expiry.in_use)):
+                if may_block(pool) or op is KEYS:
                     work = partial(self._answer_within_budget, op, pool, nickname, arguments, buffers)
                     if op is REMEMBER or op is KEYS:
                         work = _while_awaited(link, request_id, work)
@@ -225,7 +225,7 @@ class RequestHandler:
                     run = partial(self._run, link, request_id, op, started=started, reported=Exception)
                     grouped = pool.commits_groups and op is MEMORIZE and len(keys) == 1
                     put = _put(pool, arguments, buffers, run) if grouped else None
-                    self.executor().submit(partial(run, work), keys, put)
+                    self.executor().submit(partial(run, work), keys, put, pool=pool)
                     return
                 envelope, out = self._answer(op, pool, nickname, arguments, buffers)
         except Exception as error:  # the caller gets the error

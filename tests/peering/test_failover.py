@@ -79,7 +79,7 @@ def test_a_write_that_may_have_run_is_not_repeated(client: Policy, address: str,
         server.memory.extend(SqlitePool(tmp_path / "pool"), "kept")
         listener = server.listen(address, SECRET)
         peer = client.peers[client.add_peer(address, SECRET, failover=True)]
-        server.executor().submit(lambda: release.wait(60))
+        server.executor().submit(lambda: release.wait(60), pool=server.memory.pool("kept"))
         write, read = peer.memorize(constant(1), pool="kept"), peer.keys(pool="kept")
         peer.ping(60)
         server.communication.remove_connection(listener)

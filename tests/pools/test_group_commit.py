@@ -82,10 +82,10 @@ def pool(tmp_path: Path, calls: list[str]) -> Iterator[FilesystemPool]:
 
 @contextlib.contextmanager
 def busy(node: DefaultPolicy) -> Iterator[None]:
-    """Keep all workers of a node busy during the block, so that its calls have to wait."""
+    """Keep all workers of the pool "disk" busy during the block, so that its calls have to wait."""
     go_on = threading.Event()
     for _ in range(node.limits.workers):
-        node.executor().submit(lambda: go_on.wait(60))
+        node.executor().submit(lambda: go_on.wait(60), pool=node.memory.pool("disk"))
     try:
         yield
     finally:
@@ -324,7 +324,7 @@ def test_groups_are_committed_when_the_program_ends(
     with serving(pool) as (node, _):
         with busy(node):
             futures = [node.memorize(entry, pool_nickname="disk") for entry in entries("new")]
-            node.executor()._workers._executor.shutdown(wait=False)
+            node.executor()._lane(pool).workers._executor.shutdown(wait=False)
         FutureGroup(futures).wait(60)
         assert values(pool) == ["new"] * COUNT
 

@@ -8,6 +8,8 @@ run in the order in which they arrived; all others run in parallel. When no furt
 workers run all calls. A call that has to wait for anything but its pool raises Postponed: it is run again in a
 thread that may wait, keeps its place in the order, and blocks no worker.
 
+Each pool has its own workers, so the calls that wait for one pool do not delay those on another.
+
 Group commit: puts that would wait for a worker anyway queue for their pool, and one worker stores them together. Each
 is answered when its group is on disk. A put that the group could not store is run alone, and so gets its own error.
 
@@ -37,6 +39,7 @@ from laila.system.timers import call_later
 
 if TYPE_CHECKING:
     from laila.peering.verbs.pool_operations import Put
+    from laila.pools.backend import Backend
     from laila.pools.base import Pool
 
 MAX_GROUP = 2048
@@ -79,6 +82,24 @@ class _Threads:
 
     def close(self, done: bool) -> None:
         self._executor.shutdown(wait=done, cancel_futures=not done)
+
+
+class _Lane:
+    """The threads of one pool, which start on demand. They end when the lane is closed or freed."""
+
+    def __init__(self, count: int, name: str) -> None:
+        self.workers = _Threads(count, f"laila-worker-{name}", may_wait=False)
+        self.waiting = _Threads(count, f"laila-waiting-{name}", may_wait=True)
+        self.calls = self.keys = 0
+        """The number of unfinished calls, and of their keys."""
+
+    def try_submit(self, call: Callable[[], object]) -> bool:
+        """Hand a call to the workers. Returns False if the program is exiting or there is no worker."""
+        try:
+            self.workers.submit(call)
+        except RuntimeError:
+            return False
+        return True
 
 
 @dataclass(slots=True, eq=False)
@@ -127,6 +148,7 @@ class _KeyOrder(Generic[Call]):
 @dataclass(slots=True, eq=False)
 class _Task(_Ordered):
     call: Callable[[], object]
+    lane: _Lane
     dropped: bool = False
 
     def drop(self) -> None:
@@ -138,8 +160,9 @@ class KeyedExecutor:
     """Runs calls in worker threads, in order for each key. `close` waits for the submitted calls."""
 
     def __init__(self, workers: int, name: str) -> None:
-        self._workers = _Threads(workers, f"laila-worker-{name}", may_wait=False)
-        self._waiting = _Threads(workers, f"laila-waiting-{name}", may_wait=True)
+        self._name = name
+        self._common = _Lane(workers, name)
+        self._lanes: weakref.WeakKeyDictionary[Backend, _Lane] = weakref.WeakKeyDictionary()
         self._lock = threading.RLock()
         self._idle = threading.Condition(self._lock)
         self._running = 0
@@ -161,15 +184,15 @@ class KeyedExecutor:
         keys: Sequence[Hashable] = (),
         put: Put | None = None,
         *,
+        pool: Pool | None = None,
         defer: bool = False,
     ) -> None:
-        """Run `call` in a worker, or commit `put` in a group instead. `call` must not raise.
+        """Run `call` in a worker of `pool`, or commit `put` in a group instead. `call` must not raise.
 
         With `defer`, the calling thread may run it instead, in `run_deferred`.
 
         Raises Closed, and Busy when there is no worker and none can be started; then `call` is not run.
         """
-        task = _Task(keys, call)
         if self._deferred is not None:
             self.release_deferred()
         with self._lock:
@@ -177,6 +200,10 @@ class KeyedExecutor:
                 raise PeerLost("this node is stopping; the call was not run", executed="no")
             if self._closed:
                 raise Closed("this node is closing; it accepts no more calls")
+            lane = self._lane(pool)
+            task = _Task(keys, call, lane)
+            lane.calls += 1
+            lane.keys += len(keys)
             self._running += 1
             if self._order.enter(task) or (put is not None and self._join_group(task, put)):
                 return
@@ -189,13 +216,28 @@ class KeyedExecutor:
                 self._deferred = task
                 return
             try:
-                self._workers.submit(partial(self._run, task))
+                lane.workers.submit(partial(self._run, task))
             except RuntimeError as error:
                 task.drop()
                 self._forget(task)
                 if _NO_THREAD not in str(error):
                     raise Closed(f"this program is exiting; it accepts no more calls ({error})") from error
                 raise Busy(f"this node {error}; try again in a moment") from error
+
+    def backlog(self, pool: Pool) -> int:
+        """Return the number of keys in the unfinished calls on a pool."""
+        with self._lock:
+            return self._lane(pool).keys
+
+    def _lane(self, pool: Pool | None) -> _Lane:
+        if pool is None:
+            return self._common
+        lane = self._lanes.get(pool.backend)
+        if lane is None:
+            for closed in [backend for backend in self._lanes if backend.closed]:
+                del self._lanes[closed]
+            lane = self._lanes[pool.backend] = _Lane(self._count, self._name)
+        return lane
 
     def run_deferred(self) -> None:
         """Run the deferred call if it is this thread's, which is about to wait without a timeout."""
@@ -209,7 +251,7 @@ class KeyedExecutor:
         """Let a worker run the deferred call, if there is one."""
         if (task := self._take_deferred()) is not None:
             self._waiter = 0
-            if not self._try_submit(partial(self._run, task)):
+            if not self._try_start(task):
                 self._run(task)
 
     def _take_deferred(self) -> _Task | None:
@@ -232,7 +274,7 @@ class KeyedExecutor:
     def _join_group(self, task: _Task, put: Put) -> bool:
         """Queue a put for a group commit, if it is small and would have to wait. Call it with the lock."""
         queue = self._groups.get(put.pool)
-        if queue is None and self._running <= self._count:
+        if queue is None and task.lane.calls <= self._count:
             return False
         if put.record.nbytes > MAX_GROUPED_BYTES:
             return False
@@ -240,13 +282,13 @@ class KeyedExecutor:
             queue.append((task, put))
             return True
         queue = deque([(task, put)])  # in this order, Ctrl-C leaves no registered queue without a worker
-        if not self._try_submit(partial(self._commit, put.pool, queue)):
+        if not task.lane.try_submit(partial(self._commit, task.lane, put.pool, queue)):
             queue.clear()
             return False
         self._groups[put.pool] = queue
         return True
 
-    def _commit(self, pool: Pool, queue: deque[tuple[_Task, Put]]) -> None:
+    def _commit(self, lane: _Lane, pool: Pool, queue: deque[tuple[_Task, Put]]) -> None:
         """Store the next group of a queue, and answer its calls."""
         while True:
             with self._lock:
@@ -262,7 +304,7 @@ class KeyedExecutor:
                 if not queue and self._groups.get(pool) is queue:
                     del self._groups[pool]
                 # The next group waits behind the other calls, so that a stream of puts does not keep a worker.
-                last = not queue or self._try_submit(partial(self._commit, pool, queue))
+                last = not queue or lane.try_submit(partial(self._commit, lane, pool, queue))
             self._answer(group, stored, failure)
             if last:
                 return
@@ -286,18 +328,13 @@ class KeyedExecutor:
             else:
                 task.call = callbacks  # later calls on the entry wait for them
                 with_callbacks.append(task)
-        left = [task for task in ready + with_callbacks if not self._try_submit(partial(self._run, task))]
+        left = [task for task in ready + with_callbacks if not self._try_start(task)]
         with ExitStack() as stack:  # runs every task, even after a callback raised
             for task in reversed(left):
                 stack.callback(self._run, task)
 
-    def _try_submit(self, call: Callable[[], object]) -> bool:
-        """Hand a call to the workers. Returns False if the program is exiting or there is no worker."""
-        try:
-            self._workers.submit(call)
-        except RuntimeError:
-            return False
-        return True
+    def _try_start(self, task: _Task) -> bool:
+        return task.lane.try_submit(partial(self._run, task))
 
     def _run(self, task: _Task) -> None:
         ready = [task]
@@ -317,9 +354,9 @@ class KeyedExecutor:
         try:
             task.call()
         except Postponed:
-            again = _Task((), partial(self._run, task))
+            again = _Task((), partial(self._run, task), task.lane)
             try:
-                self._waiting.submit(lambda: again.call())
+                task.lane.waiting.submit(lambda: again.call())
             except RuntimeError:  # there is no such thread: the call waits in this one
                 again.drop()
                 _thread.may_wait = True
@@ -335,10 +372,12 @@ class KeyedExecutor:
         """Submit the calls that waited for this one. Return those that the workers do not take."""
         with self._lock:
             free = self._forget(task)
-        return free and [follower for follower in free if not self._try_submit(partial(self._run, follower))]
+        return free and [follower for follower in free if not self._try_start(follower)]
 
     def _forget(self, task: _Task) -> list[_Task]:
         self._running -= 1
+        task.lane.calls -= 1
+        task.lane.keys -= len(task.keys)
         if self._draining or self._closed:  # only then does a thread wait
             self._idle.notify_all()
         return self._order.leave(task)
@@ -356,8 +395,10 @@ class KeyedExecutor:
         with self._lock:
             self._closed = True
             done = self._idle.wait_for(lambda: self._running == 0, timeout)
-        self._workers.close(done)
-        self._waiting.close(done)
+            lanes = [self._common, *self._lanes.values()]
+        for lane in lanes:
+            lane.workers.close(done)
+            lane.waiting.close(done)
 
 
 def _run_deferred_at_exit(reference: weakref.ref[KeyedExecutor]) -> None:
@@ -389,7 +430,12 @@ class EntryOrder:
         """Empty when no call has to wait."""
 
     def submit(
-        self, ids: Sequence[str], answer: PendingCall, send: Callable[[PendingCall], None], *, large: bool
+        self,
+        ids: Sequence[Hashable],
+        answer: PendingCall,
+        send: Callable[[PendingCall], None],
+        *,
+        large: bool,
     ) -> None:
         """Call `send` with the receiver of the answer, now or when the earlier calls on these entries allow it.
 

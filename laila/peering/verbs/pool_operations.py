@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -13,6 +14,8 @@ from laila.pools.ids import COPY, DIGEST, split_reference
 
 if TYPE_CHECKING:
     from laila.pools.base import Pool
+
+_RUN = 50_000
 
 
 class Put(NamedTuple):
@@ -40,7 +43,14 @@ def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any
         return operations.forget(pool, nickname, *arguments)
     if op is EXISTS:
         return operations.exist(pool, arguments)
-    return sorted(pool.keys()) if arguments is None else pool.expiry.live_matching(arguments)
+    return _sorted_in_runs(pool.keys()) if arguments is None else pool.expiry.live_matching(arguments)
+
+
+def _sorted_in_runs(keys: list[str]) -> list[str]:
+    """One `sorted` of millions of keys would hold the GIL for seconds, in which no link is served."""
+    if len(keys) <= _RUN:
+        return sorted(keys)
+    return list(heapq.merge(*(sorted(keys[at : at + _RUN]) for at in range(0, len(keys), _RUN))))
 
 
 def persist(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -> None:

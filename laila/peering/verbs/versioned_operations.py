@@ -184,7 +184,7 @@ class VersionedOperation(LongPoll):
             self._run()
             return
         try:
-            self._executor.submit(self._run, order, defer=defer)
+            self._executor.submit(self._run, order, pool=self._pools[0], defer=defer)
         except LailaError as error:
             self.end(error)
 
