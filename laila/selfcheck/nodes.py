@@ -20,6 +20,10 @@ STORE = "store"
 """The replicated store of the topology `replicated`; each node serves one replica of it."""
 ENTRY = "entry:"
 """Begins the keys that name an entry of the replicated pool, rather than an artifact."""
+LOCKS_FILE = "LOCKS_URL_FILE"
+"""The environment variable that names a file with the address of a stateless node's lock service."""
+LOCK_TTL = 3.0
+"""Seconds after which a silent holder loses a lock of that service."""
 LEADS = (
     *("python3", "-I", "-S", "-c"),  # the lab asks every second, and `laila` takes ten times as long to start
     "import json, os, socket; "

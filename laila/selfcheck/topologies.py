@@ -27,7 +27,7 @@ from laila.selfcheck.file_server.session import SERVER_KINDS
 from laila.selfcheck.file_server.system import file_server
 from laila.selfcheck.nodes import DEFAULT_POOLS, PORTS, STORE, LailaNode, ReplicaSpec
 from laila.selfcheck.promises import SHORT_DEAD_AFTER, PromisesSystem
-from laila.selfcheck.stateless.system import stateless
+from laila.selfcheck.stateless.system import KINDS, stateless
 from laila.selfcheck.system import MIN_REPLICAS, STRANGER, LailaSystem
 from laila.system.tables import build
 
@@ -70,8 +70,7 @@ SHIPPED: Mapping[str, Callable[[int], Topology]] = {
     "replicated": replicated,
     "shared-volume": shared_volume,
     "promises": promises,
-    "postgres": partial(stateless, "postgres"),
-    "s3": partial(stateless, "s3"),
+    **{kind: partial(stateless, kind) for kind in KINDS},
 }
 
 

@@ -126,7 +126,7 @@ _RUN = option("--run RUN", "id of the lab (default: the only persistent lab)", d
 _RUN_ARGUMENT = option("[RUN]", "id of the lab (default: the only persistent lab)", dest="run_id")
 _TOPOLOGY = option(
     "[TOPOLOGY]=replicated",
-    "a compose or .toml file, replicated (default), shared-volume, promises, postgres or s3",
+    "a compose or .toml file, replicated (default), shared-volume, promises, postgres, redis or s3",
 )
 _NODES = (
     option(
@@ -162,7 +162,7 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
     "check": [
         option(
             "[TOPOLOGY]=promises",
-            "a compose or .toml file, promises (default), replicated, shared-volume, postgres or s3",
+            "a compose or .toml file, promises (default), replicated, shared-volume, postgres, redis or s3",
         ),
         *_NODES,
         option(

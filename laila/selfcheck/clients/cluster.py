@@ -4,24 +4,36 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from laila.errors import ConditionFailed, EntryNotFound, LailaError
 from laila.pools.entries import constant
 from laila.selfcheck.clients.base import Request, RequestRefused, string_field
 from laila.selfcheck.clients.node import NodeClient
+from laila.selfcheck.clients.volume import LocksClient
+from laila.selfcheck.nodes import LOCK_TTL, LOCKS_FILE
 
 POOL = "cluster"
 
 
 class ClusterClient(NodeClient):
-    """Every key is the nickname of an entry. It has the options of `NodeClient`."""
+    """Every key is the nickname of an entry. It has the options of `NodeClient`.
 
-    ops = ("read", "write", "cas")
+    If the node's server keeps locks, the client also acquires and releases those.
+    """
+
+    ops: tuple[str, ...] = ("read", "write", "cas")
 
     def open(self, options: Mapping[str, str]) -> None:
         super().open({"wait": "40", **options})
+        if file := os.environ.get(LOCKS_FILE):
+            address = Path(file).read_text(encoding="utf-8").strip()
+            locks = self.resources.enter_context(LocksClient({"service": f"{address}&ttl={LOCK_TTL}"}))
+            self.acquire, self.release = locks.acquire, locks.release
+            self.ops += locks.ops
 
     def read(self, request: Request, timeout: float) -> dict[str, Any]:
         return {"value": self._read(string_field(request, "key"), timeout)[0]}

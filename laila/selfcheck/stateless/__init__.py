@@ -1,1 +1,1 @@
-"""The checks of stateless nodes in front of PostgreSQL or S3."""
+"""The checks of stateless nodes in front of PostgreSQL, Redis or S3."""

@@ -15,7 +15,7 @@ case $role-$kind in
     ((EUID)) || as_user=(unshare --map-user=65534 --map-group=65534 --ipc)
     if [[ ! -d data ]]; then
       rm -rf new
-      "${as_user[@]}" "${program%/*}/initdb" -D new -U laila -A scram-sha-256 --pwfile "$password_file" --no-sync
+      "${as_user[@]}" "$(dirname "$(realpath "$program")")/initdb" -D new -U laila -A scram-sha-256 --pwfile "$password_file" --no-sync
       sync -f new
       mv new data
     fi
@@ -26,6 +26,10 @@ case $role-$kind in
     exec "${as_user[@]}" "$program" -D data -p "$place" -c listen_addresses=127.0.0.1 -c unix_socket_directories= \
       -c shared_buffers=16MB -c dynamic_shared_memory_type=mmap
     ;;
+  server-redis)
+    echo "requirepass $(<"$password_file")" >redis.conf
+    exec "$program" ./redis.conf --port "$place" --bind 127.0.0.1 --save '' --appendonly yes --appendfsync always
+    ;;
   server-s3)
     mkdir -p data/laila # the bucket
     export MINIO_ROOT_USER=laila MINIO_ROOT_PASSWORD_FILE=$password_file
@@ -33,6 +37,7 @@ case $role-$kind in
     exec "$program" server data --address "127.0.0.1:$place" --certs-dir certs
     ;;
   node-postgres) echo "postgresql://laila:$(<"$password_file")@$place/postgres?timeout=3" >url ;;
+  node-redis) echo "redis://:$(<"$password_file")@$place?timeout=3" >url ;;
   node-s3) echo "s3://laila:$(<"$password_file")@laila?endpoint=http://$place&timeout=3" >url ;;
 esac
 exec "$program" -m laila.cli.main node

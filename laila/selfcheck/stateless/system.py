@@ -1,4 +1,4 @@
-"""Stateless nodes and their server as a system under test: `laila lab check postgres` and `laila lab check s3`.
+"""Stateless nodes and their server as a system under test: `laila lab check postgres`, `redis` and `s3`.
 
 The server is a node of the topology, so faults hit it and the links to it. It is a program of this machine, so the
 process driver runs all nodes.
@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
 
 from laila.errors import BadConfig, LabError
-from laila.lab.run.system import Defaults, System
+from laila.lab.run.system import System
 from laila.lab.topology import MAX_NODES, ClientSpec, FileSpec, NodeSpec, Topology
 from laila.selfcheck import SYSTEM_NAME
-from laila.selfcheck.nodes import PORTS, SECRET_FILE
+from laila.selfcheck.nodes import LOCK_TTL, LOCKS_FILE, PORTS, SECRET_FILE
 
 SERVER = "server"
 MACHINE = Path(__file__).with_name("machine.sh")
@@ -39,11 +39,41 @@ class ServerKind(NamedTuple):
     """What provides the program."""
     client: str
     """The module with which nodes reach the server."""
+    write: str
+    """Selects the request with which a write to the pool takes effect, as options of a request fault."""
+    lock: str = ""
+    """The same for the requests on a lock, if the server keeps locks."""
+
+    @property
+    def lost_replies(self) -> tuple[str, ...]:
+        """The faults that lose the server's replies to one node.
+
+        A repeated write shows only if another node writes in between, for which the latency leaves time.
+        """
+        link = f"node1/{SERVER}"
+        of_writes = f"latency:ms=20@{link}+drop-reply:{self.write}:count=30@{link}:timeout=180"
+        of_locks = f"drop-reply:{self.lock}:count=3@{link}:timeout=180"
+        return (of_writes, of_locks) if self.lock else (of_writes,)
 
 
 KINDS = {
-    "postgres": ServerKind("postgres", 5432, "postgresql from Debian or conda-forge", "psycopg"),
-    "s3": ServerKind("minio", 9000, "minio-server from conda-forge", "boto3"),
+    "postgres": ServerKind(
+        "postgres",
+        5432,
+        "postgresql from Debian or conda-forge",
+        "psycopg",
+        write="call=COMMIT",
+        lock="match=advisory_lock",
+    ),
+    "redis": ServerKind(
+        "redis-server",
+        6379,
+        "redis-server from Debian or conda-forge",
+        "redis",
+        write="match=HSET*laila/pool",
+        lock="match=lock-0",
+    ),
+    "s3": ServerKind("minio", 9000, "minio-server from conda-forge", "boto3", write="call=PUT*"),
 }
 
 
@@ -65,11 +95,11 @@ class StatelessSystem(System):
             raise LabError(f"the nodes need {kind.client}: pip install 'laila-kit[{self.kind}]'")
         return topology
 
-    def defaults(self, topology: Topology) -> Defaults:
-        return Defaults(faults=FAULTS)
-
     def workload_options(self, topology: Topology, name: str) -> dict[str, Any]:
-        return {"writes": 0.15, "deletes": 0.3} if name == "cas" else {}
+        if name == "lock":  # the pool does not check tokens, so a late write could undo a counter's increment
+            return {"lease": LOCK_TTL, "counter": False}
+        # On a single key, other nodes read and write between the two attempts of a repeated write.
+        return {"writes": 0.15, "deletes": 0.3} if name == "cas" else {"keys": 1}
 
 
 def stateless(kind: str, count: int = 3) -> Topology:
@@ -94,6 +124,10 @@ def stateless(kind: str, count: int = 3) -> Topology:
         "LAILA_SECRET_FILE": f"{{files}}/{SECRET_FILE}",
         "LAILA_POOLS": f"cluster={kind}:{{state}}/url",
     }
+    workloads: tuple[str, ...] = ("register", "cas")
+    if KINDS[kind].lock:
+        environment[LOCKS_FILE] = "{state}/url"
+        workloads += ("lock",)
     nodes = [
         NodeSpec(
             f"node{number}",
@@ -111,10 +145,11 @@ def stateless(kind: str, count: int = 3) -> Topology:
         (*nodes, server),
         client=ClientSpec(
             (sys.executable, "-m", "laila.cli.main", "lab", "client", "cluster"),
-            workloads=("register", "cas"),
+            workloads=workloads,
         ),
         clients_on=tuple(node.name for node in nodes),
         system=StatelessSystem(kind),
+        faults=",".join((*KINDS[kind].lost_replies, *FAULTS)),
         failover=False,
     )
 
@@ -123,4 +158,4 @@ def _find(program: str) -> str:
     """Return the path of a program, or ''. Debian keeps those of PostgreSQL outside of the PATH."""
     debian = sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{program}"), reverse=True)
     executable = shutil.which(program) or next(iter(debian), None)
-    return str(Path(executable).resolve()) if executable else ""
+    return str(Path(executable).absolute()) if executable else ""
