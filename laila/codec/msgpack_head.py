@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import mmap
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import msgpack
@@ -97,6 +97,7 @@ _RUN = re.compile(
     re.DOTALL,
 )
 _WIDTHS = (0, 1, 2, 3, 5, 9)
+_STRINGS = frozenset((*range(0xA0, 0xC0), 0xD9, 0xDA, 0xDB))
 _FIXEXT = {0xD4: 3, 0xD5: 4, 0xD6: 6, 0xD7: 10, 0xD8: 18}
 _LENGTH = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xC7: 1, 0xC8: 2, 0xC9: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
 
@@ -106,16 +107,26 @@ def count_items(head: bytes, enough: int) -> int:
 
     Every token except the outermost is an item, so nesting does not matter. Counting stops above `enough`.
     """
-    position, size, tokens = 0, len(head), 0
-    while position < size and tokens <= enough + 1:
+    total = 0
+    for count, _ in tokens(head):
+        total += count
+        if total > enough + 1:
+            break
+    return total - 1
+
+
+def tokens(head: bytes) -> Iterator[tuple[int, int]]:
+    """Yield the number of tokens in each run, and the size of a string. Raises Corrupt for an invalid token."""
+    position, size = 0, len(head)
+    while position < size:
         run = _RUN.match(head, position)
         if run is not None:
-            tokens += (run.end() - position) // _WIDTHS[run.lastindex or 0]
+            yield (run.end() - position) // _WIDTHS[run.lastindex or 0], 0
             position = run.end()
-            continue
-        tokens += 1
-        position += _token_size(head, position)
-    return tokens - 1
+        else:
+            length = _token_size(head, position)
+            yield 1, length if head[position] in _STRINGS else 0
+            position += length
 
 
 def _token_size(head: bytes, position: int) -> int:

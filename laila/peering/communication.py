@@ -32,12 +32,13 @@ from laila.errors import (
     PeerLost,
     SelfPeer,
 )
+from laila.peering.budgets import AnswerBudget
 from laila.peering.dialer import Dialer
 from laila.peering.failover import Failover
 from laila.peering.futures import Future
 from laila.peering.limits import Limits
 from laila.peering.peer import Events, LinkInfo, Peer, PeerTable
-from laila.peering.request_handler import AnswerBudget, RequestHandler
+from laila.peering.request_handler import RequestHandler
 from laila.peering.services import AccessRules, Services
 from laila.peering.stats import Stats
 from laila.peering.transport.identity import Identity
@@ -143,6 +144,7 @@ class Communication(Completable):
             executor,
             self.services,
             answers,
+            ReceiveBudget(limits.body_budget),
             self.peers,
             self.links,
             self._check_relayed,

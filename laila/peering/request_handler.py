@@ -1,6 +1,7 @@
 """Answers or relays the requests of peers. It works on encoded records only and never decodes a payload.
 
-Requests on pools that may wait go to worker threads; the others are answered at once in the thread that read them.
+Large requests, listings and requests on pools that may wait go to worker threads; the others are answered at once in
+the thread that read them. A large request keeps its order, because its sender holds back later ones on its entries.
 Requests use this node's own memory, not the active policy of the process.
 
 A read or a call of a service ends when its caller cancels it or its link is lost: before it begins, or at its next
@@ -9,12 +10,9 @@ A read or a call of a service ends when its caller cancels it or its link is los
 
 from __future__ import annotations
 
-import mmap
-import threading
 import time
-import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -22,6 +20,7 @@ from typing import Any
 from laila.codec import Buffer, Encoded
 from laila.errors import (
     AccessDenied,
+    BadValue,
     Busy,
     Closed,
     LailaError,
@@ -31,13 +30,14 @@ from laila.errors import (
     UnknownPeer,
     UnknownPool,
 )
+from laila.peering.budgets import VALUE_COST, AnswerBudget, check_answer, decoding_cost
 from laila.peering.futures import Future
 from laila.peering.limits import Limits
 from laila.peering.peer import LinkInfo, Peer, PeerTable
 from laila.peering.services import PEER_LIST, RELAY, AccessRules, Caller, Handler, Services
 from laila.peering.stats import Stats
 from laila.peering.transport.multiplexer import Multiplexer
-from laila.peering.verbs.keyed_executor import KeyedExecutor, Postponed, may_wait
+from laila.peering.verbs.keyed_executor import KeyedExecutor
 from laila.peering.verbs.long_poll import LongPoll, LongPolls
 from laila.peering.verbs.pool_operations import Put, may_block, perform
 from laila.peering.verbs.versioned_operations import (
@@ -49,8 +49,10 @@ from laila.peering.verbs.versioned_operations import (
     VersionedOperation,
     VersionedRequest,
 )
+from laila.peering.wire import envelopes
 from laila.peering.wire import frames as wire
-from laila.peering.wire.frames import MAX_INLINE
+from laila.peering.wire.envelopes import Envelope
+from laila.peering.wire.frames import MAX_INLINE, needs_credit
 from laila.peering.wire.messages import (
     FORGET,
     INVOKE,
@@ -70,19 +72,24 @@ from laila.peering.wire.messages import (
     pack_call,
     split_records,
     unpack_call,
+    unpack_header,
 )
 from laila.pools.backend import check_key
 from laila.pools.base import Pool
 from laila.pools.ids import resolve_ids
-from laila.pools.pool_registry import ALPHA, PoolRegistry
+from laila.pools.pool_registry import ALPHA, MAX_NICKNAME, PoolRegistry
 from laila.system.activity import Abandoned, Activity
-from laila.system.buffers import MAP_FROM, counted
+from laila.system.buffers import Lease, ReceiveBudget
 from laila.system.keyring import Role
 
-Out = tuple[bytes, Sequence[Buffer]]
-"""The envelope and the buffers of an answer."""
+Out = tuple[Envelope, Sequence[Buffer], Lease | None]
+"""The envelope and the buffers of an answer, and the lease on their memory."""
 Work = Callable[[], Out | LongPoll]
 _NAMES = {op: op.name.lower() for op in Opcode}
+_FEW = 64
+"""A call on at most this many entries takes so little memory that `max_requests` is enough of a limit."""
+_MAX_UNSENT_ITEMS = 2_000_000
+"""The number of entries in the answers that wait for one link, beyond which it gets no further long one."""
 
 
 @dataclass(frozen=True)
@@ -97,6 +104,8 @@ class RequestHandler:
     executor: Callable[[], KeyedExecutor]
     services: Services
     answers: AnswerBudget
+    decoding: ReceiveBudget
+    """The memory for the decoded arguments of large requests."""
     peers: PeerTable
     links: Callable[[], list[LinkInfo]]
     check_relayed: Callable[[Multiplexer, str], None]
@@ -104,8 +113,45 @@ class RequestHandler:
 
     def requested(self, link: Multiplexer, request: wire.Request) -> None:
         """Answer a request, or relay it. Raises ProtocolError when it cannot be read."""
+        if len(request.envelope) > MAX_INLINE:
+            op, name, route, _ = unpack_header(request.envelope)[0]
+            if not (op is INVOKE and route is None and link.role is Role.NODE and self.is_inline(name)):
+                self._in_worker(link, request, self._admit)
+                return
+        self._dispatch(link, request)
+
+    def _in_worker(
+        self, link: Multiplexer, request: wire.Request, step: Callable[[Multiplexer, wire.Request], None]
+    ) -> None:
+        def run() -> None:
+            try:
+                step(link, request)
+            except Exception as error:  # the caller gets the error
+                link.reply(request.request_id, error)
+            link.flush()
+
+        try:
+            self.executor().submit(run)
+        except LailaError as error:
+            link.reply(request.request_id, error, flush=True)
+
+    def _admit(self, link: Multiplexer, request: wire.Request) -> None:
+        """Dispatch a large request as soon as there is memory to decode it. Raises LimitExceeded."""
+        cost = decoding_cost(request.envelope, len(request.buffers), self.limits)
+
+        def start() -> bool:
+            link.decoded[request.request_id] = link.lease(self.decoding, cost)
+            self._in_worker(link, request, self._dispatch)
+            return True
+
+        self.decoding.ask(cost, start)
+
+    def _dispatch(self, link: Multiplexer, request: wire.Request) -> None:
         call = unpack_call(request.envelope)
         op, name, route, _ = call
+        if name is not None and len(name) > MAX_NICKNAME:
+            link.reply(request.request_id, _name_too_long())
+            return
         if route is not None:
             try:
                 self.check_relayed(link, link.peer_id if route[0] == "to" else route[1])
@@ -181,11 +227,13 @@ class RequestHandler:
                 )
             if next_hop is link:
                 raise UnknownPeer(f"{target!r} is the caller itself; name another node")
-            envelope = pack_call(op, pool, arguments, ["from", link.peer_id, link.peer.name, int(link.role)])
+            envelope = _rerouted(request, call, ["from", link.peer_id, link.peer.name, int(link.role)])
             if waits:
                 activity.on_abandon = partial(next_hop.cancel, relay)
-            # Without ids: the asking node keeps the order of its own calls.
-            next_hop.submit(envelope, request.buffers, relay, self.limits.request_timeout)
+            # The longer route may turn a request of one frame into a body, which later requests would overtake.
+            ordered = next_hop.parked or needs_credit(envelope, request.buffers)
+            ids = [(link.peer_id, key) for key in _relayed_keys(call, request.buffers)] if ordered else ()
+            next_hop.submit(envelope, request.buffers, relay, self.limits.request_timeout, ids)
         except LailaError as error:
             link.reply(request.request_id, error)
 
@@ -196,7 +244,7 @@ class RequestHandler:
         try:
             if op is POOLS or op is PEERS:
                 describe = self._pools if op is POOLS else self._peers
-                envelope, out = pack(describe(_caller(link, route))), ()
+                answer: Out = pack(describe(_caller(link, route))), (), None
             elif op is INVOKE:
                 work = self._invocation(_caller(link, route), name, arguments, buffers)
                 if name in self.services.inline:
@@ -218,24 +266,45 @@ class RequestHandler:
                 if op in WRITES and (route is not None or link.role is Role.READ):
                     _caller(link, route).require(Role.WRITE, f"write to pool {nickname!r}")
                 if may_block(pool) or op is KEYS:
-                    work = partial(self._answer_within_budget, op, pool, nickname, arguments, buffers)
-                    if op is REMEMBER or op is KEYS:
-                        work = _while_awaited(link, request_id, work)
-                    keys = [(link.peer_id, pool.global_id, key) for key in _keys_of(op, arguments)]
-                    run = partial(self._run, link, request_id, op, started=started, reported=Exception)
-                    grouped = pool.commits_groups and op is MEMORIZE and len(keys) == 1
-                    put = _put(pool, arguments, buffers, run) if grouped else None
-                    self.executor().submit(partial(run, work), keys, put, pool=pool)
+                    self._enqueue(link, request_id, call, buffers, nickname, pool)
                     return
-                envelope, out = self._answer(op, pool, nickname, arguments, buffers)
+                answer = self._answer(link, op, pool, nickname, arguments_of(op, arguments, buffers))
         except Exception as error:  # the caller gets the error
             if op is INVOKE and route is None and isinstance(error, ProtocolError):
                 raise  # this closes the link, which a relay shares with other callers
             self.stats.served(_NAMES[op], time.perf_counter() - started, error)
             link.reply(request_id, error)
             return
-        link.reply(request_id, envelope, out)
+        link.reply(request_id, answer[0], answer[1])
         self.stats.served(_NAMES[op], time.perf_counter() - started, None)
+
+    def _enqueue(
+        self,
+        link: Multiplexer,
+        request_id: int,
+        call: Call,
+        buffers: Sequence[Buffer],
+        nickname: str,
+        pool: Pool,
+    ) -> None:
+        """Leave a call to the workers of its pool. Raises Busy if the waiting calls take too much memory."""
+        op, executor = call[0], self.executor()
+        run = partial(self._run, link, request_id, op, started=time.perf_counter(), reported=Exception)
+        arguments = arguments_of(op, call[3], buffers)
+        keys = [(link.peer_id, pool.global_id, key) for key in _keys_of(op, call[3])]
+        if (
+            len(keys) > _FEW
+            and request_id not in link.decoded
+            and executor.backlog(pool) * VALUE_COST > self.limits.body_budget
+        ):
+            raise Busy(f"too many entries are waiting for pool {nickname!r}; make fewer calls at once")
+        work: Work = partial(self._answer_within_budget, link, op, pool, nickname, arguments)
+        if op is REMEMBER or op is KEYS:
+            work = _while_awaited(link, request_id, work)
+        put = None
+        if pool.commits_groups and op is MEMORIZE and len(keys) == 1:
+            put = Put(pool, arguments[0][0], arguments[1][0], lambda error: run(partial(_stored, error)))
+        executor.submit(partial(run, work), keys, put, pool=pool)
 
     def _require_reading(self, link: Multiplexer) -> None:
         """Raise Busy if a client leaves large answers in this node's memory, where no budget counts them."""
@@ -251,6 +320,8 @@ class RequestHandler:
         started = time.perf_counter()
         try:
             request, name = VersionedRequest.from_wire(call[3], buffers)
+            if name is not None and len(name) > MAX_NICKNAME:
+                raise _name_too_long()
             caller = _caller(link, call[2])
             # The outcome of a conditional write tells about the entry too.
             nickname, pool = self._find_pool(caller, name, write=False)
@@ -264,9 +335,9 @@ class RequestHandler:
             link.reply(request_id, error)
             return
 
-        def reading() -> AbstractContextManager[None]:
+        def reading() -> AbstractContextManager[Lease]:
             check_access(write=False)  # a rule may be added during a wait
-            return self.answers.reading()
+            return self.answers.reading(link)
 
         operation = VersionedOperation(request, pool, nickname, self.executor, reading)
         if request.do in WAITS:
@@ -327,16 +398,16 @@ class RequestHandler:
         return partial(_invoked, self.services.find(service, caller), caller, request, buffers)
 
     def _answer_within_budget(
-        self, op: Opcode, pool: Pool, nickname: str, arguments: Any, buffers: Sequence[Buffer]
+        self, link: Multiplexer, op: Opcode, pool: Pool, nickname: str, arguments: Any
     ) -> Out:
-        """Answer from a pool that allocates memory for the records that it reads. A pool in memory allocates none."""
-        with self.answers.reading() if op is REMEMBER else nullcontext():
-            return self._answer(op, pool, nickname, arguments, buffers)
+        """Answer from a pool that allocates memory for what it reads. A pool in memory allocates none."""
+        if op is not REMEMBER and op is not KEYS:
+            return self._answer(link, op, pool, nickname, arguments)
+        with self.answers.reading(link) as lease:
+            envelope, out, _ = self._answer(link, op, pool, nickname, arguments)
+        return envelope, out, lease
 
-    def _answer(
-        self, op: Opcode, pool: Pool, nickname: str, arguments: Any, buffers: Sequence[Buffer]
-    ) -> Out:
-        arguments = arguments_of(op, arguments, buffers)
+    def _answer(self, link: Multiplexer, op: Opcode, pool: Pool, nickname: str, arguments: Any) -> Out:
         given = arguments[0] if op is MEMORIZE or op is FORGET else arguments or ()
         if op is not KEYS and len(given) > self.limits.max_batch:
             raise LimitExceeded(
@@ -353,10 +424,22 @@ class RequestHandler:
                 "only the ids",
                 limit="max_listed", allowed=MAX_LISTED, got=len(value),
             )  # fmt: skip
-        if op is not REMEMBER:
-            return pack(value), ()
-        heads, counts, out = split_records(value)
-        return pack((heads, counts)), out
+        if op is REMEMBER:
+            heads, counts, out = split_records(value)
+            size = len(heads[0]) if len(heads) == 1 else sum(map(len, heads))
+            if out or size > MAX_INLINE:
+                check_answer(size + sum(memoryview(buffer).nbytes for buffer in out), self.limits)
+            if size <= MAX_INLINE and len(out) <= _FEW:
+                return pack((heads, counts)), out, None
+            envelope = envelopes.of_records(heads, counts)
+        elif op is KEYS:
+            envelope, out = envelopes.of_list(value), []
+            check_answer(len(envelope), self.limits)
+        else:
+            return pack(value), (), None
+        if len(value) > _FEW and sum(body.items for body in link.unsent_answers()) > _MAX_UNSENT_ITEMS:
+            raise Busy("too many answers are waiting for this link; read those first")
+        return envelope, out, None
 
     def _find_pool(self, caller: Caller, name: str | None, *, write: bool) -> tuple[str, Pool]:
         """Return a pool that the rules let the caller use, and its nickname. No error reveals another pool."""
@@ -400,6 +483,10 @@ class RequestHandler:
         return [info.as_dict() for info in self.links()]
 
 
+def _name_too_long() -> BadValue:
+    return BadValue(f"the name of a pool or a service has at most {MAX_NICKNAME} characters")
+
+
 def _while_awaited(link: Multiplexer, request_id: int, work: Work) -> Work:
     """Wrap `work` so that it reports its progress to the caller, and raises Closed once the caller has gone."""
     activity = link.activities[request_id] = Activity()
@@ -424,33 +511,47 @@ def _invoked(
 
 def _packed(answer: Mapping[str, Any] | ServiceAnswer | VersionedAnswer) -> Out:
     if isinstance(answer, VersionedAnswer):
+        if answer.record is not None:
+            fields, out = answer.to_wire()
+            large = len(answer.record.head) > MAX_INLINE
+            return envelopes.of_map(fields, "head") if large else pack(fields), out, answer.lease
         answer = answer.to_wire()
     fields, out = (answer.fields, answer.buffers) if isinstance(answer, ServiceAnswer) else (answer, ())
-    return pack(dict(fields)), out
-
-
-def _put(
-    pool: Pool, arguments: Any, buffers: Sequence[Buffer], run: Callable[[Callable[[], Out]], None]
-) -> Put | None:
-    """Return a memorize as part of a group commit, or None if it is malformed. `run` sends a function's result."""
-    try:
-        (key,), (record,) = arguments_of(MEMORIZE, arguments, buffers)
-    except ProtocolError:  # the worker answers with it
-        return None
-    return Put(pool, key, record, lambda error: run(partial(_stored, error)))
+    return pack(dict(fields)), out, None
 
 
 def _stored(error: Exception | None) -> Out:
     if error is not None:
         raise error
-    return pack(1), ()
+    return pack(1), (), None
 
 
 def _caller(link: Multiplexer, route: list[Any] | None) -> Caller:
     assert link.peer is not None
     if route is None:
         return Caller(link.peer_id, link.peer.name, None, link.role)
-    return Caller(link.peer_id, link.peer.name, (route[1], route[2]), min(link.role, Role(route[3])))
+    return Caller(
+        link.peer_id,
+        link.peer.name,
+        (route[1][:MAX_NICKNAME], route[2][:MAX_NICKNAME]),
+        min(link.role, Role(route[3])),
+    )
+
+
+def _rerouted(request: wire.Request, call: Call, route: list[Any]) -> Envelope:
+    op, pool, _, arguments = call
+    if len(request.envelope) <= MAX_INLINE:
+        return pack_call(op, pool, arguments, route)
+    header = pack_call(op, pool, None, route).removesuffix(pack(None))
+    return envelopes.concatenated(header, memoryview(request.envelope)[unpack_header(request.envelope)[1] :])
+
+
+def _relayed_keys(call: Call, buffers: Sequence[Buffer]) -> Sequence[str]:
+    op, name, _, arguments = call
+    if op is not INVOKE or name != SERVICE:
+        return _keys_of(op, arguments)
+    request, _ = VersionedRequest.from_wire(arguments, buffers)
+    return resolve_ids([key for key, _ in request.items] or [request.key], nicknames=request.do != WRITE)
 
 
 def _keys_of(op: Opcode, arguments: Any) -> Sequence[str]:
@@ -461,78 +562,7 @@ def _keys_of(op: Opcode, arguments: Any) -> Sequence[str]:
     return resolve_ids(arguments, nicknames=op is not MEMORIZE)
 
 
-class AnswerBudget:
-    """The memory budget for large answers. A disk pool reads a large record only when there is room for it.
-
-    Pools allocate the memory of a large record with `buffers.allocate`, before they read it. The first such allocation
-    of a call waits until the largest answer would fit, so calls never wait for each other. The memory counts until it
-    is freed, which is when the answer was sent, or its link is gone.
-    """
-
-    def __init__(self, limits: Limits) -> None:
-        self._max_answer = limits.max_body
-        self._size = max(limits.body_budget, limits.max_body)
-        self._timeout = limits.request_timeout
-        self._used = 0
-        self._changed = threading.Condition()
-        """Reentrant, because memory may be freed at any moment, even while it is held."""
-
-    @contextmanager
-    def reading(self) -> Iterator[None]:
-        """Count the large allocations in the block, including those of helper threads (see `buffers.counted`).
-
-        An allocation may raise LimitExceeded or Busy.
-        """
-        taken, lock = [0, 0], threading.Lock()
-        end = time.monotonic() + self._timeout if may_wait() else None
-
-        def take(size: int) -> None:
-            with lock:
-                self._take(taken, size, end)
-
-        with counted(take, self._track):
-            try:
-                yield
-            finally:
-                if taken[1]:
-                    self._release(taken[1])  # what is still in use was counted by itself
-
-    def _take(self, taken: list[int], size: int, end: float | None) -> None:
-        """Reserve `size` bytes. `taken` holds the bytes that this call has read, and those reserved for its answer.
-
-        If it would have to wait and `end` is None, it raises Postponed: a peer that does not read its answers must not
-        block the calls of others.
-        """
-        if taken[0] + size > self._max_answer:
-            raise LimitExceeded(
-                f"the answer has more than max_body={self._max_answer} bytes; ask for fewer entries in one call",
-                limit="max_body",
-                allowed=self._max_answer,
-                got=taken[0] + size,
-            )
-        if size >= MAP_FROM and not taken[1]:
-            with self._changed:
-                while self._used and self._used + self._max_answer > self._size:
-                    if end is None:
-                        raise Postponed
-                    if not self._changed.wait(end - time.monotonic()):
-                        raise Busy("this node has no memory for large answers now; try again later")
-                self._used += self._max_answer
-            taken[1] = self._max_answer
-        taken[0] += size
-
-    def _track(self, area: mmap.mmap) -> None:
-        with self._changed:
-            self._used += len(area)
-        weakref.finalize(area, self._release, len(area)).atexit = False
-
-    def _release(self, size: int) -> None:
-        with self._changed:
-            self._used -= size
-            self._changed.notify_all()
-
-
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class PeerReply:
     """Forwards the answer to a relayed call back to the peer that made it."""
 
@@ -540,13 +570,19 @@ class PeerReply:
     request_id: int
     activity: Activity
     long_poll: bool = False
+    lease: Lease | None = None
     what = "a relayed call"
+
+    def keep_until_forwarded(self, lease: Lease) -> None:
+        self.lease = lease
 
     def progressed(self, now: float) -> None:
         self.activity.progressed_at = now
 
     def answered(self, envelope: bytes, buffers: Sequence[Buffer]) -> None:
-        self.link.reply(self.request_id, envelope, buffers, flush=True)
+        lease, self.lease = self.lease, None
+        self.link.reply(self.request_id, envelope, buffers, lease, flush=True)
 
     def failed(self, error: BaseException) -> None:
+        self.lease = None
         self.link.reply(self.request_id, error, flush=True)

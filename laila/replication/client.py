@@ -336,9 +336,13 @@ class Client:
         self, keys: Sequence[bytes], loader: _Loader | None, snapshot: bytes
     ) -> list[Row | None] | None:
         rows: list[Row | None] = []
+        size = 0
         while len(rows) < len(keys):
             request = protocol.Get(ANY, _next_keys(keys, len(rows)), loader is not None, snapshot)
-            rows += [fields and Row._make(fields) for fields in self.request(request)[1][0]]
+            page = [fields and Row._make(fields) for fields in self.request(request)[1][0]]
+            rows += page
+            size += sum(len(row.value or b"") + len(row.summary or b"") for row in page if row)
+            buffers.foresee(size)
             checkpoint()
         return rows if loader is None else loader.load_all(rows, snapshot)
 

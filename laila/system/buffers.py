@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import mmap
 import os
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
@@ -83,6 +84,14 @@ def count_small(size: int) -> None:
         before(size)
 
 
+def foresee(size: int) -> None:
+    """Make room for small records of this total size before they are fetched. Each is still counted afterwards."""
+    before, _ = _counts.get() or (None, None)
+    if before is not None:
+        before(size)
+        before(-size)
+
+
 def read(descriptor: int, size: int) -> memoryview:
     """Read the first `size` bytes of an open file, or fewer if it is shorter. Raises OSError.
 
@@ -143,6 +152,17 @@ def readonly(record: Encoded) -> Encoded:
     return Encoded(
         record.head, tuple(b if type(b) is bytes else memoryview(b).toreadonly() for b in record.buffers)
     )
+
+
+class Lease:
+    """Keeps memory counted in a budget for as long as this object is referred to."""
+
+    __slots__ = ("__weakref__",)
+
+    def until_freed(self, release: Callable[[], object]) -> Lease:
+        """Call `release` when the lease is freed, which may happen in any thread, and under any lock."""
+        weakref.finalize(self, release).atexit = False
+        return self
 
 
 class ReceiveBudget:

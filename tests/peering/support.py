@@ -15,9 +15,11 @@ import pytest
 
 from laila.macros.defaults import DefaultPolicy, DefaultPool, DefaultTCPIPProtocol
 from laila.peering.limits import Limits
+from laila.peering.peer import Peer
 from laila.peering.transport.reactor import Reactor
 from laila.peering.wire.messages import Hello
 from tests.support.forked import Forked
+from tests.support.waiting import wait_until
 
 SECRET = "4f1c9a7e0b2d4c8f9e3a6b5d7c1f0e2a"  # noqa: S105  of nodes that live for seconds
 OTHER_SECRET = "a2e0f1c7d5b6a3e9f8c4d2b0e7a9c1f4"  # noqa: S105  as above
@@ -89,6 +91,13 @@ def held_up(reactor: Reactor) -> Iterator[None]:
         yield
     finally:
         over.set()
+
+
+def connect(client: DefaultPolicy, server: DefaultPolicy, allow: list[str] | None = None) -> Peer:
+    listener = server.listen("127.0.0.1:0", allow=allow)
+    peer = client.peers[client.add_peer(listener.address, listener.secret)]
+    wait_until(lambda: server.communication.is_connected(client.global_id), "the link")
+    return peer
 
 
 def misstate(monkeypatch: pytest.MonkeyPatch, liar: str, **fields: Any) -> None:

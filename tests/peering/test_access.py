@@ -6,16 +6,8 @@ import pytest
 
 from laila import Policy, constant
 from laila.errors import AccessDenied, BadConfig, ProtocolError, UnknownPeer, UnknownPool
-from laila.peering.peer import Peer
 from laila.pools import MemoryPool
-from tests.support.waiting import wait_until
-
-
-def connect(client: Policy, server: Policy, allow: list[str] | None = None) -> Peer:
-    listener = server.listen("127.0.0.1:0", allow=allow)
-    peer = client.peers[client.add_peer(listener.address, listener.secret)]
-    wait_until(lambda: server.communication.is_connected(client.global_id), "the link")
-    return peer
+from tests.peering.support import connect
 
 
 def test_a_name_does_not_pass_for_an_allowed_id() -> None:
@@ -65,7 +57,8 @@ def test_the_rules_govern_listing_and_relaying() -> None:
         for write in target.forget(key), target.memorize(constant(2), if_absent=True):
             assert isinstance(write.exception, AccessDenied)
         unknown = peer.at("nobody").keys().exception
-        assert isinstance(unknown, UnknownPeer) and server.global_id not in str(unknown)
+        assert isinstance(unknown, UnknownPeer)
+        assert server.global_id not in str(unknown)
         rules.add("allow * read service:peers")
         assert len(peer.peers) == 2
 
@@ -95,7 +88,8 @@ def test_a_peer_learns_nothing_about_the_pools_that_it_is_denied() -> None:
         for route in direct, connect(client, relay).at(server.global_id):
             assert [pool["name"] for pool in route.pools] == ["alpha"]
             for call in route.keys(pool="salary"), route.remember("x", pool="salary", versioned=True):
-                assert isinstance(call.exception, UnknownPool) and "salaries" not in str(call.exception)
+                assert isinstance(call.exception, UnknownPool)
+                assert "salaries" not in str(call.exception)
         server.communication.access.add("deny * *")
         assert isinstance(direct.keys(pool="salary").exception, AccessDenied)
 

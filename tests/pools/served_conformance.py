@@ -21,8 +21,8 @@ from typing import Any, ClassVar
 import pytest
 
 from laila import constant, errors
+from laila.peering.budgets import AnswerBudget
 from laila.peering.limits import MIB, Limits
-from laila.peering.request_handler import AnswerBudget
 from laila.pools import Pool
 from tests.locks.servers import Server, started
 from tests.pools import writer

@@ -20,7 +20,7 @@ import socket
 import ssl
 import time
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from enum import Enum
 from functools import partial
 from typing import Any, NamedTuple, Protocol
@@ -43,6 +43,7 @@ from laila.peering.transport.round_trips import RoundTrips
 from laila.peering.verbs.call_future import CallFuture
 from laila.peering.verbs.keyed_executor import EntryOrder, PendingCall
 from laila.peering.wire import frames as wire
+from laila.peering.wire.envelopes import Envelope
 from laila.peering.wire.frames import MAX_INLINE, FrameKind, needs_credit
 from laila.peering.wire.messages import (
     INVOKE,
@@ -56,7 +57,7 @@ from laila.peering.wire.messages import (
     unpack_error,
 )
 from laila.system.activity import Activity
-from laila.system.buffers import ReceiveBudget
+from laila.system.buffers import Lease, ReceiveBudget
 from laila.system.keyring import Role
 
 _COALESCE = 700
@@ -114,8 +115,9 @@ class Multiplexer(Channel):
 
     __slots__ = (
         "_answering", "_batch_limit", "_budgets", "_burst", "_checked_at", "_limits", "_order",
-        "_progressed_at", "_receipts", "_receiving_since", "_renewed", "_reserved", "_served", "_server", "activities",
-        "address", "errors", "peer", "peer_id", "pending", "requests_out", "role", "round_trips", "serving", "state",
+        "_progressed_at", "_receipts", "_receiving_since", "_renewed", "_reserved", "_sending_since", "_served",
+        "_server", "activities", "address", "decoded", "errors", "peer", "peer_id", "pending", "requests_out", "role",
+        "round_trips", "serving", "state",
     )  # fmt: skip
 
     def __init__(
@@ -150,6 +152,8 @@ class Multiplexer(Channel):
         self._order = EntryOrder()
         self.activities: dict[int, Activity] = {}
         """The requests of the other side that another thread or node works on, by request id."""
+        self.decoded: dict[int, Lease] = {}
+        """The memory for the decoded arguments of the other side's large requests, until they are answered."""
         self.round_trips = RoundTrips(limits.request_timeout)
         self._checked_at = self._progressed_at = time.monotonic()
         """When the progress of calls was checked last, and when one of them last made any."""
@@ -157,6 +161,8 @@ class Multiplexer(Channel):
         """When each call that has made progress last did so, by request id."""
         self._receiving_since = self._checked_at, 0
         """Since when the session has received the same number of bytes of bodies, and that number."""
+        self._sending_since = self._checked_at, 0
+        """Since when large answers have been waiting without a chunk being sent, and the number of chunks."""
         self._receipts = 0
         """How many times the other side has reported that it receives this side's bytes."""
         self._limits = limits
@@ -260,11 +266,11 @@ class Multiplexer(Channel):
 
     def submit(
         self,
-        envelope: bytes,
+        envelope: Envelope,
         buffers: Sequence[Buffer],
         call: PendingCall,
         timeout: float,
-        ids: Sequence[str] = (),
+        ids: Sequence[Hashable] = (),
     ) -> None:
         """Queue a request, behind earlier ones on the entries `ids`. `call` gets the reply or the error.
 
@@ -279,7 +285,9 @@ class Multiplexer(Channel):
         else:
             self._submit(envelope, buffers, timeout, call)
 
-    def _submit(self, envelope: bytes, buffers: Sequence[Buffer], timeout: float, call: PendingCall) -> None:
+    def _submit(
+        self, envelope: Envelope, buffers: Sequence[Buffer], timeout: float, call: PendingCall
+    ) -> None:
         with self.lock:
             if self.state is not _OPEN or self.session.said_goodbye:
                 raise PeerLost(f"{self.where()} is not connected; {call.what} was not sent", executed="no")
@@ -339,32 +347,48 @@ class Multiplexer(Channel):
     def reply(
         self,
         request_id: int,
-        answer: bytes | BaseException,
+        answer: Envelope | BaseException,
         buffers: Sequence[Buffer] = (),
+        lease: Lease | None = None,
         *,
         flush: bool = False,
     ) -> None:
         """Answer a request with an envelope and its buffers, or with an error. `flush` is needed when the caller is not
-        handling events of this link.
+        handling events of this link. `lease` is kept until the answer has been sent.
         """
         if self._served:
             _give_back(self._served.pop(request_id, None))
+        if self.decoded:
+            self.decoded.pop(request_id, None)
         if self.activities:
             self.activities.pop(request_id, None)
         with self.lock:
             self.serving -= 1
             if self.state is not _OPEN:
                 return
-            if isinstance(answer, bytes):
+            if type(answer) is bytes or not isinstance(answer, BaseException):
                 try:
                     self.session.reply(request_id, answer, buffers)
                 except LimitExceeded as error:
                     self.session.error(request_id, pack_error(error))
+                if lease is not None and (
+                    body := self.session.waiting.get((FrameKind.REPLY_BODY, request_id))
+                ):
+                    body.lease = lease
             else:
                 self.errors += 1
                 self.session.error(request_id, pack_error(answer))
             if flush:
                 self.flush_locked()
+
+    def lease(self, budget: ReceiveBudget, size: int) -> Lease:
+        """Return a lease on memory that was taken from a budget."""
+        # Giving it back grants credit on other links, which takes their locks.
+        return Lease().until_freed(partial(self._reactor.call_soon, partial(budget.give, size)))
+
+    def unsent_answers(self) -> list[wire.OutgoingBody]:
+        with self.lock:
+            return self.session.unsent_answers
 
     # ---- events ----
 
@@ -404,15 +428,14 @@ class Multiplexer(Channel):
             except BaseException:  # there will be no reply
                 _give_back(self._served.pop(event.request_id, None))
                 raise
+            # A request of a few bytes can ask for 32 KiB, so the check at the next tick would come too late.
+            if self.session.out_bytes > self._limits.outbox:
+                self.flush()
+                self.check_outbox()
         elif kind is wire.BodyOffered:
             self._on_offered(event)
         elif kind is wire.BodyReceived:
-            memory = self._reserved.pop((event.kind, event.request_id), None)
-            if memory is not None and event.is_request:
-                _give_back(self._served.pop(event.request_id, None))  # the other side may use an id twice
-                self._served[event.request_id] = memory
-            else:
-                _give_back(memory)
+            self._on_body_received(event)
         elif kind is wire.ProgressReport:
             self._receipts += not event.request_id
             self._renew(event.request_id, time.monotonic())
@@ -421,6 +444,21 @@ class Multiplexer(Channel):
                 activity.abandon()
         else:
             self.on_control(event)
+
+    def _on_body_received(self, event: wire.BodyReceived) -> None:
+        memory = self._reserved.pop((event.kind, event.request_id), None)
+        if memory is None:
+            return
+        if event.is_request:
+            _give_back(self._served.pop(event.request_id, None))  # the other side may use an id twice
+            self._served[event.request_id] = memory
+            return
+        call = self.pending.get(event.request_id, (None,))[0]
+        keep = getattr(getattr(call, "answer", call), "keep_until_forwarded", None)
+        if keep is not None and event.kind is FrameKind.REPLY_BODY:
+            keep(self.lease(*memory))
+        else:
+            _give_back(memory)
 
     def _on_batch(self, batch: wire.Batch) -> None:
         first, op, pool, items = batch
@@ -433,10 +471,6 @@ class Multiplexer(Channel):
             self.serving -= 1
         if len(values) < len(items):
             for at in range(len(values), len(items)):
-                # An item of two bytes can ask for 32 KiB, so the check at the next tick would come too late.
-                if self.session.out_bytes > self._limits.outbox:
-                    self.flush()
-                    self.check_outbox()
                 if self.closed:
                     return
                 self.handle(wire.Request(first + at, pack_item(op, pool, items[at])))
@@ -547,6 +581,7 @@ class Multiplexer(Channel):
             if self.session.out_bytes:
                 self.flush_locked()
         timeout, delay = self._limits.request_timeout, self.round_trips.delay(now, self.last_contact)
+        self._drop_untaken_answers(now, timeout + delay)
         if not awaited or self.session.body_bytes_in != self._receiving_since[1]:
             self._receiving_since = now, self.session.body_bytes_in
         elif now - self._receiving_since[0] > timeout + delay:  # other bodies wait for this memory
@@ -569,6 +604,19 @@ class Multiplexer(Channel):
                     call.progressed(now)
         if waits and self.round_trips.sent_at is None:
             self.ping(now)
+
+    def _drop_untaken_answers(self, now: float, timeout: float) -> None:
+        """Free the large answers of a peer that takes none of them, because others may be waiting for the memory."""
+        with self.lock:
+            session = self.session
+            if session.chunks_sent != self._sending_since[1] or not session.unsent_answers:
+                self._sending_since = now, session.chunks_sent
+            elif now - self._sending_since[0] > timeout:
+                error = DeadlineExceeded(
+                    f"the call has run, but its answer was not taken for {timeout:.0f} s"
+                )
+                session.drop_answers(pack_error(error))
+                self.flush_locked()
 
     def ping(self, now: float) -> None:
         """Send a ping to check that the other side is alive, and measure the round trip."""

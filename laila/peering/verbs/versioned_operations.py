@@ -24,6 +24,7 @@ from laila.peering.verbs.pool_operations import may_block
 from laila.peering.wire.messages import MEMORIZE, ServiceAnswer, arguments_of, split_records
 from laila.pools.ids import resolve_global_id, split_reference
 from laila.pools.operations import outcome_unknown, require_found, store_if
+from laila.system.buffers import Lease
 from laila.system.mutex import new_mutex
 from laila.system.timers import call_later
 
@@ -111,6 +112,7 @@ class VersionedAnswer(NamedTuple):
     version: str | None = None
     record: Encoded | None = None
     removed: bool = False
+    lease: Lease | None = None
 
     def to_wire(self) -> ServiceAnswer:
         head, buffers = self.record or (None, ())
@@ -154,7 +156,7 @@ class VersionedOperation(LongPoll):
         pool: Pool,
         nickname: str,
         executor: Callable[[], KeyedExecutor],
-        reading: Callable[[], AbstractContextManager[object]] = nullcontext,
+        reading: Callable[[], AbstractContextManager[Lease | None]] = nullcontext,
     ) -> None:
         super().__init__(request.seconds)
         self._request, self._nickname = request, nickname
@@ -207,17 +209,17 @@ class VersionedOperation(LongPoll):
     def _read(self) -> VersionedAnswer | None:
         """Return what `remember` would find, unless it has the request's version. Fills no cache."""
         if self._follows:
-            with self._reading():
+            with self._reading() as lease:
                 change = self._pools[0].next_change(self._keys, self._after)
             self._after = change.version
-            return VersionedAnswer(*change) if change.record or change.removed else None
+            return VersionedAnswer(*change, lease) if change.record or change.removed else None
         for key in self._keys:
             for pool in self._pools:
-                with self._reading():
+                with self._reading() as lease:
                     current = pool.changes.read_unless(pool.get_versioned, key, self._request.version)
                 if current is not None:
                     record, version = current
-                    return None if record is None else VersionedAnswer(key, version, record)
+                    return None if record is None else VersionedAnswer(key, version, record, lease=lease)
         return None
 
     def _check(self) -> None:

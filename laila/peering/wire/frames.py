@@ -15,14 +15,14 @@ from __future__ import annotations
 
 import struct
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence, Sized
 from enum import IntEnum, IntFlag
 from typing import Any, NamedTuple
 
 from laila.codec import Buffer
 from laila.errors import ProtocolError
 from laila.peering.wire.messages import Hello, Opcode
-from laila.system.buffers import allocate, uncounted
+from laila.system.buffers import Lease, allocate, uncounted
 
 HEADER = struct.Struct(">IBBHI")
 HEADER_SIZE = HEADER.size
@@ -84,12 +84,12 @@ def frame(kind: int, request_id: int, payload: bytes = b"", flags: int = 0) -> b
 # ---- bodies ----
 
 
-def table(envelope: bytes, sizes: Sequence[int]) -> bytes:
-    """Build the table that precedes a message's buffers: their count, their sizes and the envelope."""
-    return BODY_HEAD.pack(len(sizes), len(envelope)) + struct.pack(f">{len(sizes)}Q", *sizes) + envelope
+def table_start(envelope: Sized, sizes: Sequence[int]) -> bytes:
+    """Build the part of a message's table that precedes the envelope: the number of buffers, and all sizes."""
+    return BODY_HEAD.pack(len(sizes), len(envelope)) + struct.pack(f">{len(sizes)}Q", *sizes)
 
 
-def needs_credit(envelope: bytes, buffers: Sequence[Buffer]) -> bool:
+def needs_credit(envelope: Sized, buffers: Sequence[Buffer]) -> bool:
     """Whether a message is too large for one frame: then it is sent as a body, and small messages overtake it."""
     size = len(envelope)
     if buffers:
@@ -112,21 +112,24 @@ def parse_table(payload: bytes | memoryview) -> tuple[list[int], bytes, int]:
 class OutgoingBody:
     """Buffers that are being sent in chunks."""
 
-    __slots__ = ("__weakref__", "_views", "kind", "left", "request_id")
+    __slots__ = ("__weakref__", "_buffers", "_rest", "items", "kind", "lease", "left", "request_id")
 
-    def __init__(self, kind: int, request_id: int, buffers: Sequence[Buffer]) -> None:
+    def __init__(self, kind: int, request_id: int, buffers: Iterable[Buffer], size: int, items: int) -> None:
         self.kind = kind
         self.request_id = request_id
-        self._views = deque(view for buffer in buffers if (view := memoryview(buffer).cast("B")).nbytes)
-        self.left = sum(view.nbytes for view in self._views)
+        self._buffers = iter(buffers)
+        self._rest = memoryview(b"")
+        self.left = size
         """The bytes that are still to be sent."""
+        self.items = items
+        """The number of values that the body refers to."""
+        self.lease: Lease | None = None
 
     def take(self, limit: int) -> memoryview:
         """Return up to `limit` bytes from a single buffer. Call this only while `left` is positive."""
-        piece = self._views.popleft()  # a buffer that was sent is freed
-        if piece.nbytes > limit:
-            self._views.appendleft(piece[limit:])
-            piece = piece[:limit]
+        while not self._rest.nbytes:
+            self._rest = memoryview(next(self._buffers)).cast("B")
+        piece, self._rest = self._rest[:limit], self._rest[limit:]
         self.left -= piece.nbytes
         return piece
 

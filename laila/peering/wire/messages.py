@@ -24,6 +24,7 @@ MAX_BATCH_ITEMS = 4096
 MAX_BATCH_POOL = 255
 """The maximum length of the pool's nickname in a batch: an error for each item may repeat it."""
 _MAX_TEXT = 4000
+_MAX_HEADER = 128 * 1024
 _LARGE_ENVELOPE = 64 * 1024
 MAX_ITEMS = 3_000_100
 """The maximum number of values in one envelope: the id, head and count of a million entries. It bounds the memory
@@ -164,6 +165,19 @@ def unpack_call(envelope: bytes) -> Call:
         case None | ["to", str()] | ["from", str(), str(), int(1 | 2 | 3)]:
             return op, pool, route, arguments
     raise ProtocolError("the other side sent a route that cannot be read")
+
+
+def unpack_header(envelope: bytes) -> tuple[Call, int]:
+    """Read a request up to its arguments, and return it with their offset. Raises ProtocolError."""
+    reader = msgpack.Unpacker(max_buffer_size=_MAX_HEADER)
+    reader.feed(envelope[:_MAX_HEADER])
+    try:
+        reader.read_array_header()
+        for _ in range(3):
+            reader.skip()
+    except (ValueError, msgpack.UnpackException) as error:
+        raise ProtocolError("the other side sent a request whose pool or route cannot be read") from error
+    return unpack_call(envelope[: reader.tell()] + pack(None)), reader.tell()
 
 
 def unpack_batch(payload: bytes) -> tuple[Opcode, str | None, list[Any]]:

@@ -11,12 +11,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from itertools import chain
 from typing import Any
 
 import msgpack
 
 from laila.codec import Buffer
 from laila.errors import LimitExceeded, ProtocolError
+from laila.peering.wire.envelopes import Envelope, Streamed
 from laila.peering.wire.frames import (
     CHUNK,
     HEADER,
@@ -32,7 +34,7 @@ from laila.peering.wire.frames import (
     FrameKind,
     OutgoingBody,
     frame,
-    table,
+    table_start,
 )
 from laila.peering.wire.messages import (
     MAX_BATCH_ITEMS,
@@ -80,7 +82,7 @@ class Outbox:
     def send_hello(self) -> None:
         self._queue(frame(FrameKind.HELLO, 0, pack_hello(self.hello)))
 
-    def request(self, envelope: bytes, buffers: Sequence[Buffer] = ()) -> int:
+    def request(self, envelope: Envelope, buffers: Sequence[Buffer] = ()) -> int:
         """Queue a request; returns its id."""
         if self.newest >= MAX_REQUEST_ID:
             raise ProtocolError("this link has used up its request ids; open another")
@@ -117,7 +119,7 @@ class Outbox:
         self._out.append(HEADER.pack(len(payload), _BATCH_REPLY, 0, 0, request_id) + payload)
         self.out_bytes += HEADER_SIZE + len(payload)
 
-    def reply(self, request_id: int, envelope: bytes, buffers: Sequence[Buffer] = ()) -> None:
+    def reply(self, request_id: int, envelope: Envelope, buffers: Sequence[Buffer] = ()) -> None:
         self._message(_REPLY, request_id, envelope, buffers)
 
     def error(self, request_id: int, envelope: bytes) -> None:
@@ -143,6 +145,17 @@ class Outbox:
     def unsent(self) -> int:
         """Bytes of bodies that are still to be sent."""
         return sum(body.left for body in (*self.waiting.values(), *self.sending))
+
+    @property
+    def unsent_answers(self) -> list[OutgoingBody]:
+        reply_body = FrameKind.REPLY_BODY
+        return [body for body in (*self.waiting.values(), *self.sending) if body.kind == reply_body]
+
+    def drop_answers(self, error: bytes) -> None:
+        """Send this error in place of what is left of each large answer."""
+        for body in self.unsent_answers:
+            self._drop_outgoing(FrameKind.REPLY_BODY, body.request_id)
+            self.error(body.request_id, error)
 
     @property
     def has_output(self) -> bool:
@@ -184,9 +197,11 @@ class Outbox:
         self._out.append(data)
         self.out_bytes += len(data)
 
-    def _message(self, kind: int, request_id: int, envelope: bytes, buffers: Sequence[Buffer]) -> None:
+    def _message(self, kind: int, request_id: int, envelope: Envelope, buffers: Sequence[Buffer]) -> None:
         size = len(envelope)
         if not buffers and size <= MAX_INLINE:
+            if not isinstance(envelope, bytes):
+                envelope = b"".join(envelope.pieces)
             self._out.append(HEADER.pack(size, kind, 0, 0, request_id) + envelope)
             self.out_bytes += HEADER_SIZE + size
             return
@@ -198,9 +213,13 @@ class Outbox:
                 got=len(buffers),
             )
         sizes = [memoryview(buffer).nbytes for buffer in buffers]
-        head, total = table(envelope, sizes), sum(sizes)
-        if len(head) + total <= MAX_INLINE:
-            self._queue(frame(kind, request_id, b"".join([head, *buffers]), Flag.BODY | Flag.INLINE))
+        start, total = table_start(envelope, sizes), sum(sizes)
+        pieces, items = (
+            (envelope.pieces, envelope.items) if isinstance(envelope, Streamed) else ([envelope], 0)
+        )
+        table, table_size = chain([start], pieces), len(start) + size
+        if table_size + total <= MAX_INLINE:
+            self._queue(frame(kind, request_id, b"".join([*table, *buffers]), Flag.BODY | Flag.INLINE))
             return
         limit = 2 * self.hello.max_requests
         if kind == _REPLY and len(self.waiting) + len(self.sending) >= limit:
@@ -211,12 +230,14 @@ class Outbox:
                 got=limit + 1,
             )
         body_kind = _BODY_OF[FrameKind(kind)]
-        if len(head) <= MAX_INLINE:
-            self._queue(frame(kind, request_id, head, Flag.BODY))
-            body = OutgoingBody(body_kind, request_id, buffers)
+        if table_size <= MAX_INLINE:
+            self._queue(frame(kind, request_id, b"".join(table), Flag.BODY))
+            body = OutgoingBody(body_kind, request_id, tuple(buffers), total, items)
         else:
-            self._queue(frame(kind, request_id, TABLE_FRAME.pack(len(head), total), Flag.BODY | Flag.TABLE))
-            body = OutgoingBody(body_kind, request_id, [head, *buffers])
+            self._queue(frame(kind, request_id, TABLE_FRAME.pack(table_size, total), Flag.BODY | Flag.TABLE))
+            body = OutgoingBody(
+                body_kind, request_id, chain(table, tuple(buffers)), table_size + total, items
+            )
         self.waiting[(body_kind, request_id)] = body
 
     def _start_outgoing(self, kind: FrameKind, request_id: int) -> None:

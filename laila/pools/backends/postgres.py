@@ -266,6 +266,8 @@ class PostgresBackend(Backend, Shared):
 
     def read(self, keys: Sequence[str]) -> list[Encoded | None]:
         encoded = encode_keys(self, keys)
+        if len(encoded) > 2 and buffers.counting():
+            buffers.foresee(sum(size for (size,) in self._rows(encoded, "size").values()))
         # Large entries are read one by one, when there is memory for them.
         rows = self._rows(encoded, f"size, CASE WHEN size < {buffers.MAP_FROM} THEN content ELSE '' END")
         return [self._record(key, rows[id_]) if (id_ := _id(key)) in rows else None for key in encoded]

@@ -181,7 +181,7 @@ class RedisBackend(Backend, Shared):
 
     def read(self, keys: Sequence[str]) -> list[Encoded | None]:
         encoded = encode_keys(self, keys)
-        values = [value for group in _groups(encoded) for value in self._values(group)]
+        values = (value for group in _groups(encoded) for value in self._values(group))
         return [
             None if value is None else unpack(value, key, self._namespace.describe_entry(key))
             for key, value in zip(encoded, values, strict=True)
@@ -191,7 +191,8 @@ class RedisBackend(Backend, Shared):
         """Read one group. If large buffers are counted, memory for its large values is allocated in advance."""
         memory: dict[int, memoryview] = {}
         if buffers.counting():
-            sizes = enumerate(self._each("read", "HSTRLEN", keys))
+            sizes = list(enumerate(self._each("read", "HSTRLEN", keys)))
+            buffers.foresee(sum(size for _, size in sizes))
             memory = {at: buffers.allocate(size) for at, size in sizes if size >= buffers.MAP_FROM}
         reply = self._execute("read", ("HMGET", self._hash, *keys))
         values: list[Buffer | None] = reply.results[0]

@@ -9,7 +9,7 @@ import pytest
 
 from laila.codec import Encoded
 from laila.errors import EntryNotFound
-from laila.peering.wire.frames import Flag, FrameKind, frame, table
+from laila.peering.wire.frames import Flag, FrameKind, frame, table_start
 from laila.peering.wire.messages import (
     Hello,
     Opcode,
@@ -27,6 +27,7 @@ from laila.peering.wire.outbox import Outbox
 
 ID = "f69bf63a-dc0f-5a54-a7bc-92438d0f83df"
 HELLO = Hello(node_id="n", name="node1", instance="i", listen="h:1", software="s", max_body=7)
+MEMORIZE = pack_call(Opcode.MEMORIZE, "store", ([ID], [b"\xc0"], [1]))
 VECTORS = {
     "hello": frame(FrameKind.HELLO, 0, pack_hello(HELLO)),
     "ping": frame(FrameKind.PING, 0, b"1.5"),
@@ -35,7 +36,7 @@ VECTORS = {
     "memorize inline": frame(
         FrameKind.REQUEST,
         3,
-        table(pack_call(Opcode.MEMORIZE, "store", ([ID], [b"\xc0"], [1])), [3]) + b"abc",
+        table_start(MEMORIZE, [3]) + MEMORIZE + b"abc",
         Flag.BODY | Flag.INLINE,
     ),
     "reply": frame(FrameKind.REPLY, 1, b"\x92\x91\xc4\x01\xc0\xc0"),
