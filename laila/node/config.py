@@ -249,7 +249,7 @@ class NodeConfig:
         f"{settings.alternatives(LOG_FORMATS)} lines on stderr (default: json)",
     )
     limits: Limits = _key(
-        Limits,
+        settings.default_limits,
         settings.limits,
         "NAME=VALUE,…",
         "named limits, as numbers or sizes like 64MiB; in a file, the table [limits]; docs/operate/node.md lists them",

@@ -87,6 +87,7 @@ class Daemon:
             server = HttpServer(config.status.host, config.status.port, pages)
         undo.callback(server.close)
         state.status = str(ListenAddress(*server.address))
+        startup.limit_malloc_reserves()
         policy = self._open_policy()
         link_log = LinkLog(policy.communication.events)
         undo.callback(link_log.flush)
@@ -164,7 +165,6 @@ class Daemon:
 
     def _serve_replicas(self, policy: Policy, undo: contextlib.ExitStack) -> Iterator[ServedReplica]:
         for replica in self.config.replicas:
-            startup.share_malloc_arenas()
             with _attribute_errors(self.config, "replicas", f"replica {replica.name!r} cannot be opened"):
                 served = ServedReplica(replica, policy, self._secrets.keyring, self.state.advertise)
             undo.callback(served.service.close)

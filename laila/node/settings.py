@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from laila.errors import BadConfig
-from laila.peering.limits import Limits
+from laila.peering.limits import GIB, MIB, Limits, memory
 from laila.system.files.home import expanded
 from laila.system.host_port import format_address, split_address
 
@@ -259,10 +259,20 @@ def size(text: str) -> int:
     return int(match[1]) * _UNITS[match[2]]
 
 
+def default_limits() -> Limits:
+    """Return limits with which bodies, decoded requests and answers fit into memory beside full memory pools.
+
+    Unless memory is scarce, the budget holds two bodies, so that one slow transfer does not delay all others.
+    """
+    budget = min(16 * GIB, memory() // 7)
+    return Limits(body_budget=budget, max_body=max(budget // 2, min(budget, 128 * MIB)))
+
+
 def limits(value: Any, base: Path) -> Limits:
     """Return the default limits with the given overrides, which are numbers or size strings."""
     what = 'a table like [limits], or a string like "max_links=100,max_body=64MiB"'
-    return Limits(**dict(named(value, what, "limit; expected NAME=VALUE, like 'max_links=100'", _limit)))
+    given = named(value, what, "limit; expected NAME=VALUE, like 'max_links=100'", _limit)
+    return dataclasses.replace(default_limits(), **dict(given))
 
 
 def _limit(limit: str, amount: Any) -> tuple[str, Any]:

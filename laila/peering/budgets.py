@@ -50,7 +50,8 @@ def decoding_cost(envelope: bytes, buffers: int, limits: Limits) -> int:
 def check_answer(size: int, limits: Limits) -> None:
     if size > limits.max_body:
         raise LimitExceeded(
-            f"the answer has more than max_body={limits.max_body} bytes; ask for fewer entries in one call",
+            f"the answer has more than max_body={limits.max_body} bytes; ask for fewer entries in one call, "
+            "or give this node a larger max_body",
             limit="max_body", allowed=limits.max_body, got=size,
         )  # fmt: skip
 

@@ -79,7 +79,7 @@ from laila.pools.base import Pool
 from laila.pools.ids import resolve_ids
 from laila.pools.pool_registry import ALPHA, MAX_NICKNAME, PoolRegistry
 from laila.system.activity import Abandoned, Activity
-from laila.system.buffers import Lease, ReceiveBudget
+from laila.system.buffers import Lease, ReceiveBudget, count
 from laila.system.keyring import Role
 
 Out = tuple[Envelope, Sequence[Buffer], Lease | None]
@@ -435,6 +435,8 @@ class RequestHandler:
         elif op is KEYS:
             envelope, out = envelopes.of_list(value), []
             check_answer(len(envelope), self.limits)
+            if may_block(pool):  # the ids of a pool in memory exist anyway
+                count(len(envelope))
         else:
             return pack(value), (), None
         if len(value) > _FEW and sum(body.items for body in link.unsent_answers()) > _MAX_UNSENT_ITEMS:

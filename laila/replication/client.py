@@ -349,10 +349,14 @@ class Client:
     def _list(self, request: Callable[[Row | None, bytes], Request], convert: Callable[[Row], T]) -> list[T]:
         def read_pages(snapshot: bytes) -> list[T]:
             items, last, more = list[T](), None, True
+            size = 0
             while more:
                 page, more = self.request(request(last, snapshot))[1]
-                items += map(convert, map(Row._make, page))
-                last = Row._make(page[-1]) if page else last
+                rows = list(map(Row._make, page))
+                size += sum(len(row.key) + len(row.label or b"") + buffers.NAME_OVERHEAD for row in rows)
+                buffers.foresee(size)
+                items += map(convert, rows)
+                last = rows[-1] if rows else last
                 checkpoint()
             return items
 

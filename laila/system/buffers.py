@@ -11,13 +11,19 @@ import mmap
 import os
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
+from typing import TypeVar
 
 from laila.codec import Buffer, Encoded
 from laila.system.mutex import new_mutex
 
+T = TypeVar("T")
+
 MAP_FROM = 1024 * 1024
+NAME_OVERHEAD = 32
+"""Bytes that count for each name of a listing, beside its length."""
+_LISTING_STEP = 1 << 16
 _PIECE = 4 << 20
 _MAX_READ = 1 << 30  # macOS refuses a read or a write of 2 GiB or more
 _HUGE_PAGE = 2 << 20
@@ -84,12 +90,29 @@ def count_small(size: int) -> None:
         before(size)
 
 
+def count(size: int) -> None:
+    """Count memory of any size that was not created by `allocate`."""
+    if counts := _counts.get():
+        counts[0](size)
+
+
 def foresee(size: int) -> None:
-    """Make room for small records of this total size before they are fetched. Each is still counted afterwards."""
-    before, _ = _counts.get() or (None, None)
-    if before is not None:
-        before(size)
-        before(-size)
+    """Make room for this many bytes before they are fetched. They are still counted afterwards."""
+    count(size)
+    count(-size)
+
+
+def foreseen(items: Iterable[T], size: Callable[[T], int]) -> Iterator[T]:
+    """Yield the items of a listing, making room for them as it grows. `size` gives the length of an item's name."""
+    if not counting():
+        yield from items
+        return
+    total = reported = 0
+    for item in items:
+        total += size(item) + NAME_OVERHEAD
+        if total - reported > _LISTING_STEP:
+            foresee(reported := total)
+        yield item
 
 
 def read(descriptor: int, size: int) -> memoryview:

@@ -13,7 +13,9 @@ import sys
 _DEFAULT_THRESHOLDS = gc.get_threshold()
 _STARTUP_THRESHOLD = 100_000
 """New objects between two collections. The imports of `laila replicas` create 52,000."""
-_M_ARENA_MAX = -8
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
+_LARGE_BLOCK = 5 << 20
+"""Above the pieces that replicas exchange, which would be slower in newly mapped memory."""
 
 
 def begin() -> None:
@@ -28,11 +30,11 @@ def end() -> None:
         gc.set_threshold(*_DEFAULT_THRESHOLDS)
 
 
-def share_malloc_arenas() -> None:
-    """Make new threads use the existing arenas of glibc's malloc, unless `MALLOC_ARENA_MAX` is set.
+def limit_malloc_reserves() -> None:
+    """Make glibc's malloc share its arenas and give large blocks back, unless `MALLOC_ARENA_MAX` is set.
 
-    By default there are eight per core, and each keeps the memory that its threads have freed: 24 MB in a busy node on
-    two cores. Under the GIL, threads gain little from them. This has an effect only between `begin` and `end`.
+    By default there are eight arenas per core, and each keeps up to 64 MB that its threads have freed.
+    Under the GIL, threads gain little from them. This has an effect only between `begin` and `end`.
     """
     if (
         gc.get_threshold()[0] == _STARTUP_THRESHOLD
@@ -43,3 +45,5 @@ def share_malloc_arenas() -> None:
 
         if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
             mallopt(_M_ARENA_MAX, 1)
+            mallopt(_M_MMAP_THRESHOLD, _LARGE_BLOCK)
+            mallopt(_M_TRIM_THRESHOLD, 2 * _LARGE_BLOCK)

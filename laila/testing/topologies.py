@@ -27,8 +27,8 @@ def load(name_or_file: str, nodes: int | None = None, *, context: str = "") -> T
     """Return a built-in topology by its name, the topology in a `.toml` file, or the services of a compose file.
 
     Args:
-        name_or_file: `promises`, `replicated`, `shared-volume`, `postgres`, `s3`, or the path of a file. Several
-            compose files are joined with colons, as in COMPOSE_FILE.
+        name_or_file: `promises`, `replicated`, `shared-volume`, `postgres`, `redis`, `s3`, or the path of a file.
+            Several compose files are joined with colons, as in COMPOSE_FILE.
         nodes: The number of nodes of a built-in topology; 3 by default.
         context: The kubeconfig context in which to look for the pods of a file with `[kubernetes]`.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +13,7 @@ import pytest
 from laila.errors import BadConfig
 from laila.node.config import KEYS, NodeConfig, load, misspelled_variables
 from laila.node.pools import PoolConfig
-from laila.node.settings import ListenAddress, PeerSource
-from laila.peering.limits import Limits
+from laila.node.settings import ListenAddress, PeerSource, default_limits
 
 ROOT = Path(__file__).resolve().parents[2]
 SECRET = {"LAILA_SECRET_FILE": "/keys/secret"}
@@ -74,7 +74,7 @@ def test_file_is_read_whole(tmp_path: Path) -> None:
             PoolConfig("scratch", "memory", max_bytes=64 << 20),
             PoolConfig("kept", "sqlite", tmp_path / "kept.sqlite"),
         ),
-        limits=Limits(max_links=7, max_body=1 << 20, spin=0.0),
+        limits=replace(default_limits(), max_links=7, max_body=1 << 20, spin=0.0),
     )
 
 
@@ -101,7 +101,7 @@ def test_environment_says_the_same() -> None:
     )
     assert config.access == ("deny * *", "allow * read kept")
     assert config.volumes == (Path("/mnt/shared"), Path("/data"))
-    assert config.limits == Limits(max_links=7, max_body=1 << 20, spin=0.00005)
+    assert config.limits == replace(default_limits(), max_links=7, max_body=1 << 20, spin=0.00005)
 
 
 def test_flag_wins_over_environment_over_file_over_default(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""`laila lab check postgres` and `s3`, with real servers."""
+"""`laila lab check postgres`, `redis` and `s3`, with real servers."""
 
 from __future__ import annotations
 
@@ -45,7 +45,17 @@ def test_whole_nodes_pass_under_faults(kind: str, tmp_path: Path) -> None:
     result = checked(kind, 3, None, tmp_path)
     assert result.verdict is RunVerdict.OK, "\n".join(evidence(result, key) for key in states(result))
     assert {"judge-register", "judge-cas"} <= states(result).keys()
-    assert len(result.faults) == len(FAULTS)
+    assert ("judge-lock" in states(result)) == (kind != "s3")
+    assert len(result.faults) > len(FAULTS) + len(KINDS[kind].lost_replies)
+
+
+@pytest.mark.real
+@pytest.mark.long
+@pytest.mark.thorough(but=["redis"])
+def test_a_write_whose_reply_is_lost_takes_effect_once(kind: str, tmp_path: Path) -> None:
+    plan = Plan(("register:ratio=0.4",), KINDS[kind].lost_replies[0], settle=0.5)
+    result = checked(kind, 2, plan, tmp_path)
+    assert result.verdict is RunVerdict.OK, "\n".join(evidence(result, key) for key in states(result))
 
 
 @pytest.mark.real

@@ -66,7 +66,7 @@ from laila.pools.backends.unfinished_files import announce, remove_dead, write_r
 from laila.pools.base import Pool, PoolCapabilities, pool_path
 from laila.pools.server_clock import ServerClock
 from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
-from laila.system.buffers import same
+from laila.system.buffers import NAME_OVERHEAD, foresee, foreseen, same
 from laila.system.files import inotify, syncfs
 from laila.system.files.durable_files import (
     TEMPORARY,
@@ -208,8 +208,8 @@ class FilesystemBackend(Backend, Shared, GroupCommitting):
 
     def keys(self) -> list[str]:
         with reported(f"list {self.path}"):
-            keys = [self._key_of(Path(entry.path)) for entry in self._files()]
-        return [key for key in keys if key is not None]
+            keys = (self._key_of(Path(entry.path)) for entry in self._files())
+            return list(foreseen((key for key in keys if key is not None), len))
 
     def _key_of(self, path: Path) -> str | None:
         return self._current(path, key_of) if path.suffix == HASHED_SUFFIX else key_of(path)
@@ -333,6 +333,7 @@ class FilesystemBackend(Backend, Shared, GroupCommitting):
             for name in names:
                 with self._scan(self.path / name) as files:
                     entries += [file for file in files if file.name.endswith((RECORD_SUFFIX, HASHED_SUFFIX))]
+                foresee(len(entries) * (len(str(self.path)) + 4 * NAME_OVERHEAD))
         return entries
 
     def _scan(self, directory: Path) -> contextlib.AbstractContextManager[Iterator[os.DirEntry[str]]]:

@@ -241,6 +241,12 @@ class PostgresBackend(Backend, Shared):
         self._change("delete", lambda session: session.execute(drop, self.name))
 
     def keys(self) -> list[str]:
+        if buffers.counting():
+            totals = (
+                "SELECT count(*), coalesce(sum(length(key)), 0)::bigint FROM laila_records WHERE pool = $1"
+            )
+            count, size = self._query("list", totals, self.name)[0]
+            buffers.foresee(2 * (size + count * buffers.NAME_OVERHEAD))  # libpq has a copy of the result
         rows = self._query("list", "SELECT key FROM laila_records WHERE pool = $1", self.name)
         return decode_keys(self, (key for (key,) in rows))
 

@@ -42,6 +42,11 @@ from laila.system.servers.server_address import UnsuitableServerError, client_li
 
 MAX_VALUE = 512 << 20
 """Maximum bytes of one value, by the server's default setting."""
+_KEY_SIZES = """
+local keys, size = redis.call('HKEYS', KEYS[1]), 0
+for _, key in ipairs(keys) do size = size + #key end
+return {#keys, size}
+"""
 _GROUP = 1000  # fields per command
 MAX_COMMAND_BYTES = 64 << 20  # about the maximum bytes per command
 _SWAP = """
@@ -166,6 +171,9 @@ class RedisBackend(Backend, Shared):
         self._execute("delete", ("UNLINK", self._hash), repeatable=False)
 
     def keys(self) -> list[str]:
+        if buffers.counting():
+            count, size = self._execute("list", ("EVAL", _KEY_SIZES, 1, self._hash)).results[0]
+            buffers.foresee(size + count * buffers.NAME_OVERHEAD)
         return decode_keys(self, self._summary("list", "HKEYS"))
 
     def measure(self, *, sizes: bool) -> Usage:

@@ -287,7 +287,7 @@ class S3Backend(Backend, Shared):
                     raise self._namespace.error("delete", problem, _REASONS.get(code, code), _ACCESS_ADVICE)
 
     def keys(self) -> list[str]:
-        names = [listed["Key"].removeprefix(self._prefix) for listed in self._list()]
+        names = list(buffers.foreseen((one["Key"].removeprefix(self._prefix) for one in self._list()), len))
         hashed = [name for name in names if name.endswith(HASHED_SUFFIX)]
         plain = (
             decode_file_name(name, MAX_STORED_NAME) for name in names if not name.endswith(HASHED_SUFFIX)

@@ -15,6 +15,7 @@ import sqlite3
 import struct
 import zlib
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
@@ -148,7 +149,12 @@ class SqliteBackend(Backend, Shared):
             self.remove(self.keys())
 
     def keys(self) -> list[str]:
-        return decode_keys(self, (key for (key,) in self._rows("SELECT key FROM records")))
+        def select(connection: sqlite3.Connection) -> list[str]:
+            with closing(connection.execute("SELECT key FROM records")) as rows:
+                return decode_keys(self, buffers.foreseen((key for (key,) in rows), len))
+
+        require_open(self)
+        return self._database.read(select)
 
     def keys_named(self, prefix: str) -> list[str]:
         rows = self._rows("SELECT key FROM records WHERE name >= ? AND name < ?", *name_range(prefix))

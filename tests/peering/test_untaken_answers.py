@@ -1,0 +1,47 @@
+"""A peer that asks for much and takes nothing holds a bounded amount of a node's memory, for a bounded time."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from laila import Policy, constant
+from laila.errors import Busy, DeadlineExceeded
+from laila.peering.limits import MIB
+from laila.peering.wire import frames as wire
+from laila.peering.wire.messages import Opcode, pack_call, unpack_error
+from laila.pools import SqlitePool
+from tests.peering.hand_moved import QUIET, hand_moved
+from tests.peering.support import connect, node
+from tests.support.waiting import wait_until
+
+
+def test_a_relayed_answer_counts_until_it_is_dropped() -> None:
+    with node("relay", limits=QUIET) as (relay, listener), Policy(name="far", limits=QUIET) as far:
+        connect(relay, far)
+        key, budget = far.memorize(constant(bytes(MIB))).wait(), relay.communication._budgets.calls
+        with hand_moved(listener.port) as idle:
+            idle.session.request(pack_call(Opcode.REMEMBER, None, [key], ["to", "far"]))
+            idle.send()
+            idle.read_until(wire.BodyOffered)
+            with relay.communication.paused():
+                assert budget.used == MIB
+            relay.peers[idle.node_id].link.check_progress(time.monotonic() + 10 * QUIET.request_timeout)
+            assert isinstance(unpack_error(idle.read_until(wire.Failure).envelope), DeadlineExceeded)
+            wait_until(lambda: budget.used == 0, "the memory to be free")
+
+
+@pytest.mark.parametrize("entries", [1, 3])
+def test_answers_of_small_records_wait_for_the_earlier_ones(tmp_path: Path, entries: int) -> None:
+    limits = replace(QUIET, max_body=2 * MIB, body_budget=2 * MIB, outbox=MIB, request_timeout=0.1)
+    with node("hub", limits=limits) as (hub, listener), hand_moved(listener.port) as idle:
+        hub.memory.extend(SqlitePool(tmp_path / "pool"), "disk")
+        key = hub.memorize(constant(bytes(MIB // 2)), pool="disk").wait()
+        for expected in wire.BodyOffered, wire.Failure:
+            idle.session.request(pack_call(Opcode.REMEMBER, "disk", [key] * entries))
+            idle.send()
+            event = idle.read_until(expected)
+        assert isinstance(unpack_error(event.envelope), Busy)
