@@ -32,8 +32,15 @@ class ClusterClient(NodeClient):
         if file := os.environ.get(LOCKS_FILE):
             address = Path(file).read_text(encoding="utf-8").strip()
             locks = self.resources.enter_context(LocksClient({"service": f"{address}&ttl={LOCK_TTL}"}))
-            self.acquire, self.release = locks.acquire, locks.release
+            self._locks, self.release = locks, locks.release
             self.ops += locks.ops
+
+    def acquire(self, request: Request, timeout: float) -> dict[str, Any]:
+        with contextlib.suppress(
+            RequestRefused
+        ):  # a hold is left over if its answer came too late, as after a pause
+            self._locks.release(request, timeout)
+        return self._locks.acquire(request, timeout)
 
     def read(self, request: Request, timeout: float) -> dict[str, Any]:
         return {"value": self._read(string_field(request, "key"), timeout)[0]}
