@@ -6,11 +6,12 @@ import mmap
 import threading
 import time
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 
+from laila.codec import Encoded
 from laila.codec.msgpack_head import tokens
 from laila.errors import Busy, Corrupt, LimitExceeded, ProtocolError
 from laila.peering.limits import MIB, Limits
@@ -24,6 +25,8 @@ VALUE_COST = 384
 """Bytes of Python objects for each value of a request while it is served, such as an id or a head."""
 _TEXT_COPIES = 4
 """An id is copied when it is resolved and encoded for a backend, and one wide character makes it this much larger."""
+_ROW_COST, _ROW_COPIES, _IN_TRANSACTION = 1600, 5, 64 * 1024
+"""Measured: the bytes for each row of a transaction, and the copies of a value that is small enough to be in it."""
 _ALLOWANCE = 4 * MIB
 """What every request may take, so that a small `max_body` still admits a few thousand entries."""
 _PACE_INTERVAL = 0.002
@@ -37,14 +40,26 @@ def decoding_cost(envelope: bytes, buffers: int, limits: Limits) -> int:
         for count, text in tokens(envelope):
             cost += VALUE_COST * count + _TEXT_COPIES * text
             if cost > allowed:
-                raise LimitExceeded(
-                    f"the entries and ids of this call need more memory than max_body={limits.max_body} allows: "
-                    "use several calls, or give the receiver a larger Limits(max_body=…)",
-                    limit="max_body", allowed=allowed, got=cost,
-                )  # fmt: skip
+                raise _too_costly(cost, allowed, limits)
     except Corrupt:
         raise ProtocolError("the other side sent an envelope that is not msgpack") from None
     return cost
+
+
+def check_transaction(records: Sequence[Encoded], limits: Limits) -> None:
+    """Raise LimitExceeded if one transaction of a replicated pool would need too much memory for these records."""
+    sizes = (record.nbytes for record in records)
+    cost = sum(_ROW_COST + (_ROW_COPIES * size if size <= _IN_TRANSACTION else size) for size in sizes)
+    if cost > (allowed := 2 * limits.max_body + _ALLOWANCE):
+        raise _too_costly(cost, allowed, limits)
+
+
+def _too_costly(cost: int, allowed: int, limits: Limits) -> LimitExceeded:
+    return LimitExceeded(
+        f"the entries and ids of this call need more memory than max_body={limits.max_body} allows: "
+        "use several calls, or give the receiver a larger Limits(max_body=…)",
+        limit="max_body", allowed=allowed, got=cost,
+    )  # fmt: skip
 
 
 def check_answer(size: int, limits: Limits) -> None:

@@ -30,7 +30,7 @@ from laila.errors import (
     UnknownPeer,
     UnknownPool,
 )
-from laila.peering.budgets import VALUE_COST, AnswerBudget, check_answer, decoding_cost
+from laila.peering.budgets import VALUE_COST, AnswerBudget, check_answer, check_transaction, decoding_cost
 from laila.peering.futures import Future
 from laila.peering.limits import Limits
 from laila.peering.peer import LinkInfo, Peer, PeerTable
@@ -116,38 +116,46 @@ class RequestHandler:
         if len(request.envelope) > MAX_INLINE:
             op, name, route, _ = unpack_header(request.envelope)[0]
             if not (op is INVOKE and route is None and link.role is Role.NODE and self.is_inline(name)):
-                self._in_worker(link, request, self._admit)
+                self._in_worker(link, request.request_id, partial(self._admit, link, [request]))
                 return
-        self._dispatch(link, request)
+        self._dispatch(link, request, unpack_call(request.envelope))
 
-    def _in_worker(
-        self, link: Multiplexer, request: wire.Request, step: Callable[[Multiplexer, wire.Request], None]
-    ) -> None:
+    def _in_worker(self, link: Multiplexer, request_id: int, step: Callable[[], None]) -> None:
         def run() -> None:
             try:
-                step(link, request)
+                step()
             except Exception as error:  # the caller gets the error
-                link.reply(request.request_id, error)
+                link.reply(request_id, error)
             link.flush()
 
         try:
             self.executor().submit(run)
         except LailaError as error:
-            link.reply(request.request_id, error, flush=True)
+            link.reply(request_id, error, flush=True)
 
-    def _admit(self, link: Multiplexer, request: wire.Request) -> None:
-        """Dispatch a large request as soon as there is memory to decode it. Raises LimitExceeded."""
-        cost = decoding_cost(request.envelope, len(request.buffers), self.limits)
+    def _admit(self, link: Multiplexer, held: list[wire.Request]) -> None:
+        """Dispatch a large request as soon as there is memory to decode it. Raises LimitExceeded.
+
+        It is taken out of `held`, so that its envelope is freed before a pool makes copies of its own.
+        """
+        request_id = held[0].request_id
+        cost = decoding_cost(held[0].envelope, len(held[0].buffers), self.limits)
+
+        def decode() -> None:
+            request = held.pop()
+            _, _, route, _ = call = unpack_call(request.envelope)
+            if route is None or route[0] != "to":
+                request = request._replace(envelope=b"")
+            self._dispatch(link, request, call)
 
         def start() -> bool:
-            link.decoded[request.request_id] = link.lease(self.decoding, cost)
-            self._in_worker(link, request, self._dispatch)
+            link.decoded[request_id] = link.lease(self.decoding, cost)
+            self._in_worker(link, request_id, decode)
             return True
 
         self.decoding.ask(cost, start)
 
-    def _dispatch(self, link: Multiplexer, request: wire.Request) -> None:
-        call = unpack_call(request.envelope)
+    def _dispatch(self, link: Multiplexer, request: wire.Request, call: Call) -> None:
         op, name, route, _ = call
         if name is not None and len(name) > MAX_NICKNAME:
             link.reply(request.request_id, _name_too_long())
@@ -291,6 +299,8 @@ class RequestHandler:
         op, executor = call[0], self.executor()
         run = partial(self._run, link, request_id, op, started=time.perf_counter(), reported=Exception)
         arguments = arguments_of(op, call[3], buffers)
+        if pool.transactional and op is MEMORIZE:
+            check_transaction(arguments[1], self.limits)
         keys = [(link.peer_id, pool.global_id, key) for key in _keys_of(op, call[3])]
         if (
             len(keys) > _FEW
@@ -330,6 +340,8 @@ class RequestHandler:
             if request.do == WRITE:
                 caller.require(Role.WRITE, f"write to pool {nickname!r}")
                 check_access(write=True)
+                if pool.transactional:
+                    check_transaction([record for _, record in request.items], self.limits)
         except LailaError as error:
             self.stats.served(_NAMES[INVOKE], time.perf_counter() - started, error)
             link.reply(request_id, error)

@@ -525,6 +525,7 @@ class _Loader:
     def load_all(self, rows: list[Row | None], snapshot: bytes = b"") -> list[Row | None] | None:
         """Return the rows with their values, or None if they must be read again."""
         self.failed = b""
+        buffers.foresee(sum(row.size for row in rows if row) - sum(map(len, self._buffers.values())))
         loaded = [row and self.load(row, snapshot, position) for position, row in enumerate(rows)]
         return None if self.failed else loaded
 

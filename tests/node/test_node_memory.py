@@ -11,7 +11,7 @@ import pytest
 
 from laila import Policy, constant
 from laila.peering.limits import MIB
-from tests.locks.servers import PostgresServer, RedisServer, started
+from tests.locks.servers import DurablePostgresServer, RedisServer, started
 from tests.node.replicated_nodes import configure, leader_first, start
 from tests.support.heavy_requests import heavy_requests
 from tests.support.running_nodes import Nodes, Running
@@ -38,7 +38,7 @@ def node(kind: str, nodes: Nodes, tmp_path: Path) -> Iterator[Running]:
         flags: tuple[str, ...] = ()
         if kind == "relay":
             flags = "--peers", nodes.node("far").start().ready().address
-        elif server_class := {"redis": RedisServer, "postgres": PostgresServer}.get(kind):
+        elif server_class := {"redis": RedisServer, "postgres": DurablePostgresServer}.get(kind):
             server = stack.enter_context(contextlib.closing(started(server_class)))
             flags = "--pools", f"alpha={kind}:{nodes.file('address', server.at(timeout=120))}"
         elif kind != "memory":
@@ -55,6 +55,7 @@ def node(kind: str, nodes: Nodes, tmp_path: Path) -> Iterator[Running]:
 )
 def test_no_request_takes_much_more_than_twice_max_body(kind: str, node: Running, nodes: Nodes) -> None:
     excessive = {}
+    allowed = ALLOWED + MAX_BODY if kind == "redis" else ALLOWED  # its client library copies a reply twice
     with Policy() as client:
         peer = client.peers[client.add_peer(node.address, nodes.secret)]
         peer.memorize(constant(0)).wait(60)
@@ -65,6 +66,6 @@ def test_no_request_takes_much_more_than_twice_max_body(kind: str, node: Running
             grown = resident(node, "VmHWM") - before
             print(f"{kind}: {request.name}: {before // MIB} + {grown // MIB} MiB {refusal!r:.80}")
             assert not (request.fits and refusal), request.name
-            if grown > ALLOWED:
+            if grown > allowed:
                 excessive[request.name] = grown // MIB
     assert excessive == {}

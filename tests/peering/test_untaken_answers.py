@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from laila import Policy, constant
-from laila.errors import Busy, DeadlineExceeded
+from laila.errors import Busy, DeadlineExceeded, LimitExceeded
 from laila.peering.limits import MIB
 from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import Opcode, pack_call, unpack_error
@@ -45,3 +45,13 @@ def test_answers_of_small_records_wait_for_the_earlier_ones(tmp_path: Path, entr
             idle.send()
             event = idle.read_until(expected)
         assert isinstance(unpack_error(event.envelope), Busy)
+
+
+@pytest.mark.parametrize("prefix", [None, ""])
+def test_a_listing_beyond_max_body_is_refused_before_it_is_read(tmp_path: Path, prefix: str | None) -> None:
+    with Policy(limits=replace(QUIET, max_body=MIB)) as hub, Policy() as client:
+        pool = hub.memory.extend(SqlitePool(tmp_path / "pool"), "disk")
+        pool.put_many([(f"{number:020000}", constant(0).record) for number in range(500)])
+        refusal = connect(client, hub).keys(pool="disk", prefix=prefix).exception
+        assert isinstance(refusal, LimitExceeded)
+        assert refusal.got < 5 * MIB

@@ -61,10 +61,13 @@ def in_buffer(size: int) -> Encoded:
 def heavy_requests(pool: str, max_body: int) -> Iterator[HeavyRequest]:
     """Yield requests on a pool, which they leave as it was."""
     full = max_body * 9 // 10
-    for size in full, 900_000, 20_000:
+    for size, total in (full, full), (900_000, full), (20_000, max_body // 3):
         for shape in in_head, in_buffer:
-            keys = [f"{size}-{number}" for number in range(full // size)]
+            keys = [f"{size}-{number}" for number in range(total // size)]
             yield from _on_entries(f"{len(keys)} of {size} {shape.__name__}", pool, keys, shape(size))
+    keys = list(map(str, range(full // 20_000)))
+    yield memorize("many small", pool, keys, in_buffer(20_000), fits=False)
+    yield HeavyRequest("forget many small", Opcode.FORGET, pool, (keys, True))
     for name, keys in _ids(max_body):
         yield memorize(name, pool, keys, constant(0).record, fits=False)
         yield HeavyRequest(f"keys {name}", Opcode.KEYS, pool, None)
