@@ -31,8 +31,8 @@ secret:
 # Each value is a scalar or {valueFrom: …}.
 env:
   LAILA_GRACE: 20
-  # Bodies are received into memory, so each should be at most a seventh of the memory limit.
-  LAILA_LIMITS: max_body=72MiB,body_budget=72MiB
+  # Bodies are received into memory, so each should be at most a tenth of the memory limit.
+  LAILA_LIMITS: max_body=48MiB,body_budget=48MiB
 
 resources:
   requests: {cpu: 100m, memory: 256Mi, ephemeral-storage: 64Mi}

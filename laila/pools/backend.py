@@ -292,7 +292,7 @@ def decode_keys(backend: Backend, keys: Iterable[bytes]) -> list[str]:
     """Return stored keys as strings. Raises Corrupt."""
     try:
         return [bytes(key).decode() for key in keys]
-    except (TypeError, ValueError) as error:
+    except (TypeError, UnicodeDecodeError) as error:
         raise Corrupt(
             f"{backend.owner} is damaged: a key is not text; did another program write it?"
         ) from error

@@ -55,7 +55,8 @@ def node(kind: str, nodes: Nodes, tmp_path: Path) -> Iterator[Running]:
 )
 def test_no_request_takes_much_more_than_twice_max_body(kind: str, node: Running, nodes: Nodes) -> None:
     excessive = {}
-    allowed = ALLOWED + MAX_BODY if kind == "redis" else ALLOWED  # its client library copies a reply twice
+    # Redis's client library copies a reply twice, and members have a budget of their own for their traffic.
+    allowed = ALLOWED + MAX_BODY if kind in ("redis", "replicated") else ALLOWED
     with Policy() as client:
         peer = client.peers[client.add_peer(node.address, nodes.secret)]
         peer.memorize(constant(0)).wait(60)

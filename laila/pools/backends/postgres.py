@@ -53,7 +53,7 @@ from laila.system.servers.server_address import (
     client_library,
 )
 
-CHUNK = 16 << 20
+CHUNK = 2 << 20  # libpq copies a row several times, and each connection keeps buffers of that size
 """Bytes of an entry in one row."""
 
 _SCHEMA = """
