@@ -239,9 +239,11 @@ class RequestHandler:
             if waits:
                 activity.on_abandon = partial(next_hop.cancel, relay)
             # The longer route may turn a request of one frame into a body, which later requests would overtake.
-            ordered = next_hop.parked or needs_credit(envelope, request.buffers)
+            was_short = len(request.envelope) <= MAX_INLINE
+            ordered = next_hop.parked or (was_short and needs_credit(envelope, request.buffers))
             ids = [(link.peer_id, key) for key in _relayed_keys(call, request.buffers)] if ordered else ()
             next_hop.submit(envelope, request.buffers, relay, self.limits.request_timeout, ids)
+            link.decoded.pop(request.request_id, None)
         except LailaError as error:
             link.reply(request.request_id, error)
 
@@ -447,7 +449,7 @@ class RequestHandler:
         elif op is KEYS:
             envelope, out = envelopes.of_list(value), []
             check_answer(len(envelope), self.limits)
-            if may_block(pool):  # the ids of a pool in memory exist anyway
+            if may_block(pool) or arguments is not None:  # the ids of a pool in memory exist anyway
                 count(len(envelope))
         else:
             return pack(value), (), None
@@ -586,6 +588,10 @@ class PeerReply:
     long_poll: bool = False
     lease: Lease | None = None
     what = "a relayed call"
+
+    def delivered(self) -> None:
+        """The answer may need the memory that the request has had."""
+        self.link.release_request(self.request_id)
 
     def keep_until_forwarded(self, lease: Lease) -> None:
         self.lease = lease

@@ -17,11 +17,12 @@ from laila.pools.backend import Backend, EntrySummary, Peek
 from laila.pools.entries import EXPIRING, MAX_TIME, record_header
 from laila.pools.ids import is_random_id, split_reference
 from laila.system.activity import checkpoint
-from laila.system.buffers import counted, counting
+from laila.system.buffers import counted, counting, foreseen
 from laila.system.display import formatting
 from laila.system.display.prompt import Facts, HtmlRepr
 
 _BATCH, _BATCH_BYTES = 200, 4 << 20
+_SUMMARY_BYTES = 160
 
 
 class EntryKey(str):
@@ -97,11 +98,12 @@ def matching(backend: Backend, prefix: str) -> list[tuple[str, EntrySummary]]:
     candidates = backend.keys_named(prefix) if prefix else backend.keys()
     keys = [key for key in candidates if not split_reference(key)[1]]
     summaries = ((key, _summary(backend, key, peek)) for key, peek in _peeks(backend, keys))
-    rows = [
+    matches = (
         (key, summary)
         for key, summary in summaries
         if summary and listed_name(key, summary.nickname).startswith(prefix)
-    ]
+    )
+    rows = foreseen(matches, lambda row: len(row[1].nickname or "") + _SUMMARY_BYTES)
     return sorted(rows, key=lambda row: (listed_name(row[0], row[1].nickname), row[0]))
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from laila import Policy, constant
+from laila import Limits, Policy, constant
 from laila.peering.wire.frames import MAX_INLINE
 from laila.pools import MemoryPool, Pool, SqlitePool
 from tests.peering.support import connect
@@ -75,3 +75,10 @@ def test_a_long_call_on_a_memory_pool_does_not_delay_others(method: str) -> None
             assert called.wait(30)
             assert peer.remember(other, pool="large").wait(30).data == 1
         assert call.data == (sorted([*keys, other]) if method == "keys" else [True] * len(keys))
+
+
+def test_a_relayed_answer_does_not_wait_for_the_memory_of_its_own_request() -> None:
+    with Policy(name="s") as server, Policy(limits=Limits(body_budget=1000)) as relay, Policy() as client:
+        connect(relay, server)
+        keys = server.memorize(list(map(constant, range(3000)))).wait()
+        assert len(connect(client, relay).at("s").remember(keys).wait(30)) == len(keys)

@@ -356,10 +356,8 @@ class Multiplexer(Channel):
         """Answer a request with an envelope and its buffers, or with an error. `flush` is needed when the caller is not
         handling events of this link. `lease` is kept until the answer has been sent.
         """
-        if self._served:
-            _give_back(self._served.pop(request_id, None))
-        if self.decoded:
-            self.decoded.pop(request_id, None)
+        if self._served or self.decoded:
+            self.release_request(request_id)
         if self.activities:
             self.activities.pop(request_id, None)
         with self.lock:
@@ -380,6 +378,11 @@ class Multiplexer(Channel):
                 self.session.error(request_id, pack_error(answer))
             if flush:
                 self.flush_locked()
+
+    def release_request(self, request_id: int) -> None:
+        """Give back the memory of a request of the other side. Idempotent."""
+        _give_back(self._served.pop(request_id, None))
+        self.decoded.pop(request_id, None)
 
     def lease(self, budget: ReceiveBudget, size: int) -> Lease:
         """Return a lease on memory that was taken from a budget."""
@@ -498,6 +501,8 @@ class Multiplexer(Channel):
         else:
             if event.kind is FrameKind.REPLY_BODY and (entry := self.pending.get(event.request_id)):
                 _track_progress(entry[0], self.session.receiving.get((event.kind, event.request_id)))
+                if delivered := getattr(getattr(entry[0], "answer", entry[0]), "delivered", None):
+                    delivered()
             budget = self._budgets.internal if internal else self._budgets.calls
             budget.ask(event.size, partial(self._accept, event, budget))
 

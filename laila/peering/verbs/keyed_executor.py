@@ -509,6 +509,7 @@ class _OrderedCall(_Ordered):
 
     def start(self) -> None:
         self.send(self if self.large else self.answer)
+        self.send = lambda _: None  # so that the request is freed as soon as it has been sent
 
     def answered(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> None:
         try:

@@ -241,20 +241,20 @@ class PostgresBackend(Backend, Shared):
         self._change("delete", lambda session: session.execute(drop, self.name))
 
     def keys(self) -> list[str]:
-        if buffers.counting():
-            totals = (
-                "SELECT count(*), coalesce(sum(length(key)), 0)::bigint FROM laila_records WHERE pool = $1"
-            )
-            count, size = self._query("list", totals, self.name)[0]
-            buffers.foresee(2 * (size + count * buffers.NAME_OVERHEAD))  # libpq has a copy of the result
-        rows = self._query("list", "SELECT key FROM laila_records WHERE pool = $1", self.name)
-        return decode_keys(self, (key for (key,) in rows))
+        return self._keys("")
 
     def keys_named(self, prefix: str) -> list[str]:
-        select = "SELECT key FROM laila_records WHERE pool = $1 AND name <> '' AND name >= $2 AND name < $3"
-        return decode_keys(
-            self, (key for (key,) in self._query("list", select, self.name, *name_range(prefix)))
-        )
+        return self._keys("AND name <> '' AND name >= $2 AND name < $3", *name_range(prefix))
+
+    def _keys(self, condition: str, *values: bytes) -> list[str]:
+        def select(columns: str) -> list[tuple[Any, ...]]:
+            sql = f"SELECT {columns} FROM laila_records WHERE pool = $1 {condition}"  # noqa: S608 - ours
+            return self._query("list", sql, self.name, *values)
+
+        if buffers.counting():
+            count, size = select("count(*), coalesce(sum(length(key)), 0)::bigint")[0]
+            buffers.foresee(2 * (size + count * buffers.NAME_OVERHEAD))  # libpq has a copy of the result
+        return decode_keys(self, (key for (key,) in select("key")))
 
     def measure(self, *, sizes: bool) -> Usage:
         totals = "SELECT count(*), coalesce(sum(size), 0)::bigint FROM laila_records WHERE pool = $1"

@@ -149,16 +149,18 @@ class SqliteBackend(Backend, Shared):
             self.remove(self.keys())
 
     def keys(self) -> list[str]:
+        return self._keys("SELECT key FROM records")
+
+    def keys_named(self, prefix: str) -> list[str]:
+        return self._keys("SELECT key FROM records WHERE name >= ? AND name < ?", *name_range(prefix))
+
+    def _keys(self, sql: str, *values: bytes) -> list[str]:
         def select(connection: sqlite3.Connection) -> list[str]:
-            with closing(connection.execute("SELECT key FROM records")) as rows:
+            with closing(connection.execute(sql, values)) as rows:
                 return decode_keys(self, buffers.foreseen((key for (key,) in rows), len))
 
         require_open(self)
         return self._database.read(select)
-
-    def keys_named(self, prefix: str) -> list[str]:
-        rows = self._rows("SELECT key FROM records WHERE name >= ? AND name < ?", *name_range(prefix))
-        return decode_keys(self, (key for (key,) in rows))
 
     def probe(self) -> None:
         self.measure(sizes=False)
