@@ -49,9 +49,10 @@ def pack(key: bytes, record: Encoded) -> list[bytes | memoryview]:
     front = struct.pack("<IIQ", len(key), len(views), len(record.head))
     if views:
         front += struct.pack(f"<{len(views)}Q", *(view.nbytes for view in views))
-    front += key + record.head
-    position = _CHECKED_FROM + len(front)
-    pieces: list[bytes | memoryview] = [front]
+    front += key
+    position = _CHECKED_FROM + len(front) + len(record.head)
+    is_large = len(record.head) >= buffers.MAP_FROM
+    pieces: list[bytes | memoryview] = [front, record.head] if is_large else [front + record.head]
     for view in views:
         padding = -position % _ALIGNMENT
         pieces += [bytes(padding), view] if view.nbytes else [bytes(padding)]
