@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from laila import Policy, constant
-from laila.errors import Busy, DeadlineExceeded, LimitExceeded
+from laila.errors import Busy, DeadlineExceeded, EntryNotFound, LimitExceeded
 from laila.peering.limits import MIB
 from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import Opcode, pack_call, unpack_error
@@ -55,3 +55,8 @@ def test_a_listing_beyond_max_body_is_refused_before_it_is_read(tmp_path: Path, 
         refusal = connect(client, hub).keys(pool="disk", prefix=prefix).exception
         assert isinstance(refusal, LimitExceeded)
         assert refusal.got < 5 * MIB
+
+
+def test_an_error_about_long_ids_keeps_its_class() -> None:
+    with Policy() as hub, Policy() as client, pytest.raises(EntryNotFound):
+        connect(client, hub).remember([f"{number:020000}" for number in range(30)]).wait(30)

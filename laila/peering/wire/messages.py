@@ -303,12 +303,15 @@ def pack_error(error: BaseException) -> bytes:
     """Encode an error as its class and fields. Anything but a LailaError is sent as a RemoteError."""
     if not isinstance(error, LailaError):
         error = RemoteError(f"{type(error).__name__}: {error}", kind=type(error).__name__)
-    kept = {}
-    for name, value in error.fields().items():
-        kept[name] = (
-            value[:_MAX_TEXT] if isinstance(value, str) else value[:20] if isinstance(value, list) else value
-        )
+    kept = {name: _shortened(value, _MAX_TEXT) for name, value in error.fields().items()}
     return cast(bytes, msgpack.packb([type(error).__name__, kept], unicode_errors="replace"))
+
+
+def _shortened(value: Any, length: int) -> Any:
+    """Cut a field of an error, which must fit into one frame."""
+    if isinstance(value, list):
+        return [_shortened(item, length // 8) for item in value[:20]]
+    return value[:length] if isinstance(value, str) else value
 
 
 def unpack_error(envelope: bytes) -> LailaError:
