@@ -330,7 +330,7 @@ class Admin:
             best["store"], best["store"], epoch, members, epoch + best["last_index"], time.time()
         )
         self._transport.to_member(address, request, timeouts.ANSWER)
-        self._client.request(protocol.Totals(ANY), allowance=best["bytes"] / 1e6)
+        self._client.request(protocol.Barrier(ANY), allowance=best["bytes"] / 1e6)
         return {"survivor": address, "revision": best["revision"], "rebuilt": others}
 
     def create(self, addresses: Sequence[str], *, restoring: bool = False) -> bool:
@@ -377,9 +377,7 @@ class Admin:
 
     def _leader_status(self) -> dict[str, Any]:
         while True:
-            self._client.request(
-                protocol.Totals(ANY)
-            )  # it is answered only by a leader that still has a quorum
+            self._client.request(protocol.Barrier(ANY))  # only a leader with a quorum answers it
             status: dict[str, Any] = self._client.request(GetStatus(ANY))
             if _leads(status):
                 return status

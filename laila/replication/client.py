@@ -196,7 +196,7 @@ class Client:
         return count, size
 
     def revision(self) -> int:
-        return self._read_at(protocol.Totals(ANY))[0]
+        return self._read_at(protocol.Barrier(ANY))[0]
 
     def next_change(
         self, keys: Sequence[bytes], after: int | None, allocate: Allocate = buffers.allocate
@@ -279,6 +279,7 @@ class Client:
                 raise _damaged(row.key)
             return row._replace(value=current.value)
 
+        self._read(protocol.Totals(ANY))  # it waits for the removal of all rows that are due
         with self.transport.exclusive(), self._snapshot() as (snapshot, header):
             yield Snapshot(header, rows(), renew)
 
@@ -323,6 +324,7 @@ class Client:
     def _get_at_once(self, keys: Sequence[bytes], values: bool) -> list[Row | None] | None:
         """Return the rows, or None if that takes several requests, between which they could change."""
         if len(keys) > 2 and len(_next_keys(keys, 0)) < len(keys):
+            self._await_expiry(keys)
             return None
         page, _ = self._read(protocol.Get(ANY, tuple(keys), values))
         rows = [fields and Row._make(fields) for fields in page]
@@ -331,6 +333,14 @@ class Client:
         if values and len(rows) > 1 and sum([row.value is None for row in rows if row]) > 1:
             return None
         return rows
+
+    def _await_expiry(self, keys: Sequence[bytes]) -> None:
+        """Have those of the rows removed that are due. A snapshot would show them."""
+        start = 0
+        while batch := _next_keys(keys, start):
+            self._read(protocol.Barrier(ANY, batch))
+            start += len(batch)
+            checkpoint()
 
     def _get_pages(
         self, keys: Sequence[bytes], loader: _Loader | None, snapshot: bytes

@@ -354,7 +354,7 @@ class ReplicatedBackend(Backend, Transactional, Shared, GroupCommitting):
         return Usage(*self.client.totals(ENTRY))
 
     def probe(self) -> None:
-        self.measure(sizes=False)
+        self.client.revision()
 
     def clear(self) -> None:
         keys = self.client.scan(ENTRY, _key_of)

@@ -94,6 +94,12 @@ class Labelled(ReadRequest, frozen=True, tag="labelled"):
     snapshot: Token = b""
 
 
+class Barrier(ReadRequest, frozen=True, tag="barrier"):
+    """Waits like a `Get` of these keys, but returns only the revision."""
+
+    keys: Annotated[tuple[Key, ...], Meta(max_length=MAX_KEYS)] = ()
+
+
 class Totals(ReadRequest, frozen=True, tag="totals"):
     pass
 
@@ -313,7 +319,7 @@ class Intent(Request, frozen=True, tag="intent"):
 
 
 REQUESTS: tuple[type[Request], ...] = (
-    View, GetStatus, Get, Scan, Labelled, Totals, NextChange, Changes, Download, Check, Repair, OpenSnapshot,
+    View, GetStatus, Get, Scan, Labelled, Barrier, Totals, NextChange, Changes, Download, Check, Repair, OpenSnapshot,
     SnapshotPage, CloseSnapshot, Upload, Spread, Write, Deliver, Fetch, Pull, Inspect, GetValue, GetHash, Scrub,
     Verify, Rebuild, SkipTo, HandOver, Reconfigure, Introduce, Found, Reset, Intent,
 )  # fmt: skip

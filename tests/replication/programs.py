@@ -217,6 +217,23 @@ class Programs:
         self.unexpired[key] = began + ttl
         current_thread().sleep(self._chance.expovariate(2))
         self.check_expiry(client)
+        self._outdate(client, key + b"-")
+
+    def _outdate(self, client: Client, prefix: bytes) -> None:
+        """Write more rows than a step of expiry removes, with a deadline that has passed by every clock."""
+        keys, batch = [prefix + b"%d" % number for number in range(8)], Batch()
+        put(client, dict.fromkeys(keys, b""), expires=1.0)
+        batch.require(keys[-1], ABSENT)
+        finds = self._chance.choice(
+            (
+                lambda: any(client.get(keys[-1:])),
+                lambda: any(client.get(keys)),
+                lambda: client.scan(prefix, bool),
+                lambda: client.commit(batch) is None,
+            )
+        )
+        require(not finds(), "a row was found after its deadline")
+        self._cluster.counts["outdated rows"] += 1
 
     def _begin(self, client: Client, kind: str, key: bytes, value: Any) -> Callable[[Any], None]:
         """Record an operation as unknown, and return the function that records its result."""

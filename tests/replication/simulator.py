@@ -30,7 +30,7 @@ from laila.lab.checkers import swaps
 from laila.lab.checkers.verdict import Verdict
 from laila.replication import client, timeouts
 from laila.replication.admin import Admin
-from laila.replication.member import requests, retention, state_machine, transfers
+from laila.replication.member import expiry, requests, retention, state_machine, transfers
 from laila.replication.protocol import ANY, OpenSnapshot
 from laila.replication.raft import leader
 from laila.replication.storage import history, snapshots, table, wal
@@ -66,6 +66,7 @@ def small_limits(chance: random.Random) -> Iterator[None]:
             },
         ),
         (transfers, {"MIN_PIECE": piece // 4, "MAX_PIECE": piece}),
+        (expiry, {"STEP_ROWS": 2}),
         (requests, {"PAGE_BYTES": page}),
         (snapshots, {"PAGE_BYTES": page}),
     ]

@@ -17,8 +17,7 @@ import pytest
 from laila import ReplicatedPool
 from laila.errors import NotLeader
 from laila.replication import protocol, timeouts
-from laila.replication.client import Batch, Value
-from laila.replication.commands import ABSENT, Put, Row, Transaction
+from laila.replication.commands import Put, Row, Transaction
 from laila.replication.member.footprint import footprint_of, rows_within
 from laila.replication.member.state_machine import StateMachine
 from laila.replication.protocol import ANY
@@ -121,11 +120,14 @@ def test_reads_do_not_wait_for_the_end_of_a_long_expiry(world: Cluster) -> None:
         machine.disk.full = "new files"
     totals = member(head(world)).machine.table.header.totals
     world.until(lambda: totals[b"e"][0] < 2000, "nothing expired")
-    assert read(world, b"e1999") is not None
+    assert world.run_program(lambda: connect(world).totals(b"e"))[0]
+    assert world.run_program(lambda: connect(world).scan(b"e", bool))
+    assert read(world, b"e1999") is None
+    assert totals[b"e"][0]
     world.until(lambda: not totals[b"e"][0], "the expiry did not end")
 
 
-@pytest.mark.parametrize("then", ["read", "create"])
+@pytest.mark.parametrize("then", ["count", "list"])
 @pytest.mark.parametrize(("rows", "length"), [(2100, 8), (280, 60_000)])
 def test_requests_wait_for_all_steps_of_an_expiry_on_a_roomy_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rows: int, length: int, then: str
@@ -137,13 +139,7 @@ def test_requests_wait_for_all_steps_of_an_expiry_on_a_roomy_disk(
         client = pool.backend.client
         put(client, dict.fromkeys(keys, b""), expires=deadline)
         now[0] = deadline + 1
-        if then == "read":
-            assert client.get(keys[-1:]) == [None]
-        else:
-            batch = Batch()
-            batch.require(keys[-1], ABSENT)
-            batch.put(keys[-1], Value([b"new"]))
-            assert client.commit(batch) is not None
+        assert not (client.totals(b"e")[0] if then == "count" else client.scan(b"e", bool))
 
 
 def test_followers_that_gather_entries_do_not_run_out_of_room(world: Cluster) -> None:

@@ -11,17 +11,14 @@ import math
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from itertools import islice
 from typing import Any, NamedTuple
 
-from laila.errors import BadValue, LailaError, MembershipBusy, NotFound, NotLeader, QuorumLost, StorageError
+from laila.errors import BadValue, MembershipBusy, NotFound, NotLeader, QuorumLost, StorageError
 from laila.replication.commands import (
     MAX_PART,
     Adjust,
     Commit,
-    Expire,
     LargeValues,
-    Put,
     Result,
     Transaction,
     pack,
@@ -29,10 +26,12 @@ from laila.replication.commands import (
 from laila.replication.member.agreement import Agreement
 from laila.replication.member.clock import bounded, time_bounds
 from laila.replication.member.exchange import Exchange
-from laila.replication.member.footprint import Footprint, frees_space, removals_within
+from laila.replication.member.expiry import Accesses, Expiry, Scope
+from laila.replication.member.footprint import Footprint, frees_space
 from laila.replication.member.host import Host, Reply
 from laila.replication.member.retention import WRITE, Retention
 from laila.replication.member.state_machine import StateMachine
+from laila.replication.member.tasks import Tasks
 from laila.replication.protocol import MAX_REQUEST, Fetch, Rebuild, Spread, Write
 from laila.replication.raft.core import Raft
 from laila.replication.raft.leader import ELECTION_TICKS, Leader
@@ -48,25 +47,15 @@ MAX_ENTRY = MAX_REQUEST * 3 // 4
 _LISTED_VALUE = 44
 _SMALL_REMOVAL = 256 << 10
 """The footprint of a removal that fits even if other programs have filled the disk; see `Directory.keep_reserve`."""
-_EXPIRY_ROWS = 2000
-"""The most rows in one step of expiry."""
-_EXPIRY_STEPS = 32
-"""Requests wait for this many steps in a row that a full disk has kept small. Those may go on for minutes."""
 
 
 class _Read(NamedTuple):
     round: int
     position: int
     time: float
+    scope: Scope
     read: Callable[[], Any]
     reply: Reply
-
-
-class _PostponedWrite(NamedTuple):
-    time: float
-    reply: Reply
-    request: Write
-    footprint: Footprint
 
 
 class Leadership:
@@ -77,31 +66,39 @@ class Leadership:
         raft: Raft,
         leader: Leader,
         directory: Directory,
-        parts: tuple[StateMachine, Exchange, Retention, Agreement],
+        parts: tuple[StateMachine, Exchange, Retention, Agreement, Tasks],
         host: Host,
     ) -> None:
         self._raft, self.leader, self._directory, self._host = raft, leader, directory, host
-        self._machine, self._exchange, self._retention, self._agreement = parts
+        self._machine, self._exchange, self._retention, self._agreement, self._tasks = parts
         self._header = self._machine.table.header
         self._proposals: dict[int, Reply] = {}
         self._reads: deque[_Read] = deque()
-        self._expiry_index = self._expiry_steps = self._commit_at_last_tick = 0
-        self._postponed: deque[_PostponedWrite] = deque()
-        self._expiry_time = -math.inf
+        self._expiry = Expiry(self._machine, self._tasks, in_background=bool(host.node))
+        self._expiry_index = self._commit_at_last_tick = 0
         self._claims: dict[int, int] = {}
         """The bytes that each unapplied proposal needs, which the room that the members have reported may include."""
         self._claimed = 0
 
-    def write(self, reply: Reply, request: Write, footprint: Footprint) -> None:
-        """Append a transaction whose parts, if it has any, have been checked."""
+    def write(
+        self, reply: Reply, request: Write, footprint: Footprint, accesses: Accesses | None = None
+    ) -> None:
+        """Append a transaction. If it has parts, they have been checked, and `accesses` describes them."""
         earliest, latest = self._time()
-        if self._waits_for_expiry(earliest):
-            self._require_open()
-            self._propose_expiry(earliest)  # before any write, so that a watch sees the removal
-            if _depends_on_rows(request.transaction):
-                self._postponed.append(_PostponedWrite(earliest, reply, request, footprint))
-                return
-        self._propose_write(reply, request, footprint, latest)
+        if self._machine.next_due > earliest and self._header.applied.position >= self.leader.first_index:
+            self._propose_write(reply, request, footprint, latest)
+            return
+        self._require_open()
+        accesses = accesses or Accesses.of(request.transaction.operations)
+        self._tasks.start(self._write_after_expiry(request, footprint, accesses, earliest), reply)
+
+    async def _write_after_expiry(
+        self, request: Write, footprint: Footprint, accesses: Accesses, time: float
+    ) -> Any:
+        await self._expiry.before_write(accesses, time, self.leader.first_index)
+        return await self._tasks.answer_of(
+            lambda reply: self._propose_write(reply, request, footprint, self._time()[1])
+        )
 
     def _propose_write(self, reply: Reply, request: Write, footprint: Footprint, latest: float) -> None:
         transaction = request.transaction
@@ -127,12 +124,15 @@ class Leadership:
         if lease is None or any(lease.spread.get(digest) != size for digest, size in request.values):
             raise NotFound("a large value of the transaction is not on a majority; send it again")
 
-    def read(self, reply: Reply, read: Callable[[], Any]) -> None:
+    def read(self, reply: Reply, scope: Scope, read: Callable[[], Any]) -> None:
         """Answer with the revision and the result of `read`, once the table has all writes that are complete now."""
         expires = self._machine.next_due < math.inf or self._header.applied.position < self._raft.log.last
-        self._reads.append(
-            _Read(*self.leader.read_barrier(), self._time()[0] if expires else -math.inf, read, reply)
-        )
+        time = self._time()[0] if expires else -math.inf
+        self._reads.append(_Read(*self.leader.read_barrier(), time, scope, read, reply))
+
+    async def _read_after_expiry(self, read: _Read) -> tuple[int, Any]:
+        await self._expiry.before_read(read.scope, read.time)
+        return self._header.revision, read.read()
 
     def spread(self, reply: Reply, request: Spread) -> None:
         """Have the others fetch values. The answer is True when a quorum has them, or else a measure of progress."""
@@ -221,9 +221,7 @@ class Leadership:
     def applied(self, index: int, result: Result | None) -> None:
         self._claimed -= self._claims.pop(index, 0)
         if index == self._expiry_index:
-            if self._machine.next_due > self._expiry_time:
-                self._expiry_steps = 0
-            self._propose_expiry(self._expiry_time)
+            self._expiry.end_step()
         if reply := self._proposals.pop(index, None):
             missing = self._retention.missing
             if missing and any(digest in missing for digest, _ in self._raft.log.entry(index).values):
@@ -233,20 +231,22 @@ class Leadership:
                 reply(result)
 
     def serve_reads(self) -> None:
-        """Answer the reads that may proceed, and append such writes. The table must be between two transactions."""
-        if self._postponed:
-            self._resume_writes()
+        """Answer the reads that may proceed, and continue expiry. The table must be between two transactions."""
         reads, applied = self._reads, self._header.applied.position
         while reads and reads[0].round <= self.leader.confirmed and reads[0].position <= applied:
-            if self._waits_for_expiry(reads[0].time):
-                self._propose_expiry(reads[0].time)
-                return
-            answer = self._header.revision, reads[0].read()
-            reads.popleft().reply(answer)
+            read = reads.popleft()
+            if self._machine.next_due <= read.time:
+                self._tasks.start(self._read_after_expiry(read), read.reply)
+            else:
+                read.reply((self._header.revision, read.read()))
+        if self._expiry.needs_step and self._expiry_index <= applied and self.leader.successor is None:
+            room = max(_SMALL_REMOVAL, min(self._exchange.room, self._room_of_quorum()) - self._claimed)
+            step = self._expiry.begin_step(room)
+            self._expiry_index = self._append(pack(step), step.footprint)
 
     def tick(self) -> None:
         if self._machine.next_due < math.inf:
-            self._propose_expiry(self._time()[0])
+            self._expiry.sweep(self._time()[0])
         if self._agreement.differing:
             self._settle_differences()
         if self.leader.may_reconfigure and (membership := self._repaired_membership()):
@@ -258,11 +258,11 @@ class Leadership:
         """Fail all waiting requests, which their clients then send to the next leader."""
         for reply in self._proposals.values():
             reply(NotLeader("this member no longer leads", executed="maybe"))
-        for reply in [read.reply for read in self._reads] + [write.reply for write in self._postponed]:
-            reply(NotLeader("this member no longer leads"))
+        for read in self._reads:
+            read.reply(NotLeader("this member no longer leads"))
         self._proposals.clear()
         self._reads.clear()
-        self._postponed.clear()
+        self._expiry.end()
 
     def _room_of_quorum(self) -> int:
         answers, needed = self._exchange.answers()
@@ -318,31 +318,6 @@ class Leadership:
         if self._raft.log.last - self._header.applied.position > _MAX_UNAPPLIED:
             raise NotLeader("too many writes are waiting for a quorum")
 
-    def _propose_expiry(self, now: float) -> None:
-        idle = self._expiry_index <= self._header.applied.position
-        if self._machine.next_due <= now and idle and self.leader.successor is None:
-            room = max(_SMALL_REMOVAL, min(self._exchange.room, self._room_of_quorum()) - self._claimed)
-            due = islice(self._machine.due_keys(now), _EXPIRY_ROWS)
-            keys, needed, lacks_room = removals_within(room, due, self._machine.table)
-            self._expiry_steps = self._expiry_steps + 1 if lacks_room else 0
-            self._expiry_index, self._expiry_time = self._append(pack(Expire(now, keys, needed)), needed), now
-
-    def _waits_for_expiry(self, time: float) -> bool:
-        """Expiry is a write. It precedes each request whose answer depends on rows that were due when it arrived."""
-        if self._header.applied.position < self.leader.first_index:
-            return True  # the entries of earlier leaders may have such rows
-        return self._machine.next_due <= time and self._expiry_steps < _EXPIRY_STEPS
-
-    def _resume_writes(self) -> None:
-        while self._postponed and not self._waits_for_expiry(self._postponed[0].time):
-            _, reply, request, footprint = self._postponed.popleft()
-            try:
-                self._propose_write(reply, request, footprint, self._time()[1])
-            except LailaError as error:
-                reply(error)
-        if self._postponed:
-            self._propose_expiry(self._postponed[0].time)
-
     def _append(self, data: bytes, footprint: int, values: LargeValues = ()) -> int:
         index = self.leader.append(data, values)
         self._claims[index] = claim = len(data) + footprint
@@ -371,10 +346,3 @@ class Leadership:
                 continue
             return (*membership[:position], changed, *membership[position + 1 :])
         return None
-
-
-def _depends_on_rows(transaction: Transaction) -> bool:
-    """Whether its result would differ if a row were gone."""
-    return bool(transaction.parts) or not all(
-        type(one) is Put and one.replace for one in transaction.operations
-    )

@@ -157,7 +157,7 @@ class Member:
             self.leadership = None
         if leader is not None and leader.is_voter and self.leadership is None:
             log.info("elected", extra={"path": str(self.directory.root), "term": self.raft.term})
-            parts = self.machine, self.exchange, self.retention, self.agreement
+            parts = self.machine, self.exchange, self.retention, self.agreement, self.tasks
             self.leadership = Leadership(self.raft, leader, self.directory, parts, self._host)
 
     def _may_apply_later(self) -> bool:

@@ -19,6 +19,7 @@ from laila.replication.commands import MAX_PART, Adjust, Operation, Row, check_o
 from laila.replication.member import checks
 from laila.replication.member.clock import bounded
 from laila.replication.member.exchange import Superseded
+from laila.replication.member.expiry import Accesses, Scope, scope_of_keys, scope_of_labels, scope_of_range
 from laila.replication.member.footprint import Footprint
 from laila.replication.member.host import Host, Reply
 from laila.replication.member.member import Member
@@ -264,14 +265,16 @@ class Requests:
         return None
 
     async def _write_parts(self, request: protocol.Write) -> Any:
-        footprint = Footprint()
+        footprint, accesses = Footprint(), Accesses()
         damaged = await self._tasks.run(
-            partial(_check_parts, self._member.directory.values, request, footprint)
+            partial(_check_parts, self._member.directory.values, request, footprint, accesses)
         )
         if damaged is not None:
             await self._transfers.inspect(damaged, dict(request.values)[damaged])
             raise NotFound("a part of the transaction is no longer here; send it again")
-        return await self._tasks.answer_of(lambda reply: self._member.lead().write(reply, request, footprint))
+        return await self._tasks.answer_of(
+            lambda reply: self._member.lead().write(reply, request, footprint, accesses)
+        )
 
     def _upload(self, reply: Reply, request: protocol.Upload) -> Task[bool]:
         self._member.lead().require_room(request.size - request.offset, frees_space=request.frees_space)
@@ -294,31 +297,40 @@ class Requests:
         def rows(table: Reader) -> Iterator[Row | None]:
             return (table.get(key, value=request.values) for key in request.keys)
 
+        scope = scope_of_keys(request.keys)
         if request.snapshot or len(request.keys) > _FEW_KEYS:
-            return self._read(request.snapshot, rows)
-        self._member.lead().read(reply, lambda: _page(rows(self._table)))
+            return self._read(request.snapshot, scope, rows)
+        self._member.lead().read(reply, scope, lambda: _page(rows(self._table)))
         return None
 
     def _scan(self, reply: Reply, request: protocol.Scan) -> Task[Any]:
-        return self._read(request.snapshot, lambda table: table.scan(request.start, request.end))
+        scope = scope_of_range(self._table, request.start, request.end)
+        return self._read(request.snapshot, scope, lambda table: table.scan(request.start, request.end))
 
     def _labelled(self, reply: Reply, request: protocol.Labelled) -> Task[Any]:
         start, end, after = request.start, request.end, request.after_key
-        return self._read(request.snapshot, lambda table: table.labelled(start, end, after))
+        scope = scope_of_labels(self._table, start, end, after)
+        return self._read(request.snapshot, scope, lambda table: table.labelled(start, end, after))
 
-    async def _read(self, id: bytes, rows: Rows) -> Any:
-        """Return the revision and a page of the current table, or of a snapshot."""
+    async def _read(self, id: bytes, scope: Scope, rows: Rows) -> Any:
+        """Return the revision and a page of the current table, or of a snapshot.
+
+        The scope reaches beyond the page, so a snapshot that the client opens for the rest has no due rows in it.
+        """
         if id:
             return await self._read_snapshot(
                 id,
                 lambda snapshot: (snapshot.header.revision, snapshot.read(lambda table: _page(rows(table)))),
             )
-        await self._tasks.answer_of(lambda reply: self._member.lead().read(reply, lambda: None))
+        await self._tasks.answer_of(lambda reply: self._member.lead().read(reply, scope, lambda: None))
         await self._tasks.between_transactions()
         return self._table.header.revision, _page(rows(self._table))
 
+    def _barrier(self, reply: Reply, request: protocol.Barrier) -> None:
+        self._member.lead().read(reply, scope_of_keys(request.keys), lambda: None)
+
     def _totals(self, reply: Reply, request: protocol.Totals) -> None:
-        self._member.lead().read(reply, lambda: dict(self._table.header.totals))
+        self._member.lead().read(reply, None, lambda: dict(self._table.header.totals))
 
     def _next_change(self, reply: Reply, request: protocol.NextChange) -> None:
         def read() -> Change | str | None:
@@ -330,7 +342,7 @@ class Requests:
             except HistoryCompacted as error:
                 return error.message
 
-        self._member.lead().read(reply, read)
+        self._member.lead().read(reply, scope_of_keys(request.keys), read)
 
     async def _changes(self, reply: Reply, request: protocol.Changes) -> tuple[int, list[bytes] | None]:
         leadership, machine, since = self._member.lead(), self._machine, request.revision
@@ -403,7 +415,9 @@ def store_id(member_ids: Iterable[str]) -> str:
     return hashlib.sha256(" ".join(sorted(member_ids)).encode()).hexdigest()[:32]
 
 
-def _check_parts(values: Values, request: protocol.Write, footprint: Footprint) -> bytes | None:
+def _check_parts(
+    values: Values, request: protocol.Write, footprint: Footprint, accesses: Accesses
+) -> bytes | None:
     """In a job: check and measure a transaction's parts. Return the digest of a damaged one. Raises BadValue."""
     sizes, damaged = dict(request.values), list[bytes]()
 
@@ -420,6 +434,7 @@ def _check_parts(values: Values, request: protocol.Write, footprint: Footprint) 
                 raise BadValue(f"this is not a valid part of a transaction: {error}") from None
             for operation in part:
                 footprint.add(operation)
+                accesses.add(operation)
                 yield operation
 
     check_operations(operations(), sizes)

@@ -168,6 +168,24 @@ class StateMachine:
                     break
                 yield key
 
+    def due_among(self, keys: Iterable[bytes], time: float) -> Iterator[bytes]:
+        """Yield the keys of those rows that must be removed at a Unix time, or of the due rows that still keep them."""
+
+        def has_expired(row: Row) -> bool:
+            return row.expires is not None and row.expires <= time
+
+        rows = filter(None, (self.table.get(key, value=False) for key in keys))
+        groups: list[Iterator[Row]] = [filter(has_expired, rows)]
+        visited: set[bytes] = set()
+        while groups:
+            for row in groups.pop():
+                if row.keeper is None or not self._is_kept(row.keeper):
+                    yield row.key
+                elif row.keeper not in visited:
+                    visited.add(row.keeper)
+                    keepers = self.table.labelled(row.keeper, row.keeper + b"\0")
+                    groups.append(itertools.takewhile(has_expired, keepers))  # one that lasts is enough
+
     def _run(self, transaction: Transaction, revision: int, time: float) -> Steps[Result]:
         if earlier := self.sessions.earlier_result(transaction, revision):
             return earlier
