@@ -10,7 +10,7 @@ import pytest
 
 from laila.errors import MembershipBusy
 from laila.replication import client, protocol, timeouts
-from laila.replication.commands import Delete, Transaction
+from laila.replication.commands import Delete, Status, Transaction
 from laila.replication.member import requests, retention, state_machine
 from laila.replication.protocol import ANY
 from laila.replication.raft.messages import MemberInfo
@@ -97,6 +97,41 @@ def test_members_that_were_given_up_form_no_store_of_their_own(world: Cluster) -
         machine.start()
     world.pass_time(10)
     assert [machine for machine in world.machines.values() if member(machine).raft.leader] == [survivor]
+
+
+def test_a_leader_of_an_earlier_epoch_is_not_followed(world: Cluster) -> None:
+    """The members that were given up have gone on among themselves, so their term is the higher one."""
+    survivor, lost = head(world), followers(world)
+    world.cut = {pair for one in lost for pair in ((one.node, survivor.node), (survivor.node, one.node))}
+    world.pass_time(0.1)
+    raft, store = member(survivor).raft, member(survivor).directory.identity.store
+    world.invariants.paused = True  # they hold only within one epoch
+    world.ask(survivor, protocol.Found(ANY, store, 1, (MemberInfo(raft.id, survivor.advertised),), 10_000))
+    term = raft.term
+    for _ in range(3):
+        lost[0].run(lambda: member(lost[0]).raft.campaign(transfer=True))
+        world.pass_time(0.5)
+    assert member(lost[0]).raft.term > term
+    world.cut.clear()
+    world.pass_time(3)
+    assert (raft.leader_id, raft.term) == (raft.id, term)
+
+
+def test_a_session_that_returns_after_its_eviction_repeats_no_transaction(
+    world: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One thread of a client has lost an answer, and another thread writes before the first one tries again."""
+
+    def status_of(transaction: Transaction) -> int:
+        return int(world.ask(head(world), protocol.Write(ANY, transaction, (), False))[0])
+
+    monkeypatch.setattr(state_machine, "MAX_SESSIONS", 1)
+    unanswered = Transaction(b"session", 1, 1, 0, (Delete(b"ekey"),))
+    assert status_of(unanswered) == Status.COMMITTED
+    seen = write(world, {b"ekey": b"of another client"})
+    assert status_of(Transaction(b"session", 2, 1, seen, (Delete(b"eother"),))) == Status.COMMITTED
+    assert status_of(unanswered) == Status.SESSION_EXPIRED
+    assert read(world, b"ekey") == b"of another client"
 
 
 def test_a_new_leader_does_not_take_members_for_down_before_it_has_asked_them(world: Cluster) -> None:

@@ -156,6 +156,21 @@ def test_a_promotion_that_was_never_committed_does_not_prevent_elections() -> No
         assert (group.raft[id].leader_id, log.membership, log.commit) == ("d", promoted, 4)
 
 
+def test_a_membership_ends_when_its_entry_is_replaced() -> None:
+    """a has removed d, but told nobody. If that stayed in force, a and b would be a majority."""
+    group = Group({id: [1] for id in "abcd"}, commit=1)
+    first = group.raft["a"]
+    everyone = first.log.membership
+    first.log.append(2, [LogEntry(1, b"", everyone[:3])])
+    group.elect("bcd")
+    group.tick("abcd", 3)
+    assert first.log.term(2) == 2
+    first.campaign(transfer=True)
+    group.deliver("ab")
+    assert first.leader is None
+    assert first.log.membership == everyone
+
+
 def test_a_snapshot_does_not_replace_a_log_that_has_its_last_entry() -> None:
     follower = Group({"a": [1, 1, 2]}).raft["a"]
     assert not follower.lacks(Applied(2, 1))
