@@ -339,7 +339,7 @@ class RequestHandler:
             nickname, pool = self._find_pool(caller, name, write=False)
             check_key(request.key)
             check_access = partial(self.access.check, caller, nickname)
-            if request.do == WRITE:
+            if request.do == WRITE or request.is_for_update:
                 caller.require(Role.WRITE, f"write to pool {nickname!r}")
                 check_access(write=True)
                 if pool.transactional:

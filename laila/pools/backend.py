@@ -220,6 +220,10 @@ class Transactional(Versioned):
         """Run `work` until its reads hold when its writes are committed. Return its result, and their version."""
 
     @abstractmethod
+    def read_for_update(self, key: str, seconds: float) -> tuple[Encoded, str] | None:
+        """Like `read_versioned`, but first wait up to this long for others who are updating the record."""
+
+    @abstractmethod
     def next_change(self, keys: Sequence[str], after: str | None) -> KeyChange:
         """Return the first change of any of these keys after a version, or with None their current record."""
 

@@ -170,6 +170,14 @@ class Client:
                     return rows
         raise _damaged(loader.failed)
 
+    def get_for_update(self, key: bytes, seconds: float) -> Row | None:
+        """Like `get`, but first wait up to this long for the other clients that are updating the row."""
+        request = protocol.GetForUpdate(ANY, key, self._session, min(seconds, self.timeout / 2))
+        with self.transport.exclusive():
+            if (fields := self._read(request)) is None:
+                return None
+            return _Loader(self, buffers.allocate).load(Row._make(fields)) or self.get([key])[0]
+
     def scan(self, prefix: bytes, convert: Callable[[Row], T]) -> list[T]:
         """Return what `convert` makes of the rows whose keys have this prefix, in order, at one revision.
 

@@ -235,6 +235,10 @@ class ReplicatedBackend(Backend, Transactional, Shared, GroupCommitting):
         (row,) = self.client.get([ENTRY + check_key(key)])
         return None if row is None else (record_of(row), str(row.revision))
 
+    def read_for_update(self, key: str, seconds: float) -> tuple[Encoded, str] | None:
+        row = self.client.get_for_update(ENTRY + check_key(key), seconds)
+        return None if row is None else (record_of(row), str(row.revision))
+
     def write_if(self, key: str, record: Encoded, version: str | None) -> str | None:
         batch, encoded, revision = Batch(), check_key(key), _revision(version)
         if revision is None:

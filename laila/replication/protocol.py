@@ -154,6 +154,14 @@ class WriteRequest(Request, frozen=True):
     role = Role.WRITE
 
 
+class GetForUpdate(WriteRequest, frozen=True, tag="get_for_update"):
+    """Reads a row after waiting up to `seconds` for its session's turn. It needs WRITE, since it delays writers."""
+
+    key: Key
+    session: Token
+    seconds: Seconds
+
+
 class Upload(WriteRequest, frozen=True, tag="upload"):
     lease: Token
     digest: Digest
@@ -320,8 +328,8 @@ class Intent(Request, frozen=True, tag="intent"):
 
 REQUESTS: tuple[type[Request], ...] = (
     View, GetStatus, Get, Scan, Labelled, Barrier, Totals, NextChange, Changes, Download, Check, Repair, OpenSnapshot,
-    SnapshotPage, CloseSnapshot, Upload, Spread, Write, Deliver, Fetch, Pull, Inspect, GetValue, GetHash, Scrub,
-    Verify, Rebuild, SkipTo, HandOver, Reconfigure, Introduce, Found, Reset, Intent,
+    SnapshotPage, CloseSnapshot, GetForUpdate, Upload, Spread, Write, Deliver, Fetch, Pull, Inspect, GetValue, GetHash,
+    Scrub, Verify, Rebuild, SkipTo, HandOver, Reconfigure, Introduce, Found, Reset, Intent,
 )  # fmt: skip
 _decode = msgspec.msgpack.Decoder[Request](Union[REQUESTS]).decode  # noqa: UP007  # `|` takes no tuple
 _decode_delivered = msgspec.msgpack.Decoder(Delivered).decode

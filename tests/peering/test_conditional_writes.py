@@ -182,6 +182,8 @@ def test_the_access_rules_of_the_pool_apply(at: Setup) -> None:
     for pool in ("alpha", "store"):
         with pytest.raises(errors.AccessDenied):
             at.api.memorize(named(1), if_absent=True, pool=pool).wait()
+    with pytest.raises(errors.AccessDenied):  # already its read, which could delay the updates of others
+        at.api.update("k", pytest.fail, default="the read was allowed")
     waiting = at.threads.submit(at.api.wait_for, "k")
     at.await_waiters(1)
     access.add("deny client alpha")

@@ -148,9 +148,9 @@ class Programs:
     def new_value(self, *, large: bool) -> bytes:
         return self.value(next(self._numbers), large=large)
 
-    def read(self, client: Client, key: bytes) -> Row | None:
+    def read(self, client: Client, key: bytes, *, for_update: bool = False) -> Row | None:
         finish = self._begin(client, "read", key, None)
-        (row,) = client.get([key])
+        row = client.get_for_update(key, timeouts.TICK) if for_update else client.get([key])[0]
         finish(number_in(row))
         return row
 
@@ -182,7 +182,7 @@ class Programs:
 
     def _use_a_register(self, client: Client) -> None:
         key, kind = self._chance.choice(KEYS), self._chance.choice(("read", "write", "cas"))
-        row = None if kind == "write" else self.read(client, key)
+        row = None if kind == "write" else self.read(client, key, for_update=kind == "cas")
         if kind == "read":
             return
         number, batch = next(self._numbers), Batch()

@@ -47,6 +47,8 @@ from laila.system.timers import call_later
 
 _MIN_BACKOFF, _MAX_BACKOFF = 0.001, 0.5
 """The bounds of the longest pause after a conflict, in seconds."""
+_MAX_TURN_WAIT = 0.5
+"""The seconds for which a pool may hold the read of an update while others are updating the entry."""
 
 T = TypeVar("T")
 Steps = Generator[Future, None, T]
@@ -218,7 +220,8 @@ def updating(
     deadline, backoff = deadline_of(timeout), _MIN_BACKOFF
     while True:
         started = time.monotonic()
-        yield (read := send(VersionedRequest(READ, key)))
+        patience = min(max(0.0, deadline - started), _MAX_TURN_WAIT)
+        yield (read := send(VersionedRequest(READ, key, seconds=patience)))
         if isinstance(read.exception, EntryNotFound) and default is not NOT_GIVEN:
             # Through an entry, so that a function that changes its argument gets a fresh default in each attempt.
             entry = _first(named, function(variable(default, history=False)._writable_data()))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from laila.codec import Buffer, Encoded
@@ -22,6 +23,7 @@ from laila.errors import (
 from laila.peering.verbs.long_poll import MAX_HOLD, LongPoll
 from laila.peering.verbs.pool_operations import may_block
 from laila.peering.wire.messages import MEMORIZE, ServiceAnswer, arguments_of, split_records
+from laila.pools.backend import Transactional
 from laila.pools.ids import resolve_global_id, split_reference
 from laila.pools.operations import outcome_unknown, require_found, store_if
 from laila.system.buffers import Lease
@@ -59,6 +61,11 @@ class VersionedRequest(NamedTuple):
         cls, conditions: Mapping[str, str | None], items: Sequence[tuple[str, Encoded]]
     ) -> VersionedRequest:
         return cls(WRITE, next(iter(conditions)), conditions=conditions, items=items)
+
+    @property
+    def is_for_update(self) -> bool:
+        """Whether it is a read that a write will follow, and that may wait `seconds` for other such pairs."""
+        return self.do == READ and self.seconds > 0
 
     def to_wire(self, pool: str | None) -> tuple[dict[str, Any], Sequence[Buffer]]:
         if self.do != WRITE:
@@ -216,11 +223,16 @@ class VersionedOperation(LongPoll):
         for key in self._keys:
             for pool in self._pools:
                 with self._reading() as lease:
-                    current = pool.changes.read_unless(pool.get_versioned, key, self._request.version)
+                    current = pool.changes.read_unless(self._reader(pool), key, self._request.version)
                 if current is not None:
                     record, version = current
                     return None if record is None else VersionedAnswer(key, version, record, lease=lease)
         return None
+
+    def _reader(self, pool: Pool) -> Callable[[str], tuple[Encoded, str] | None]:
+        if self._request.is_for_update and isinstance(pool.backend, Transactional):
+            return partial(pool.backend.read_for_update, seconds=self._request.seconds)
+        return pool.get_versioned
 
     def _check(self) -> None:
         self._cancel_timer()

@@ -26,6 +26,7 @@ from laila.replication.member.member import Member
 from laila.replication.member.retention import SNAPSHOT, WRITE, Lease
 from laila.replication.member.status import creation_refusal, status_of, view_of
 from laila.replication.member.tasks import Task
+from laila.replication.member.turns import Turns
 from laila.replication.storage.history import Change
 from laila.replication.storage.snapshots import Snapshot, snapshot_ended
 from laila.replication.storage.table import PAGE_BYTES, ROW_OVERHEAD, Reader, TableDamaged, size_of
@@ -37,6 +38,7 @@ MAX_TASKS = 64
 """The most requests that use the disk or other members at once."""
 MAX_POLLS = 10_000
 MAX_SNAPSHOTS = 32
+_POLLS = protocol.Changes, protocol.GetForUpdate
 _FEW_KEYS = 2
 """A read of more is a task, since it may take long and have a large answer."""
 _PROGRESS = 10 * timeouts.TICK
@@ -52,6 +54,7 @@ class Requests:
         self._member, self._host, self._raft = member, host, member.raft
         self._machine, self._table = member.machine, member.machine.table
         self._tasks, self._retention, self._transfers = member.tasks, member.retention, member.transfers
+        self._turns = Turns(self._table, self._tasks, host)
         self._handlers = {kind: getattr(self, f"_{kind.__struct_config__.tag}") for kind in protocol.REQUESTS}
         self._role = Role.NODE
         """That of the request whose handler is being called."""
@@ -67,7 +70,7 @@ class Requests:
             raise MixedReplicas(f"it belongs to another store ({own[:8]})" if own else "it is blank")
         task = self._handlers[type(request)](reply, request)
         if task is not None:
-            self._start(task, reply, (role, type(request) is protocol.Changes))
+            self._start(task, reply, (role, type(request) in _POLLS))
 
     def flush(self) -> None:
         """Answer the requests for the view whose time has come."""
@@ -302,6 +305,12 @@ class Requests:
             return self._read(request.snapshot, scope, rows)
         self._member.lead().read(reply, scope, lambda: _page(rows(self._table)))
         return None
+
+    async def _get_for_update(self, reply: Reply, request: protocol.GetForUpdate) -> tuple[int, Row | None]:
+        scope = scope_of_keys([request.key])
+        await self._tasks.answer_of(lambda reply: self._member.lead().read(reply, scope, lambda: None))
+        await self._turns.take(request.key, request.session, request.seconds)
+        return self._table.header.revision, self._table.get(request.key)
 
     def _scan(self, reply: Reply, request: protocol.Scan) -> Task[Any]:
         scope = scope_of_range(self._table, request.start, request.end)

@@ -129,15 +129,16 @@ TABLES: dict[str, tuple[Table, ...]] = {
     ),
 }
 
-SMALL_RATES = ("newkeys.rate", "onekey.rate", "counter.rate", "reads.rate", "sequential.new")
+SMALL_RATES = ("newkeys.rate", "onekey.rate", "reads.rate", "sequential.new")
 BARS: tuple[Bar, ...] = (
     Bar("newkeys.rate", 1.0, "etcd"),
     Bar("onekey.rate", 1.0, "etcd"),
-    Bar("counter.rate", 0.9, "etcd"),
+    Bar("counter.rate", 1.0, "etcd"),
     Bar("reads.rate", 1.0, "etcd"),
     Bar("sequential.new", 0.8, "etcd"),
     Bar("concurrent.new", 1.5, "etcd-system"),
     *(Bar(metric, 1.3, older_build.NAME) for metric in SMALL_RATES),
+    Bar("counter.rate", 1.5, older_build.NAME),
     Bar("catchup.seconds", 1 / 20, older_build.NAME, at_most=True),
     Bar("catchup.seconds", 3, "etcd", at_most=True),
     Bar("failover.pause", 1.0, "etcd", at_most=True),
