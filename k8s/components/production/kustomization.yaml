@@ -6,7 +6,7 @@ configMapGenerator:
   - name: laila-node
     behavior: merge
     literals:
-      - LAILA_LIMITS=max_body=512MiB,body_budget=512MiB
+      - LAILA_LIMITS=max_body=200MiB,body_budget=200MiB
     options:
       immutable: true
 
