@@ -44,8 +44,8 @@ def checked(kind: str, nodes: int, plan: Plan | None, out: Path) -> RunResult:
 def test_whole_nodes_pass_under_faults(kind: str, tmp_path: Path) -> None:
     result = checked(kind, 3, None, tmp_path)
     assert result.verdict is RunVerdict.OK, "\n".join(evidence(result, key) for key in states(result))
-    assert {"judge-register", "judge-cas"} <= states(result).keys()
-    assert ("judge-lock" in states(result)) == (kind != "s3")
+    assert "judge-register" in states(result)
+    assert ({"judge-cas", "judge-lock"} <= states(result).keys()) == (kind != "s3")
     assert len(result.faults) > len(FAULTS) + len(KINDS[kind].lost_replies)
 
 
@@ -60,6 +60,7 @@ def test_a_write_whose_reply_is_lost_takes_effect_once(kind: str, tmp_path: Path
 
 @pytest.mark.real
 @pytest.mark.thorough(but=["postgres"])
+@pytest.mark.parametrize("kind", ["postgres", "redis"], indirect=True)
 def test_a_condition_that_is_not_atomic_is_caught(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -124,7 +124,8 @@ def stateless(kind: str, count: int = 3) -> Topology:
         "LAILA_SECRET_FILE": f"{{files}}/{SECRET_FILE}",
         "LAILA_POOLS": f"cluster={kind}:{{state}}/url",
     }
-    workloads: tuple[str, ...] = ("register", "cas")
+    # Pools refuse conditional writes on MinIO, where one could bring a forgotten entry back.
+    workloads: tuple[str, ...] = ("register",) if kind == "s3" else ("register", "cas")
     if KINDS[kind].lock:
         environment[LOCKS_FILE] = "{state}/url"
         workloads += ("lock",)
