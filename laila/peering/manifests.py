@@ -28,8 +28,9 @@ class Manifest(Entry):
     storage. For a variable with a history, a manifest holds only the current version, and never changes which version
     is the latest. A leaf given as a plain id or nickname has no digest, and refers to whatever the pool has under it.
 
-    Forgetting a manifest leaves alone whatever was written under the same ids since. Saving another one under its id
-    removes those of its entries that have no name and belong to no other manifest.
+    Forgetting a manifest leaves alone other content under the same ids; for a plain id, an entry that was created after
+    the manifest. Saving another manifest under its id removes the unnamed entries that only the old one had, unless
+    they were memorized on their own before.
 
     Example:
         >>> import laila

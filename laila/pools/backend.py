@@ -137,9 +137,6 @@ class Backend(ABC):
     def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
         """Atomically replace `before` with `after`, and return whether it did. One may be None, for no record."""
 
-    def require_exact_swap(self, after: Encoded) -> None:  # noqa: B027  # most backends have nothing to check
-        """Raise StorageError if a `swap` to this record could succeed although the old one has just been removed."""
-
     @abstractmethod
     def remove(self, keys: Sequence[str]) -> int:
         """Remove the records of one or more distinct keys, and return how many there were."""
@@ -147,10 +144,6 @@ class Backend(ABC):
     @abstractmethod
     def keys(self) -> list[str]:
         """Return all keys."""
-
-    def keys_named(self, prefix: str) -> list[str]:
-        """Return at least the keys of the entries whose names begin with `prefix`, which is not empty."""
-        return self.keys()
 
     @abstractmethod
     def measure(self, *, sizes: bool) -> Usage:
@@ -179,6 +172,17 @@ class Shared(ABC):
     def feed(self) -> Feed | None:
         """Return the notifications about the writes of other processes, if there are any."""
         return None
+
+    def require_exact_swap(self, after: Encoded) -> None:  # noqa: B027  # most backends have nothing to check
+        """Raise StorageError if a `swap` to this record could succeed although the old one has just been removed."""
+
+
+class Indexed(ABC):
+    """A backend that has an index of its entries' names."""
+
+    @abstractmethod
+    def keys_named(self, prefix: str) -> list[str]:
+        """Return at least the keys of the entries whose names begin with `prefix`, which is not empty."""
 
 
 class GroupCommitting(ABC):

@@ -434,9 +434,10 @@ class Pool(HtmlRepr, Closable):
         have been made.
         """
         with before_change():
-            self.backend.require_exact_swap(
-                after
-            )  # also for a new record, or only the second `update` would fail
+            if isinstance(
+                self.backend, Shared
+            ):  # also for a new record, or only the second `update` would fail
+                self.backend.require_exact_swap(after)
             if before is not None and self.expiry.hide([key], [before])[0] is None:
                 return False
             ((_, after),) = items = self.expiry.before_write([(key, after)])

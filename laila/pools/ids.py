@@ -44,8 +44,8 @@ def checked_nickname_id(nickname: str) -> str:
     ) != entry_id:
         if _is_uuid(nickname):
             raise BadValue(
-                f"{nickname!r} cannot be a nickname, because a UUID stands for an id; store the entry with global_id= "
-                f"instead, or add a prefix, as in 'job-{nickname}'"
+                f"{nickname!r} cannot be a nickname, because a UUID stands for an id; add a prefix, as in "
+                f"'job-{nickname}'"
             )
         raise BadValue(
             f"{nickname!r:.200} cannot be a nickname, because it reads as a reference to "
@@ -84,10 +84,10 @@ EVOLUTION, TIMESTAMP, INDEX = "@evolution=", "@creation_timestamp=", "@index"
 DIGEST, COPY = "@manifest_digest=", "@manifest_copy="
 """Select an entry by the digest of its record: see `Entry.content_reference`."""
 MEMBERS, NAMED_VERSION, LOCK = "@manifest_members", "@manifest_version=", "@manifest_lock"
-NAMED_ID = "@manifest_id"
+NAMED_ID, INNER = "@manifest_id", "@manifest_inner="
 """The records of manifest_index.py."""
-LEAVES = "@manifest_leaves="
-"""Selects a manifest by the digest of its leaves: see `manifest_index.manifest_reference`."""
+BLUEPRINT, BORROWED = "@manifest_blueprint=", "@manifest_borrowed"
+"""The notes in its lists. The first also selects a manifest: see `manifest_index.manifest_reference`."""
 EXPIRY = "@expiry"
 """The record of expiry.py."""
 MAX_ID = 255
@@ -97,7 +97,8 @@ MAX_NICKNAMES = 10_000
 _UUID = r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"
 _match_uuid = re.compile(_UUID).fullmatch
 _OF_MANIFESTS = (
-    rf"manifest_(?:(?:digest|copy|leaves)=[0-9a-f]{{32}}|members(?:={_UUID})?|version=[0-9]{{1,18}}|id|lock)"
+    r"manifest_(?:(?:digest|copy|blueprint|inner)=[0-9a-f]{32}|"
+    rf"members(?:={_UUID})?|version=[0-9]{{1,18}}|id|lock|borrowed)"
 )
 _SELECTOR = (
     rf"@(?:evolution=-?[0-9]{{1,18}}|creation_timestamp=[0-9T:.+-]{{1,40}}|index|expiry|{_OF_MANIFESTS})\Z"

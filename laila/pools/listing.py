@@ -13,7 +13,7 @@ from typing import Self
 
 from laila.codec import Encoded
 from laila.errors import BadValue, Corrupt
-from laila.pools.backend import Backend, EntrySummary, Peek
+from laila.pools.backend import Backend, EntrySummary, Indexed, Peek
 from laila.pools.entries import EXPIRING, MAX_TIME, record_header
 from laila.pools.ids import is_random_id, split_reference
 from laila.system.activity import checkpoint
@@ -95,7 +95,7 @@ def check_prefix(prefix: object) -> None:
 
 def matching(backend: Backend, prefix: str) -> list[tuple[str, EntrySummary]]:
     """Return the entries whose names begin with `prefix`, sorted by name, even expired ones."""
-    candidates = backend.keys_named(prefix) if prefix else backend.keys()
+    candidates = backend.keys_named(prefix) if prefix and isinstance(backend, Indexed) else backend.keys()
     keys = [key for key in candidates if not split_reference(key)[1]]
     summaries = ((key, _summary(backend, key, peek)) for key, peek in _peeks(backend, keys))
     matches = (
@@ -114,6 +114,12 @@ def deadlines(backend: Backend, keys: Sequence[str]) -> Iterator[tuple[str, floa
             yield key, None
         elif summary := _summary(backend, key, peek):
             yield key, summary.expires
+
+
+def creation_times(backend: Backend, keys: Sequence[str]) -> dict[str, float]:
+    """Return when the entries under these keys were created, as far as their records say so."""
+    summaries = ((key, _summary(backend, key, peek)) for key, peek in _peeks(backend, keys))
+    return {key: summary.created for key, summary in summaries if summary and summary.created}
 
 
 def each_record(backend: Backend, keys: Sequence[str]) -> Iterator[tuple[str, Encoded]]:

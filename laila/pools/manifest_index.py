@@ -8,11 +8,15 @@ for manifests; `keys` lists none of them:
     ID@manifest_id              keeps an entry from expiring that a manifest names only by its id
     ID@manifest_members=TOKEN   what one `memorize` of the manifest ID holds: none of it is removed with another one
     ID@manifest_members         the key of that list for the current blueprint
+    ID@manifest_inner=DIGEST    what a manifest holds that is inside others, which outlast its own list
     laila@manifest_lock         exists while a program removes the entries of a manifest from a shared pool
 
 A manifest owns content, not ids. A list has the key of each copy, and a *claim*, `ID@manifest_digest=DIGEST`, for each
 entry that is stored only under its id. An entry goes with its claim only if it still has that digest, and with its copy
 only if it is still the same record. A list has a plain key only for a leaf that was given as a plain id.
+
+A manifest that is replaced takes its unnamed entries along, since nothing else leads to them. That is not so for one
+that was stored on its own before, which the list notes as `ID@manifest_borrowed`.
 
 `store` writes its list, waits for a removal that is running, and only then writes the entries. A removal takes the lock
 before it reads the lists. So it either sees the new list, or has ended before the entries are written.
@@ -49,12 +53,23 @@ from laila.errors import (
     StorageError,
 )
 from laila.pools.backend import after_change, before_change, may_have_run, remove_if
-from laila.pools.entries import MAX_TIME, Entry, content_digest, deadline_of, record_digest, with_deadline
+from laila.pools.entries import (
+    MAX_TIME,
+    Entry,
+    content_digest,
+    deadline_of,
+    header_of,
+    record_digest,
+    with_deadline,
+)
 from laila.pools.ids import (
+    BLUEPRINT,
+    BORROWED,
     COPY,
     DIGEST,
     EVOLUTION,
-    LEAVES,
+    INDEX,
+    INNER,
     LOCK,
     MAX_ID,
     MEMBERS,
@@ -67,7 +82,7 @@ from laila.pools.ids import (
     selects,
     split_reference,
 )
-from laila.pools.listing import deadlines, each_record
+from laila.pools.listing import creation_times, deadlines, each_record
 from laila.pools.variable_index import check_id
 from laila.system.buffers import same
 
@@ -92,9 +107,15 @@ def list_record(strings: Iterable[str]) -> Encoded:
     return Encoded(msgpack.packb(["constant", None, 0, list(strings)]))
 
 
-def manifest_reference(manifest_id: str, leaves: Iterable[str]) -> str:
-    """Return the string that tells a manifest from others that were saved under the same id."""
-    return f"{manifest_id}{LEAVES}{record_digest(list_record(sorted(leaves)))}"
+def manifest_reference(manifest_id: str, blueprint: Encoded) -> str:
+    """Return the string that tells a manifest from whatever else was stored under its id, by its payload."""
+    payload = Encoded(blueprint.head[len(header_of(blueprint)[0]) :], blueprint.buffers)
+    return f"{manifest_id}{BLUEPRINT}{record_digest(payload)}"
+
+
+def inner_key(leaf: str) -> str | None:
+    """Return the key of the record that lists what this leaf holds, if it is a manifest inside another one."""
+    return _with_selector(leaf, INNER) if selects(leaf, COPY, DIGEST) and len(_name(leaf)) <= MAX_ID else None
 
 
 def store(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -> None:
@@ -125,52 +146,74 @@ def check_storable(pool: Pool, key: str, record: Encoded) -> None:
     _refuse_other_content(pool, {key: record})
 
 
-def remove(pool: Pool, keys: Sequence[str], manifests: Collection[str], *, missing_ok: bool) -> int:
+def remove(pool: Pool, keys: Sequence[str], manifests: Mapping[str, list[str]], *, missing_ok: bool) -> int:
     """Remove these keys and claims, and return how many there were.
 
-    `manifests` are the references of manifests to remove along with their entries. What another manifest holds is kept.
+    `manifests` has the references of manifests to remove, each with its leaves. What another manifest holds is kept.
     Raises EntryNotFound for one that was replaced, unless `missing_ok`; Busy, Corrupt, and the errors of the pool.
     """
     pointers = _pointers(map(_key_of, keys))
-    names = {_name(manifest) for manifest in manifests}
-    blueprints = {*names, *compress(pointers.values(), pool.backend.find(list(pointers)))}
-    if not blueprints:
+    by_id = set(compress(pointers.values(), pool.backend.find(list(pointers))))
+    if not by_id and not manifests:
         return _delete(pool, keys)
     with _locked(pool) as renew:
-        lists = _lists(pool)
-        current = _current_lists(pool, lists, names)
+        lists, names = _lists(pool), set(map(_name, manifests))
         own = {key for key in lists if _name(key) in names and not lists[key].isdisjoint(manifests)}
-        replaced = set(map(_name, current)) - set(map(_name, current & own))
+        stored = dict(each_record(pool.backend, list(names)))
+        replaced = _replaced(stored, manifests, lists, own)
         if replaced and not missing_ok:
             raise EntryNotFound(
-                f"another manifest has replaced the manifest {min(replaced)}; load that one to forget it",
+                f"another manifest or entry has replaced the manifest {min(replaced)}; forget that one instead",
                 missing=tuple(sorted(replaced)[:20]),
             )
-        # A manifest inside a forgotten one is a manifest of its own.
-        blueprints -= replaced | (_Held(lists[key] for key in own).keys - names)
-        # An id that has a list, but none for what it holds now, has been overwritten with an ordinary entry.
-        overwritten = set(map(_name, own)) - set(map(_name, current))
-        abandoned = {key for key in lists if _name(key) in blueprints} - own
+        ending = by_id | (names - replaced)
+        abandoned = {key for key in lists if _name(key) in ending} - own
         others = _Held(held for key, held in lists.items() if key not in own and key not in abandoned)
-        asked = set(keys) - replaced - overwritten
-        if manifests:
-            asked = {key for key in asked if key not in others}
-        else:
-            asked = {key for key in asked if _key_of(key) not in blueprints or key not in others}
-        released = _Held(lists[key] for key in own).items
-        for key in abandoned:
-            released.update(filter(_is_owned if _name(key) in names else _is_internal, lists[key]))
-        released = {key for key in released - asked if key not in others}
-        # The blueprints go last, so that a call that was interrupted can be repeated.
-        last = {key for key in asked | released if _key_of(key) in blueprints}
+        leaves = {
+            leaf for manifest, given in manifests.items() if _name(manifest) in ending for leaf in given
+        }
+        items = leaves | _Held(lists[key] for key in own if _name(key) in ending).items
+        items |= _owned(lists[key] for key in own | abandoned if _name(key) in names)
+        items |= {item for key in abandoned for item in lists[key] if _is_internal(item)}
+        items = {item for item in items if item not in others and _key_of(item) not in names}
+        items -= _created_later(pool, items, names)
         renew()
         with after_change(pool.backend):
-            copies = [key for key in asked | released if selects(key, COPY)]
-            _delete_originals(pool, copies if manifests else [], others, renew)
-            _delete_batches(pool, released - last, renew)
-            count = _delete_batches(pool, asked - last, renew) + _delete_batches(pool, last, renew)
-            pool.delete_many([*own, *abandoned, *(blueprint + MEMBERS for blueprint in blueprints)])
+            if manifests:
+                _delete_originals(pool, [item for item in items if selects(item, COPY)], others, renew)
+            _delete_batches(pool, items - leaves - set(keys), renew)
+            asked = {key for key in keys if _key_of(key) not in by_id or key not in others}
+            count = _delete_batches(pool, (items & leaves) | asked, renew)
+            # The blueprints and their lists go last, so that a call that was interrupted can be repeated.
+            for name, record in stored.items():
+                if manifest_reference(name, record) in manifests and _claim(name, record) not in others:
+                    count += remove_if(pool.backend, name, record)
+            pool.delete_many([*own, *abandoned, *(name + MEMBERS for name in ending)])
         return count
+
+
+def _replaced(
+    stored: Mapping[str, Encoded],
+    manifests: Collection[str],
+    lists: Mapping[str, set[str]],
+    own: Collection[str],
+) -> set[str]:
+    """Return the ids that now have another manifest, or another entry and nothing of the manifest to be removed."""
+    references = {name: manifest_reference(name, record) for name, record in stored.items()}
+    is_manifest = {_name(key) for key, held in lists.items() if references.get(_name(key)) in held}
+    has_remains = set(map(_name, own))
+    return {
+        name
+        for name, reference in references.items()
+        if reference not in manifests and (name in is_manifest or name not in has_remains)
+    }
+
+
+def _created_later(pool: Pool, items: Iterable[str], manifests: Collection[str]) -> set[str]:
+    """Return the plain ids among these items whose entries are newer than the manifests."""
+    ids = [item for item in items if not split_reference(item)[1]]
+    saved = max(creation_times(pool.backend, list(manifests) if ids else []).values(), default=MAX_TIME)
+    return {key for key, created in creation_times(pool.backend, ids).items() if created > saved}
 
 
 # -- storing --
@@ -211,21 +254,27 @@ def _store_manifests(
         dict.fromkeys(leaf for leaves in manifests.values() for leaf in leaves if leaf not in keys_of)
     )
     stored_keys = dict(zip(others, pool.index.find(others, pool.contains_many(others)), strict=True))
-    keys_of |= _hold_stored(pool, stored_keys)
+    keys_of |= _hold_stored(stored_keys)
+    inner_lists = _inner_lists(pool, stored_keys)
     pins = _pins(
         pool, {leaf for leaves in manifests.values() for leaf in leaves}, stored_keys, items, keys_of
     )
     blueprints = {name: items.pop(name) for name in manifests if name in items}
     held: dict[str, set[str]] = {}
     for name, leaves in manifests.items():  # a manifest inside another one comes first
-        inner = (held.get(_name(leaf), ()) for leaf in leaves)
-        itself = {
-            _claim(name, blueprints[name]) if name in blueprints else name,
-            manifest_reference(name, leaves),
-        }
-        held[name] = itself.union(*(keys_of[leaf] for leaf in leaves), *inner)
+        held[name] = {name}
+        if blueprint := blueprints.get(name):
+            held[name] = {_claim(name, blueprint), manifest_reference(name, blueprint)}
+        for leaf in leaves:
+            held[name].update(keys_of[leaf])
+            if inner := inner_lists.get(leaf) or held.get(_name(leaf)):
+                held[name].update(inner)
+                if (key := inner_key(leaf)) and _with_selector(leaf, DIGEST) in inner:
+                    items[key] = list_record(sorted(inner))
+                    held[name].add(key)
     list_keys = {name: f"{name}{MEMBERS}={random_id()}" for name in manifests}
     replaced = _present_lists(pool, list(manifests))
+    _note_borrowed(pool, held, replaced)
     try:
         with before_change():
             with _mutex(pool):
@@ -243,8 +292,10 @@ def _store_manifests(
     with after_change(pool.backend):
         _require_lists(pool, list_keys)
         kept = _Held(held.values()).items
-        released = set(filter(_is_owned, _Held(replaced.values()).items)) - kept
-        _release(pool, replaced, released, _unnamed_copies(released, kept))
+        released = _owned(replaced.values()) - kept
+        _release(
+            pool, replaced, released, _unnamed_copies(pool, released, kept | _borrowed(replaced.values()))
+        )
 
 
 def _put_in_order(pool: Pool, *steps: Mapping[str, Encoded]) -> None:
@@ -268,12 +319,34 @@ def _require_lists(pool: Pool, list_keys: Mapping[str, str]) -> None:
             )
 
 
-def _unnamed_copies(released: Iterable[str], kept: Iterable[str]) -> list[str]:
+def _unnamed(items: Iterable[str]) -> set[str]:
+    """Return the ids of the unnamed entries among the claims and copies of a list."""
+    return set(filter(is_random_id, (_name(item) for item in items if selects(item, COPY, DIGEST))))
+
+
+def _note_borrowed(pool: Pool, held: Mapping[str, set[str]], replaced: Mapping[str, list[str]]) -> None:
+    """Add a note to the new lists for each unnamed entry that is in the pool, though not because of a manifest."""
+
+    def introduced(lists: Mapping[str, Collection[str]]) -> set[str]:
+        ids = set().union(*(_unnamed(items) - {_name(key)} for key, items in lists.items()))
+        return ids - _borrowed(lists.values())
+
+    unnamed = {name: _unnamed(items) - {name} for name, items in held.items()}
+    candidates = list(set().union(*unnamed.values()) - introduced(replaced))
+    if present := set(compress(candidates, pool.backend.find(candidates))):
+        present -= introduced(_lists(pool))
+    for name, items in held.items():
+        items.update(entry_id + BORROWED for entry_id in unnamed[name] & present)
+
+
+def _unnamed_copies(pool: Pool, released: Collection[str], kept: Iterable[str]) -> list[str]:
     """Return the released copies of entries that nothing but a replaced manifest has led to."""
-    names = set(map(_name, kept))
-    return [
-        key for key in released if selects(key, COPY) and is_random_id(_name(key)) and _name(key) not in names
-    ]
+    copies = [item for item in released if selects(item, COPY)]
+    ids = list(_unnamed(copies) - set(map(_name, kept)))
+    # A manifest stores only a version of a variable with a history. If the variable itself is there, it is in use.
+    has_history = list(compress(ids, pool.backend.find([entry_id + INDEX for entry_id in ids])))
+    unused = set(ids) - set(compress(has_history, pool.backend.find(has_history)))
+    return [item for item in copies if _name(item) in unused]
 
 
 def _pins(
@@ -325,16 +398,22 @@ def _just_removed(keys: list[str]) -> EntryNotFound:
     )
 
 
-def _hold_stored(pool: Pool, stored_keys: Mapping[str, str | None]) -> dict[str, list[str]]:
+def _hold_stored(stored_keys: Mapping[str, str | None]) -> dict[str, list[str]]:
     """Return the keys to hold for leaves that were given as ids. `stored_keys` has the key of each, or None."""
     keys_of = {leaf: [key] if key else [resolve_global_id(leaf), leaf] for leaf, key in stored_keys.items()}
     for leaf, key in stored_keys.items():
         if key and key != leaf and selects(leaf, COPY, DIGEST):
-            keys_of[leaf] = [f"{key}{DIGEST}{leaf.rpartition('=')[2]}"]
-    leaf_of = {split_reference(key)[0]: leaf for leaf, key in stored_keys.items() if key}
-    for list_key, keys in _present_lists(pool, list(leaf_of)).items():  # the leaf is another manifest
-        keys_of[leaf_of[split_reference(list_key)[0]]] += keys
+            keys_of[leaf] = [_with_selector(leaf, DIGEST)]
     return keys_of
+
+
+def _inner_lists(pool: Pool, stored_keys: Mapping[str, str | None]) -> dict[str, list[str]]:
+    """Return what those leaves hold that are stored manifests. One with a digest may have been replaced since."""
+    ids = {leaf: _name(key) for leaf, key in stored_keys.items() if key}
+    current = {_name(key): items for key, items in _present_lists(pool, list(ids.values())).items()}
+    recorded = _read_lists(pool, list(filter(None, map(inner_key, ids))))
+    lists = {leaf: recorded.get(inner_key(leaf) or "") or current.get(name) for leaf, name in ids.items()}
+    return {leaf: items for leaf, items in lists.items() if items}
 
 
 def _require_stored(pool: Pool, stored_keys: Mapping[str, str | None]) -> None:
@@ -356,9 +435,7 @@ class _Held:
     """What some lists hold. `in` tells whether removing a key or a claim would take something from them."""
 
     def __init__(self, lists: Iterable[Iterable[str]]) -> None:
-        self.items = {
-            item for held in lists for item in held if not (LEAVES in item and selects(item, LEAVES))
-        }
+        self.items = {item for held in lists for item in held if not selects(item, BLUEPRINT, BORROWED)}
 
     @cached_property
     def keys(self) -> set[str]:
@@ -384,12 +461,25 @@ def _claim(key: str, record: Encoded) -> str:
 
 
 def _is_internal(item: str) -> bool:
-    return selects(item, COPY, NAMED_VERSION, NAMED_ID)
+    return selects(item, COPY, INNER, NAMED_VERSION, NAMED_ID)
 
 
-def _is_owned(item: str) -> bool:
-    """Whether this item of a list goes when its manifest is replaced. An entry that has a name stays."""
-    return _is_internal(item) or (selects(item, DIGEST) and is_random_id(_name(item)))
+def _with_selector(leaf: str, selector: str) -> str:
+    """Return a reference that has the same id and digest."""
+    return f"{_name(leaf)}{selector}{leaf.rpartition('=')[2]}"
+
+
+def _borrowed(lists: Iterable[Iterable[str]]) -> set[str]:
+    return {_name(item) for held in lists for item in held if item.endswith(BORROWED)}
+
+
+def _owned(lists: Iterable[Iterable[str]]) -> set[str]:
+    """Return the items that go when the manifests of these lists are replaced. An entry that has a name stays."""
+    items = set().union(*lists)
+    unnamed = _unnamed(items) - _borrowed([items])
+    return {
+        item for item in items if _is_internal(item) or (selects(item, DIGEST) and _name(item) in unnamed)
+    }
 
 
 def _release(
@@ -398,7 +488,11 @@ def _release(
     """Remove these lists and, unless another manifest holds them, these items and the originals of these copies."""
     if items:
         with _locked(pool) as renew:
-            others = _Held(held for key, held in _lists(pool).items() if key not in list_keys)
+            lists = _lists(pool)
+            inner = _unnamed(item for item in items if selects(item, DIGEST)) - set(map(_name, list_keys))
+            inner &= set(map(_name, lists))  # an unnamed manifest goes with the one that it was in
+            list_keys = {*list_keys, *(key for key in lists if _name(key) in inner), *_pointers(inner)}
+            others = _Held(held for key, held in lists.items() if key not in list_keys)
             _delete_originals(pool, [key for key in copies if key not in others], others, renew)
             _delete_batches(pool, [item for item in items if item not in others], renew)
     pool.delete_many(list(list_keys))
@@ -462,12 +556,6 @@ def _lists(pool: Pool) -> dict[str, set[str]]:
     """Return the lists of all manifests, by key."""
     keys = [key for key in pool.backend.keys() if MEMBERS in key and selects(key, f"{MEMBERS}=")]  # noqa: SIM118
     return {key: set(held) for key, held in _read_lists(pool, keys).items()}
-
-
-def _current_lists(pool: Pool, lists: Mapping[str, set[str]], ids: Collection[str]) -> set[str]:
-    """Return the keys of the lists that belong to the blueprints which these ids have now."""
-    claims = {name: _claim(name, record) for name, record in each_record(pool.backend, list(ids))}
-    return {key for key, held in lists.items() if claims.get(_name(key)) in held}
 
 
 def _read_lists(pool: Pool, keys: Sequence[str]) -> dict[str, list[str]]:

@@ -20,8 +20,8 @@ from laila.pools import manifest_index
 from laila.pools.backend import before_change, may_have_run
 from laila.pools.entries import Entry
 from laila.pools.ids import (
+    BLUEPRINT,
     DIGEST,
-    LEAVES,
     MEMBERS,
     resolve_global_id,
     selects,
@@ -78,21 +78,37 @@ def store(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -> 
         pool.put_many(list(zip(references, records, strict=True)))
 
 
+def _by_manifest(references: Sequence[str]) -> dict[str, list[str]]:
+    """Group references by the `manifest_reference` before and after them, and the others under an empty key."""
+    groups: dict[str, list[str]] = {"": []}
+    manifest = ""
+    for reference in references:
+        if selects(reference, BLUEPRINT):
+            manifest = "" if reference == manifest else reference
+        else:
+            groups.setdefault(manifest, []).append(reference)
+    return groups
+
+
 def forget(pool: Pool, nickname: str | None, references: Sequence[str], missing_ok: bool) -> int:
     """Remove entries, and return how many there were. After EntryNotFound, nothing has been removed."""
-    manifests = [reference for reference in references if selects(reference, LEAVES)]
-    ids = [reference for reference in references if not selects(reference, LEAVES)]
+    members = _by_manifest(references)
+    ids = [reference for group in members.values() for reference in group]
 
     def remove(view: Pool) -> int:
         keys = view.index.find(ids, view.contains_many(ids), forgetting=True)
         if not missing_ok:
             require_found(ids, keys, nickname)
-        found = [
-            reference if selects(reference, DIGEST) else key
-            for reference, key in zip(ids, keys, strict=True)
-            if key is not None
-        ]
-        return manifest_index.remove(view, found, manifests, missing_ok=missing_ok)
+        remaining = iter(keys)
+        found = {
+            manifest: [
+                reference if selects(reference, DIGEST) else key
+                for reference, key in zip(group, remaining, strict=False)
+                if key is not None
+            ]
+            for manifest, group in members.items()
+        }
+        return manifest_index.remove(view, found.pop(""), found, missing_ok=missing_ok)
 
     return pool.atomically(remove, frees_space=True)
 

@@ -55,6 +55,7 @@ from laila.system.buffers import counted
 MAX_PER_CALL = 2 * MAX_VERSIONS
 """The maximum number of versions that one call may process. For a pool in memory the I/O thread does this work."""
 _CHUNK = 16
+_BATCH = 1000
 _TRIES = 1000
 _CATCH_UP = 1000
 """How many more versions than it stores one call may delete, after the bound was lowered."""
@@ -115,14 +116,22 @@ class VariableIndex:
         pairs = list(zip(references, present, strict=True))
         missing = [reference for reference, is_key in pairs if not is_key]
         nicknames = len(pairs) <= MAX_NICKNAMES
-        if not nicknames and (name := next(filter(may_be_nickname, missing), None)):
+        if not nicknames and (name := self._first_nickname(missing)):
             raise LimitExceeded(
-                f"a list of more than {MAX_NICKNAMES:,} takes only ids, so split this one: {name!r:.80} may be a "
+                f"a list of more than {MAX_NICKNAMES:,} takes only ids, so split this one: {name!r:.80} is a "
                 "nickname",
                 limit="max_nicknames", allowed=MAX_NICKNAMES, got=len(pairs),
             )  # fmt: skip
         others = iter(self._resolve(missing, nicknames, forgetting))
         return [reference if is_key else next(others) for reference, is_key in pairs]
+
+    def _first_nickname(self, references: Sequence[str]) -> str | None:
+        candidates = filter(may_be_nickname, references)
+        while batch := list(islice(candidates, _BATCH)):
+            ids = [resolve_global_id(split_reference(reference)[0]) for reference in batch]
+            if nickname := next(compress(batch, self._pool.contains_many(ids)), None):
+                return nickname
+        return None
 
     def _resolve(self, references: Sequence[str], nicknames: bool, forgetting: bool) -> list[str | None]:
         """Return the keys for references that are not keys themselves, with None where no record exists."""

@@ -322,6 +322,7 @@ def test_forgetting_spares_what_was_written_since(pool: Pool, make: Any, later: 
     newer = [make(later), laila.constant(2, global_id=unnamed.global_id), laila.constant(3, nickname="first")]
     laila.memorize(newer).wait()
     manifest.forget().wait()
+    manifest.forget(missing_ok=True).wait()
     assert laila.remember(newer).data == [later, 2, 3]
     laila.forget(newer).wait()
     assert pool.count() == 0
@@ -332,7 +333,12 @@ def test_saving_again_removes_the_unnamed_entries_that_no_manifest_has(pool: Poo
     save("latest", shared=shared)
     save("best", shared=shared)
     for step in range(3):
-        save("latest", constant=laila.constant(step), variable=laila.variable(step))
+        save(
+            "latest",
+            constant=laila.constant(step),
+            variable=laila.variable(step),
+            inner=laila.manifest({"w": laila.constant(step)}),
+        )
         counts.add(pool.count())
     assert (len(counts), load("best")) == (1, {"shared": "shared"})
 
@@ -340,11 +346,11 @@ def test_saving_again_removes_the_unnamed_entries_that_no_manifest_has(pool: Poo
 def test_forgetting_a_replaced_manifest_spares_its_successor(pool: Pool) -> None:
     shared = laila.constant("shared")
     old = save("latest", shared=shared)
-    save("latest", shared=shared, step=laila.constant(2))
-    with pytest.raises(errors.EntryNotFound, match="another manifest has replaced"):
+    save("latest", renamed=shared)
+    with pytest.raises(errors.EntryNotFound, match="has replaced"):
         old.forget().wait()
     old.forget(missing_ok=True).wait()
-    assert load("latest") == {"shared": "shared", "step": 2}
+    assert load("latest") == {"renamed": "shared"}
 
 
 @pytest.mark.usefixtures("local")
@@ -353,9 +359,46 @@ def test_a_save_that_a_forget_of_its_id_has_damaged_does_not_succeed(
 ) -> None:
     with SqlitePool(tmp_path / "pool") as janitor, SqlitePool(tmp_path / "pool") as trainer:
         old = save("latest", janitor, w=laila.constant(1))
+        write = trainer.backend.write
+
+        def overtaken(records: dict[str, Any], **options: Any) -> None:
+            if old.global_id in records:
+                other.forget(old, pool=janitor).wait()
+            write(records, **options)
+
         with laila.Policy() as other:
-            monkeypatch.setattr(
-                manifest_index, "_store_pins", lambda *_: other.forget(old, pool=janitor).wait()
-            )
+            monkeypatch.setattr(trainer.backend, "write", overtaken)
             with pytest.raises(errors.OutcomeUnknown, match="memorize it again"):
                 save("latest", trainer, w=old["w"], step=laila.constant(2))
+
+
+def test_saving_again_spares_entries_that_were_memorized_on_their_own(pool: Pool) -> None:
+    own = [laila.constant(0), laila.variable(0), laila.variable(0, history=False)]
+    inner = save(None, w=laila.constant(0))
+    laila.memorize(own).wait()
+    for name in ("latest", "latest", "best"):
+        save(name, own=own, inner=inner)
+    for name in ("latest", "best"):
+        save(name, other=laila.constant(1))
+    assert laila.remember([*(entry.reference for entry in own), inner["w"]]).data == [0] * 4
+
+
+def test_forgetting_spares_a_newer_entry_under_a_plain_id(pool: Pool) -> None:
+    laila.memorize([laila.constant("old", nickname=name) for name in "ab"]).wait()
+    manifest = save("first", a="a", b="b")
+    laila.memorize(laila.constant("new", nickname="a")).wait()
+    manifest.forget().wait()
+    assert laila.exists(["a", "b"]).data == [True, False]
+
+
+@pytest.mark.usefixtures("local")
+def test_a_manifest_keeps_one_inside_it_that_was_replaced() -> None:
+    source, copy = MemoryPool(), MemoryPool()
+    save("release", source, model=laila.manifest({"w": laila.constant(1)}, nickname="model"))
+    save("model", source, w=laila.constant(2))
+    laila.memorize(reopened("release", source), src_pool=source, dst_pool=copy).wait()
+    for pool in (source, copy):
+        reopened("release", pool).memorize(pool=pool).wait()
+        assert laila.remember(load("release", pool)["model"]["w"], pool=pool).data == 1
+    reopened("release", copy).forget(pool=copy).wait()
+    assert copy.count() == 0

@@ -519,6 +519,7 @@ def test_a_forked_child_is_told_why_it_has_no_peers(pair: Pair, caplog: pytest.L
 def test_a_list_that_is_too_long_for_nicknames_says_so() -> None:
     with node("here") as (here, _):
         here.memorize(laila.constant(1, nickname="one")).wait()
+        assert not any(here.exists(["absent"] * (MAX_NICKNAMES + 1)).data)
         for verb in (here.remember, here.exists, here.forget):
             with pytest.raises(errors.LimitExceeded, match="takes only ids, so split"):
                 verb(["one"] * (MAX_NICKNAMES + 1)).wait()

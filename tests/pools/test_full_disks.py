@@ -13,7 +13,7 @@ import pytest
 import laila
 from laila.errors import LailaError
 from laila.pools import FilesystemPool, SqlitePool
-from laila.system.files.reserve import is_full
+from laila.system.files.reserve import Reserve, is_full
 from tests.support.mounts import mounts  # noqa: F401  # a fixture
 
 pytestmark = pytest.mark.real
@@ -73,3 +73,16 @@ def test_a_shared_store_removes_and_can_write_again(disk: Path, tmp_path: Path) 
             take_the_rest(disk)
             store.remove(f"200000-{number}")
         store.create("again", "x" * 100_000)
+
+
+def test_refused_writes_do_not_give_away_the_space_for_removals(
+    disk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resize = Reserve.resize
+    with SqlitePool(disk / "pool") as pool:
+        fill(pool.__setitem__)
+        with monkeypatch.context() as patch, pytest.raises(LailaError):
+            patch.setattr(Reserve, "resize", lambda *arguments: (resize(*arguments), take_the_rest(disk)))
+            pool["large"] = LARGE
+        take_the_rest(disk)
+        del pool["200000-0"]

@@ -24,6 +24,7 @@ from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_s
 import laila
 from laila.errors import BadValue, ConditionFailed, EntryNotFound, OutcomeUnknown, StorageError
 from laila.peering.verbs.memory_api import MemoryApi
+from laila.peering.wire.frames import MAX_INLINE
 from laila.pools import (
     FilesystemPool,
     MemoryPool,
@@ -69,6 +70,8 @@ FAULTS = st.one_of(
     st.builds(Fault, st.just(WRITES), st.integers(0, 2), st.just(1), st.booleans()),
     st.builds(Fault, st.just(READS + WRITES), st.integers(0, 20), st.sampled_from([1, 1000]), st.booleans()),
 )
+SIZES = st.sampled_from([0, 2_000_000, *range(MAX_INLINE - 200, MAX_INLINE, 25)])
+"""Most are near the size from which a request no longer fits into one frame."""
 NAMES, MANIFESTS = st.sampled_from(["a", "b"]), st.sampled_from(["m", "n"])
 
 
@@ -263,9 +266,7 @@ class Calls(RuleBasedStateMachine):
         assert self.memory.remember(nickname=name).data == self.memory.wait_for(name, timeout=60).data == 2
         assert self.memory.forget(name).data == 1
 
-    @rule(
-        name=NAMES, sizes=st.lists(st.sampled_from([0, 20_000, 300_000, 2_000_000]), min_size=1, max_size=2)
-    )
+    @rule(name=NAMES, sizes=st.lists(SIZES, min_size=1, max_size=2))
     def memorize_without_waiting(self, name: str, sizes: list[int]) -> None:
         value = self.new(name)
         entries = [*(laila.constant(bytes(size), nickname=name) for size in sizes), self.entries[value]]

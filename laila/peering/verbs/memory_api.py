@@ -12,8 +12,10 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import compress
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
+from laila.codec import Encoded
 from laila.errors import BadValue, DeadlineExceeded, LailaError, UnsupportedType
 from laila.peering.futures import Future, collect
 from laila.peering.verbs.call_future import CallFuture, CopyFuture, ListingFuture
@@ -41,9 +43,9 @@ from laila.peering.wire.messages import (
     Opcode,
 )
 from laila.pools.entries import Entry, Kind
-from laila.pools.ids import EVOLUTION, LEAVES, MEMBERS, checked_nickname_id, selects, split_reference
+from laila.pools.ids import BLUEPRINT, EVOLUTION, MEMBERS, checked_nickname_id, selects, split_reference
 from laila.pools.listing import check_prefix
-from laila.pools.manifest_index import list_record, manifest_reference
+from laila.pools.manifest_index import inner_key, list_record, manifest_reference
 from laila.system.display.prompt import HtmlRepr
 
 if TYPE_CHECKING:
@@ -558,17 +560,20 @@ Location = tuple[MemoryApi, Any]
 def _copy(
     ids: list[str], plural: bool, source: Location, destination: Location, persist: bool = False
 ) -> CallFuture:
-    manifests = dict.fromkeys(split_reference(entry_id)[0] for entry_id in ids if selects(entry_id, LEAVES))
-    ids = [entry_id for entry_id in ids if not selects(entry_id, LEAVES)]
+    manifests = dict.fromkeys(
+        split_reference(entry_id)[0] for entry_id in ids if selects(entry_id, BLUEPRINT)
+    )
+    ids = [entry_id for entry_id in ids if not selects(entry_id, BLUEPRINT)]
     future = CopyFuture(MEMORIZE, ids, plural)
     collect(future)
     try:
         entries = source[0].remember(ids, pool=source[1], persist=persist).result
         items = copies(ids, entries)
         blueprints = dict(zip(ids, entries, strict=True))
-        items |= {
-            manifest + MEMBERS: list_record(_leaves(blueprints[manifest].data)) for manifest in manifests
-        }
+        for manifest in manifests:
+            leaves = _leaves(blueprints[manifest].data)
+            nested = _nested_records(source, leaves)
+            items = nested | items | {manifest + MEMBERS: list_record([*leaves, *nested])}
         stored = CallFuture(MEMORIZE, list(items), True)
         destination[0]._start(stored, destination[1], (stored.ids, list(items.values()))).wait()
         future.named = [entry.global_id for entry in entries]
@@ -577,6 +582,23 @@ def _copy(
     else:
         future.resolve(len(ids))
     return future
+
+
+def _nested_records(source: Location, leaves: list[str]) -> dict[str, Encoded]:
+    """Return the records that a copy needs of the manifests among these leaves, at any depth."""
+    node, pool = source
+
+    def existing(references: list[str]) -> dict[str, Entry]:
+        present = list(compress(references, node.exists(references, pool=pool).data))
+        return dict(zip(present, node.remember(present, pool=pool).result, strict=True))
+
+    records: dict[str, Encoded] = {}
+    while lists := existing([key for key in map(inner_key, leaves) if key and key not in records]):
+        blueprints = existing([leaf for leaf in leaves if inner_key(leaf) in lists])
+        leaves = [leaf for blueprint in blueprints.values() for leaf in _leaves(blueprint.data)]
+        records |= {key: entry.record for key, entry in lists.items()}
+        records |= copies(leaves, node.remember(leaves, pool=pool).result)
+    return records
 
 
 def _conditional_write(
@@ -678,7 +700,7 @@ def _ids(
 ) -> tuple[list[str], bool]:
     """The references that the arguments of a verb name, and whether its answer is a list.
 
-    With `whole`, each manifest stands for its entries, its blueprint, and its `manifest_reference`.
+    With `whole`, each manifest stands for its entries and its blueprint, between two of its `manifest_reference`.
     """
     usage = f"{verb} takes an id, entry_ids=… or nickname=…"
     if nickname is not None and (args or entry_ids is not None):
@@ -695,11 +717,10 @@ def _ids(
             elif evolution is not None:
                 raise BadValue("a manifest has no versions; leave out evolution=")
             else:
-                ids += (
-                    [*members, entry.global_id, manifest_reference(entry.global_id, members)]
-                    if whole
-                    else members
-                )
+                if whole:
+                    reference = manifest_reference(entry.global_id, entry.record)
+                    members = [reference, *members, entry.global_id, reference]
+                ids += members
                 plural = True
         elif isinstance(entry, str) and entry:
             ids.append(str(entry) if nickname is None else checked_nickname_id(entry))

@@ -11,7 +11,7 @@ MAX_NAME = 200
 """Bytes of a name that are indexed. A listing compares the rest itself."""
 _KINDS = (b"\xa8constant", b"\xa8variable")
 _LENGTH_BYTES = {0xD9: 1, 0xDA: 2, 0xDB: 4}  # of msgpack's longer strings
-_MAX_BLOCK = 1024
+MAX_BLOCK = 1024
 _SEPARATOR = b"\xfe"  # like 0xFF, it never occurs in UTF-8
 
 
@@ -59,7 +59,7 @@ class NameIndex:
         at = bisect_right(self._starts, item)
         block = self._blocks[at]
         insort(block, item)
-        if len(block) > _MAX_BLOCK:
+        if len(block) > MAX_BLOCK:
             half = len(block) // 2
             self._blocks[at : at + 1] = block[:half], block[half:]
             self._starts.insert(at, block[half])

@@ -3,12 +3,12 @@
 Strategy: write-ahead log with full synchronisation, so a commit is one fsync and readers never wait for writers.
 Threads write one after the other behind a lock of this process (fairer than SQLite's polling), processes behind BEGIN
 IMMEDIATE. A connection serves one operation at a time and goes back to a stack. So there are as many connections as
-operations that ran at once, and a thread that ends leaves none open. After any error a connection is closed, not
-reused.
+operations that ran at once, and a thread that ends leaves none open. After any error but a full disk, a connection is
+closed, not reused.
 
 Even a deletion adds to the log, and the log can be emptied only if the file has room to grow by the new pages in it. So
-a write commits only once a reserve covers that growth and a margin. On a full disk the reserve is released, the log is
-emptied, and free pages are given back.
+a write commits only once a reserve covers that growth and a margin. On a full disk the log is emptied, and free pages
+are given back. Only a deletion may use the margin, since another program could take it at once.
 
 Rules
 - Code in this process may open and close the file through SQLite only: otherwise POSIX would drop its locks. `stat` is
@@ -49,6 +49,7 @@ PAGE = 8192
 """Bytes of a page: reads 64 MiB 1.5 to 2 times as fast as SQLite's default of 4096, and 100 bytes equally fast."""
 MARGIN = 256 << 10
 """Bytes that are reserved for the log of one deletion. The reserve changes in steps of this size."""
+_SHRINK_WAIT_MS = 500  # for readers, which keep the log from being emptied
 _LOW_SPACE = 32 << 20  # bytes; with less free space, deletions shrink the file
 TIME_STEP = 0.02
 """Seconds after which a file system is certain to give a changed file a different mtime."""
@@ -205,11 +206,11 @@ class Database:
         except StorageError as error:
             if not (was_full := is_full(error)):
                 raise
-            self._make_room()
+            self._make_room(frees_space)
             return self._transact(operation, frees_space)
         finally:
             if was_full or (frees_space and self._free_bytes() < _LOW_SPACE):
-                self._make_room()
+                self._make_room(frees_space)
                 self._reserve.refill(MARGIN)
 
     def _transact(self, operation: Callable[[sqlite3.Connection], Result], frees_space: bool) -> Result:
@@ -236,18 +237,26 @@ class Database:
             self._reserve.resize(reserved := needed)
         self._covered_pages, self._reserved = pages, reserved
 
-    def _make_room(self) -> None:
+    def _make_room(self, with_margin: bool) -> None:
         """Give the disk the space of the reserve, of the log and of free pages, as far as that is possible."""
-        self._reserve.release()
+        with contextlib.suppress(OSError):
+            self._reserve.resize(0 if with_margin else min(MARGIN, self._reserve.size()))
+        self._covered_pages = 0
         with contextlib.suppress(StorageError), self._borrowed("write") as connection:
-            free_pages = math.inf
-            while not connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]:
-                self._covered_pages = connection.execute("PRAGMA page_count").fetchone()[0]
-                before, free_pages = free_pages, connection.execute("PRAGMA freelist_count").fetchone()[0]
-                if not 0 < free_pages < before:
-                    break
-                pages = self._free_bytes() // PAGE // 6  # moving one also changes those that point to it
-                connection.executescript(f"PRAGMA incremental_vacuum({max(1, pages)})")
+            connection.execute(f"PRAGMA busy_timeout = {_SHRINK_WAIT_MS}")
+            try:
+                self._shrink(connection)
+            finally:
+                connection.execute(f"PRAGMA busy_timeout = {WAIT_SECONDS * 1000:.0f}")
+
+    def _shrink(self, connection: sqlite3.Connection) -> None:
+        free_pages = math.inf
+        while not connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]:
+            before, free_pages = free_pages, connection.execute("PRAGMA freelist_count").fetchone()[0]
+            if not 0 < free_pages < before:
+                return
+            pages = self._free_bytes() // PAGE // 6  # moving one also changes those that point to it
+            connection.executescript(f"PRAGMA incremental_vacuum({max(1, pages)})")
 
     def _free_bytes(self) -> int:
         try:
@@ -277,14 +286,24 @@ class Database:
             connection = self._take_idle() or self._connect(self.mode)
             yield connection
         except BaseException as error:
+            failure = _translated(error, self.path, doing) if isinstance(error, sqlite3.Error) else error
             if connection is not None:
-                connection.end(self.path)  # rolls back
-            if isinstance(error, sqlite3.Error):
-                raise _translated(error, self.path, doing) from error
+                self._roll_back(connection, keep=is_full(failure))
+            if failure is not error:
+                raise failure from error
             raise
         self._idle.append(connection)
         if self._closed:
             self._drop_idle()
+
+    def _roll_back(self, connection: _PoolDatabase, *, keep: bool) -> None:
+        """On a full disk the connection is kept: the last one removes the log's index, and a new one needs space."""
+        with contextlib.suppress(sqlite3.Error):
+            if keep and not self._closed:
+                connection.rollback()
+                self._idle.append(connection)
+                return
+        connection.end(self.path)
 
     def _take_idle(self) -> _PoolDatabase | None:
         with contextlib.suppress(IndexError):

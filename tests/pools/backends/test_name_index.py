@@ -42,7 +42,7 @@ def test_a_listing_follows_writes_renames_and_removals(
         for wanted in {prefix, "n", *filter(None, names.values())}:
             assert pool.keys(prefix=wanted) == [key for key, name in names.items() if name.startswith(wanted)]
 
-    monkeypatch.setattr(name_index, "_MAX_BLOCK", 2)
+    monkeypatch.setattr(name_index, "MAX_BLOCK", 2)
     pool: Pool = MemoryPool() if kind == "memory" else SqlitePool(tmp_path / "pool")
     with pool:
         check()
