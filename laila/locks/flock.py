@@ -215,6 +215,13 @@ class FlockService(LockService):
         return f"<FlockService {str(self.directory)!r}{' closed' if self.closed else ''}>"
 
 
+class UnguardedFlockService(FlockService):
+    """Locks that ignore the volume's verdict. They are for the checks that find out what its locks really do."""
+
+    def _guard_for(self, directory: Path) -> None:
+        return None
+
+
 def _release(hold: FlockHold | None) -> None:
     if hold is not None:
         hold.release()

@@ -25,6 +25,7 @@ from laila.locks.writer_heartbeat import STALLED_AFTER
 from tests.locks.lock_conformance import SOON, LockConformance
 from tests.locks.locker import ROOT, Locker
 from tests.support.effort import amount
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -413,14 +414,16 @@ class TestQueue:
                 writer.send("acquire", "a", SOON)
                 reader.send("acquire", "a", SOON, True)
                 time.sleep(0.5)
+                wait_until((place / ".a.writer").exists)
                 for each in (writer, reader):
                     each.stop()
-            for shared in (False, True) * 10:
-                with service.lock("a").acquire(SOON, shared=shared) as later:
-                    assert later.token >= hold.token
+            service.lock("a").acquire(SOON, shared=True).release()
             os.utime(place / ".a.writer", (1, 1))  # for a reader that has not watched it
             with FlockService(place) as fresh:
                 fresh.lock("a").acquire(0, shared=True).release()
+            for shared in (False, True) * 10:
+                with service.lock("a").acquire(SOON, shared=shared) as later:
+                    assert later.token >= hold.token
             reader.go_on()
             assert reader.answer() >= hold.token
             reader("release", "a")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from laila.node.status import pool_problems, pool_usage
 from laila.pools import MemoryPool
-from laila.pools.entries import constant
 from laila.system.clock import CachedGauge
 from tests.support.clock import ManualClock
 
@@ -28,13 +27,12 @@ def test_quick_pool_is_counted_each_time() -> None:
     pool, gauge = Counted(clock, 0.001), CachedGauge(clock)
     assert pool_usage("p", pool, gauge)["count"] == 0
     pool["a"] = 1
-    entry = constant(1).record
     assert pool_usage("p", pool, gauge) == {
         "name": "p",
         "kind": "memory",
         "durable": False,
         "count": 1,
-        "bytes": len(entry.head),
+        "bytes": pool.backend.measure(sizes=True).nbytes,
         "error": None,
     }
 

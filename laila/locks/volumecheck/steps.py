@@ -30,7 +30,8 @@ from pathlib import Path
 from typing import Any
 
 from laila.errors import BadValue, LockError, LockTimeout
-from laila.locks import FlockService, Hold
+from laila.locks import Hold
+from laila.locks.flock import UnguardedFlockService
 from laila.locks.volumecheck import locking
 from laila.locks.volumecheck.locking import EXCLUSIVE, FLOCK, METHODS, MODES, errno_name, release, try_lock
 from laila.locks.volumecheck.probe_directory import ProbeDirectory, keep, version_bytes, version_of
@@ -96,13 +97,6 @@ ARGUMENTS: Mapping[str, Kind] = {
     "verdict": ("a verdict", lambda value: True),
 }
 """The arguments of steps by name."""
-
-
-class _LocksUnderTest(FlockService):
-    """Locks that ignore the last verdict, so that a volume can be checked again after its repair."""
-
-    def _guard_for(self, directory: Path) -> None:
-        return None
 
 
 class ProbeRunner:
@@ -359,7 +353,7 @@ class ProbeRunner:
         path, written = self.files.path_of(file), list[int]()
         for name in (f"{file}.lock", f".{file}.gate", f".{file}.ceiling"):  # nodes may run as different users
             os.close(self.files.open_for_all(name, os.O_RDWR))
-        with _LocksUnderTest(self.files.location, create=False) as service:
+        with UnguardedFlockService(self.files.location, create=False) as service:
             end = _await_start(start) + seconds
             while (left := end - time.monotonic()) > 0 and len(written) < MAX_ROUNDS:
                 try:

@@ -132,7 +132,7 @@ class Database:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._log = path.parent / f"{path.name}-wal"
-        self._reserve = Reserve(path.parent / f"{path.name}-reserve")
+        self._reserve = Reserve(path.parent / f"{path.name}-reserve", in_own_directory=False)
         self._writing = threading.Lock()
         self._idle: list[_PoolDatabase] = []
         self._opened_as = (0, 0, False)

@@ -36,9 +36,8 @@ class ClusterClient(NodeClient):
             self.ops += locks.ops
 
     def acquire(self, request: Request, timeout: float) -> dict[str, Any]:
-        with contextlib.suppress(
-            RequestRefused
-        ):  # a hold is left over if its answer came too late, as after a pause
+        # A hold is left over if its answer came too late, as after a pause.
+        with contextlib.suppress(RequestRefused):
             self._locks.release(request, timeout)
         return self._locks.acquire(request, timeout)
 

@@ -14,6 +14,7 @@ from laila.artifacts.stores.agents import DistributedAgent
 from laila.artifacts.stores.shared import SharedArtifactStore
 from laila.errors import ArtifactError, ArtifactNotFound, LockTimeout
 from laila.locks import Hold, connect
+from laila.locks.flock import UnguardedFlockService
 from laila.selfcheck.clients.base import (
     ClientBase,
     Request,
@@ -81,7 +82,10 @@ class LocksClient(ClientBase):
     ops: tuple[str, ...] = ("acquire", "release", "read", "write")
 
     def open(self, options: Mapping[str, str]) -> None:
-        self._service = self.resources.enter_context(connect(option(options, "service")))
+        address = option(options, "service")
+        # On an unsafe volume, the trial shows the harm that programs are spared by its refusal.
+        service = UnguardedFlockService(address) if address.startswith("/") else connect(address)
+        self._service = self.resources.enter_context(service)
         self._values = Path(options.get("values", ""))
         self._fsync = options.get("fsync") == "yes"
         if "values" in options:

@@ -8,7 +8,7 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from laila.system.files.durable_files import closing, open_shared
+from laila.system.files.durable_files import closing, open_shared, refuse_links
 
 _BLOCK = 1 << 20
 
@@ -28,6 +28,8 @@ class Reserve:
     """A file without content that matters. Any process that uses the same data may resize or release it."""
 
     path: Path
+    in_own_directory: bool = True
+    """Whether laila has made its directory, which must then not be a symbolic link."""
 
     def size(self) -> int:
         try:
@@ -37,6 +39,8 @@ class Reserve:
 
     def resize(self, size: int) -> None:
         """Make it take this many bytes. Raises OSError, and then leaves it as it was."""
+        if self.in_own_directory:
+            refuse_links(self.path.parent)
         with closing(open_shared(self.path, os.O_WRONLY | os.O_NOFOLLOW)) as descriptor:
             reached = os.fstat(descriptor).st_size
             try:

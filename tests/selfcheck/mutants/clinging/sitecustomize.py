@@ -14,3 +14,4 @@ def forgets_tokens(module):
 
     if "locks" in sys.orig_argv:  # a store would notice, and refuse every write
         module.Hold.__init__ = begin
+        module.Hold.loss = ""  # or nearly every release would be refused, which could end the trial early
