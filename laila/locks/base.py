@@ -148,10 +148,8 @@ class Hold(ABC):
             self._unregister()
 
     def _unregister(self) -> None:
-        owner, self._owner = (
-            self._owner,
-            None,
-        )  # only once: the same caller may have a new hold by the next call
+        # Only once: the same caller may have a new hold by the next call.
+        owner, self._owner = self._owner, None
         self._lock._holds.pop((self._lock.name, owner), None)
 
     async def release_async(self) -> None:

@@ -434,9 +434,8 @@ class Pool(HtmlRepr, Closable):
         have been made.
         """
         with before_change():
-            if isinstance(
-                self.backend, Shared
-            ):  # also for a new record, or only the second `update` would fail
+            # Also for a new record, or only the second `update` would fail.
+            if isinstance(self.backend, Shared):
                 self.backend.require_exact_swap(after)
             if before is not None and self.expiry.hide([key], [before])[0] is None:
                 return False

@@ -134,9 +134,8 @@ class VolumeVerdict:
         if self.answer != UNSAFE:
             return mount.identity in {checked.identity for checked in mounts}
         # A failure stands until a check passes, unless it came from an option that this mount may no longer have.
-        by_option = any(map(option_evidence, mounts)) and not mount.fstype.startswith(
-            "fuse"
-        )  # FUSE may hide it
+        shows_options = not mount.fstype.startswith("fuse")
+        by_option = shows_options and any(map(option_evidence, mounts))
         return any(
             mount.fstype == checked.fstype and (not by_option or mount.options == checked.options)
             for checked in mounts
@@ -310,9 +309,8 @@ class VolumeGuard:
     def refusal(self) -> str:
         """Return the message of `require`'s error, or "". This is cheap enough for every acquisition of a lock."""
         if time.monotonic() >= self._due:
-            with contextlib.suppress(
-                StorageError
-            ):  # the last verdict stands, and the caller meets this error itself
+            # After an error the last verdict stands, and the caller meets that error itself.
+            with contextlib.suppress(StorageError):
                 self._assess()
         return self._refusal
 

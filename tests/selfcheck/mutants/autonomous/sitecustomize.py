@@ -17,7 +17,7 @@ def answers_alone(module):
         def __init__(self, member):
             self.revision = member.machine.table.header.revision
 
-        def read(self, reply, read):
+        def read(self, reply, scope, read):
             reply((self.revision, read()))
 
         def write(self, reply, *transaction):
