@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-import mmap
 import threading
 import time
-import weakref
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, field
-from functools import partial
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, wait
+from typing import TypeVar
 
 from laila.codec import Encoded
 from laila.codec.msgpack_head import tokens
 from laila.errors import Busy, Corrupt, LimitExceeded, ProtocolError
 from laila.peering.limits import MIB, Limits
+from laila.peering.transport.memory_budget import Claim, MemoryBudget
 from laila.peering.transport.multiplexer import Multiplexer
 from laila.peering.verbs.keyed_executor import Postponed, may_wait
 from laila.peering.wire.frames import MAX_INLINE
 from laila.system.activity import checkpoint
 from laila.system.buffers import MAP_FROM, Lease, counted
+
+T = TypeVar("T")
 
 VALUE_COST = 384
 """Bytes of Python objects for each value of a request while it is served, such as an id or a head."""
@@ -29,7 +29,9 @@ _ROW_COST, _ROW_COPIES, _IN_TRANSACTION = 1600, 5, 64 * 1024
 """Measured: the bytes for each row of a transaction, and the copies of a value that is small enough to be in it."""
 _ALLOWANCE = 4 * MIB
 """What every request may take, so that a small `max_body` still admits a few thousand entries."""
-_PACE_INTERVAL = 0.002
+_PACE_INTERVAL, _LINK_CHECK_INTERVAL = 0.002, 0.1
+_STEP = 64 * 1024
+"""What a read claims in advance, so that it need not ask again for each small record."""
 
 
 def decoding_cost(envelope: bytes, buffers: int, limits: Limits) -> int:
@@ -71,96 +73,115 @@ def check_answer(size: int, limits: Limits) -> None:
         )  # fmt: skip
 
 
-@dataclass(slots=True)
-class _Read:
-    """What one call has read so far. Without a `deadline`, its thread must not wait."""
-
-    link: Multiplexer | None
-    deadline: float | None
-    size: int = 0
-    reserved: bool = False
-    areas: list[weakref.ref[mmap.mmap]] = field(default_factory=list)
-
-
 class AnswerBudget:
     """The memory budget for large answers. A disk pool reads a large record only when there is room for it.
 
-    Pools report what they read to `buffers.counted`. A call that reaches `MAP_FROM` bytes waits until the largest
-    answer would fit, so it never waits again. The memory counts until it is freed, which is when the answer was sent,
-    or its link is gone. A smaller answer waits only for the earlier ones on its own link.
+    Pools report what they read to `buffers.counted`. From `MAP_FROM` bytes on, a call claims what it reads. If there is
+    no room, it gives everything back, waits, and starts over: calls that waited with a part could block each other.
+    A smaller answer waits only for the earlier ones on its own link.
     """
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
-        self._size = max(limits.body_budget, limits.max_body)
-        self._used = 0
-        self._changed = threading.Condition()
-        """Reentrant, because memory may be freed at any moment, even while it is held."""
+        self.memory = MemoryBudget(max(limits.body_budget, limits.max_body))
 
-    @contextmanager
-    def reading(self, link: Multiplexer | None = None) -> Iterator[Lease]:
-        """Count what the block reads, including in helper threads. Keep the lease until the answer has been sent.
+    def read(self, link: Multiplexer, pool: str, work: Callable[[], T]) -> tuple[T, Lease | None]:
+        """Return the result of `work`, and a lease on what it has read. Keep that until the answer has been sent.
 
-        A read may raise LimitExceeded or Busy. If it would have to wait in a worker, it raises Postponed: a peer that
-        does not take its answers must not block the calls of others.
+        Raises LimitExceeded or Busy. If it would have to wait in a worker, it raises Postponed: a peer that does not
+        take its answers must not block the calls of others.
         """
-        read = _Read(link, time.monotonic() + self._limits.request_timeout if may_wait() else None)
-        lease, lock = Lease(), threading.Lock()
+        return _Read(self.memory, self._limits, link, pool).run(work)
 
-        def take(size: int) -> None:
-            with lock:
-                self._take(read, size)
 
-        def track(area: mmap.mmap) -> None:
-            read.areas.append(weakref.ref(area))
-            self._track(area)
+class _Read:
+    """What one call has read so far, including in helper threads. Without a deadline, its thread must not wait."""
 
+    def __init__(self, memory: MemoryBudget, limits: Limits, link: Multiplexer, pool: str) -> None:
+        self._memory, self._limits, self._link, self._pool = memory, limits, link, pool
+        self._deadline = time.monotonic() + limits.request_timeout if may_wait() else None
+        self._lock = threading.Lock()
+        self._size = self._needed = self._claimed = 0
+        self._claim: Claim | None = None
+        self._ended = False
+
+    def run(self, work: Callable[[], T]) -> tuple[T, Lease | None]:
         kept = 0
         try:
-            with counted(take, track):
-                yield lease
-            if read.reserved:  # the areas that are still in use count by themselves
-                kept = max(0, read.size - sum(len(area() or b"") for area in read.areas))
-                lease.until_freed(partial(self._release, kept))
+            result = self._repeat(work)
+            kept = self._size
         finally:
-            if read.reserved:
-                self._release(self._limits.max_body - kept)
+            with self._lock:
+                self._ended = True  # a helper thread may outlive a read that has failed
+            if self._claim is not None:
+                self._memory.resize(self._claim, kept)
+        return result, None if self._claim is None else self._link.lease(self._claim)
 
-    def _take(self, read: _Read, size: int) -> None:
-        total = read.size + size
-        check_answer(total, self._limits)
-        if not read.reserved:
-            if total >= MAP_FROM:
-                self._reserve(read.deadline)
-                read.reserved = True
-            elif read.link is not None and read.size <= MAX_INLINE < total:
-                self._keep_pace(read.link, read.deadline)
-        read.size = total
+    def _repeat(self, work: Callable[[], T]) -> T:
+        while True:
+            try:
+                with counted(self._count):
+                    return work()
+            except Postponed:
+                if self._deadline is None:
+                    raise
+            with self._lock:
+                self._size = 0
+                if self._claim is not None:
+                    self._claim.release()
+                # Doubling keeps the number of attempts small.
+                self._needed = min(2 * self._needed, self._limits.max_body)
+                self._claim, self._claimed = self._wait_for_room(self._deadline), self._needed
 
-    def _reserve(self, deadline: float | None) -> None:
-        with self._changed:
-            while self._used and self._used + self._limits.max_body > self._size:
-                if deadline is None:
-                    raise Postponed
-                if not self._changed.wait(deadline - time.monotonic()):
-                    raise Busy("this node has no memory for large answers now; try again later")
-            self._used += self._limits.max_body
+    def _count(self, size: int) -> None:
+        with self._lock:
+            if self._ended:
+                return
+            total = self._size + size
+            check_answer(total, self._limits)
+            if total >= MAP_FROM and total > self._claimed:
+                self._grow(total + _STEP)
+                self._claimed = self._needed
+            elif self._claim is None and self._size <= MAX_INLINE < total:
+                self._keep_pace()
+            self._size = total
 
-    def _keep_pace(self, link: Multiplexer, deadline: float | None) -> None:
-        while sum(min(body.left, MAP_FROM) for body in link.unsent_answers()) > self._limits.outbox // 4:
-            if deadline is None:
+    def _grow(self, size: int) -> None:
+        self._needed = size
+        if self._claim is not None:
+            if not self._memory.resize(self._claim, size):
                 raise Postponed
-            if time.monotonic() > deadline:
+        elif self._deadline is not None:
+            self._claim = self._wait_for_room(self._deadline)
+        else:
+            self._claim = self._memory.take(size, self._link, self._pool)
+            if self._claim is None:
+                raise Postponed
+
+    def _wait_for_room(self, deadline: float) -> Claim:
+        granted: Future[Claim] = Future()
+        gave_up = threading.Event()
+
+        def use(claim: Claim) -> bool:
+            if awaited := granted.set_running_or_notify_cancel():
+                granted.set_result(claim)
+            return awaited
+
+        self._memory.ask(self._needed, self._link, self._pool, use, lambda: not gave_up.is_set())
+        while not granted.done() and not self._link.closed and time.monotonic() < deadline:
+            wait([granted], _LINK_CHECK_INTERVAL)
+        if not granted.cancel():
+            return granted.result()
+        gave_up.set()
+        self._memory.serve()
+        raise Busy("this node has no memory for large answers now; try again later")
+
+    def _keep_pace(self) -> None:
+        allowed = self._limits.outbox // 4
+        while sum(min(body.left, MAP_FROM) for body in self._link.unsent_answers()) > allowed:
+            if self._deadline is None:
+                raise Postponed
+            if time.monotonic() > self._deadline:
                 raise Busy("too many answers are waiting for this link; read those first")
             checkpoint()
             time.sleep(_PACE_INTERVAL)
-
-    def _track(self, area: mmap.mmap) -> None:
-        with self._changed:
-            self._used += len(area)
-        weakref.finalize(area, self._release, len(area)).atexit = False
-
-    def _release(self, size: int) -> None:
-        with self._changed:
-            self._used -= size
-            self._changed.notify_all()

@@ -43,6 +43,7 @@ from laila.peering.services import AccessRules, Services
 from laila.peering.stats import Stats
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.link import Link
+from laila.peering.transport.memory_budget import MemoryBudget
 from laila.peering.transport.multiplexer import Budgets, LinkState, Multiplexer, finish_calls
 from laila.peering.transport.reactor import Reactor
 from laila.peering.transport.tcp import ContextCache, Listener, ServerSocket, check_address
@@ -52,7 +53,7 @@ from laila.peering.verbs.memory_api import FORKED
 from laila.peering.verbs.pool_operations import persist
 from laila.peering.wire.messages import Hello
 from laila.pools.pool_registry import PoolRegistry
-from laila.system.buffers import ReceiveBudget, private
+from laila.system.buffers import private
 from laila.system.display.prompt import Completable
 from laila.system.host_port import format_address, split_address
 from laila.system.keyring import Secret, keyring_of
@@ -144,12 +145,12 @@ class Communication(Completable):
             executor,
             self.services,
             answers,
-            ReceiveBudget(limits.body_budget),
+            MemoryBudget(limits.body_budget),
             self.peers,
             self.links,
             self._check_relayed,
         )
-        self._budgets = Budgets(ReceiveBudget(limits.body_budget), ReceiveBudget(_INTERNAL_BUDGET))
+        self._budgets = Budgets(MemoryBudget(limits.body_budget), MemoryBudget(_INTERNAL_BUDGET))
         self._reactor: Reactor | None = None
         self.resolver = ThreadPoolExecutor(4, f"laila-dns-{name}")  # it starts threads at the first use
         self._reactor_lock = new_mutex()

@@ -5,14 +5,14 @@ the thread that read them. A large request keeps its order, because its sender h
 Requests use this node's own memory, not the active policy of the process.
 
 A read or a call of a service ends when its caller cancels it or its link is lost: before it begins, or at its next
-`checkpoint`. Once a write to a pool has arrived, it always runs to completion.
+`checkpoint`. So does a large write that still waits to be decoded or relayed (transport/admission.py). Once a write has
+reached its pool, it always runs to completion.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -36,6 +36,7 @@ from laila.peering.limits import Limits
 from laila.peering.peer import LinkInfo, Peer, PeerTable
 from laila.peering.services import PEER_LIST, RELAY, AccessRules, Caller, Handler, Services
 from laila.peering.stats import Stats
+from laila.peering.transport.memory_budget import Claim, MemoryBudget
 from laila.peering.transport.multiplexer import Multiplexer
 from laila.peering.verbs.keyed_executor import KeyedExecutor
 from laila.peering.verbs.long_poll import LongPoll, LongPolls
@@ -79,7 +80,7 @@ from laila.pools.base import Pool
 from laila.pools.ids import resolve_ids
 from laila.pools.pool_registry import ALPHA, MAX_NICKNAME, PoolRegistry
 from laila.system.activity import Abandoned, Activity
-from laila.system.buffers import Lease, ReceiveBudget, count
+from laila.system.buffers import Lease, count
 from laila.system.keyring import Role
 
 Out = tuple[Envelope, Sequence[Buffer], Lease | None]
@@ -104,7 +105,7 @@ class RequestHandler:
     executor: Callable[[], KeyedExecutor]
     services: Services
     answers: AnswerBudget
-    decoding: ReceiveBudget
+    decoding: MemoryBudget
     """The memory for the decoded arguments of large requests."""
     peers: PeerTable
     links: Callable[[], list[LinkInfo]]
@@ -114,46 +115,74 @@ class RequestHandler:
     def requested(self, link: Multiplexer, request: wire.Request) -> None:
         """Answer a request, or relay it. Raises ProtocolError when it cannot be read."""
         if len(request.envelope) > MAX_INLINE:
-            op, name, route, _ = unpack_header(request.envelope)[0]
+            op, name, route, _ = header = unpack_header(request.envelope)[0]
             if not (op is INVOKE and route is None and link.role is Role.NODE and self.is_inline(name)):
-                self._in_worker(link, request.request_id, partial(self._admit, link, [request]))
+                if link.admission.waiting.setdefault(request.request_id, request) is not request:
+                    raise ProtocolError("the other side used a request id twice")
+                # Others may be leaving room for this request.
+                link.activities.setdefault(request.request_id, Activity()).on_abandon = self.decoding.serve
+                admit = partial(self._admit, link, request.request_id, self.destination(header))
+                self._in_worker(link, request.request_id, admit)
                 return
         self._dispatch(link, request, unpack_call(request.envelope))
 
-    def _in_worker(self, link: Multiplexer, request_id: int, step: Callable[[], None]) -> None:
+    def destination(self, call: Call) -> Hashable | None:
+        op, name, route, arguments = call
+        if op is INVOKE and name == SERVICE:
+            if type(arguments) is not dict or not isinstance(arguments.get("pool"), str | None):
+                return None
+            name = arguments.get("pool")
+        target = route[1] if route is not None and route[0] == "to" else None
+        return target, name or ALPHA
+
+    def _in_worker(self, link: Multiplexer, request_id: int, step: Callable[[], None]) -> bool:
+        """Run a step for a request that awaits admission. Return whether a worker has taken it."""
+
+        def refuse(error: Exception) -> None:
+            if link.admission.withdraw(request_id):
+                link.reply(request_id, error, flush=True)
+
         def run() -> None:
             try:
                 step()
             except Exception as error:  # the caller gets the error
-                link.reply(request_id, error)
+                refuse(error)
             link.flush()
 
         try:
             self.executor().submit(run)
         except LailaError as error:
-            link.reply(request_id, error, flush=True)
+            refuse(error)
+            return False
+        return True
 
-    def _admit(self, link: Multiplexer, held: list[wire.Request]) -> None:
-        """Dispatch a large request as soon as there is memory to decode it. Raises LimitExceeded.
+    def _admit(self, link: Multiplexer, request_id: int, pool: Hashable | None) -> None:
+        """Dispatch a large request as soon as there is memory to decode it. Raises LimitExceeded."""
+        waiting = link.admission.waiting
+        if (request := waiting.get(request_id)) is None:
+            return
+        cost = decoding_cost(request.envelope, len(request.buffers), self.limits)
+        del request  # its envelope is to be freed before a pool makes copies of its own
 
-        It is taken out of `held`, so that its envelope is freed before a pool makes copies of its own.
-        """
-        request_id = held[0].request_id
-        cost = decoding_cost(held[0].envelope, len(held[0].buffers), self.limits)
+        def start(claim: Claim) -> bool:
+            return self._in_worker(link, request_id, partial(self._decode, link, request_id, claim))
 
-        def decode() -> None:
-            request = held.pop()
+        self.decoding.ask(cost, link, pool, start, lambda: request_id in waiting)
+
+    def _decode(self, link: Multiplexer, request_id: int, claim: Claim) -> None:
+        try:
+            if (request := link.admission.begin(request_id)) is None:
+                claim.release()
+                return
+            link.decoded[request_id] = link.lease(claim)
             _, _, route, _ = call = unpack_call(request.envelope)
             if route is None or route[0] != "to":
                 request = request._replace(envelope=b"")
             self._dispatch(link, request, call)
-
-        def start() -> bool:
-            link.decoded[request_id] = link.lease(self.decoding, cost)
-            self._in_worker(link, request_id, decode)
-            return True
-
-        self.decoding.ask(cost, start)
+        except Exception as error:  # the caller gets the error
+            link.reply(request_id, error)
+        finally:
+            link.admission.end(request_id, link.replay)
 
     def _dispatch(self, link: Multiplexer, request: wire.Request, call: Call) -> None:
         op, name, route, _ = call
@@ -236,11 +265,12 @@ class RequestHandler:
             if next_hop is link:
                 raise UnknownPeer(f"{target!r} is the caller itself; name another node")
             envelope = _rerouted(request, call, ["from", link.peer_id, link.peer.name, int(link.role)])
-            if waits:
+            large = needs_credit(envelope, request.buffers)
+            if waits or large:  # the caller's next write would overtake a body that it has given up
                 activity.on_abandon = partial(next_hop.cancel, relay)
             # The longer route may turn a request of one frame into a body, which later requests would overtake.
             was_short = len(request.envelope) <= MAX_INLINE
-            ordered = next_hop.parked or (was_short and needs_credit(envelope, request.buffers))
+            ordered = next_hop.parked or (was_short and large)
             ids = [(link.peer_id, key) for key in _relayed_keys(call, request.buffers)] if ordered else ()
             next_hop.submit(envelope, request.buffers, relay, self.limits.request_timeout, ids)
             link.decoded.pop(request.request_id, None)
@@ -349,9 +379,12 @@ class RequestHandler:
             link.reply(request_id, error)
             return
 
-        def reading() -> AbstractContextManager[Lease]:
+        if request.do != WRITE:  # it may wait for long, and keeps only a key and a version
+            link.release_request(request_id)
+
+        def reading(read: Callable[[], Any]) -> tuple[Any, Lease | None]:
             check_access(write=False)  # a rule may be added during a wait
-            return self.answers.reading(link)
+            return self.answers.read(link, nickname, read)
 
         operation = VersionedOperation(request, pool, nickname, self.executor, reading)
         if request.do in WAITS:
@@ -417,8 +450,8 @@ class RequestHandler:
         """Answer from a pool that allocates memory for what it reads. A pool in memory allocates none."""
         if op is not REMEMBER and op is not KEYS:
             return self._answer(link, op, pool, nickname, arguments)
-        with self.answers.reading(link) as lease:
-            envelope, out, _ = self._answer(link, op, pool, nickname, arguments)
+        read = partial(self._answer, link, op, pool, nickname, arguments)
+        (envelope, out, _), lease = self.answers.read(link, nickname, read)
         return envelope, out, lease
 
     def _answer(self, link: Multiplexer, op: Opcode, pool: Pool, nickname: str, arguments: Any) -> Out:

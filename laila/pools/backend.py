@@ -177,12 +177,15 @@ class Shared(ABC):
         """Raise StorageError if a `swap` to this record could succeed although the old one has just been removed."""
 
 
-class Indexed(ABC):
-    """A backend that has an index of its entries' names."""
+class Searchable(ABC):
+    """A backend that finds entries by name with less work or memory than a list of all its keys takes."""
 
     @abstractmethod
-    def keys_named(self, prefix: str) -> list[str]:
-        """Return at least the keys of the entries whose names begin with `prefix`, which is not empty."""
+    def keys_named(self, prefix: str) -> Iterable[str]:
+        """Return at least the keys of the entries whose names begin with `prefix`, which is not empty.
+
+        Without an index of names that is every key, once, and piece by piece if possible.
+        """
 
 
 class GroupCommitting(ABC):

@@ -7,13 +7,14 @@ if it can keep that in the same write: in memory, SQLite, PostgreSQL and on repl
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
+from itertools import islice
 from typing import Self
 
 from laila.codec import Encoded
 from laila.errors import BadValue, Corrupt
-from laila.pools.backend import Backend, EntrySummary, Indexed, Peek
+from laila.pools.backend import Backend, EntrySummary, Peek, Searchable
 from laila.pools.entries import EXPIRING, MAX_TIME, record_header
 from laila.pools.ids import is_random_id, split_reference
 from laila.system.activity import checkpoint
@@ -22,7 +23,7 @@ from laila.system.display import formatting
 from laila.system.display.prompt import Facts, HtmlRepr
 
 _BATCH, _BATCH_BYTES = 200, 4 << 20
-_SUMMARY_BYTES = 160
+_SUMMARY_BYTES = 100
 
 
 class EntryKey(str):
@@ -95,15 +96,15 @@ def check_prefix(prefix: object) -> None:
 
 def matching(backend: Backend, prefix: str) -> list[tuple[str, EntrySummary]]:
     """Return the entries whose names begin with `prefix`, sorted by name, even expired ones."""
-    candidates = backend.keys_named(prefix) if prefix and isinstance(backend, Indexed) else backend.keys()
-    keys = [key for key in candidates if not split_reference(key)[1]]
+    candidates = backend.keys_named(prefix) if prefix and isinstance(backend, Searchable) else backend.keys()
+    keys = (key for key in candidates if not split_reference(key)[1])
     summaries = ((key, _summary(backend, key, peek)) for key, peek in _peeks(backend, keys))
     matches = (
         (key, summary)
         for key, summary in summaries
         if summary and listed_name(key, summary.nickname).startswith(prefix)
     )
-    rows = foreseen(matches, lambda row: len(row[1].nickname or "") + _SUMMARY_BYTES)
+    rows = foreseen(matches, lambda row: len(row[0]) + len(row[1].nickname or "") + _SUMMARY_BYTES)
     return sorted(rows, key=lambda row: (listed_name(row[0], row[1].nickname), row[0]))
 
 
@@ -144,10 +145,10 @@ def _undamaged(backend: Backend, keys: Sequence[str]) -> list[tuple[str, Encoded
     return [(key, record) for key, record in zip(keys, records, strict=True) if record is not None]
 
 
-def _peeks(backend: Backend, keys: Sequence[str]) -> Iterator[tuple[str, Peek]]:
-    for start in range(0, len(keys), _BATCH):
+def _peeks(backend: Backend, keys: Iterable[str]) -> Iterator[tuple[str, Peek]]:
+    remaining = iter(keys)
+    while batch := list(islice(remaining, _BATCH)):
         checkpoint()
-        batch = keys[start : start + _BATCH]
         with _outside_of_answers():
             peeks = backend.peek(batch)
         yield from ((key, peek) for key, peek in zip(batch, peeks, strict=True) if peek is not None)
@@ -155,7 +156,7 @@ def _peeks(backend: Backend, keys: Sequence[str]) -> Iterator[tuple[str, Peek]]:
 
 def _outside_of_answers() -> contextlib.AbstractContextManager[None]:
     """Keep the records that a block reads from counting toward the size of an answer to a peer."""
-    return counted(lambda _: None, lambda _: None) if counting() else contextlib.nullcontext()
+    return counted(lambda _: None) if counting() else contextlib.nullcontext()
 
 
 def _summary(backend: Backend, key: str, peek: Peek) -> EntrySummary | None:

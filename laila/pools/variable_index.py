@@ -175,7 +175,7 @@ class VariableIndex:
             pool = pool.upstream
 
     def _record(self, key: str) -> Encoded | None:
-        with counted(lambda _: None, lambda _: None):  # the record is not part of an answer
+        with counted(lambda _: None):  # the record is not part of an answer
             return next(self._records(key), None)
 
     def _timestamp(self, key: str) -> float | str | None:

@@ -10,13 +10,11 @@ import contextlib
 import mmap
 import os
 import weakref
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from typing import TypeVar
 
 from laila.codec import Buffer, Encoded
-from laila.system.mutex import new_mutex
 
 T = TypeVar("T")
 
@@ -28,20 +26,18 @@ _PIECE = 4 << 20
 _MAX_READ = 1 << 30  # macOS refuses a read or a write of 2 GiB or more
 _HUGE_PAGE = 2 << 20
 _HUGE_PAGES = getattr(mmap, "MADV_HUGEPAGE", None)
-_counts: ContextVar[tuple[Callable[[int], None], Callable[[mmap.mmap], None]] | None] = ContextVar(
-    "laila_counts", default=None
-)
-"""The arguments of the `counted` block around the caller."""
+_counts: ContextVar[Callable[[int], None] | None] = ContextVar("laila_counts", default=None)
+"""The argument of the `counted` block around the caller."""
 
 
 @contextlib.contextmanager
-def counted(before: Callable[[int], None], after: Callable[[mmap.mmap], None]) -> Iterator[None]:
+def counted(before: Callable[[int], None]) -> Iterator[None]:
     """Track the allocations made inside the block.
 
-    `before` is called with the size of each large allocation and each small record, and `after` with the memory of each
-    large allocation. Other threads are included if they run in a copy of the block's context.
+    `before` is called with the size of each large allocation and each small record. Other threads are included if they
+    run in a copy of the block's context.
     """
-    token = _counts.set((before, after))
+    token = _counts.set(before)
     try:
         yield
     finally:
@@ -67,9 +63,7 @@ def allocate(size: int) -> memoryview:
     """Return `size` bytes of new, writable memory."""
     if size < MAP_FROM:
         return memoryview(bytearray(size))
-    before, after = _counts.get() or (None, None)
-    if before is not None:
-        before(size)
+    count(size)
     # Linux aligns only a map of whole huge pages. Filling one of almost 8 MiB took 2.6 times as long as one of 8.
     spare = -size % _HUGE_PAGE
     length = size + spare if spare <= size // 8 else size
@@ -78,22 +72,20 @@ def allocate(size: int) -> memoryview:
     if _HUGE_PAGES is not None:
         with contextlib.suppress(OSError):  # a kernel without huge pages uses ordinary ones
             area.madvise(_HUGE_PAGES)
-    if after is not None:
-        after(area)
     return memoryview(area)[:size]
 
 
 def count_small(size: int) -> None:
     """Count a record that is smaller than MAP_FROM bytes, and so was not created by `allocate`."""
-    before, _ = _counts.get() or (None, None)
+    before = _counts.get()
     if before is not None and size < MAP_FROM:
         before(size)
 
 
 def count(size: int) -> None:
-    """Count memory of any size that was not created by `allocate`."""
-    if counts := _counts.get():
-        counts[0](size)
+    """Count memory of any size. `allocate` does that by itself."""
+    if before := _counts.get():
+        before(size)
 
 
 def foresee(size: int) -> None:
@@ -186,41 +178,3 @@ class Lease:
         """Call `release` when the lease is freed, which may happen in any thread, and under any lock."""
         weakref.finalize(self, release).atexit = False
         return self
-
-
-class ReceiveBudget:
-    """Limits the memory for bodies that all links of a node are receiving: first come, first served.
-
-    `ask` calls `use` as soon as there is enough memory; `use` returns whether it took the memory.
-    """
-
-    def __init__(self, size: int) -> None:
-        self.size = size
-        self.used = 0
-        self._lock = new_mutex()
-        self._waiting: deque[tuple[int, Callable[[], bool]]] = deque()
-
-    def ask(self, size: int, use: Callable[[], bool]) -> None:
-        """Call `use` when `size` bytes are free. A size above the whole budget waits until nothing else is in use."""
-        with self._lock:
-            self._waiting.append((size, use))
-        self._serve()
-
-    def give(self, size: int) -> None:
-        with self._lock:
-            self.used -= size
-        self._serve()
-
-    def _serve(self) -> None:
-        while True:
-            with self._lock:
-                if not self._waiting:
-                    return
-                size, use = self._waiting[0]
-                if self.used and self.used + size > self.size:
-                    return
-                self._waiting.popleft()
-                self.used += size
-            if not use():
-                with self._lock:
-                    self.used -= size

@@ -398,17 +398,16 @@ def test_large_answers_wait_for_room_and_large_batches_are_refused(tmp_path: Pat
             b.memorize(laila.constant(bytearray(3 * MIB), nickname=name), pool_nickname="kept").wait()
         peer = a.peers[a.communication.add_tcpip_peer("127.0.0.1", at_b.port, SECRET)]
         assert b.communication._server is not None
-        budget, maximum = b.communication._server.answers, [0]
-        note = budget._track
-        budget._track = lambda area: (note(area), maximum.append(budget._used))  # type: ignore[assignment]
+        budget, maximum = b.communication._server.answers.memory, [0]
+        grant = budget._grant
+        budget._grant = lambda claim: (grant(claim), maximum.append(budget.used))  # type: ignore[assignment]
         answers = [peer.remember(nickname=name, pool_nickname="kept") for name in names]
         assert all(len(answer.wait(60).data) == 3 * MIB for answer in answers)
-        # The budget admits two reads at once. Each counts twice for a moment: 4 MiB reserved, and 3 MiB allocated.
-        assert 3 * MIB < max(maximum) <= 15 * MIB
+        assert 3 * MIB < max(maximum) <= 8 * MIB
         with pytest.raises(LimitExceeded, match="ask for fewer entries in one call"):
             peer.remember(nickname=names, pool_nickname="kept").wait(60)
         small = [laila.constant(bytearray(900_000), nickname=f"small {name}") for name in names]
         b.memorize(small, pool_nickname="kept").wait()
         with pytest.raises(LimitExceeded, match="ask for fewer entries in one call"):
             peer.remember(small, pool_nickname="kept").wait(60)
-        wait_until(lambda: not budget._used, what="the memory to be free")
+        wait_until(lambda: not budget.used, what="the memory to be free")

@@ -106,14 +106,14 @@ def test_a_write_whose_time_is_up_is_never_done_and_its_memory_is_free() -> None
     limits = replace(QUIET, body_budget=4 * MIB, max_body=4 * MIB)
     with node("hub", limits=limits) as (hub, port):
         budget = hub.communication._budgets.calls
-        budget.ask(budget.size, lambda: True)  # nothing is left for anybody
+        claim = budget.take(budget.size, "another link", None)
         with node("guest", limits=QUIET) as (guest, _):
             peer = guest.peers[guest.communication.add_tcpip_peer("127.0.0.1", port.port, SECRET)]
             late = peer.memorize(laila.constant(bytes(3 * MIB), nickname="x"), pool_nickname="store")
             let_time_pass(peer.link)
             assert isinstance(late.exception, DeadlineExceeded)
             peer.memorize(laila.constant("new", nickname="x"), pool_nickname="store").wait(30)
-            budget.give(budget.size)
+            claim.release()
             peer.memorize(laila.constant(bytes(3 * MIB), nickname="y"), pool_nickname="store").wait(30)
             assert hub.remember(nickname="x", pool_nickname="store").data == "new"
         wait_until(lambda: not hub.communication._links)

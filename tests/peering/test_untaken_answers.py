@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from laila import Policy, constant
+from laila import Manifest, Policy, constant
 from laila.errors import Busy, DeadlineExceeded, EntryNotFound, LimitExceeded
 from laila.peering.limits import MIB
 from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import Opcode, pack_call, unpack_error
-from laila.pools import SqlitePool
+from laila.pools import FilesystemPool, MemoryPool, SqlitePool
 from tests.peering.hand_moved import QUIET, hand_moved
 from tests.peering.support import connect, node
 from tests.support.waiting import wait_until
@@ -60,3 +60,50 @@ def test_a_listing_beyond_max_body_is_refused_before_it_is_read(tmp_path: Path, 
 def test_an_error_about_long_ids_keeps_its_class() -> None:
     with Policy() as hub, Policy() as client, pytest.raises(EntryNotFound):
         connect(client, hub).remember([f"{number:020000}" for number in range(30)]).wait(30)
+
+
+@pytest.mark.parametrize("untaken", [2, 15])
+def test_an_untaken_answer_leaves_memory_for_others(tmp_path: Path, untaken: int) -> None:
+    limits = replace(QUIET, max_body=16 * MIB, body_budget=16 * MIB)
+    with node("hub", limits=limits) as (hub, listener), Policy() as client, hand_moved(listener.port) as idle:
+        hub.memory.extend(SqlitePool(tmp_path / "pool"), "disk")
+        keys = hub.memorize([constant(bytes(untaken * MIB)), constant(bytes(MIB))], pool="disk").wait()
+        idle.session.request(pack_call(Opcode.REMEMBER, "disk", keys[:1]))
+        idle.send()
+        idle.read_until(wire.BodyOffered)
+        assert len(connect(client, hub).remember(keys[1], pool="disk").wait(30).data) == MIB
+        idle.socket.close()
+        wait_until(lambda: hub.communication._server.answers.memory.used == 0, "the memory to be free")
+
+
+def test_reads_that_outgrow_their_memory_do_not_block_each_other(tmp_path: Path) -> None:
+    with Policy(limits=replace(QUIET, max_body=8 * MIB, body_budget=8 * MIB)) as hub, Policy() as client:
+        hub.memory.extend(FilesystemPool(tmp_path), "disk")
+        batches = [
+            hub.memorize([constant(bytes(MIB)) for _ in range(5)], pool="disk").wait() for _ in range(4)
+        ]
+        peer = connect(client, hub)
+        calls = [peer.remember(keys, pool="disk") for keys in batches]
+        assert [len(call.wait(30)) for call in calls] == [5] * 4
+
+
+def test_a_cached_value_does_not_count_as_an_answer(tmp_path: Path) -> None:
+    with Policy() as hub, Policy() as client:
+        hub.memory.extend(MemoryPool(), "cache") << hub.memory.extend(SqlitePool(tmp_path / "pool"), "disk")
+        key = hub.memorize(constant(bytes(2 * MIB)), pool="disk").wait()
+        connect(client, hub).remember(key, pool="cache").wait(30)
+        wait_until(lambda: hub.communication._server.answers.memory.used == 0, "the memory to be free")
+
+
+def test_a_pool_that_is_too_large_to_list_can_still_be_searched(tmp_path: Path) -> None:
+    with Policy(limits=replace(QUIET, max_body=50_000)) as hub, Policy() as client:
+        pool, peer = hub.memory.extend(FilesystemPool(tmp_path), "disk"), connect(client, hub)
+        pool.put_many([(f"{number:020000}", constant(0).record) for number in range(10)])
+        assert isinstance(peer.keys(pool="disk").exception, LimitExceeded)
+        key = peer.memorize(constant(1, nickname="needle", ttl=1000), pool="disk").wait(30)
+        assert peer.keys(pool="disk", prefix="needle").data == [key]
+        for value in range(2):
+            manifest = Manifest({"leaf": constant(value)}, nickname="manifest")
+            peer.memorize(manifest, pool="disk").wait(30)
+        peer.forget(manifest, pool="disk").wait(30)
+        assert pool.remove_expired() == 0

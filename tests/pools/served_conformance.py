@@ -15,8 +15,10 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
+from unittest import mock
 
 import pytest
 
@@ -109,17 +111,22 @@ class ServedPoolConformance(SharedPoolConformance):
         large = record(bytes(2 * MIB))
         for key in "abc":
             pool.put(key, large)
+        link = mock.Mock(unsent_answers=list, lease=lambda claim: claim)
         for keys in ("a", "ab"):
-            with budget.reading():
-                found = pool.get_many(list(keys))
+            found, claim = budget.read(link, "pool", partial(pool.get_many, list(keys)))
             assert [content(one) for one in found] == [content(large)] * len(keys)
-            assert 2 * MIB * len(keys) < budget._used < 5 * MIB
-            with budget.reading(), pytest.raises(errors.Busy):
-                pool.get("c")
-            del found
-            assert budget._used == 0
-        with budget.reading(), pytest.raises(errors.LimitExceeded, match="max_body"):
-            pool.get_many(["a", "b", "c"])
+            assert MIB * (len(keys) + 1) < budget.memory.used < 5 * MIB
+            with pytest.raises(errors.Busy):
+                budget.read(link, "pool", partial(pool.get, "c"))
+            claim.release()
+            assert budget.memory.used == 0
+        with pytest.raises(errors.LimitExceeded, match="max_body"):
+            budget.read(link, "pool", partial(pool.get_many, ["a", "b", "c"]))
+
+    def test_only_the_matches_of_a_listing_count_as_its_answer(self, pool: Pool) -> None:
+        pool.put_many([(key, record()) for key in ["needle", *(f"{number:020000}" for number in range(5))]])
+        budget = AnswerBudget(Limits(max_body=10_000))
+        assert budget.read(mock.Mock(), "pool", partial(pool.keys, prefix="needle"))[0] == ["needle"]
 
     # -- servers that fail ----------------------------------------------------------------------------------
 

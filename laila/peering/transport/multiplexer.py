@@ -37,7 +37,9 @@ from laila.errors import (
 )
 from laila.peering.futures import Future
 from laila.peering.limits import Limits
+from laila.peering.transport.admission import Admission
 from laila.peering.transport.channel import Channel
+from laila.peering.transport.memory_budget import Claim, MemoryBudget
 from laila.peering.transport.reactor import Reactor
 from laila.peering.transport.round_trips import RoundTrips
 from laila.peering.verbs.call_future import CallFuture
@@ -49,6 +51,7 @@ from laila.peering.wire.messages import (
     INVOKE,
     MEMORIZE,
     REMEMBER,
+    Call,
     Hello,
     Opcode,
     pack_error,
@@ -57,7 +60,7 @@ from laila.peering.wire.messages import (
     unpack_error,
 )
 from laila.system.activity import Activity
-from laila.system.buffers import Lease, ReceiveBudget
+from laila.system.buffers import Lease
 from laila.system.keyring import Role
 
 _COALESCE = 700
@@ -83,6 +86,7 @@ class LinkState(Enum):
 
 
 _OPEN = LinkState.OPEN  # needed for every message, and looking up members of an enum is slow
+_REQUESTS = wire.Request, wire.Batch
 
 
 class Budgets(NamedTuple):
@@ -92,8 +96,8 @@ class Budgets(NamedTuple):
     those have a budget of their own, and `max_body` does not apply to them.
     """
 
-    calls: ReceiveBudget
-    internal: ReceiveBudget
+    calls: MemoryBudget
+    internal: MemoryBudget
 
 
 class RequestServer(Protocol):
@@ -102,6 +106,9 @@ class RequestServer(Protocol):
     def requested(self, link: Multiplexer, request: wire.Request) -> None: ...
     def is_inline(self, service: str | None) -> bool:
         """Whether this node offers a service of this name that is answered without a worker."""
+
+    def destination(self, call: Call) -> Hashable | None:
+        """Identify the pool or the service of a call for the budgets, or return None if the call does not tell."""
 
     def body_refusal(self, link: Multiplexer) -> LailaError | None:
         """Return an error if the other side can make no call, and so gets no memory for a request's body."""
@@ -116,8 +123,8 @@ class Multiplexer(Channel):
     __slots__ = (
         "_answering", "_batch_limit", "_budgets", "_burst", "_checked_at", "_limits", "_order",
         "_progressed_at", "_receipts", "_receiving_since", "_renewed", "_reserved", "_sending_since", "_served",
-        "_server", "activities", "address", "decoded", "errors", "peer", "peer_id", "pending", "requests_out", "role",
-        "round_trips", "serving", "state",
+        "_server", "activities", "address", "admission", "decoded", "errors", "peer", "peer_id", "pending",
+        "requests_out", "role", "round_trips", "serving", "state",
     )  # fmt: skip
 
     def __init__(
@@ -152,6 +159,7 @@ class Multiplexer(Channel):
         self._order = EntryOrder()
         self.activities: dict[int, Activity] = {}
         """The requests of the other side that another thread or node works on, by request id."""
+        self.admission = Admission(2 * limits.max_requests)
         self.decoded: dict[int, Lease] = {}
         """The memory for the decoded arguments of the other side's large requests, until they are answered."""
         self.round_trips = RoundTrips(limits.request_timeout)
@@ -167,9 +175,9 @@ class Multiplexer(Channel):
         """How many times the other side has reported that it receives this side's bytes."""
         self._limits = limits
         self._budgets = budgets
-        self._reserved: dict[tuple[int, int], tuple[ReceiveBudget, int]] = {}
+        self._reserved: dict[tuple[int, int], Claim] = {}
         """The memory of the bodies that are being received. Whoever removes an item gives it back."""
-        self._served: dict[int, tuple[ReceiveBudget, int]] = {}
+        self._served: dict[int, Claim] = {}
         """The same for large requests that are being served: a pool may still have to write them."""
         super().__init__(sock, context, dialed=dialed, hello=hello, reactor=reactor, spin=limits.spin)
 
@@ -384,10 +392,10 @@ class Multiplexer(Channel):
         _give_back(self._served.pop(request_id, None))
         self.decoded.pop(request_id, None)
 
-    def lease(self, budget: ReceiveBudget, size: int) -> Lease:
+    def lease(self, claim: Claim) -> Lease:
         """Return a lease on memory that was taken from a budget."""
         # Giving it back grants credit on other links, which takes their locks.
-        return Lease().until_freed(partial(self._reactor.call_soon, partial(budget.give, size)))
+        return Lease().until_freed(partial(self._reactor.call_soon, claim.release))
 
     def unsent_answers(self) -> list[wire.OutgoingBody]:
         with self.lock:
@@ -395,10 +403,17 @@ class Multiplexer(Channel):
 
     # ---- events ----
 
-    def handle(self, event: Any) -> None:
+    def handle(self, event: Any, replayed: bool = False) -> None:
         kind = type(event)
+        if (
+            self.admission.held_back
+            and kind in _REQUESTS
+            and not replayed
+            and self.admission.holds_back(event)
+        ):
+            return
         if kind is wire.Batch:
-            self._on_batch(event)
+            self._on_batch(event, replayed)
         elif kind is tuple or kind is wire.Reply or kind is wire.Failure:  # a plain tuple is a `BatchAnswer`
             self._answering = self.pending.get(event[0])  # for `interrupted`
             entry = self.pending.pop(event[0], None)
@@ -443,10 +458,27 @@ class Multiplexer(Channel):
             self._receipts += not event.request_id
             self._renew(event.request_id, time.monotonic())
         elif kind is wire.Cancelled:
-            if activity := self.activities.get(event.request_id):
-                activity.abandon()
+            withdrawn = self.admission.withdraw(event.request_id)
+            if withdrawn or not self.admission.holds_back(event):
+                self._on_cancelled(event.request_id, withdrawn)
         else:
             self.on_control(event)
+
+    def _on_cancelled(self, request_id: int, withdrawn: bool) -> None:
+        if activity := self.activities.get(request_id):
+            activity.abandon()
+        if withdrawn:
+            self.reply(request_id, Closed("the request was not run, because its caller stopped waiting"))
+
+    def replay(self, event: wire.Event, withdrawn: bool) -> None:
+        """Handle an event that `admission` has held back."""
+        try:
+            if isinstance(event, wire.Cancelled):
+                self._on_cancelled(event.request_id, withdrawn)
+            else:
+                self.handle(event, replayed=True)
+        except LailaError as error:
+            self.refuse(error)
 
     def _on_body_received(self, event: wire.BodyReceived) -> None:
         memory = self._reserved.pop((event.kind, event.request_id), None)
@@ -459,11 +491,11 @@ class Multiplexer(Channel):
         call = self.pending.get(event.request_id, (None,))[0]
         keep = getattr(getattr(call, "answer", call), "keep_until_forwarded", None)
         if keep is not None and event.kind is FrameKind.REPLY_BODY:
-            keep(self.lease(*memory))
+            keep(self.lease(memory))
         else:
             _give_back(memory)
 
-    def _on_batch(self, batch: wire.Batch) -> None:
+    def _on_batch(self, batch: wire.Batch, replayed: bool) -> None:
         first, op, pool, items = batch
         self.serving += 1  # the link is not idle meanwhile
         values = self._server.answer_inline(self, op, pool, items)
@@ -476,7 +508,7 @@ class Multiplexer(Channel):
             for at in range(len(values), len(items)):
                 if self.closed:
                     return
-                self.handle(wire.Request(first + at, pack_item(op, pool, items[at])))
+                self.handle(wire.Request(first + at, pack_item(op, pool, items[at])), replayed)
 
     def check_outbox(self) -> None:
         """Close the link if the queued small frames exceed the limit."""
@@ -484,7 +516,8 @@ class Multiplexer(Channel):
             self.fail(PeerLost(f"{self.where()} does not read the answers to its requests"), "not-reading")
 
     def _on_offered(self, event: wire.BodyOffered) -> None:
-        internal = self._is_internal(event)
+        request = self._offered_call(event)
+        internal = self._is_internal(event, request)
         if event.size > self._limits.max_body and not internal:
             error = LimitExceeded(
                 f"a body of {event.size} bytes is larger than max_body={self._limits.max_body} allows: "
@@ -504,24 +537,34 @@ class Multiplexer(Channel):
                 if delivered := getattr(getattr(entry[0], "answer", entry[0]), "delivered", None):
                     delivered()
             budget = self._budgets.internal if internal else self._budgets.calls
-            budget.ask(event.size, partial(self._accept, event, budget))
+            pool = None if request is None else self._server.destination(request)
+            budget.ask(event.size, self, pool, partial(self._accept, event), partial(self._is_offered, event))
 
-    def _is_internal(self, event: wire.BodyOffered) -> bool:
+    def _is_offered(self, event: wire.BodyOffered) -> bool:
+        return not self.closed and (event.kind, event.request_id) in self.session.receiving
+
+    def _offered_call(self, event: wire.BodyOffered) -> Call | None:
+        """Return the call that a body belongs to, unless its envelope is a part of the body."""
+        body = self.session.receiving.get((event.kind, event.request_id))
+        if event.kind is FrameKind.REPLY_BODY or body is None or body.tabled:
+            return None
+        try:
+            return unpack_call(body.envelope)
+        except ProtocolError:  # that is raised again when the request is handled
+            return None
+
+    def _is_internal(self, event: wire.BodyOffered, request: Call | None) -> bool:
         if self.role is not Role.NODE or event.size > MAX_INTERNAL_BODY:
             return False
         if event.kind is FrameKind.REPLY_BODY:
             call = self.pending.get(event.request_id, (None,))[0]
             return self._server.is_inline(getattr(getattr(call, "answer", call), "service", None))
-        body = self.session.receiving.get((event.kind, event.request_id))
-        if body is None or body.tabled:
+        if request is None:
             return False
-        try:
-            op, name, route, _ = unpack_call(body.envelope)
-        except ProtocolError:  # that is raised again when the request is handled
-            return False
+        op, name, route, _ = request
         return op is INVOKE and route is None and self._server.is_inline(name)
 
-    def _accept(self, event: wire.BodyOffered, budget: ReceiveBudget) -> bool:
+    def _accept(self, event: wire.BodyOffered, claim: Claim) -> bool:
         """Grant credit for a body, and return whether the link has taken its memory."""
         key = event.kind, event.request_id
         with self.lock:
@@ -533,7 +576,7 @@ class Multiplexer(Channel):
                 or key in self._reserved
             ):
                 return False
-            self._reserved[key] = budget, event.size
+            self._reserved[key] = claim
         try:
             with self.lock:
                 events = self.session.accept_body(*key)
@@ -558,7 +601,9 @@ class Multiplexer(Channel):
         return True
 
     def release_bodies(self) -> None:
-        """Give back the memory of the bodies that will not arrive, because the link is closed."""
+        """Give back the memory of the bodies that will not arrive or not be decoded, because the link is closed."""
+        for request_id in list(self.admission.waiting):
+            self._on_cancelled(request_id, self.admission.withdraw(request_id))
         for key in list(self._reserved):
             _give_back(self._reserved.pop(key, None))
 
@@ -587,6 +632,9 @@ class Multiplexer(Channel):
                 self.flush_locked()
         timeout, delay = self._limits.request_timeout, self.round_trips.delay(now, self.last_contact)
         self._drop_untaken_answers(now, timeout + delay)
+        if self.session.receiving:  # a body may be leaving room for one that was cancelled since
+            for budget in self._budgets:
+                budget.serve()
         if not awaited or self.session.body_bytes_in != self._receiving_since[1]:
             self._receiving_since = now, self.session.body_bytes_in
         elif now - self._receiving_since[0] > timeout + delay:  # other bodies wait for this memory
@@ -637,9 +685,9 @@ class Multiplexer(Channel):
             entry[0].progressed(now)
 
 
-def _give_back(memory: tuple[ReceiveBudget, int] | None) -> None:
+def _give_back(memory: Claim | None) -> None:
     if memory is not None:
-        memory[0].give(memory[1])
+        memory.release()
 
 
 def _is_long_poll(call: PendingCall) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -154,7 +154,7 @@ class VersionedOperation(LongPoll):
     """One request on a pool. Its value is a `VersionedAnswer`.
 
     A wait that finds nothing new gives its thread back, and reads again whenever the entry may have changed.
-    Reads happen in the context `reading`.
+    `reading` runs each read, and returns its result with a lease on its memory.
     """
 
     def __init__(
@@ -163,7 +163,7 @@ class VersionedOperation(LongPoll):
         pool: Pool,
         nickname: str,
         executor: Callable[[], KeyedExecutor],
-        reading: Callable[[], AbstractContextManager[Lease | None]] = nullcontext,
+        reading: Callable[[Callable[[], Any]], tuple[Any, Lease | None]] = lambda read: (read(), None),
     ) -> None:
         super().__init__(request.seconds)
         self._request, self._nickname = request, nickname
@@ -216,14 +216,13 @@ class VersionedOperation(LongPoll):
     def _read(self) -> VersionedAnswer | None:
         """Return what `remember` would find, unless it has the request's version. Fills no cache."""
         if self._follows:
-            with self._reading() as lease:
-                change = self._pools[0].next_change(self._keys, self._after)
+            change, lease = self._reading(partial(self._pools[0].next_change, self._keys, self._after))
             self._after = change.version
-            return VersionedAnswer(*change, lease) if change.record or change.removed else None
+            return VersionedAnswer(*change)._replace(lease=lease) if change.record or change.removed else None
         for key in self._keys:
             for pool in self._pools:
-                with self._reading() as lease:
-                    current = pool.changes.read_unless(self._reader(pool), key, self._request.version)
+                read = partial(pool.changes.read_unless, self._reader(pool), key, self._request.version)
+                current, lease = self._reading(read)
                 if current is not None:
                     record, version = current
                     return None if record is None else VersionedAnswer(key, version, record, lease=lease)

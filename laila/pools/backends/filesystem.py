@@ -42,6 +42,7 @@ from laila.pools.backend import (
     Backend,
     GroupCommitting,
     Peek,
+    Searchable,
     Shared,
     Usage,
     after_change,
@@ -66,7 +67,7 @@ from laila.pools.backends.unfinished_files import announce, remove_dead, write_r
 from laila.pools.base import Pool, PoolCapabilities, pool_path
 from laila.pools.server_clock import ServerClock
 from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
-from laila.system.buffers import NAME_OVERHEAD, foresee, foreseen, same
+from laila.system.buffers import foreseen, same
 from laila.system.files import inotify, syncfs
 from laila.system.files.durable_files import (
     TEMPORARY,
@@ -142,7 +143,7 @@ class FilesystemPool(Pool):
         super().__init__(FilesystemBackend(self.path), nickname)
 
 
-class FilesystemBackend(Backend, Shared, GroupCommitting):
+class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
     writes_in_order = False
 
     def __init__(self, path: Path) -> None:
@@ -207,15 +208,18 @@ class FilesystemBackend(Backend, Shared, GroupCommitting):
         self._unlink([Path(entry.path) for entry in self._files()])
 
     def keys(self) -> list[str]:
+        return list(foreseen(self.keys_named(""), len))
+
+    def keys_named(self, prefix: str) -> Iterator[str]:
         with reported(f"list {self.path}"):
             keys = (self._key_of(Path(entry.path)) for entry in self._files())
-            return list(foreseen((key for key in keys if key is not None), len))
+            yield from (key for key in keys if key is not None)
 
     def _key_of(self, path: Path) -> str | None:
         return self._current(path, key_of) if path.suffix == HASHED_SUFFIX else key_of(path)
 
     def measure(self, *, sizes: bool) -> Usage:
-        files, total = self._files(), 0
+        files, total = list(self._files()), 0
         with reported(f"list {self.path}"):
             for entry in files if sizes else ():
                 with contextlib.suppress(FileNotFoundError):  # deleted meanwhile
@@ -321,20 +325,18 @@ class FilesystemBackend(Backend, Shared, GroupCommitting):
                 return False
         return True
 
-    def _files(self) -> list[os.DirEntry[str]]:
-        """Return the file of every entry."""
+    def _files(self) -> Iterator[os.DirEntry[str]]:
+        """Yield the file of every entry. Only one shard's listing is in memory at a time."""
         self._check_root()
-        entries: list[os.DirEntry[str]] = []
-        with reported(f"list {self.path}"), self._settled():
+        with reported(f"list {self.path}"):
             with self._scan(self.path) as shards:
                 names = [
                     each.name for each in shards if len(each.name) == 2 and each.is_dir(follow_symlinks=False)
                 ]
             for name in names:
-                with self._scan(self.path / name) as files:
-                    entries += [file for file in files if file.name.endswith((RECORD_SUFFIX, HASHED_SUFFIX))]
-                foresee(len(entries) * (len(str(self.path)) + 4 * NAME_OVERHEAD))
-        return entries
+                with self._settled(), self._scan(self.path / name) as files:
+                    entries = [file for file in files if file.name.endswith((RECORD_SUFFIX, HASHED_SUFFIX))]
+                yield from entries
 
     def _scan(self, directory: Path) -> contextlib.AbstractContextManager[Iterator[os.DirEntry[str]]]:
         if not self._is_local:

@@ -27,8 +27,8 @@ from laila.codec import Encoded
 from laila.errors import Corrupt
 from laila.pools.backend import (
     Backend,
-    Indexed,
     Peek,
+    Searchable,
     Shared,
     Usage,
     decode_keys,
@@ -165,7 +165,7 @@ class PostgresPool(Pool):
         self.name, self.timeout, self.server = self.backend.name, self.backend.timeout, self.backend.server
 
 
-class PostgresBackend(Backend, Indexed, Shared):
+class PostgresBackend(Backend, Searchable, Shared):
     def __init__(self, options: ServerOptions) -> None:
         self.name, self.timeout = options.name, options.timeout
         self._sessions = PostgresSessions(options.url, timeout=self.timeout, silence=self.timeout)

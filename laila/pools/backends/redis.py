@@ -23,6 +23,7 @@ from laila.errors import LimitExceeded
 from laila.pools.backend import (
     Backend,
     Peek,
+    Searchable,
     Shared,
     Usage,
     after_change,
@@ -120,7 +121,7 @@ class RedisPool(Pool):
         self.name, self.timeout, self.server = self.backend.name, self.backend.timeout, self.backend.server
 
 
-class RedisBackend(Backend, Shared):
+class RedisBackend(Backend, Searchable, Shared):
     durability = "depends on the server"
 
     def __init__(self, options: ServerOptions) -> None:
@@ -174,6 +175,10 @@ class RedisBackend(Backend, Shared):
         if buffers.counting():
             count, size = self._execute("list", ("EVAL", _KEY_SIZES, 1, self._hash)).results[0]
             buffers.foresee(size + count * buffers.NAME_OVERHEAD)
+        return self.keys_named("")
+
+    def keys_named(self, prefix: str) -> list[str]:
+        """Fetch all keys at once, because before Redis 7.4 HSCAN also sends the values."""
         return decode_keys(self, self._summary("list", "HKEYS"))
 
     def measure(self, *, sizes: bool) -> Usage:

@@ -27,6 +27,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, ClassVar, TypeVar
 from urllib.parse import unquote, urlencode, urlsplit
 
@@ -36,6 +37,7 @@ from laila.pools.backend import (
     MAX_KEY_BYTES,
     Backend,
     Peek,
+    Searchable,
     Shared,
     Usage,
     after_change,
@@ -183,7 +185,7 @@ class S3Pool(Pool):
         self.bucket = self.backend.bucket
 
 
-class S3Backend(Backend, Shared):
+class S3Backend(Backend, Searchable, Shared):
     durability = "depends on the server"
     peeks_cheaply = True
     writes_in_order = False
@@ -287,13 +289,22 @@ class S3Backend(Backend, Shared):
                     raise self._namespace.error("delete", problem, _REASONS.get(code, code), _ACCESS_ADVICE)
 
     def keys(self) -> list[str]:
-        names = list(buffers.foreseen((one["Key"].removeprefix(self._prefix) for one in self._list()), len))
-        hashed = [name for name in names if name.endswith(HASHED_SUFFIX)]
-        plain = (
-            decode_file_name(name, MAX_STORED_NAME) for name in names if not name.endswith(HASHED_SUFFIX)
-        )
-        keys = [*plain, *self._each(self._key_inside, hashed)]
-        return [key for key in dict.fromkeys(keys) if key is not None]
+        return list(buffers.foreseen(self.keys_named(""), len))
+
+    def keys_named(self, prefix: str) -> Iterator[str]:
+        names = (one["Key"].removeprefix(self._prefix) for one in self._list())
+        seen: set[str] = set()
+        while page := list(islice(names, 1000)):
+            hashed = [name for name in page if name.endswith(HASHED_SUFFIX)]
+            plain = (
+                decode_file_name(name, MAX_STORED_NAME) for name in page if not name.endswith(HASHED_SUFFIX)
+            )
+            for key in *plain, *self._each(self._key_inside, hashed):
+                if key is not None and key not in seen:
+                    raw = key.encode()
+                    if file_name(raw, MAX_NAME) != file_name(raw, MAX_STORED_NAME):  # it may have both names
+                        seen.add(key)
+                    yield key
 
     def measure(self, *, sizes: bool) -> Usage:
         lengths = [listed["Size"] for listed in self._list()]

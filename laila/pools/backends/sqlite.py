@@ -24,8 +24,8 @@ from laila.errors import Corrupt, StorageError
 from laila.pools.backend import (
     PEEK,
     Backend,
-    Indexed,
     Peek,
+    Searchable,
     Shared,
     Usage,
     after_change,
@@ -94,7 +94,7 @@ class SqlitePool(Pool):
         super().__init__(SqliteBackend(self.path), nickname)
 
 
-class SqliteBackend(Backend, Indexed, Shared):
+class SqliteBackend(Backend, Searchable, Shared):
     recheck_interval = 0.1  # SQLite tells no other process about a commit
 
     def __init__(self, path: Path) -> None:
