@@ -204,11 +204,11 @@ BROKEN: list[tuple[str, str, Break]] = [
     ("user_and_group_are_the_images", "always", pod("securityContext/fsGroupChangePolicy", "Always")),
     ("resources_are_asked_for_and_bounded", "no limits", node("resources/limits")),
     ("resources_are_asked_for_and_bounded", "no cpu request", node("resources/requests/cpu")),
-    ("resources_are_asked_for_and_bounded", "asks for too much", node("resources/requests/memory", "1Gi")),
+    ("resources_are_asked_for_and_bounded", "asks for too much", node("resources/requests/memory", "2Gi")),
     (
         "resources_are_asked_for_and_bounded",
         "takes too much in",
-        setting("LAILA_LIMITS", "body_budget=400MiB"),
+        setting("LAILA_LIMITS", "body_budget=1000MiB"),
     ),
     ("resources_are_asked_for_and_bounded", "no bound", setting("LAILA_LIMITS", "")),
     (

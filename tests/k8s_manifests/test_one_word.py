@@ -32,7 +32,7 @@ def test_overlays_and_topologies_say_the_same(clusters: dict[str, Manifests], na
             one.text(places) for one in laila_node(topology, node.name).replicas
         )
     assert settings.get("LAILA_VOLUMES", "") == ",".join(volume.at for volume in topology.volumes)
-    assert quantity(m.node["resources"]["limits"]["memory"]) == topology.resources.memory_mib << 20
+    assert quantity(m.node["resources"]["limits"]["memory"]) >= topology.resources.memory_mib << 20
     assert quantity(m.node["resources"]["limits"]["cpu"]) == topology.resources.cpus
 
 

@@ -29,6 +29,7 @@ from laila.peering.wire.frames import (
     MAX_FRAME,
     MAX_INLINE,
     MAX_REQUEST_ID,
+    MAX_TABLE,
     TABLE_FRAME,
     Flag,
     FrameKind,
@@ -221,6 +222,14 @@ class Outbox:
         if table_size + total <= MAX_INLINE:
             self._queue(frame(kind, request_id, b"".join([*table, *buffers]), Flag.BODY | Flag.INLINE))
             return
+        if table_size > MAX_TABLE:  # the other side would close the link, and fail all its calls
+            raise LimitExceeded(
+                f"the ids and small values of one call take {table_size} bytes; at most {MAX_TABLE} fit: use several "
+                "calls",
+                limit="max_table",
+                allowed=MAX_TABLE,
+                got=table_size,
+            )
         limit = 2 * self.hello.max_requests
         if kind == _REPLY and len(self.waiting) + len(self.sending) >= limit:
             raise LimitExceeded(

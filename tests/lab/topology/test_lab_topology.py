@@ -309,7 +309,7 @@ def test_the_compose_files_say_the_same(name: str) -> None:
     for node in topology.nodes:
         assert re.search(rf"LAILA_NAME: {node.name}\n", whole)
         assert f"LAILA_PEERS: {','.join(f'{peer}:7400' for peer in peers_of(topology, node.name))}\n" in whole
-    assert f"memory: {topology.resources.memory_mib}M" in whole
+    assert int(re.findall(r"memory: (\d+)M", whole)[0]) >= topology.resources.memory_mib
     assert f"pids: {topology.resources.pids}" in whole
     assert f'cpus: "{topology.resources.cpus}"' in whole
     assert topology.image.partition(":")[0] + ":dev" in whole

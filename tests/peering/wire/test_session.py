@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from laila.errors import ProtocolError
+from laila.errors import LimitExceeded, ProtocolError
 from laila.peering.wire import frames as wire
 from laila.peering.wire.frames import HEADER, MAX_CHUNK, MAX_FRAME, MAX_INLINE, Flag, FrameKind, frame
 from tests.peering.wire.sessions import drained, hello, opened
@@ -265,3 +265,11 @@ def test_nothing_but_a_hello_may_come_first() -> None:
         if kind not in (FrameKind.HELLO, FrameKind.GOODBYE):
             with pytest.raises(ProtocolError):
                 FedSession(hello("x")).feed(frame(kind, 1, b""))
+
+
+def test_a_table_that_the_other_side_must_refuse_is_not_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("laila.peering.wire.outbox.MAX_TABLE", 2 * MAX_INLINE)
+    left, _ = opened()
+    with pytest.raises(LimitExceeded, match="use several calls"):
+        left.reply(1, bytes(2 * MAX_INLINE), ())
+    assert not drained(left)
