@@ -95,7 +95,8 @@ MAX_ID = 255
 MAX_NICKNAMES = 10_000
 """A larger call takes only ids, because each nickname costs the I/O thread a few microseconds."""
 _UUID = r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"
-_match_uuid = re.compile(_UUID).fullmatch
+_DIGITS_TO_ZERO = bytes.maketrans(b"123456789abcdef", b"0" * 15)
+_NIL_UUID = b"00000000-0000-0000-0000-000000000000"
 _OF_MANIFESTS = (
     r"manifest_(?:(?:digest|copy|blueprint|inner)=[0-9a-f]{32}|"
     rf"members(?:={_UUID})?|version=[0-9]{{1,18}}|id|lock|borrowed)"
@@ -106,7 +107,8 @@ _SELECTOR = (
 
 
 def _is_uuid(text: str) -> bool:
-    return len(text) == 36 and _match_uuid(text) is not None
+    # Several times as fast as a pattern.
+    return len(text) == 36 and text.isascii() and text.encode().translate(_DIGITS_TO_ZERO) == _NIL_UUID
 
 
 def split_reference(reference: str) -> tuple[str, str]:
@@ -166,7 +168,7 @@ def is_node_id(text: str) -> bool:
 
 def is_random_id(text: str) -> bool:
     """Whether a string has the form of a `random_id`."""
-    return len(text) == 36 and text[14] == "4" and _match_uuid(text) is not None
+    return _is_uuid(text) and text[14] == "4"
 
 
 def resolve_ids(references: Sequence[str], *, nicknames: bool) -> Sequence[str]:

@@ -253,8 +253,10 @@ class VariableIndex:
 
     def _by_presence(self, global_id: str, ranges: Ranges) -> tuple[list[int], list[int]]:
         """Return the numbers of those versions that exist, and of the others."""
+        if not ranges:
+            return [], []
         keys = list(self._keys(global_id, ranges))
-        present = set(compress(keys, self._backend.find(keys))) if keys else set()
+        present = set(compress(keys, self._backend.find(keys)))
         return sorted(map(_number, present)), [_number(key) for key in keys if key not in present]
 
     def _with(self, global_id: str, numbers: list[int], bound: int | None, versions: Versions) -> Versions:
@@ -345,7 +347,8 @@ class VariableIndex:
     def _change(self, global_id: str, change: Callable[[Versions], Versions]) -> Versions:
         for _ in range(_TRIES):
             index, before = self._read(global_id)
-            after = change(before)
+            if (after := change(before)) == before:
+                return after
             if after.listed:
                 check_id(global_id)
             if (count := _held(after)) > MAX_VERSIONS:
@@ -354,7 +357,7 @@ class VariableIndex:
                     limit="max_versions", allowed=MAX_VERSIONS, got=count,
                 )  # fmt: skip
             record = Encoded(msgpack.packb(["constant", None, 0, *after[:3], [after.bound, after.pending]]))
-            if after == before or self._backend.swap(global_id + INDEX, index, record):
+            if self._backend.swap(global_id + INDEX, index, record):
                 return after
         raise Busy(f"too many processes are changing the variable {global_id} at once; try again")
 
@@ -486,6 +489,9 @@ def _without(ranges: Ranges, numbers: list[int]) -> Ranges:
     gone, kept = sorted(numbers), []
     for first, last in ranges:
         inside = gone[bisect_left(gone, first) : bisect_right(gone, last)]
+        if not inside:
+            kept.append([first, last])
+            continue
         edges = pairwise([first - 1, *inside, last + 1])
         kept += [[before + 1, after - 1] for before, after in edges if after - before > 1]
     return kept

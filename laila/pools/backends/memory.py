@@ -16,7 +16,7 @@ from typing import ClassVar
 from laila.codec import Encoded
 from laila.errors import LimitExceeded
 from laila.pools.backend import Backend, Searchable, Usage, Versioned, check_key, require_open
-from laila.pools.backends.name_index import NameIndex, has_same_name, indexed_name
+from laila.pools.backends.name_index import NameIndex, has_same_name
 from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.ids import random_id
 from laila.system.buffers import readonly, same
@@ -26,6 +26,8 @@ from laila.system.mutex import new_mutex
 _SHORT_KEY = 256  # characters; an ASCII key up to this length cannot exceed MAX_KEY_BYTES
 _RECORD_OVERHEAD, _BUFFER_OVERHEAD = 400, 450
 """Bytes of Python objects, measured with CPython 3.11. A record takes 190, or 470 with a name, a version and a ttl."""
+MAX_UNINDEXED = 1000
+"""New records are indexed in groups of this size, which is faster than one by one, and before a listing."""
 
 
 class MemoryPool(Pool):
@@ -85,6 +87,7 @@ class MemoryBackend(Backend, Searchable, Versioned):
         self._versions: dict[str, str] = {}
         """A record gets a random version when one is first asked for. A digest would keep the I/O thread busy."""
         self._names = NameIndex()
+        self._unindexed: set[str] = set()
         self._nbytes = 0
         self._writing = unlocked_in_child(new_mutex())
 
@@ -129,6 +132,7 @@ class MemoryBackend(Backend, Searchable, Versioned):
     def keys_named(self, prefix: str) -> list[str]:
         require_open(self)
         with self._writing:
+            self._index()
             keys = self._names.keys(prefix)
         return list(keys)
 
@@ -145,6 +149,7 @@ class MemoryBackend(Backend, Searchable, Versioned):
             self._versions.clear()
             self._records.clear()
             self._names = NameIndex()
+            self._unindexed.clear()
             self._nbytes = 0
 
     def read_versioned(self, key: str) -> tuple[Encoded, str] | None:
@@ -172,45 +177,55 @@ class MemoryBackend(Backend, Searchable, Versioned):
 
     def _place(self, batch: Mapping[str, Encoded]) -> None:
         """Store the records if there is room. Their fields are read by index, which is faster than by name."""
-        records, added, grown, has_buffers = self._records, 0, 0, False
-        renamed = []
+        records, grown, has_buffers = self._records, 0, False
+        added, renamed = [], []
         for key, record in batch.items():
             if record[1]:
                 grown, has_buffers = grown + _size(record), True
             else:
                 grown += len(record[0])
             if (old := records.get(key)) is None:
-                added, old_name = added + 1, None
-                grown += _overhead(key)
+                added.append(key)
+                grown += _ID_OVERHEAD if len(key) == 36 and key.isascii() else _overhead(key)
             else:
                 grown -= _size(old) if old[1] else len(old[0])
-                if has_same_name(old[0], record[0]):
-                    continue
-                old_name = indexed_name(key, old[0])
-            if (name := indexed_name(key, record[0])) != old_name:
-                renamed.append((key, old_name, name))
+                if not has_same_name(old[0], record[0]):
+                    renamed.append(key)
         if self.closed or self.max_entries is not None or self.max_bytes is not None:
-            self._check_room(added, grown)
+            self._check_room(len(added), grown)
         if has_buffers:
             batch = {key: readonly(record) for key, record in batch.items()}
         if self._versions:
             for key in batch:
                 self._versions.pop(key, None)
-        for key, old_name, name in renamed:
-            if old_name:
-                self._names.remove(old_name, key)
-            if name:
-                self._names.add(name, key)
+        for key in renamed:
+            self._unindex(key, records[key])
+            added.append(key)
         records.update(batch)
         self._nbytes += grown
+        if added:
+            self._unindexed.update(added)
+            if len(self._unindexed) > MAX_UNINDEXED:
+                self._index()
 
     def _drop(self, key: str) -> bool:
         self._versions.pop(key, None)
-        if (record := self._records.pop(key, None)) is not None:
-            self._nbytes -= _size(record) + _overhead(key)
-            if name := indexed_name(key, record.head):
-                self._names.remove(name, key)
-        return record is not None
+        if (record := self._records.get(key)) is None:
+            return False
+        self._unindex(key, record)
+        del self._records[key]
+        self._nbytes -= _size(record) + _overhead(key)
+        return True
+
+    def _index(self) -> None:
+        self._names.add(self._unindexed, self._records)
+        self._unindexed.clear()
+
+    def _unindex(self, key: str, record: Encoded) -> None:
+        if key in self._unindexed:
+            self._unindexed.remove(key)
+        else:
+            self._names.remove(key, record)
 
     def _check_room(self, entries: int, grown: int) -> None:
         """Raise if `entries` more records, or `grown` more bytes, exceed a limit."""
@@ -239,4 +254,5 @@ def _overhead(key: str) -> int:
     return _RECORD_OVERHEAD + len(check_key(key)) + len(key) * (1 if key.isascii() else 4)
 
 
+_ID_OVERHEAD = _overhead(random_id())
 DefaultPool = MemoryPool

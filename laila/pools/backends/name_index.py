@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
+from laila.codec import Encoded
 from laila.pools.ids import is_random_id, split_reference
 
 MAX_NAME = 200
 """Bytes of a name that are indexed. A listing compares the rest itself."""
 _KINDS = (b"\xa8constant", b"\xa8variable")
+_NIL = 0xC0
 _LENGTH_BYTES = {0xD9: 1, 0xDA: 2, 0xDB: 4}  # of msgpack's longer strings
 MAX_BLOCK = 1024
+_FEW = 16
 _SEPARATOR = b"\xfe"  # like 0xFF, it never occurs in UTF-8
 
 
@@ -22,8 +25,7 @@ def indexed_name(key: str, head: bytes) -> bytes | None:
     """
     if "@" in key and split_reference(key)[1]:
         return None
-    if len(head) > 10 and head[1:10] in _KINDS:
-        code = head[10]
+    if len(head) > 10 and (code := head[10]) != _NIL and head[1:10] in _KINDS:
         if 0xA0 < code < 0xC0:
             return head[11 : code - 0xA0 + 11]
         if code in _LENGTH_BYTES:
@@ -54,17 +56,34 @@ class NameIndex:
         self._starts: list[bytes] = []
         """The lower bound of each block but the first."""
 
-    def add(self, name: bytes, key: str) -> None:
-        item = name + _SEPARATOR + key.encode()
-        at = bisect_right(self._starts, item)
-        block = self._blocks[at]
-        insort(block, item)
-        if len(block) > MAX_BLOCK:
-            half = len(block) // 2
-            self._blocks[at : at + 1] = block[:half], block[half:]
-            self._starts.insert(at, block[half])
+    def add(self, keys: Iterable[str], records: Mapping[str, Encoded]) -> None:
+        """Add those of the keys whose records have a name."""
+        items = [
+            name + _SEPARATOR + key.encode() for key in keys if (name := indexed_name(key, records[key][0]))
+        ]
+        items.sort()
+        while items:  # the last ones that belong to the same block
+            at = bisect_right(self._starts, items[-1])
+            first = bisect_left(items, self._starts[at - 1]) if at else 0
+            self._merge(at, items[first:])
+            del items[first:]
 
-    def remove(self, name: bytes, key: str) -> None:
+    def _merge(self, at: int, items: list[bytes]) -> None:
+        block = self._blocks[at]
+        if len(items) < _FEW:
+            for item in items:
+                insort(block, item)
+        else:
+            among = slice(bisect_left(block, items[0]), bisect_left(block, items[-1]))
+            block[among] = sorted(block[among] + items)
+        if len(block) > MAX_BLOCK:
+            size = MAX_BLOCK // 2 + 1
+            self._blocks[at : at + 1] = [block[start : start + size] for start in range(0, len(block), size)]
+            self._starts[at:at] = block[size::size]
+
+    def remove(self, key: str, record: Encoded) -> None:
+        if not (name := indexed_name(key, record.head)):
+            return
         item = name + _SEPARATOR + key.encode()
         at = bisect_right(self._starts, item)
         block = self._blocks[at]

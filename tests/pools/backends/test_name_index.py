@@ -43,6 +43,17 @@ def test_a_listing_follows_writes_renames_and_removals(
             assert pool.keys(prefix=wanted) == [key for key, name in names.items() if name.startswith(wanted)]
 
     monkeypatch.setattr(name_index, "MAX_BLOCK", 2)
+    monkeypatch.setattr("laila.pools.backends.memory.MAX_UNINDEXED", 2)
     pool: Pool = MemoryPool() if kind == "memory" else SqlitePool(tmp_path / "pool")
     with pool:
         check()
+
+
+def test_many_names_are_merged_into_the_index() -> None:
+    names = [str(number * 7919 % 5000) for number in range(5000)]
+    with MemoryPool() as pool:
+        for name in names:
+            pool[name] = 0
+        pool.delete_many(names[::3])
+        for prefix in ("1", "25", "499", "9"):
+            assert pool.keys(prefix=prefix) == sorted(name for name in pool if name.startswith(prefix))
