@@ -172,15 +172,17 @@ def remove(pool: Pool, keys: Sequence[str], manifests: Mapping[str, list[str]], 
         leaves = {
             leaf for manifest, given in manifests.items() if _name(manifest) in ending for leaf in given
         }
-        items = leaves | _Held(lists[key] for key in own if _name(key) in ending).items
-        items |= _owned(lists[key] for key in own | abandoned if _name(key) in names)
+        saved = leaves | _Held(lists[key] for key in own if _name(key) in ending).items
+        # Of earlier manifests under these ids, only what their replacement would have removed.
+        earlier = [lists[key] for key in own | abandoned if _name(key) in names]
+        saved.update(_unnamed_copies(pool, _owned(earlier) - saved, _borrowed(earlier)))
+        items = saved | _owned(earlier)
         items |= {item for key in abandoned for item in lists[key] if _is_internal(item)}
         items = {item for item in items if item not in others and _key_of(item) not in names}
         items -= _created_later(pool, items, names)
         renew()
         with after_change(pool.backend):
-            if manifests:
-                _delete_originals(pool, [item for item in items if selects(item, COPY)], others, renew)
+            _delete_originals(pool, [item for item in items & saved if selects(item, COPY)], others, renew)
             _delete_batches(pool, items - leaves - set(keys), renew)
             asked = {key for key in keys if _key_of(key) not in by_id or key not in others}
             count = _delete_batches(pool, (items & leaves) | asked, renew)
