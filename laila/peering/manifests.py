@@ -11,7 +11,7 @@ from laila.peering import policy
 from laila.peering.verbs.call_future import CallFuture
 from laila.peering.verbs.memory_api import Target
 from laila.peering.verbs.versioned_calls import NOT_GIVEN, NotGiven
-from laila.pools.entries import Entry, constant
+from laila.pools.entries import Entry, Origin, constant, with_origin
 from laila.pools.ids import MEMBERS, split_reference
 from laila.pools.manifest_index import list_record
 
@@ -28,9 +28,9 @@ class Manifest(Entry):
     storage. For a variable with a history, a manifest holds only the current version, and never changes which version
     is the latest. A leaf given as a plain id or nickname has no digest, and refers to whatever the pool has under it.
 
-    Forgetting a manifest leaves alone other content under the same ids; for a plain id, an entry that was created after
-    the manifest. Saving another manifest under its id removes the unnamed entries that only the old one had, unless
-    they were memorized on their own before.
+    Forgetting a manifest spares every entry that was memorized on its own afterwards, even with the same content; for a
+    plain id, an entry that was created after the manifest. Saving another manifest under its id removes the entries
+    that only the old one had, unless they have a nickname or an explicit id, or were also memorized on their own.
 
     Example:
         >>> import laila
@@ -177,7 +177,7 @@ class Manifest(Entry):
     def _to_store(self) -> list[tuple[str, Encoded]]:
         self._require_tree()
         return [
-            *self._given.items(),
+            *((key, with_origin(record, Origin.MANIFEST)) for key, record in self._given.items()),
             *super()._to_store(),
             (self.global_id + MEMBERS, list_record(self._leaves)),
         ]

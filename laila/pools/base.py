@@ -4,7 +4,8 @@ Rules
 - A record is immutable after it is put: pools keep and return its buffers without copying them. Entries snapshot their
   data, so `pool[key] = value` follows this rule by itself.
 - Reads (`get`, `get_many`, `[]`, `in`) continue upstream. `get` and `get_many` copy the found records into
-  every pool on the way, and never overwrite a newer write there.
+  every pool on the way, and never overwrite a newer write there. The blueprint of a named manifest is not copied,
+  because its entries are removed upstream when it is replaced.
 - Writes, `swap`, deletes, `exists`, `keys`, `count`, `nbytes` and `empty` are local. So a deleted key comes back from
   upstream when it is there too: delete it in each pool that has it.
 - An expired record is absent for reads, conditions and `keys`. `count` and `nbytes` include it until it is reclaimed.
@@ -44,7 +45,7 @@ from laila.pools.backend import (
 from laila.pools.changes import Changes
 from laila.pools.entries import EXPIRING, Entry, constant, payload, record_digest
 from laila.pools.expiry import NOTICE_KEY, Expiry, ExpiryByBackend, dated
-from laila.pools.ids import split_reference
+from laila.pools.ids import COPY, DIGEST, is_generated_id, split_reference
 from laila.pools.listing import EntryListing, check_prefix, listing
 from laila.pools.variable_index import VariableIndex
 from laila.system.buffers import readonly
@@ -97,6 +98,13 @@ def pool_path(path: str | os.PathLike[str] | None, nickname: str | None, suffix:
     if not home.is_absolute():
         home = expanded("~/.local/share", "give the pool a path, or set XDG_DATA_HOME to a directory")
     return home / "laila" / "pools" / f"{nickname}{suffix}"
+
+
+def _is_replaceable_blueprint(key: str, record: Encoded) -> bool:
+    """Whether a named record refers to entries of a manifest. Asking its pool would cost each miss another request."""
+    if is_generated_id(key) or split_reference(key)[1]:
+        return False
+    return DIGEST.encode() in record.head or COPY.encode() in record.head
 
 
 _in_override: ContextVar[tuple[object, ...]] = ContextVar("laila_pool_overrides", default=())
@@ -196,8 +204,8 @@ class Pool(HtmlRepr, Closable):
             for key, record in zip(missing, self._upstream.get_many(missing), strict=True)
             if record is not None
         }
-        if by_key:
-            self._fill(list(by_key.items()))
+        if cacheable := [item for item in by_key.items() if not _is_replaceable_blueprint(*item)]:
+            self._fill(cacheable)
         return [
             by_key.get(key) if record is None else record for key, record in zip(keys, records, strict=True)
         ]

@@ -16,6 +16,9 @@ An entry's time, deadline and bound are in its record, not in the backend. So ev
 without a new schema. The pool fills in the deadline when it stores the record, as Redis and etcd do: when the writer
 did, a slow clock replaced a live entry with an expired one. Manifests and `==` ignore the deadline, and the time of a
 plain constant, so that equal constants still share their storage.
+
+In a record that a manifest has stored, the kind ends with its `Origin`. A plain `memorize` overwrites that, and so
+takes the entry away from the manifest without a lookup. Digests ignore the origin, and an `Entry` has none.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ from laila.pools.ids import (
     EVOLUTION,
     INDEX,
     checked_nickname_id,
-    is_random_id,
+    is_generated_id,
     random_id,
     resolve_global_id,
     split_reference,
@@ -76,7 +79,20 @@ class EntryState(Enum):
     """The payload is here."""
 
 
-_KINDS = {kind.value: kind for kind in Kind}
+class Origin(Enum):
+    """How a record came into its pool, which decides whether a manifest may remove it."""
+
+    DIRECT = ""
+    """It was memorized on its own."""
+    MANIFEST = "+manifest"
+    BORROWED = "+borrowed"
+    """A manifest stored it over an unnamed entry that had been memorized on its own."""
+
+
+_KINDS = {kind.value + origin.value: kind for kind in Kind for origin in Origin}
+_PACKED_KINDS = {
+    msgpack.packb(kind.value + origin.value): (kind, origin) for kind in Kind for origin in Origin
+}
 
 
 class Retention(NamedTuple):
@@ -229,7 +245,7 @@ class Entry(_Fields, Wrapper):
             )
         if selector:
             require_content(reference, record)
-        record = with_deadline(record, MAX_TIME)
+        record = with_origin(with_deadline(record, MAX_TIME), Origin.DIRECT)
         header = record_header(record)
         name = resolve_global_id(name) if without_scope(name) == header.nickname else _strip_scope(name)
         return Entry._build(name, *header, buffers.readonly(record), _MISSING)
@@ -315,7 +331,7 @@ class Entry(_Fields, Wrapper):
         return f"{self.global_id}{selector}{content_digest(self.record)}"
 
     def _is_unique(self) -> bool:
-        return self.kind is Kind.CONSTANT and self.nickname is None and is_random_id(self.global_id)
+        return self.kind is Kind.CONSTANT and self.nickname is None and is_generated_id(self.global_id)
 
     def _updated(self, data: Any) -> Entry:
         """Return the entry that replaces this one in an `update`. Raises Immutable if its id is never reused."""
@@ -570,7 +586,11 @@ def record_header(record: Encoded) -> RecordHeader:
         and (nickname is None or type(nickname) is str)
         and type(evolution) is int
         and evolution >= 0
-        and (len(fields) == 3 or _is_time(timestamp) or (type(timestamp) is str and kind == "variable"))
+        and (
+            len(fields) == 3
+            or _is_time(timestamp)
+            or (type(timestamp) is str and _KINDS[kind] is Kind.VARIABLE)
+        )
         and (retention is _FOREVER or _is_valid(retention))
     ):
         return RecordHeader(_KINDS[kind], nickname, evolution, timestamp, retention)
@@ -634,8 +654,29 @@ def with_deadline(record: Encoded, deadline: float) -> Encoded:
     return Encoded(b"".join((EXPIRING, header[1:], memoryview(record.head)[end:])), record.buffers)
 
 
+def _packed_kind(head: bytes) -> bytes:
+    """Return the first field of a record as it is encoded. A short string has its length in its first byte."""
+    return bytes(head[1 : 2 + (head[1] & 0x1F)]) if len(head) > 1 else b""
+
+
+def origin_of(head: bytes) -> Origin | None:
+    """Return the origin of the record that begins with these bytes, or None if they do not tell."""
+    return _PACKED_KINDS.get(_packed_kind(head), (None, None))[1]
+
+
+def with_origin(record: Encoded, origin: Origin) -> Encoded:
+    """Return a record with this origin instead. One that is not an entry's is returned as it is."""
+    old = _packed_kind(record.head)
+    kind, current = _PACKED_KINDS.get(old, (None, None))
+    if kind is None or current is origin:
+        return record
+    head, new = memoryview(record.head), msgpack.packb(kind.value + origin.value)
+    return Encoded(b"".join((head[:1], new, head[1 + len(old) :])), record.buffers)
+
+
 def _content(record: Encoded) -> Encoded:
-    """Return the record without its deadline, or without a timestamp that only listings show, for comparisons."""
+    """Return the record without its origin, its deadline, or a timestamp that only listings show, for comparisons."""
+    record = with_origin(record, Origin.DIRECT)
     fields, end = _header_fields(record.head)
     if len(fields) != 4 or type(fields[3]) is not float:
         return with_deadline(record, MAX_TIME)
@@ -680,7 +721,12 @@ def require_content(reference: str, record: Encoded) -> None:
 def payload(record: Encoded) -> Any:
     """Decode the payload of a record; arrays use its buffers as they are. Raises Corrupt."""
     value = codec.decode(record)
-    if type(value) is not list or len(value) not in _LENGTHS or value[0] not in ("constant", "variable"):
+    if (
+        type(value) is not list
+        or len(value) not in _LENGTHS
+        or type(value[0]) is not str
+        or value[0] not in _KINDS
+    ):
         raise Corrupt(_NO_RECORD)
     return value[-1]
 

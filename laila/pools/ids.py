@@ -16,6 +16,7 @@ from laila.errors import BadValue
 
 NICKNAME_NAMESPACE = uuid.UUID("6c8dcd4c-d490-58bc-81a7-6afbe8d17594")
 """uuid5(NAMESPACE_DNS, "laila"), as a constant because computing it would import hashlib."""
+_GENERATED = "1a-411a-a1a1-"
 _VARIANT = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
 
 
@@ -62,10 +63,9 @@ def has_name(node_name: str, name: str) -> bool:
 
 
 def random_id() -> str:
-    """A random UUID of version 4 as a string, in half the time of `str(uuid.uuid4())`."""
-    digits = os.urandom(16).hex()
-    variant = _VARIANT[digits[16]]
-    return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-{variant}{digits[17:20]}-{digits[20:]}"
+    """A UUID of version 4 with 88 random bits. The others are fixed, to tell it from a UUID that a caller chose."""
+    digits = os.urandom(11).hex()
+    return f"{digits[:8]}-{digits[8:10]}{_GENERATED}{digits[10:]}"
 
 
 def node_id(public_key: bytes) -> str:
@@ -86,8 +86,8 @@ DIGEST, COPY = "@manifest_digest=", "@manifest_copy="
 MEMBERS, NAMED_VERSION, LOCK = "@manifest_members", "@manifest_version=", "@manifest_lock"
 NAMED_ID, INNER = "@manifest_id", "@manifest_inner="
 """The records of manifest_index.py."""
-BLUEPRINT, BORROWED = "@manifest_blueprint=", "@manifest_borrowed"
-"""The notes in its lists. The first also selects a manifest: see `manifest_index.manifest_reference`."""
+BLUEPRINT = "@manifest_blueprint="
+"""A note in its lists, which also selects a manifest: see `manifest_index.manifest_reference`."""
 EXPIRY = "@expiry"
 """The record of expiry.py."""
 MAX_ID = 255
@@ -99,7 +99,7 @@ _DIGITS_TO_ZERO = bytes.maketrans(b"123456789abcdef", b"0" * 15)
 _NIL_UUID = b"00000000-0000-0000-0000-000000000000"
 _OF_MANIFESTS = (
     r"manifest_(?:(?:digest|copy|blueprint|inner)=[0-9a-f]{32}|"
-    rf"members(?:={_UUID})?|version=[0-9]{{1,18}}|id|lock|borrowed)"
+    rf"members(?:={_UUID})?|version=[0-9]{{1,18}}|id|lock)"
 )
 _SELECTOR = (
     rf"@(?:evolution=-?[0-9]{{1,18}}|creation_timestamp=[0-9T:.+-]{{1,40}}|index|expiry|{_OF_MANIFESTS})\Z"
@@ -167,8 +167,13 @@ def is_node_id(text: str) -> bool:
 
 
 def is_random_id(text: str) -> bool:
-    """Whether a string has the form of a `random_id`."""
+    """Whether a string is a UUID of version 4, whoever has made it."""
     return _is_uuid(text) and text[14] == "4"
+
+
+def is_generated_id(text: str) -> bool:
+    """Whether a string has the form of a `random_id`, so that no caller has chosen it as a name."""
+    return text.startswith(_GENERATED, 11) and _is_uuid(text)
 
 
 def resolve_ids(references: Sequence[str], *, nicknames: bool) -> Sequence[str]:

@@ -15,7 +15,7 @@ from typing import Self
 from laila.codec import Encoded
 from laila.errors import BadValue, Corrupt
 from laila.pools.backend import Backend, EntrySummary, Peek, Searchable
-from laila.pools.entries import EXPIRING, MAX_TIME, record_header
+from laila.pools.entries import EXPIRING, MAX_TIME, Origin, origin_of, record_header
 from laila.pools.ids import is_random_id, split_reference
 from laila.system.activity import checkpoint
 from laila.system.buffers import counted, counting, foreseen
@@ -121,6 +121,14 @@ def creation_times(backend: Backend, keys: Sequence[str]) -> dict[str, float]:
     """Return when the entries under these keys were created, as far as their records say so."""
     summaries = ((key, _summary(backend, key, peek)) for key, peek in _peeks(backend, keys))
     return {key: summary.created for key, summary in summaries if summary and summary.created}
+
+
+def origins(backend: Backend, keys: Iterable[str]) -> dict[str, Origin]:
+    """Return the origins of the records under these keys, except for damaged ones."""
+    found = {key: origin_of(head) for key, (head, _) in _peeks(backend, keys)}
+    unknown = [key for key, origin in found.items() if origin is None]
+    found.update((key, origin_of(record.head)) for key, record in each_record(backend, unknown))
+    return {key: origin for key, origin in found.items() if origin is not None}
 
 
 def each_record(backend: Backend, keys: Sequence[str]) -> Iterator[tuple[str, Encoded]]:

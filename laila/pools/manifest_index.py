@@ -15,8 +15,8 @@ A manifest owns content, not ids. A list has the key of each copy, and a *claim*
 entry that is stored only under its id. An entry goes with its claim only if it still has that digest, and with its copy
 only if it is still the same record. A list has a plain key only for a leaf that was given as a plain id.
 
-A manifest that is replaced takes its unnamed entries along, since nothing else leads to them. That is not so for one
-that was stored on its own before, which the list notes as `ID@manifest_borrowed`.
+An entry that was memorized on its own after the manifest stays, as its `Origin` shows. A manifest that is replaced
+takes its unnamed entries along, since nothing else leads to them, but not one that was ever memorized on its own.
 
 `store` writes its list, waits for a removal that is running, and only then writes the entries. A removal takes the lock
 before it reads the lists. So it either sees the new list, or has ended before the entries are written.
@@ -56,33 +56,34 @@ from laila.pools.backend import after_change, before_change, may_have_run, remov
 from laila.pools.entries import (
     MAX_TIME,
     Entry,
+    Origin,
     content_digest,
     deadline_of,
     header_of,
+    origin_of,
     record_digest,
     with_deadline,
+    with_origin,
 )
 from laila.pools.ids import (
     BLUEPRINT,
-    BORROWED,
     COPY,
     DIGEST,
     EVOLUTION,
-    INDEX,
     INNER,
     LOCK,
     MAX_ID,
     MEMBERS,
     NAMED_ID,
     NAMED_VERSION,
-    is_random_id,
+    is_generated_id,
     pin_key,
     random_id,
     resolve_global_id,
     selects,
     split_reference,
 )
-from laila.pools.listing import creation_times, deadlines, each_record
+from laila.pools.listing import creation_times, deadlines, each_record, origins
 from laila.pools.variable_index import check_id
 from laila.system.buffers import same
 
@@ -135,6 +136,8 @@ def store(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -> 
             items.update(dict.fromkeys(_storage_keys(reference, record), record))
     _refuse_other_content(pool, items)
     if manifests:
+        given = zip(references, records, strict=True)
+        _mark_borrowed(pool, items, {key for key, record in given if origin_of(record.head) is Origin.DIRECT})
         _store_manifests(pool, manifests, items, keys_of)
     else:
         _put(pool, items)
@@ -174,12 +177,13 @@ def remove(pool: Pool, keys: Sequence[str], manifests: Mapping[str, list[str]], 
         }
         saved = leaves | _Held(lists[key] for key in own if _name(key) in ending).items
         # Of earlier manifests under these ids, only what their replacement would have removed.
-        earlier = [lists[key] for key in own | abandoned if _name(key) in names]
-        saved.update(_unnamed_copies(pool, _owned(earlier) - saved, _borrowed(earlier)))
-        items = saved | _owned(earlier)
+        earlier = _Held(lists[key] for key in own | abandoned if _name(key) in names)
+        released, copies = _released(pool, earlier.items - saved)
+        saved.update(copies)
+        items = saved | released
         items |= {item for key in abandoned for item in lists[key] if _is_internal(item)}
         items = {item for item in items if item not in others and _key_of(item) not in names}
-        items -= _created_later(pool, items, names)
+        items -= _created_later(pool, items, names) | _memorized_later(pool, items, lists.values())
         renew()
         with after_change(pool.backend):
             _delete_originals(pool, [item for item in items & saved if selects(item, COPY)], others, renew)
@@ -216,6 +220,15 @@ def _created_later(pool: Pool, items: Iterable[str], manifests: Collection[str])
     ids = [item for item in items if not split_reference(item)[1]]
     saved = max(creation_times(pool.backend, list(manifests) if ids else []).values(), default=MAX_TIME)
     return {key for key, created in creation_times(pool.backend, ids).items() if created > saved}
+
+
+def _memorized_later(pool: Pool, items: Iterable[str], lists: Iterable[Iterable[str]]) -> set[str]:
+    """Return the claims among these items whose entries have been memorized on their own since."""
+    # An inner manifest is kept by its own list instead, until it is forgotten.
+    manifests = {_name(item) for held in lists for item in held if BLUEPRINT in item}
+    claims = [item for item in items if selects(item, DIGEST)]
+    stored = origins(pool.backend, set(map(_name, claims)) - manifests)
+    return {claim for claim in claims if stored.get(_name(claim)) is Origin.DIRECT}
 
 
 # -- storing --
@@ -276,7 +289,6 @@ def _store_manifests(
                     held[name].add(key)
     list_keys = {name: f"{name}{MEMBERS}={random_id()}" for name in manifests}
     replaced = _present_lists(pool, list(manifests))
-    _note_borrowed(pool, held, replaced)
     try:
         with before_change():
             with _mutex(pool):
@@ -294,10 +306,9 @@ def _store_manifests(
     with after_change(pool.backend):
         _require_lists(pool, list_keys)
         kept = _Held(held.values()).items
-        released = _owned(replaced.values()) - kept
-        _release(
-            pool, replaced, released, _unnamed_copies(pool, released, kept | _borrowed(replaced.values()))
-        )
+        released, copies = _released(pool, _Held(replaced.values()).items - kept)
+        kept_ids = set(map(_name, kept))
+        _release(pool, replaced, released, [copy for copy in copies if _name(copy) not in kept_ids])
 
 
 def _put_in_order(pool: Pool, *steps: Mapping[str, Encoded]) -> None:
@@ -323,32 +334,25 @@ def _require_lists(pool: Pool, list_keys: Mapping[str, str]) -> None:
 
 def _unnamed(items: Iterable[str]) -> set[str]:
     """Return the ids of the unnamed entries among the claims and copies of a list."""
-    return set(filter(is_random_id, (_name(item) for item in items if selects(item, COPY, DIGEST))))
+    return set(filter(is_generated_id, (_name(item) for item in items if selects(item, COPY, DIGEST))))
 
 
-def _note_borrowed(pool: Pool, held: Mapping[str, set[str]], replaced: Mapping[str, list[str]]) -> None:
-    """Add a note to the new lists for each unnamed entry that is in the pool, though not because of a manifest."""
-
-    def introduced(lists: Mapping[str, Collection[str]]) -> set[str]:
-        ids = set().union(*(_unnamed(items) - {_name(key)} for key, items in lists.items()))
-        return ids - _borrowed(lists.values())
-
-    unnamed = {name: _unnamed(items) - {name} for name, items in held.items()}
-    candidates = list(set().union(*unnamed.values()) - introduced(replaced))
-    if present := set(compress(candidates, pool.backend.find(candidates))):
-        present -= introduced(_lists(pool))
-    for name, items in held.items():
-        items.update(entry_id + BORROWED for entry_id in unnamed[name] & present)
+def _independent(pool: Pool, ids: Iterable[str]) -> set[str]:
+    """Return those of these unnamed entries that were memorized on their own, before or after a manifest."""
+    return {key for key, origin in origins(pool.backend, ids).items() if origin is not Origin.MANIFEST}
 
 
-def _unnamed_copies(pool: Pool, released: Collection[str], kept: Iterable[str]) -> list[str]:
-    """Return the released copies of entries that nothing but a replaced manifest has led to."""
-    copies = [item for item in released if selects(item, COPY)]
-    ids = list(_unnamed(copies) - set(map(_name, kept)))
-    # A manifest stores only a version of a variable with a history. If the variable itself is there, it is in use.
-    has_history = list(compress(ids, pool.backend.find([entry_id + INDEX for entry_id in ids])))
-    unused = set(ids) - set(compress(has_history, pool.backend.find(has_history)))
-    return [item for item in copies if _name(item) in unused]
+def _mark_borrowed(pool: Pool, items: dict[str, Encoded], direct: set[str]) -> None:
+    """Mark the unnamed entries of manifests that are independent of them, or become so in this call (`direct`)."""
+    ids = {
+        key
+        for key, record in items.items()
+        if is_generated_id(key) and origin_of(record.head) is Origin.MANIFEST
+    }
+    if borrowed := (ids & direct) | _independent(pool, ids - direct):
+        for key, record in items.items():
+            if _name(key) in borrowed:
+                items[key] = with_origin(record, Origin.BORROWED)
 
 
 def _pins(
@@ -437,7 +441,7 @@ class _Held:
     """What some lists hold. `in` tells whether removing a key or a claim would take something from them."""
 
     def __init__(self, lists: Iterable[Iterable[str]]) -> None:
-        self.items = {item for held in lists for item in held if not selects(item, BLUEPRINT, BORROWED)}
+        self.items = {item for held in lists for item in held if not selects(item, BLUEPRINT)}
 
     @cached_property
     def keys(self) -> set[str]:
@@ -471,17 +475,14 @@ def _with_selector(leaf: str, selector: str) -> str:
     return f"{_name(leaf)}{selector}{leaf.rpartition('=')[2]}"
 
 
-def _borrowed(lists: Iterable[Iterable[str]]) -> set[str]:
-    return {_name(item) for held in lists for item in held if item.endswith(BORROWED)}
-
-
-def _owned(lists: Iterable[Iterable[str]]) -> set[str]:
-    """Return the items that go when the manifests of these lists are replaced. An entry that has a name stays."""
-    items = set().union(*lists)
-    unnamed = _unnamed(items) - _borrowed([items])
-    return {
-        item for item in items if _is_internal(item) or (selects(item, DIGEST) and _name(item) in unnamed)
+def _released(pool: Pool, items: set[str]) -> tuple[set[str], list[str]]:
+    """Return those items of a replaced manifest that go with it, and the copies whose originals go too."""
+    unused = _unnamed(items)
+    unused -= _independent(pool, unused)
+    released = {
+        item for item in items if _is_internal(item) or (selects(item, DIGEST) and _name(item) in unused)
     }
+    return released, [item for item in released if selects(item, COPY) and _name(item) in unused]
 
 
 def _release(

@@ -17,10 +17,12 @@ from laila.pools import FilesystemPool, MemoryPool, Pool, SqlitePool, manifest_i
 from tests.peering.support import SECRET, node
 from tests.support.waiting import wait_until
 
+CHOSEN_UUID = "0b7e7dee-87b0-4c3a-9d5e-3c1f6a2b8e41"
 ENTRIES: dict[str, Callable[[Any], laila.Entry]] = {
     "constant": laila.constant,
     "named constant": lambda data: laila.constant(data, nickname="w"),
     "constant with an id": lambda data: laila.constant(data, global_id="w"),
+    "constant with a UUID": lambda data: laila.constant(data, global_id=CHOSEN_UUID),
     "variable": lambda data: laila.variable(data, nickname="w"),
     "variable without history": lambda data: laila.variable(data, nickname="w", history=False),
 }
@@ -184,6 +186,11 @@ def test_a_manifest_and_one_inside_it_are_forgotten_separately(
     assert laila.manifest(blueprint).remember().data == [1]
     laila.forget([inner, outer], missing_ok=True).wait()
     assert leftovers(pool) == []
+
+
+def test_the_entries_of_a_manifest_are_listed_by_name(pool: Pool) -> None:
+    save("first", w=laila.constant(1, nickname="weights"))
+    assert [key.nickname for key in laila.keys(prefix="w").data] == ["weights"]
 
 
 def test_forgetting_twice_does_not_touch_the_variable(pool: Pool) -> None:
@@ -402,3 +409,59 @@ def test_a_manifest_keeps_one_inside_it_that_was_replaced() -> None:
         assert laila.remember(load("release", pool)["model"]["w"], pool=pool).data == 1
     reopened("release", copy).forget(pool=copy).wait()
     assert copy.count() == 0
+
+
+def test_saving_again_spares_an_entry_whose_uuid_the_caller_chose(pool: Pool) -> None:
+    save("latest", w=laila.constant(1, global_id=CHOSEN_UUID))
+    save("latest", w=laila.constant(2))
+    assert laila.remember(CHOSEN_UUID).data == 1
+
+
+@each_kind
+@pytest.mark.parametrize("remembered", [False, True])
+def test_forgetting_spares_an_entry_that_was_memorized_again(pool: Pool, make: Any, remembered: bool) -> None:
+    laila.memorize(entry := make(1)).wait()
+    manifest = save("first", w=entry)
+    laila.memorize(laila.remember(entry.reference).result if remembered else entry).wait()
+    manifest.forget().wait()
+    assert laila.remember(entry.reference).result == entry
+    laila.forget(entry.global_id).wait()
+    assert pool.count() == 0
+
+
+@pytest.mark.parametrize("when", ["in the same call", "afterwards", "before another manifest"])
+def test_saving_again_spares_entries_that_were_memorized_again(pool: Pool, when: str) -> None:
+    own = [
+        laila.constant(0),
+        laila.constant(0, ttl=3600),
+        laila.variable(0),
+        laila.variable(0, history=False),
+    ]
+    inner = laila.manifest({"w": laila.constant(0)})
+    manifest = laila.manifest({"own": own, "inner": inner}, nickname="latest")
+    for call in [[*own, inner, manifest]] if when == "in the same call" else [manifest, own, inner]:
+        laila.memorize(call).wait()
+    if when == "before another manifest":
+        save("best", own=own, inner=inner)
+    for name in ("best", "latest"):
+        save(name, other=laila.constant(1))
+    assert laila.remember([*(entry.reference for entry in own), inner["w"]]).data == [0] * 5
+
+
+def test_a_forgotten_manifest_goes_with_the_one_that_it_is_in(pool: Pool) -> None:
+    outer = save("outer", inner=(inner := laila.manifest({"w": laila.constant(0)})))
+    for call in (inner.memorize, inner.forget, outer.forget):
+        call().wait()
+    assert pool.count() == 0
+
+
+@pytest.mark.usefixtures("local")
+@each_kind
+def test_a_pool_in_front_keeps_no_replaced_blueprint(make: Any) -> None:
+    back = (front := MemoryPool()) << MemoryPool()
+    save("latest", back, w=make(1))
+    reopened("latest", front)
+    manifest = save("latest", back, w=make(2))
+    assert load("latest", front) == {"w": 2}
+    front.upstream = None
+    assert manifest.remember(pool=front).data == [2]

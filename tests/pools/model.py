@@ -30,10 +30,16 @@ class Model:
     recent: dict[str, list[str | None]] = field(default_factory=dict)
     """The last versions of each variable, which it must keep. None is a place that may be taken."""
     manifests: dict[str, list[Value]] = field(default_factory=dict)
+    independent: set[Value] = field(default_factory=set)
+    """The values that were memorized on their own. Replacing a manifest spares them."""
+    rewritten: set[Value] = field(default_factory=set)
+    """Those that no manifest has saved since. Forgetting one spares them too."""
     tidy: bool = True
     """False once a call on a manifest has stopped halfway. Its entries may then stay until it is forgotten."""
 
     def memorize(self, *values: Value) -> None:
+        self.independent.update(values)
+        self.rewritten.update(values)
         for value in values:
             self._put(value.name, value)
             self._put(value.reference, value)
@@ -48,9 +54,11 @@ class Model:
 
     def save_manifest(self, name: str, leaves: list[Value]) -> None:
         replaced, self.manifests[name] = self.manifests.get(name, []), leaves
+        self.independent.intersection_update(self.values.values())
+        self.rewritten.difference_update(leaves)
         for leaf in leaves:
             self._put(leaf.reference, leaf)
-        self._release([leaf for leaf in replaced if leaf.unnamed])
+        self._release([leaf for leaf in replaced if leaf.unnamed and leaf not in self.independent])
 
     def forget_manifest(self, name: str) -> None:
         self._release(self.manifests.pop(name))
@@ -71,7 +79,7 @@ class Model:
     def _release(self, leaves: list[Value]) -> None:
         for leaf in leaves:
             is_shared = any(leaf in others for others in self.manifests.values())
-            if is_shared or self.values.get(leaf.reference) != leaf:
+            if is_shared or leaf in self.rewritten or self.values.get(leaf.reference) != leaf:
                 continue
             if self.tidy:
                 del self.values[leaf.reference]

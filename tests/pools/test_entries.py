@@ -13,7 +13,7 @@ from laila import codec
 from laila.codec import msgpack_head
 from laila.errors import BadValue, Corrupt, UnsupportedType
 from laila.pools.entries import Entry, Kind
-from laila.pools.ids import nickname_id
+from laila.pools.ids import is_generated_id, nickname_id
 
 
 def test_large_bytes_are_not_copied_into_the_head(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -37,7 +37,7 @@ def test_random_ids_are_uuids_of_version_4() -> None:
     ids = {laila.constant(0).global_id for _ in range(500)}
     assert len(ids) == 500
     assert {str(uuid.UUID(one, version=4)) for one in ids} == ids
-    assert {one[19] for one in ids} == set("89ab")
+    assert all(map(is_generated_id, ids))
 
 
 def test_a_nested_value_of_few_items_is_packed_without_the_encoder(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -46,6 +46,7 @@ from tests.support.lossy_proxy import LossyProxy
 TTL = 3600
 READS = ("read", "find", "peek", "keys", "read_versioned")
 WRITES = ("write", "swap", "remove", "write_if", "transact")
+CHOSEN_UUID = "5d1c7a52-6f0e-4b7d-8a34-90c2e7f1b6a8"
 ODD_NAMES = (
     "0b7e7dee-87b0-4c3a-9d5e-3c1f6a2b8e41",
     "ENTRY:job",
@@ -111,9 +112,12 @@ class Calls(RuleBasedStateMachine):
         super().__init__()
         subject.pool.empty()
         self.subject, self.memory, self.model = subject, subject.memory, Model()
+        self.cache = MemoryPool()
+        self.cache.upstream = subject.pool
         self.numbers = itertools.count()
         self.entries: dict[Value, laila.Entry] = {}
         self.manifests: list[tuple[laila.Manifest, list[Value]]] = []
+        self.memorized_again: set[str] = set()
 
     def new(self, name: str | None, history: int = 0, expires: bool = False, evolves: bool = True) -> Value:
         number, ttl = next(self.numbers), TTL if expires else None
@@ -122,6 +126,8 @@ class Calls(RuleBasedStateMachine):
             entry, expires = self.entries[earlier[-1]].evolve(number, history=history), earlier[-1].expires
         elif history:
             entry = laila.variable(number, nickname=name, history=history, ttl=ttl)
+        elif name == CHOSEN_UUID:
+            entry = laila.constant(number, global_id=name, ttl=ttl)
         else:
             entry = laila.constant(number, nickname=name, ttl=ttl)
         value = Value(name or entry.global_id, number, expires, history, entry.evolution, unnamed=not name)
@@ -171,6 +177,7 @@ class Calls(RuleBasedStateMachine):
             blueprint = self.memory.remember(name).data
         except EntryNotFound:
             return None
+        assert self.cache[laila.resolve_global_id(name)] == blueprint
         return [by_number[number] for number in self.memory.remember(blueprint["leaves"]).data]
 
     def write(self, value: Value, call: Callable[[], object], fault: Fault | None) -> None:
@@ -296,9 +303,9 @@ class Calls(RuleBasedStateMachine):
     def save_manifest(
         self, name: str, history: int, expires: bool, shares: bool, fault: Fault | None
     ) -> None:
-        leaves = [self.new(None, expires=expires), self.new("a", history, expires)]
+        leaves = [self.new(CHOSEN_UUID), self.new(None, expires=expires), self.new("a", history, expires)]
         if shares and self.manifests:
-            leaves = [*self.manifests[-1][1][-2:], leaves[0]]
+            leaves = [*self.manifests[-1][1][-2:], leaves[1]]
         manifest = laila.Manifest({"leaves": [self.entries[leaf] for leaf in leaves]}, nickname=name)
         self.manifests.append((manifest, leaves))
         self.insist(
@@ -306,6 +313,15 @@ class Calls(RuleBasedStateMachine):
             lambda model: model.save_manifest(name, leaves),
             fault,
         )
+
+    @precondition(lambda self: self.manifests)
+    @rule(position=st.integers(0, 2))
+    def memorize_a_leaf_again(self, position: int) -> None:
+        leaf = self.manifests[-1][1][position]
+        if leaf.expires and leaf.unnamed:  # its expired record would count as in use until it is reclaimed
+            return
+        self.memorized_again.add(leaf.name)
+        self.write(leaf, lambda: self.memory.memorize(self.entries[leaf]).wait(), None)
 
     @precondition(lambda self: self.manifests)
     @rule(age=st.integers(0, 2), fault=FAULTS)
@@ -327,7 +343,8 @@ class Calls(RuleBasedStateMachine):
     @precondition(lambda self: len(self.entries) > 6)
     @rule()
     def forget_everything(self) -> None:
-        for entry in (*(manifest for manifest, _ in reversed(self.manifests)), "a", "b"):
+        manifests = [manifest for manifest, _ in reversed(self.manifests)]
+        for entry in (*manifests, "a", "b", CHOSEN_UUID, *sorted(self.memorized_again)):
             self.memory.forget(entry, missing_ok=True).wait()
         self.subject.pool.remove_expired()
         assert set(self.subject.pool.keys(include_index=True)) <= {"laila@expiry"}

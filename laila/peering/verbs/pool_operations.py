@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from laila.codec import Encoded
 from laila.peering.wire.messages import EXISTS, FORGET, MEMORIZE, REMEMBER, Opcode
 from laila.pools import operations
-from laila.pools.entries import Entry
+from laila.pools.entries import Entry, Origin, with_origin
 from laila.pools.ids import COPY, DIGEST, split_reference
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ def copies(references: Sequence[str], entries: Sequence[Entry]) -> dict[str, Enc
     for reference, entry in zip(references, entries, strict=True):
         selector = split_reference(reference)[1]
         if selector.startswith((DIGEST, COPY)):
-            items[entry.global_id + selector] = entry.record
+            items[entry.global_id + selector] = with_origin(entry.record, Origin.MANIFEST)
         else:
             items.update([(entry.reference, entry.record)] if selector else entry._to_store())
     return items

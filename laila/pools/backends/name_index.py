@@ -6,6 +6,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator, Mapping
 
 from laila.codec import Encoded
+from laila.pools.entries import Origin, origin_of, with_origin
 from laila.pools.ids import is_random_id, split_reference
 
 MAX_NAME = 200
@@ -25,10 +26,13 @@ def indexed_name(key: str, head: bytes) -> bytes | None:
     """
     if "@" in key and split_reference(key)[1]:
         return None
-    if len(head) > 10 and (code := head[10]) != _NIL and head[1:10] in _KINDS:
-        if 0xA0 < code < 0xC0:
+    if len(head) > 10 and (code := head[10]) != _NIL:
+        if head[1:10] not in _KINDS:
+            if origin_of(head) is not None:  # its suffix has moved the nickname
+                return indexed_name(key, with_origin(Encoded(head[: 2 * MAX_NAME]), Origin.DIRECT).head)
+        elif 0xA0 < code < 0xC0:
             return head[11 : code - 0xA0 + 11]
-        if code in _LENGTH_BYTES:
+        elif code in _LENGTH_BYTES:
             start = 11 + _LENGTH_BYTES[code]
             return head[start : start + min(int.from_bytes(head[11:start]), MAX_NAME)]
     return None if is_random_id(key) else key.encode()[:MAX_NAME]
