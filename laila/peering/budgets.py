@@ -28,10 +28,10 @@ _TEXT_COPIES = 4
 _ROW_COST, _ROW_COPIES, _IN_TRANSACTION = 1600, 5, 64 * 1024
 """Measured: the bytes for each row of a transaction, and the copies of a value that is small enough to be in it."""
 _ALLOWANCE = 4 * MIB
-"""What every request may take, so that a small `max_body` still admits a few thousand entries."""
+"""Bytes that every request may take, so that a small `max_body` still admits a few thousand entries."""
 _PACE_INTERVAL, _LINK_CHECK_INTERVAL = 0.002, 0.1
 _STEP = 64 * 1024
-"""What a read claims in advance, so that it need not ask again for each small record."""
+"""Bytes that a read claims in advance, so that it need not ask again for each small record."""
 
 
 def decoding_cost(envelope: bytes, buffers: int, limits: Limits) -> int:
@@ -95,7 +95,7 @@ class AnswerBudget:
 
 
 class _Read:
-    """What one call has read so far, including in helper threads. Without a deadline, its thread must not wait."""
+    """Counts the bytes that one call reads, also in helper threads. Without a deadline, its thread must not wait."""
 
     def __init__(self, memory: MemoryBudget, limits: Limits, link: Multiplexer, pool: str) -> None:
         self._memory, self._limits, self._link, self._pool = memory, limits, link, pool
