@@ -25,8 +25,10 @@ VALUE_COST = 384
 """Bytes of Python objects for each value of a request while it is served, such as an id or a head."""
 _TEXT_COPIES = 4
 """An id is copied when it is resolved and encoded for a backend, and one wide character makes it this much larger."""
-_ROW_COST, _ROW_COPIES, _IN_TRANSACTION = 1600, 5, 64 * 1024
+_ROW_COST, _ROW_COPIES, _IN_TRANSACTION = 1200, 5, 64 * 1024
 """Measured: the bytes for each row of a transaction, and the copies of a value that is small enough to be in it."""
+_KEY_COPIES = 12
+"""Measured too. An id is both the key and the label of its row, in the log, the table and each member's message."""
 _ALLOWANCE = 4 * MIB
 """Bytes that every request may take, so that a small `max_body` still admits a few thousand entries."""
 _PACE_INTERVAL, _LINK_CHECK_INTERVAL = 0.002, 0.1
@@ -48,10 +50,11 @@ def decoding_cost(envelope: bytes, buffers: int, limits: Limits) -> int:
     return cost
 
 
-def check_transaction(records: Sequence[Encoded], limits: Limits) -> None:
-    """Raise LimitExceeded if one transaction of a replicated pool would need too much memory for these records."""
+def check_transaction(keys: Sequence[str], records: Sequence[Encoded], limits: Limits) -> None:
+    """Raise LimitExceeded if one transaction of a replicated pool would need too much memory for these entries."""
     sizes = (record.nbytes for record in records)
     cost = sum(_ROW_COST + (_ROW_COPIES * size if size <= _IN_TRANSACTION else size) for size in sizes)
+    cost += _KEY_COPIES * sum(len(key.encode(errors="replace")) for key in keys)
     if cost > (allowed := 2 * limits.max_body + _ALLOWANCE):
         raise _too_costly(cost, allowed, limits)
 

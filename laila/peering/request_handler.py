@@ -331,8 +331,8 @@ class RequestHandler:
         op, executor = call[0], self.executor()
         run = partial(self._run, link, request_id, op, started=time.perf_counter(), reported=Exception)
         arguments = arguments_of(op, call[3], buffers)
-        if pool.transactional and op is MEMORIZE:
-            check_transaction(arguments[1], self.limits)
+        if pool.transactional and op in (MEMORIZE, FORGET):
+            check_transaction(arguments[0], arguments[1] if op is MEMORIZE else (), self.limits)
         keys = [(link.peer_id, pool.global_id, key) for key in _keys_of(op, call[3])]
         if (
             len(keys) > _FEW
@@ -373,7 +373,11 @@ class RequestHandler:
                 caller.require(Role.WRITE, f"write to pool {nickname!r}")
                 check_access(write=True)
                 if pool.transactional:
-                    check_transaction([record for _, record in request.items], self.limits)
+                    check_transaction(
+                        [key for key, _ in request.items],
+                        [record for _, record in request.items],
+                        self.limits,
+                    )
         except LailaError as error:
             self.stats.served(_NAMES[INVOKE], time.perf_counter() - started, error)
             link.reply(request_id, error)

@@ -98,5 +98,5 @@ def _on_entries(name: str, pool: str, keys: list[str], record: Encoded) -> Itera
 def _ids(max_body: int) -> Iterator[tuple[str, list[str]]]:
     for count in max_body // 600, max_body // 300, max_body // 50:
         yield f"{count} short ids", [f"00000000-0000-4000-8000-{number:012}" for number in range(count)]
-    for count in max_body // 200_000, max_body // 70_000:
+    for count in max_body // 400_000, max_body // 200_000, max_body // 70_000:
         yield f"{count} long ids", [f"\N{GRINNING FACE}{number:060000}" for number in range(count)]
