@@ -74,6 +74,7 @@ from laila.peering.wire.messages import (
     split_records,
     unpack_call,
     unpack_header,
+    unpack_preview,
 )
 from laila.pools.backend import check_key
 from laila.pools.base import Pool
@@ -115,7 +116,7 @@ class RequestHandler:
     def requested(self, link: Multiplexer, request: wire.Request) -> None:
         """Answer a request, or relay it. Raises ProtocolError when it cannot be read."""
         if len(request.envelope) > MAX_INLINE:
-            op, name, route, _ = header = unpack_header(request.envelope)[0]
+            op, name, route, _ = header = unpack_preview(request.envelope)
             if not (op is INVOKE and route is None and link.role is Role.NODE and self.is_inline(name)):
                 if link.admission.waiting.setdefault(request.request_id, request) is not request:
                     raise ProtocolError("the other side used a request id twice")

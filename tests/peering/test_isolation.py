@@ -149,6 +149,23 @@ def test_large_writes_to_a_stuck_pool_leave_memory_for_others(tmp_path: Path, va
             call.wait(30)
 
 
+@pytest.mark.parametrize("condition", [{}, {"if_absent": True}], ids=["plain", "conditional"])
+def test_large_envelopes_of_two_links_to_a_stuck_pool_leave_memory_for_others(
+    tmp_path: Path, condition: dict[str, bool]
+) -> None:
+    limits = Limits(max_body=MIB, body_budget=MIB)
+    with Policy(limits=limits) as server, Policy() as first, Policy() as second:
+        slow = server.memory.extend(SqlitePool(tmp_path / "slow"), "slow")
+        peers, calls = [connect(client, server) for client in (first, second)], []
+        with stuck(slow, "write"), stuck(slow, "swap"):
+            for peer in peers:
+                calls.append(peer.memorize(constant(["x" * 98] * 5000), pool="slow", **condition))
+                peer.exists("after the offer").wait(30)
+            peers[0].memorize(constant(LONG_LIST)).wait(30)
+        for call in calls:
+            call.wait(30)
+
+
 def test_a_padded_wait_keeps_no_memory() -> None:
     fields, _ = VersionedRequest("wait", "never", seconds=20).to_wire(None)
     with node("hub", limits=QUIET) as (hub, listener), hand_moved(listener.port) as idle:

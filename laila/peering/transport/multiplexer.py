@@ -56,8 +56,8 @@ from laila.peering.wire.messages import (
     Opcode,
     pack_error,
     pack_item,
-    unpack_call,
     unpack_error,
+    unpack_preview,
 )
 from laila.system.activity import Activity
 from laila.system.buffers import Lease
@@ -516,8 +516,10 @@ class Multiplexer(Channel):
             self.fail(PeerLost(f"{self.where()} does not read the answers to its requests"), "not-reading")
 
     def _on_offered(self, event: wire.BodyOffered) -> None:
-        request = self._offered_call(event)
-        internal = self._is_internal(event, request)
+        body = self.session.receiving.get((event.kind, event.request_id))
+        request = _offered_call(body) if body and event.kind is FrameKind.REQUEST_BODY else None
+        # Nothing checks a preview against its body, so it earns no exemption from `max_body`.
+        internal = self._is_internal(event, None if body and body.tabled else request)
         if event.size > self._limits.max_body and not internal:
             error = LimitExceeded(
                 f"a body of {event.size} bytes is larger than max_body={self._limits.max_body} allows: "
@@ -542,16 +544,6 @@ class Multiplexer(Channel):
 
     def _is_offered(self, event: wire.BodyOffered) -> bool:
         return not self.closed and (event.kind, event.request_id) in self.session.receiving
-
-    def _offered_call(self, event: wire.BodyOffered) -> Call | None:
-        """Return the call that a body belongs to, unless its envelope is a part of the body."""
-        body = self.session.receiving.get((event.kind, event.request_id))
-        if event.kind is FrameKind.REPLY_BODY or body is None or body.tabled:
-            return None
-        try:
-            return unpack_call(body.envelope)
-        except ProtocolError:  # that is raised again when the request is handled
-            return None
 
     def _is_internal(self, event: wire.BodyOffered, request: Call | None) -> bool:
         if self.role is not Role.NODE or event.size > MAX_INTERNAL_BODY:
@@ -683,6 +675,14 @@ class Multiplexer(Channel):
         if entry := self.pending.get(request_id):
             self._renewed[request_id] = self._progressed_at = now
             entry[0].progressed(now)
+
+
+def _offered_call(body: wire.IncomingBody) -> Call | None:
+    """Return the call that a request's body belongs to, as far as its offer tells."""
+    try:
+        return unpack_preview(body.envelope)
+    except ProtocolError:  # if the whole envelope is invalid too, that is raised when the request is handled
+        return None
 
 
 def _give_back(memory: Claim | None) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 import msgpack
 
 from laila.codec import Buffer
+from laila.peering.wire.frames import PREVIEW
 from laila.peering.wire.messages import pack
 
 _GROUP = 128
@@ -29,6 +30,7 @@ class Streamed:
     size: int
     pieces: Iterable[Buffer]
     items: int = 0
+    beginning: bytes = b""
 
     def __len__(self) -> int:
         return self.size
@@ -38,7 +40,11 @@ Envelope = bytes | Streamed
 
 
 def concatenated(*pieces: Buffer) -> Streamed:
-    return Streamed(sum(map(len, pieces)), pieces)
+    return Streamed(sum(map(len, pieces)), pieces, beginning=b"".join(piece[:PREVIEW] for piece in pieces))
+
+
+def preview(envelope: Envelope) -> bytes:
+    return (envelope.beginning if isinstance(envelope, Streamed) else envelope)[:PREVIEW]
 
 
 def of_records(heads: Sequence[bytes], counts: Sequence[int] | None) -> Streamed:

@@ -29,7 +29,9 @@ HEADER_SIZE = HEADER.size
 BODY_HEAD = struct.Struct(">HI")
 """Starts the payload of a REQUEST or REPLY that has the BODY flag: number of buffers, envelope bytes."""
 TABLE_FRAME = struct.Struct(">QQ")
-"""The payload of a REQUEST or REPLY that has the TABLE flag: bytes of the table, bytes of all buffers."""
+"""Starts the payload of a REQUEST or REPLY that has the TABLE flag: bytes of the table, bytes of all buffers."""
+PREVIEW = 4096
+"""Bytes of a request's envelope that follow there, so that the receiver knows the pool before it grants memory."""
 
 MAX_FRAME = 64 * 1024
 MAX_CHUNK = 256 * 1024
@@ -138,7 +140,7 @@ class IncomingBody:
     """A body that is being received. No bytes may arrive before `accept` has allocated its memory.
 
     If `tabled` is true, `sizes` holds only the size of the table, which arrives first and contains the envelope and the
-    other sizes.
+    other sizes. Until then, `envelope` is only its preview.
     """
 
     def __init__(

@@ -7,6 +7,7 @@ their buffers are the message's buffers, and `counts` has the number of buffers 
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
 from enum import IntEnum
 from typing import Any, NamedTuple, cast
@@ -178,6 +179,21 @@ def unpack_header(envelope: bytes) -> tuple[Call, int]:
     except (ValueError, msgpack.UnpackException) as error:
         raise ProtocolError("the other side sent a request whose pool or route cannot be read") from error
     return unpack_call(envelope[: reader.tell()] + pack(None)), reader.tell()
+
+
+def unpack_preview(beginning: bytes) -> Call:
+    """Read the beginning of a request. Of its arguments, only a map's field "pool" is kept. Raises ProtocolError."""
+    (op, name, route, _), offset = unpack_header(beginning)
+    reader = msgpack.Unpacker(max_buffer_size=_MAX_HEADER)
+    reader.feed(beginning[offset:_MAX_HEADER])
+    with contextlib.suppress(
+        ValueError, msgpack.UnpackException
+    ):  # it is no map, or is cut off before that field
+        for _ in range(reader.read_map_header()):
+            if reader.unpack() == "pool":
+                return op, name, route, {"pool": reader.unpack()}
+            reader.skip()
+    return op, name, route, None
 
 
 def unpack_batch(payload: bytes) -> tuple[Opcode, str | None, list[Any]]:

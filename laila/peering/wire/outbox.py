@@ -18,7 +18,7 @@ import msgpack
 
 from laila.codec import Buffer
 from laila.errors import LimitExceeded, ProtocolError
-from laila.peering.wire.envelopes import Envelope, Streamed
+from laila.peering.wire.envelopes import Envelope, Streamed, preview
 from laila.peering.wire.frames import (
     CHUNK,
     HEADER,
@@ -243,7 +243,8 @@ class Outbox:
             self._queue(frame(kind, request_id, b"".join(table), Flag.BODY))
             body = OutgoingBody(body_kind, request_id, tuple(buffers), total, items)
         else:
-            self._queue(frame(kind, request_id, TABLE_FRAME.pack(table_size, total), Flag.BODY | Flag.TABLE))
+            offer = TABLE_FRAME.pack(table_size, total) + (preview(envelope) if kind == _REQUEST else b"")
+            self._queue(frame(kind, request_id, offer, Flag.BODY | Flag.TABLE))
             body = OutgoingBody(
                 body_kind, request_id, chain(table, tuple(buffers)), table_size + total, items
             )

@@ -26,6 +26,7 @@ from laila.peering.wire.frames import (
     MAX_HELLO,
     MAX_REQUEST_ID,
     MAX_TABLE,
+    PREVIEW,
     TABLE_FRAME,
     Batch,
     BodyOffered,
@@ -320,13 +321,14 @@ class Session(Outbox):
             if end != len(payload):
                 raise ProtocolError("bytes follow a message that said its buffers come later")
             body = IncomingBody(request_id, envelope, sizes, size=sum(sizes))
-        elif flags == Flag.BODY | Flag.TABLE and len(payload) == TABLE_FRAME.size:
-            table_size, rest = TABLE_FRAME.unpack(payload)
+        elif flags == Flag.BODY | Flag.TABLE and 0 <= len(payload) - TABLE_FRAME.size <= PREVIEW:
+            table_size, rest = TABLE_FRAME.unpack_from(payload)
             if not 0 < table_size <= MAX_TABLE:
                 raise ProtocolError(
                     f"an announced message table has {table_size} bytes; 1 to {MAX_TABLE} are allowed"
                 )
-            body = IncomingBody(request_id, b"", [table_size], size=table_size + rest, tabled=True)
+            preview = payload[TABLE_FRAME.size :]
+            body = IncomingBody(request_id, preview, [table_size], size=table_size + rest, tabled=True)
         else:
             raise ProtocolError(f"the other side sent the invalid flags {flags:#x}")
         if len(self.receiving) >= 2 * self.hello.max_requests:
