@@ -86,3 +86,31 @@ def test_refused_writes_do_not_give_away_the_space_for_removals(
             pool["large"] = LARGE
         take_the_rest(disk)
         del pool["200000-0"]
+
+
+def test_a_sqlite_pool_removes_a_large_value(tmp_path: Path, mounts: Callable[..., None]) -> None:  # noqa: F811  # the fixture
+    (disk := tmp_path / "disk").mkdir()
+    mounts("-t", "tmpfs", "-o", "size=800m", "tmpfs", disk)
+    with SqlitePool(disk / "pool") as pool:
+        pool["large"] = bytes(200 << 20)
+    with SqlitePool(disk / "pool") as pool:
+        take_the_rest(disk)
+        del pool["large"]
+        assert shutil.disk_usage(disk).free > 190 << 20
+
+
+def test_a_shared_store_removes_although_another_program_takes_the_released_space(
+    disk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resize, releases = Reserve.resize, itertools.count()
+
+    def overtaken(reserve: Reserve, size: int) -> None:
+        resize(reserve, size)
+        if next(releases) < 2:
+            take_the_rest(disk)
+
+    with laila.SharedArtifactStore(disk / "store", tmp_path / "cache") as store:
+        fill(store.create)
+        take_the_rest(disk)
+        monkeypatch.setattr(Reserve, "resize", overtaken)
+        store.remove("200000-0")

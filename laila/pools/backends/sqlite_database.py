@@ -48,7 +48,9 @@ WAIT_SECONDS = 30.0
 PAGE = 8192
 """Bytes of a page: reads 64 MiB 1.5 to 2 times as fast as SQLite's default of 4096, and 100 bytes equally fast."""
 MARGIN = 256 << 10
-"""Bytes that are reserved for the log of one deletion. The reserve changes in steps of this size."""
+"""Bytes that are reserved for the log of one deletion from a small file. The reserve changes in steps of this size."""
+_LOG_RATIO, _MAX_MARGIN = 128, 32 << 20
+"""Deleting a value logs the pages that list its pages and chunks: up to this part of it. An entry has at most 4 GiB."""
 _SHRINK_WAIT_MS = 500  # for readers, which keep the log from being emptied
 _LOW_SPACE = 32 << 20  # bytes; with less free space, deletions shrink the file
 TIME_STEP = 0.02
@@ -136,7 +138,7 @@ class Database:
         self._writing = threading.Lock()
         self._idle: list[_PoolDatabase] = []
         self._opened_as = (0, 0, False)
-        self._covered_pages = self._reserved = 0
+        self._covered_pages = self._reserved_growth = 0
         self._refusal = ""
         self._closed = False
         with reported(f"open {path}"):
@@ -154,7 +156,7 @@ class Database:
                 raise
             self._reserve.release()  # the index of the log needs a new file
             self._open()
-            self._reserve.refill(MARGIN)
+            self._reserve.refill(self._margin())
         forks.connected.add(self)
 
     def read(self, operation: Callable[[sqlite3.Connection], Result]) -> Result:
@@ -211,7 +213,7 @@ class Database:
         finally:
             if was_full or (frees_space and self._free_bytes() < _LOW_SPACE):
                 self._make_room(frees_space)
-                self._reserve.refill(MARGIN)
+                self._reserve.refill(self._margin())
 
     def _transact(self, operation: Callable[[sqlite3.Connection], Result], frees_space: bool) -> Result:
         with self._borrowed("write") as connection:
@@ -222,7 +224,8 @@ class Database:
                 with before_change(), reported(f"write {self.path}"):
                     self._cover(pages)
             connection.execute("COMMIT")
-        if self._reserved > _LOW_SPACE:  # the commit of so much has emptied the log, unless there are readers
+        # The commit of so much has emptied the log, unless there are readers.
+        if self._reserved_growth > _LOW_SPACE:
             with contextlib.suppress(OSError):
                 self._cover(pages)
         return result
@@ -232,15 +235,22 @@ class Database:
     def _cover(self, pages: int) -> None:
         """Reserve the space that the file needs to grow to this many pages, and the margin. Raises OSError."""
         growth = max(0, pages * PAGE - self.path.stat().st_size)
-        needed, reserved = MARGIN + math.ceil(growth / MARGIN) * MARGIN, self._reserve.size()
-        if not needed <= reserved <= max(needed, _LOW_SPACE):
+        margin = _margin_for(pages * PAGE)
+        needed, reserved = margin + math.ceil(growth / MARGIN) * MARGIN, self._reserve.size()
+        if not needed <= reserved <= max(needed, margin + _LOW_SPACE):
             self._reserve.resize(reserved := needed)
-        self._covered_pages, self._reserved = pages, reserved
+        self._covered_pages, self._reserved_growth = pages, reserved - margin
+
+    def _margin(self) -> int:
+        try:
+            return _margin_for(self.path.stat().st_size)
+        except OSError:
+            return MARGIN
 
     def _make_room(self, with_margin: bool) -> None:
         """Give the disk the space of the reserve, of the log and of free pages, as far as that is possible."""
         with contextlib.suppress(OSError):
-            self._reserve.resize(0 if with_margin else min(MARGIN, self._reserve.size()))
+            self._reserve.resize(0 if with_margin else min(self._margin(), self._reserve.size()))
         self._covered_pages = 0
         with contextlib.suppress(StorageError), self._borrowed("write") as connection:
             connection.execute(f"PRAGMA busy_timeout = {_SHRINK_WAIT_MS}")
@@ -273,8 +283,8 @@ class Database:
         forks.connected.discard(self)
         self._drop_idle()
         with contextlib.suppress(OSError):
-            if self._reserved > MARGIN and not self._log.exists() and self._reserve.size():
-                self._reserve.resize(MARGIN)
+            if self._reserved_growth and not self._log.exists() and self._reserve.size():
+                self._reserve.resize(self._margin())
 
     # -- connections -------------------------------------------------------------------------------------
 
@@ -450,6 +460,11 @@ class Database:
         forks.inherited.extend(self._idle)
         self._idle = []
         self._writing = threading.Lock()
+
+
+def _margin_for(file_size: int) -> int:
+    """Return the bytes to reserve for the log of one deletion, whose value may fill the whole file."""
+    return MARGIN + min(file_size // _LOG_RATIO, _MAX_MARGIN) // MARGIN * MARGIN
 
 
 def _retry_while_busy(operation: Callable[[], object]) -> None:

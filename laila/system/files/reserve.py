@@ -59,11 +59,11 @@ class Reserve:
                     self.resize(wanted)
                 return
 
-    def release(self) -> None:
-        """Give its space back. The file stays, since creating one takes space as well."""
-        if self.size():
+    def release(self, size: int | None = None) -> None:
+        """Give back this many bytes, or all. The file stays, since creating one takes space as well."""
+        if present := self.size():
             with contextlib.suppress(OSError):
-                self.resize(0)
+                self.resize(0 if size is None else max(0, present - size))
 
 
 def _allocate(descriptor: int, start: int, end: int) -> None:

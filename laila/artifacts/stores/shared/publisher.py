@@ -48,8 +48,11 @@ from laila.system.files.durable_files import (
 )
 from laila.system.files.reserve import is_full
 
-RESERVE = 128 << 10
+_PORTION = 64 << 10
 """Bytes that are set aside for a removal on a full volume: for its lock, its directories and its tombstone."""
+_PORTIONS = 4
+"""They are released one at a time, because another process may take one before the removal can use it."""
+RESERVE = _PORTIONS * _PORTION
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,11 +210,14 @@ class Publisher:
     def remove(self, name: str) -> None:
         """Remove an artifact, if need be with the space of the reserve. Raises ArtifactNotFound, and like `publish`."""
         try:
-            self._remove(name)
-        except (StorageError, LockUnavailable) as error:
-            if not is_full(error):
-                raise
-            self._directory.reserve.release()
+            for _ in range(_PORTIONS):
+                try:
+                    self._remove(name)
+                    return
+                except (StorageError, LockUnavailable) as error:
+                    if not is_full(error):
+                        raise
+                self._directory.reserve.release(_PORTION)
             self._remove(name)
         finally:
             self._directory.reserve.refill(RESERVE)
