@@ -184,7 +184,7 @@ class Searchable(ABC):
     def keys_named(self, prefix: str) -> Iterable[str]:
         """Return at least the keys of the entries whose names begin with `prefix`, which is not empty.
 
-        Without an index of names that is every key, once, and piece by piece if possible.
+        Without an index of names that is every key, piece by piece if possible. A key may be repeated.
         """
 
 

@@ -105,7 +105,7 @@ def matching(backend: Backend, prefix: str) -> list[tuple[str, EntrySummary]]:
         if summary and listed_name(key, summary.nickname).startswith(prefix)
     )
     rows = foreseen(matches, lambda row: len(row[0]) + len(row[1].nickname or "") + _SUMMARY_BYTES)
-    return sorted(rows, key=lambda row: (listed_name(row[0], row[1].nickname), row[0]))
+    return sorted(dict(rows).items(), key=lambda row: (listed_name(row[0], row[1].nickname), row[0]))
 
 
 def deadlines(backend: Backend, keys: Sequence[str]) -> Iterator[tuple[str, float | None]]:

@@ -9,6 +9,8 @@ Rules
   missing entry is an error. Entries that are still there can be read and deleted.
 - Each write publishes its keys, separated by NUL, on the channel with the name of the hash.
 - A value in Redis is limited to 512 MiB: a larger entry is refused with LimitExceeded.
+- redis-py holds three copies of a value while it reads it. A script that sends pieces would save one, but for 128 MiB
+  it blocked the server seven times as long, and took 400 MiB more there.
 """
 
 from __future__ import annotations
@@ -48,6 +50,12 @@ local keys, size = redis.call('HKEYS', KEYS[1]), 0
 for _, key in ipairs(keys) do size = size + #key end
 return {#keys, size}
 """
+_SCAN_KEYS = """
+local page, keys = redis.call('HSCAN', KEYS[1], ARGV[1], 'COUNT', 32), {}
+for at = 1, #page[2], 2 do keys[#keys + 1] = page[2][at] end
+return {page[1], keys}
+"""
+_MAX_KEYS_AT_ONCE = 2 << 20  # bytes, in a search for a peer
 _GROUP = 1000  # fields per command
 MAX_COMMAND_BYTES = 64 << 20  # about the maximum bytes per command
 _SWAP = """
@@ -173,13 +181,31 @@ class RedisBackend(Backend, Searchable, Shared):
 
     def keys(self) -> list[str]:
         if buffers.counting():
-            count, size = self._execute("list", ("EVAL", _KEY_SIZES, 1, self._hash)).results[0]
-            buffers.foresee(size + count * buffers.NAME_OVERHEAD)
-        return self.keys_named("")
+            buffers.foresee(self._size_of_keys())
+        return self._all_keys()
 
-    def keys_named(self, prefix: str) -> list[str]:
-        """Fetch all keys at once, because before Redis 7.4 HSCAN also sends the values."""
+    def keys_named(self, prefix: str) -> Iterable[str]:
+        """Scan only if memory is limited and the keys are many, because before Redis 7.4 HSCAN copies the values."""
+        if buffers.counting() and self._size_of_keys() > _MAX_KEYS_AT_ONCE:
+            return self._scanned_keys()
+        return self._all_keys()
+
+    def _size_of_keys(self) -> int:
+        count, size = self._execute("list", ("EVAL", _KEY_SIZES, 1, self._hash)).results[0]
+        return int(size + count * buffers.NAME_OVERHEAD)
+
+    def _all_keys(self) -> list[str]:
         return decode_keys(self, self._summary("list", "HKEYS"))
+
+    def _scanned_keys(self) -> Iterator[str]:
+        cursor = b"0"
+        while True:
+            reply = self._execute("list", ("EVAL", _SCAN_KEYS, 1, self._hash, cursor))
+            self._refuse_eviction("list", reply)
+            cursor, keys = reply.results[0]
+            yield from decode_keys(self, keys)
+            if cursor == b"0":
+                return
 
     def measure(self, *, sizes: bool) -> Usage:
         if not sizes:

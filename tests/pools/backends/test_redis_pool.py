@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 import redis
 
-from laila import errors
+from laila import constant, errors
 from laila.pools import PoolCapabilities, RedisPool
 from laila.pools.backends import redis as redis_module
+from laila.system.buffers import counted
 from tests.locks.servers import PASSWORD, RedisServer, running, started
 from tests.pools.pool_conformance import content, record
 from tests.pools.served_conformance import ServedPoolConformance
@@ -111,3 +113,17 @@ def test_encrypted_links(server: RedisServer) -> None:
             assert pool.swap("k", record(b"x"), record(b"y"))
     finally:
         tls.close()
+
+
+def test_a_search_for_a_peer_does_not_fetch_all_keys_at_once(server: RedisServer) -> None:
+    with RedisPool(server.url, pool="search") as pool:
+        pool.put_many([(f"{number:010000}", constant(0).record) for number in range(3000)])
+        pool["needle"] = 1
+        tracemalloc.start()
+        try:
+            with counted(lambda _: None):
+                assert pool.keys(prefix="needle") == ["needle"]
+            assert tracemalloc.get_traced_memory()[1] < 15_000_000
+        finally:
+            tracemalloc.stop()
+            pool.empty()
