@@ -81,7 +81,7 @@ class AnswerBudget:
 
     Pools report what they read to `buffers.counted`. From `MAP_FROM` bytes on, a call claims what it reads. If there is
     no room, it gives everything back, waits, and starts over: calls that waited with a part could block each other.
-    A smaller answer waits only for the earlier ones on its own link.
+    A smaller answer waits only for the earlier ones on its own link, unless the links together have a large backlog.
     """
 
     def __init__(self, limits: Limits) -> None:
@@ -118,7 +118,9 @@ class _Read:
                 self._ended = True  # a helper thread may outlive a read that has failed
             if self._claim is not None:
                 self._memory.resize(self._claim, kept)
-        return result, None if self._claim is None else self._link.lease(self._claim)
+        if self._claim is not None:
+            return result, self._link.lease(self._claim)
+        return result, Lease(unclaimed=kept)
 
     def _repeat(self, work: Callable[[], T]) -> T:
         while True:
@@ -142,7 +144,8 @@ class _Read:
                 return
             total = self._size + size
             check_answer(total, self._limits)
-            if total >= MAP_FROM and total > self._claimed:
+            must_claim = total >= MAP_FROM or (total > MAX_INLINE and self._link.backlogs.crowded)
+            if must_claim and total > self._claimed:
                 self._grow(total + _STEP)
                 self._claimed = self._needed
             elif self._claim is None and self._size <= MAX_INLINE < total:

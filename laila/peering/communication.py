@@ -41,6 +41,7 @@ from laila.peering.peer import Events, LinkInfo, Peer, PeerTable
 from laila.peering.request_handler import RequestHandler
 from laila.peering.services import AccessRules, Services
 from laila.peering.stats import Stats
+from laila.peering.transport.backlogs import Backlogs
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.link import Link
 from laila.peering.transport.memory_budget import MemoryBudget
@@ -150,7 +151,11 @@ class Communication(Completable):
             self.links,
             self._check_relayed,
         )
-        self._budgets = Budgets(MemoryBudget(limits.body_budget), MemoryBudget(_INTERNAL_BUDGET))
+        self._budgets = Budgets(
+            MemoryBudget(limits.body_budget),
+            MemoryBudget(_INTERNAL_BUDGET),
+            Backlogs(max(limits.body_budget // 2, 2 * limits.outbox)),
+        )
         self._reactor: Reactor | None = None
         self.resolver = ThreadPoolExecutor(4, f"laila-dns-{name}")  # it starts threads at the first use
         self._reactor_lock = new_mutex()

@@ -353,7 +353,7 @@ class RequestHandler:
         """Raise Busy if a client leaves large answers in this node's memory, where no budget counts them."""
         with link.lock:
             unsent = link.session.unsent
-        if unsent > self.limits.outbox:
+        if unsent > self.limits.outbox or link.backlogs.crowded:
             raise Busy(f"{unsent:,} bytes of answers are waiting for this link; read those first")
 
     def _serve_versioned(
@@ -416,7 +416,7 @@ class RequestHandler:
     ) -> None:
         """Send the outcome of a future. `started` is None for a wait, whose time is no latency."""
         self._run(
-            link, request_id, op, lambda: _packed(ended.data), started or time.perf_counter(), Exception
+            link, request_id, op, partial(_polled, link, ended), started or time.perf_counter(), Exception
         )
 
     def _run(
@@ -561,6 +561,14 @@ def _invoked(
 ) -> Out | LongPoll:
     answer = handler(caller, request, buffers)
     return answer if isinstance(answer, LongPoll) else _packed(answer)
+
+
+def _polled(link: Multiplexer, ended: Future) -> Out:
+    """Return the answer of a poll. That of a service to a client, such as a replica's value, counts as backlog."""
+    envelope, out, lease = _packed(answer := ended.data)
+    if isinstance(answer, ServiceAnswer) and link.role is not Role.NODE:
+        lease = Lease(unclaimed=len(envelope) + sum(memoryview(buffer).nbytes for buffer in out))
+    return envelope, out, lease
 
 
 def _packed(answer: Mapping[str, Any] | ServiceAnswer | VersionedAnswer) -> Out:

@@ -170,9 +170,15 @@ def readonly(record: Encoded) -> Encoded:
 
 
 class Lease:
-    """Keeps memory counted in a budget for as long as this object is referred to."""
+    """Keeps memory counted in a budget for as long as this object is referred to.
 
-    __slots__ = ("__weakref__",)
+    `unclaimed` is the size of memory that no budget has granted. It counts toward the backlog of its link instead.
+    """
+
+    __slots__ = ("__weakref__", "unclaimed")
+
+    def __init__(self, unclaimed: int = 0) -> None:
+        self.unclaimed = unclaimed
 
     def until_freed(self, release: Callable[[], object]) -> Lease:
         """Call `release` when the lease is freed, which may happen in any thread, and under any lock."""

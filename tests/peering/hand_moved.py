@@ -55,10 +55,10 @@ class HandMovedPeer:
 
 
 @contextmanager
-def hand_moved(port: int, **hello: Any) -> Iterator[HandMovedPeer]:
+def hand_moved(port: int, secret: str = SECRET, **hello: Any) -> Iterator[HandMovedPeer]:
     """Such a peer of the node at this port, with these fields in its hello."""
     identity = Identity.ephemeral()
-    context = make_context(identity, SECRET, server=False)
+    context = make_context(identity, secret, server=False)
     with socket.create_connection(("127.0.0.1", port), timeout=30) as raw, context.wrap_socket(raw) as sock:
         peer = HandMovedPeer(sock, identity.node_id, **hello)
         peer.session.send_hello()

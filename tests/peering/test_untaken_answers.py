@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
@@ -107,3 +108,20 @@ def test_a_pool_that_is_too_large_to_list_can_still_be_searched(tmp_path: Path) 
             peer.memorize(manifest, pool="disk").wait(30)
         peer.forget(manifest, pool="disk").wait(30)
         assert pool.remove_expired() == 0
+
+
+def test_links_that_read_are_slowed_and_not_closed_by_their_backlogs(tmp_path: Path) -> None:
+    limits = replace(QUIET, max_body=4 * MIB, body_budget=4 * MIB, outbox=8 * MIB)
+    with Policy(limits=limits) as hub, ExitStack() as stack:
+        hub.memory.extend(SqlitePool(tmp_path / "pool"), "disk")
+        key = hub.memorize(constant(bytes(MIB // 2)), pool="disk").wait()
+        clients = [stack.enter_context(Policy(limits=QUIET)) for _ in range(12)]
+        peers = [connect(client, hub) for client in clients]
+        with ExitStack() as pauses:
+            for client in clients:
+                pauses.enter_context(client.communication.paused())
+            calls = [peer.remember(key, pool="disk") for peer in peers for _ in range(4)]
+            for peer in peers:
+                peer.link.flush()
+            wait_until(lambda: hub.communication._server.answers.memory.used, "small answers to claim memory")
+        assert {len(call.wait(60).data) for call in calls} == {MIB // 2}

@@ -38,6 +38,7 @@ from laila.errors import (
 from laila.peering.futures import Future
 from laila.peering.limits import Limits
 from laila.peering.transport.admission import Admission
+from laila.peering.transport.backlogs import Backlogs
 from laila.peering.transport.channel import Channel
 from laila.peering.transport.memory_budget import Claim, MemoryBudget
 from laila.peering.transport.reactor import Reactor
@@ -73,6 +74,8 @@ _ITEM_ID, _ITEM_HEAD = 256, 8192
 """The longest id and the longest head of a request that joins a batch."""
 MAX_INTERNAL_BODY = 9 << 20
 """The largest body of an inline service that counts as traffic between nodes."""
+_BACKLOG_STEP = 256 << 10
+"""The growth of a backlog after which it is checked. A few bytes can ask for 32 KiB, so the next tick is too late."""
 _ROOM_INTERVAL = 0.05
 """Seconds between two checks for room. A call that fails over leaves its link without completing its future."""
 
@@ -90,7 +93,7 @@ _REQUESTS = wire.Request, wire.Batch
 
 
 class Budgets(NamedTuple):
-    """The memory for the bodies that a node receives.
+    """The memory for the bodies that a node receives, and for the small answers that it has yet to send.
 
     A call keeps its body until it is answered, which may take messages between the nodes, as for a replicated pool. So
     those have a budget of their own, and `max_body` does not apply to them.
@@ -98,6 +101,7 @@ class Budgets(NamedTuple):
 
     calls: MemoryBudget
     internal: MemoryBudget
+    backlogs: Backlogs
 
 
 class RequestServer(Protocol):
@@ -121,10 +125,35 @@ class Multiplexer(Channel):
     """The layer of a link that matches answers to calls, and passes requests to a server."""
 
     __slots__ = (
-        "_answering", "_batch_limit", "_budgets", "_burst", "_checked_at", "_limits", "_order",
-        "_progressed_at", "_receipts", "_receiving_since", "_renewed", "_reserved", "_sending_since", "_served",
-        "_server", "activities", "address", "admission", "decoded", "errors", "peer", "peer_id", "pending",
-        "requests_out", "role", "round_trips", "serving", "state",
+        "_answering",
+        "_batch_limit",
+        "_budgets",
+        "_burst",
+        "_checked_at",
+        "_limits",
+        "_order",
+        "_progressed_at",
+        "_receipts",
+        "_receiving_since",
+        "_renewed",
+        "_reserved",
+        "_sending_since",
+        "_served",
+        "_server",
+        "_unmeasured",
+        "activities",
+        "address",
+        "admission",
+        "decoded",
+        "errors",
+        "peer",
+        "peer_id",
+        "pending",
+        "requests_out",
+        "role",
+        "round_trips",
+        "serving",
+        "state",
     )  # fmt: skip
 
     def __init__(
@@ -175,6 +204,8 @@ class Multiplexer(Channel):
         """How many times the other side has reported that it receives this side's bytes."""
         self._limits = limits
         self._budgets = budgets
+        self._unmeasured = 0
+        """An upper bound on the growth of the backlog since it was last measured."""
         self._reserved: dict[tuple[int, int], Claim] = {}
         """The memory of the bodies that are being received. Whoever removes an item gives it back."""
         self._served: dict[int, Claim] = {}
@@ -386,6 +417,15 @@ class Multiplexer(Channel):
                 self.session.error(request_id, pack_error(answer))
             if flush:
                 self.flush_locked()
+            if self.session.out_bytes > MAX_INLINE or self.session.waiting:
+                self._unmeasured += self._cost_of_answer(request_id)
+        if self._unmeasured > _BACKLOG_STEP:
+            self.check_outbox()
+
+    def _cost_of_answer(self, request_id: int) -> int:
+        """Return at least the bytes that a queued answer has added to the backlog."""
+        body = self.session.waiting.get((FrameKind.REPLY_BODY, request_id))
+        return MAX_INLINE if body is None else body.unclaimed
 
     def release_request(self, request_id: int) -> None:
         """Give back the memory of a request of the other side. Idempotent."""
@@ -446,10 +486,6 @@ class Multiplexer(Channel):
             except BaseException:  # there will be no reply
                 _give_back(self._served.pop(event.request_id, None))
                 raise
-            # A request of a few bytes can ask for 32 KiB, so the check at the next tick would come too late.
-            if self.session.out_bytes > self._limits.outbox:
-                self.flush()
-                self.check_outbox()
         elif kind is wire.BodyOffered:
             self._on_offered(event)
         elif kind is wire.BodyReceived:
@@ -504,6 +540,8 @@ class Multiplexer(Channel):
             if values and self.state is _OPEN:
                 self.session.reply_batch(first, values)
             self.serving -= 1
+        if self.session.out_bytes > _BACKLOG_STEP:
+            self.check_outbox()
         if len(values) < len(items):
             for at in range(len(values), len(items)):
                 if self.closed:
@@ -511,9 +549,25 @@ class Multiplexer(Channel):
                 self.handle(wire.Request(first + at, pack_item(op, pool, items[at])), replayed)
 
     def check_outbox(self) -> None:
-        """Close the link if the queued small frames exceed the limit."""
+        """Close this link if its small frames exceed the limit, and any link if all backlogs together do."""
+        self._unmeasured = 0
+        if self.session.out_bytes > _BACKLOG_STEP:
+            self.flush()
         if self.session.out_bytes > self._limits.outbox:
-            self.fail(PeerLost(f"{self.where()} does not read the answers to its requests"), "not-reading")
+            self.evict()
+        self.backlogs.check(self)
+
+    @property
+    def backlogs(self) -> Backlogs:
+        return self._budgets.backlogs
+
+    def backlog(self) -> int:
+        if self.closed:
+            return 0
+        return self.session.out_bytes + sum(body.unclaimed for body in self.unsent_answers())
+
+    def evict(self) -> None:
+        self.fail(PeerLost(f"{self.where()} does not read the answers to its requests"), "not-reading")
 
     def _on_offered(self, event: wire.BodyOffered) -> None:
         body = self.session.receiving.get((event.kind, event.request_id))
@@ -594,6 +648,7 @@ class Multiplexer(Channel):
 
     def release_bodies(self) -> None:
         """Give back the memory of the bodies that will not arrive or not be decoded, because the link is closed."""
+        self.backlogs.measure(self)
         for request_id in list(self.admission.waiting):
             self._on_cancelled(request_id, self.admission.withdraw(request_id))
         for key in list(self._reserved):
@@ -625,7 +680,7 @@ class Multiplexer(Channel):
         timeout, delay = self._limits.request_timeout, self.round_trips.delay(now, self.last_contact)
         self._drop_untaken_answers(now, timeout + delay)
         if self.session.receiving:  # a body may be leaving room for one that was cancelled since
-            for budget in self._budgets:
+            for budget in self._budgets.calls, self._budgets.internal:
                 budget.serve()
         if not awaited or self.session.body_bytes_in != self._receiving_since[1]:
             self._receiving_since = now, self.session.body_bytes_in

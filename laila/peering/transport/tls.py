@@ -301,7 +301,7 @@ class TlsStream:
                 return False
             if left:
                 self._unsent = b""
-            elif session is None or not session.sending:
+            elif session is None or not (session.sending or session.out_bytes):
                 return True
             rounds -= 1
         return False

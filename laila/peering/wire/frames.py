@@ -44,6 +44,8 @@ MAX_INLINE = 32 * 1024
 MAX_BUFFERS = 0xFFFF
 MAX_TABLE = 512 * 1024 * 1024
 """Largest table of one message (envelope and sizes). A million entries of 300 bytes need about 400 MB."""
+_ITEM_COST = 16
+"""Bytes of the references to each value of a body."""
 MAX_HELLO = 4096
 MAX_REQUEST_ID = 0xFFFF_FFFF
 
@@ -126,6 +128,11 @@ class OutgoingBody:
         self.items = items
         """The number of values that the body refers to."""
         self.lease: Lease | None = None
+
+    @property
+    def unclaimed(self) -> int:
+        """The bytes that this body keeps alive outside of any budget or pool."""
+        return _ITEM_COST * self.items + (self.lease.unclaimed if self.lease else 0)
 
     def take(self, limit: int) -> memoryview:
         """Return up to `limit` bytes from a single buffer. Call this only while `left` is positive."""

@@ -63,9 +63,9 @@ class Outbox:
         self.hello = hello
         self.said_goodbye = False
         self.sent_up_to = 0
-        """The last request id of this side of which a byte was passed to the transport."""
+        """The last request id of this side of which a byte may have been passed to the transport."""
         self.out_bytes = 0
-        self._out: list[bytes] = []
+        self._out: deque[bytes] = deque()
         self.newest = 0
         """The id of this side's last request."""
         self._items: list[Any] = []
@@ -163,19 +163,22 @@ class Outbox:
         return bool(self.out_bytes or self.sending)
 
     def drop_bodies(self) -> None:
-        """Free the bodies that will never be sent: the connection is closed, and their memory is needed."""
+        """Free the bodies and frames that will never be sent: the connection is closed, and their memory is needed."""
         self.waiting.clear()
         self.sending.clear()
+        self._out.clear()
 
     def output(self) -> list[Buffer]:
-        """The next bytes to send: all small frames together, else a chunk of the next body."""
+        """The next bytes to send: the small frames together, else a chunk of the next body."""
         if self.out_bytes:
             if self._items:
                 self._close_batch()
+            self.sent_up_to = self.newest
+            if self.out_bytes > MAX_CHUNK:
+                return [self._first_frames()]
             data = b"".join(self._out)
             self._out.clear()
             self.out_bytes = 0
-            self.sent_up_to = self.newest
             return [data]
         if not self.sending:
             return []
@@ -185,6 +188,15 @@ class Outbox:
         if body.left:
             self.sending.append(body)
         return [HEADER.pack(piece.nbytes, body.kind, 0, 0, body.request_id), piece]
+
+    def _first_frames(self) -> bytes:
+        """Take about one chunk of the small frames. TLS keeps a buffer as large as the most that it was ever given."""
+        frames, size = [], 0
+        while self._out and size < MAX_CHUNK:
+            frames.append(self._out.popleft())
+            size += len(frames[-1])
+        self.out_bytes = max(1, self.out_bytes - size) if self._out else 0  # a batch's size is an estimate
+        return b"".join(frames)
 
     def _close_batch(self) -> None:
         payload = self._packer.pack((self._op, self._pool, self._items))
