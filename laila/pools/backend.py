@@ -141,6 +141,14 @@ class Backend(ABC):
     def remove(self, keys: Sequence[str]) -> int:
         """Remove the records of one or more distinct keys, and return how many there were."""
 
+    def remove_unchanged(self, records: Mapping[str, Encoded]) -> int:
+        """Like `remove_if` for one or more records. Return how many were removed."""
+        removed = 0
+        for key, record in records.items():
+            with after_change(self, removed):
+                removed += remove_if(self, key, record)
+        return removed
+
     @abstractmethod
     def keys(self) -> list[str]:
         """Return all keys."""

@@ -131,17 +131,33 @@ def origins(backend: Backend, keys: Iterable[str]) -> dict[str, Origin]:
     return {key: origin for key, origin in found.items() if origin is not None}
 
 
+def headers(backend: Backend, keys: Iterable[str]) -> Iterator[tuple[str, Encoded]]:
+    """Yield each key with the beginning of its record, if that contains a whole header."""
+    for key, (head, _) in _peeks(backend, keys):
+        try:
+            record_header(beginning := Encoded(head))
+        except Corrupt:
+            continue
+        yield key, beginning
+
+
 def each_record(backend: Backend, keys: Sequence[str]) -> Iterator[tuple[str, Encoded]]:
     """Yield each key that has an undamaged record, with that record. Only a few megabytes are read at a time."""
+    for records in record_batches(backend, keys):
+        yield from records.items()
+
+
+def record_batches(backend: Backend, keys: Sequence[str]) -> Iterator[dict[str, Encoded]]:
+    """Yield the undamaged records under these keys, in batches of a few megabytes."""
     batch, size = [], 0
     for key, peek in _peeks(backend, keys):
         batch.append(key)
         size += peek[1]
         if size >= _BATCH_BYTES or len(batch) == _BATCH:
-            yield from _undamaged(backend, batch)
+            yield dict(_undamaged(backend, batch))
             batch, size = [], 0
     if batch:
-        yield from _undamaged(backend, batch)
+        yield dict(_undamaged(backend, batch))
 
 
 def _undamaged(backend: Backend, keys: Sequence[str]) -> list[tuple[str, Encoded]]:

@@ -17,6 +17,7 @@ only if it is still the same record. A list has a plain key only for a leaf that
 
 An entry that was memorized on its own after the manifest stays, as its `Origin` shows. A manifest that is replaced
 takes its unnamed entries along, since nothing else leads to them, but not one that was ever memorized on its own.
+A plain `memorize` takes no lock, so an entry is judged by one record, and removed only if it still has that record.
 
 `store` writes its list, waits for a removal that is running, and only then writes the entries. A removal takes the lock
 before it reads the lists. So it either sees the new list, or has ended before the entries are written.
@@ -52,7 +53,7 @@ from laila.errors import (
     OutcomeUnknown,
     StorageError,
 )
-from laila.pools.backend import after_change, before_change, may_have_run, remove_if
+from laila.pools.backend import Transaction, after_change, before_change, may_have_run, remove_if
 from laila.pools.entries import (
     MAX_TIME,
     Entry,
@@ -83,7 +84,15 @@ from laila.pools.ids import (
     selects,
     split_reference,
 )
-from laila.pools.listing import creation_times, deadlines, each_record, origins
+from laila.pools.listing import (
+    creation_times,
+    deadlines,
+    each_record,
+    headers,
+    origins,
+    record_batches,
+    summary_of,
+)
 from laila.pools.variable_index import check_id
 from laila.system.buffers import same
 
@@ -98,6 +107,9 @@ MAX_WAIT = 300.0
 _POLL = 0.02
 _BATCH = 200
 """Keys that are removed between two renewals of the lock."""
+
+_Goes = Callable[[str, Encoded], bool]
+"""Whether to remove a key or a claim, given the record that is stored for it."""
 
 _mutexes: weakref.WeakKeyDictionary[Pool, threading.Lock] = weakref.WeakKeyDictionary()
 os.register_at_fork(after_in_child=_mutexes.clear)
@@ -158,7 +170,7 @@ def remove(pool: Pool, keys: Sequence[str], manifests: Mapping[str, list[str]], 
     pointers = _pointers(map(_key_of, keys))
     by_id = set(compress(pointers.values(), pool.backend.find(list(pointers))))
     if not by_id and not manifests:
-        return _delete(pool, keys)
+        return _delete_asked(pool, keys)
     with _locked(pool) as renew:
         lists, names = _lists(pool), set(map(_name, manifests))
         own = {key for key in lists if _name(key) in names and not lists[key].isdisjoint(manifests)}
@@ -183,13 +195,14 @@ def remove(pool: Pool, keys: Sequence[str], manifests: Mapping[str, list[str]], 
         items = saved | released
         items |= {item for key in abandoned for item in lists[key] if _is_internal(item)}
         items = {item for item in items if item not in others and _key_of(item) not in names}
-        items -= _created_later(pool, items, names) | _memorized_later(pool, items, lists.values())
+        goes = _forgotten_with(pool, names, lists.values())
         renew()
         with after_change(pool.backend):
             _delete_originals(pool, [item for item in items & saved if selects(item, COPY)], others, renew)
-            _delete_batches(pool, items - leaves - set(keys), renew)
+            _delete_batches(pool, items - leaves - set(keys), goes, renew)
             asked = {key for key in keys if _key_of(key) not in by_id or key not in others}
-            count = _delete_batches(pool, (items & leaves) | asked, renew)
+            count = _delete_batches(pool, (items & leaves) - asked, goes, renew)
+            count += sum(_delete_asked(pool, batch) for batch in _batches(asked, renew))
             # The blueprints and their lists go last, so that a call that was interrupted can be repeated.
             for name, record in stored.items():
                 if manifest_reference(name, record) in manifests and _claim(name, record) not in others:
@@ -215,20 +228,21 @@ def _replaced(
     }
 
 
-def _created_later(pool: Pool, items: Iterable[str], manifests: Collection[str]) -> set[str]:
-    """Return the plain ids among these items whose entries are newer than the manifests."""
-    ids = [item for item in items if not split_reference(item)[1]]
-    saved = max(creation_times(pool.backend, list(manifests) if ids else []).values(), default=MAX_TIME)
-    return {key for key, created in creation_times(pool.backend, ids).items() if created > saved}
-
-
-def _memorized_later(pool: Pool, items: Iterable[str], lists: Iterable[Iterable[str]]) -> set[str]:
-    """Return the claims among these items whose entries have been memorized on their own since."""
+def _forgotten_with(pool: Pool, names: Collection[str], lists: Iterable[Iterable[str]]) -> _Goes:
+    """Return the test that spares the entries that were memorized on their own after these manifests."""
+    saved = max(creation_times(pool.backend, list(names)).values(), default=MAX_TIME)
     # An inner manifest is kept by its own list instead, until it is forgotten.
     manifests = {_name(item) for held in lists for item in held if BLUEPRINT in item}
-    claims = [item for item in items if selects(item, DIGEST)]
-    stored = origins(pool.backend, set(map(_name, claims)) - manifests)
-    return {claim for claim in claims if stored.get(_name(claim)) is Origin.DIRECT}
+
+    def goes(item: str, record: Encoded) -> bool:
+        if selects(item, DIGEST):
+            return _name(item) in manifests or origin_of(record.head) is not Origin.DIRECT
+        try:
+            return (summary_of(record.head, record.nbytes).created or 0) <= saved
+        except Corrupt:
+            return True
+
+    return goes
 
 
 # -- storing --
@@ -301,14 +315,13 @@ def _store_manifests(
     except LailaError as error:
         if not may_have_run(error):
             with contextlib.suppress(LailaError):  # then `forget` of the manifest removes what is left
-                _release(pool, list_keys.values(), set(filter(_is_internal, _Held(held.values()).items)))
+                internal = set(filter(_is_internal, _Held(held.values()).items))
+                _release(pool, list_keys.values(), internal, set(map(_name, internal)))
         raise
     with after_change(pool.backend):
         _require_lists(pool, list_keys)
         kept = _Held(held.values()).items
-        released, copies = _released(pool, _Held(replaced.values()).items - kept)
-        kept_ids = set(map(_name, kept))
-        _release(pool, replaced, released, [copy for copy in copies if _name(copy) not in kept_ids])
+        _release(pool, replaced, _Held(replaced.values()).items - kept, set(map(_name, kept)))
 
 
 def _put_in_order(pool: Pool, *steps: Mapping[str, Encoded]) -> None:
@@ -485,20 +498,24 @@ def _released(pool: Pool, items: set[str]) -> tuple[set[str], list[str]]:
     return released, [item for item in released if selects(item, COPY) and _name(item) in unused]
 
 
-def _release(
-    pool: Pool, list_keys: Collection[str], items: Collection[str], copies: Collection[str] = ()
-) -> None:
-    """Remove these lists and, unless another manifest holds them, these items and the originals of these copies."""
-    if items:
+def _release(pool: Pool, list_keys: Collection[str], items: set[str], kept_ids: Collection[str]) -> None:
+    """Remove these lists, and those of their items that nothing else needs. Originals with `kept_ids` stay."""
+    if _unnamed(items) or any(map(_is_internal, items)):
         with _locked(pool) as renew:
             lists = _lists(pool)
+            items, copies = _released(pool, items)
+            copies = [copy for copy in copies if _name(copy) not in kept_ids]
             inner = _unnamed(item for item in items if selects(item, DIGEST)) - set(map(_name, list_keys))
             inner &= set(map(_name, lists))  # an unnamed manifest goes with the one that it was in
             list_keys = {*list_keys, *(key for key in lists if _name(key) in inner), *_pointers(inner)}
             others = _Held(held for key, held in lists.items() if key not in list_keys)
             _delete_originals(pool, [key for key in copies if key not in others], others, renew)
-            _delete_batches(pool, [item for item in items if item not in others], renew)
+            _delete_batches(pool, [item for item in items if item not in others], _is_dependent, renew)
     pool.delete_many(list(list_keys))
+
+
+def _is_dependent(_: str, record: Encoded) -> bool:
+    return origin_of(record.head) is Origin.MANIFEST
 
 
 def _delete_originals(pool: Pool, copies: Sequence[str], others: _Held, renew: Callable[[], None]) -> None:
@@ -517,14 +534,17 @@ def _delete_originals(pool: Pool, copies: Sequence[str], others: _Held, renew: C
                 pool.index.discard([key])
 
 
-def _delete(pool: Pool, items: Sequence[str]) -> int:
-    claims = {item for item in items if selects(item, DIGEST)}
-    keys = [item for item in items if item not in claims]
-    # Checking first is enough: only on purpose does a claimed id get other content.
-    claimed = set(map(_name, claims))
-    keys += claimed - {
-        key for key, record in each_record(pool.backend, list(claimed)) if _claim(key, record) not in claims
-    }
+def _delete_asked(pool: Pool, items: Collection[str]) -> int:
+    """Remove the keys and claims that the caller has named, whoever wrote them."""
+    count = _delete(pool, [item for item in items if not selects(item, DIGEST)])
+    with after_change(pool.backend, count):
+        claims = [item for item in items if selects(item, DIGEST)]
+        return count + _delete_batches(pool, claims, lambda *_: True, lambda: None)
+
+
+def _delete(pool: Pool, keys: Sequence[str]) -> int:
+    if not keys:
+        return 0
     with after_change(pool.backend, pool.index.remove(keys)):
         count = pool.delete_many(keys)
     with after_change(pool.backend):
@@ -533,12 +553,54 @@ def _delete(pool: Pool, items: Sequence[str]) -> int:
     return count
 
 
-def _delete_batches(pool: Pool, keys: Collection[str], renew: Callable[[], None]) -> int:
-    ordered, count = sorted(keys), 0
+def _batches(items: Iterable[str], renew: Callable[[], None]) -> Iterator[list[str]]:
+    ordered = sorted(items)
     for start in range(0, len(ordered), _BATCH):
         renew()
-        count += _delete(pool, ordered[start : start + _BATCH])
+        yield ordered[start : start + _BATCH]
+
+
+def _delete_batches(pool: Pool, items: Iterable[str], goes: _Goes, renew: Callable[[], None]) -> int:
+    count = 0
+    for batch in _batches(items, renew):
+        with after_change(pool.backend, count):
+            count += _delete_entries(pool, {item for item in batch if not _is_internal(item)}, goes, renew)
+            count += _delete(pool, list(filter(_is_internal, batch)))
     return count
+
+
+def _delete_entries(pool: Pool, items: set[str], goes: _Goes, renew: Callable[[], None]) -> int:
+    """Remove the entries whose records pass the test and are still stored, and damaged ones."""
+    unread, count = set(map(_key_of, items)), 0
+    if isinstance(
+        pool.backend, Transaction
+    ):  # it guards its reads itself, and would keep every value in memory
+        peeked = dict(headers(pool.backend, items & unread))
+        unread -= peeked.keys() - {_name(item) for item in items if selects(item, DIGEST)}
+        count = _delete(pool, [key for key, header in peeked.items() if goes(key, header)])
+    for records in record_batches(pool.backend, sorted(unread)):
+        unread -= records.keys()
+        going = {
+            key: record
+            for key, record in records.items()
+            if any(item in items and goes(item, record) for item in (key, _claim(key, record)))
+        }
+        with after_change(pool.backend, count):
+            # Histories go first, so that a call that was interrupted can be repeated.
+            _delete_batches(pool, pool.index.listed_keys(items & going.keys()), goes, renew)
+            count += pool.backend.remove_unchanged(going) if going else 0
+    with after_change(pool.backend, count):
+        pool.index.discard(list(items))  # it keeps the versions that still exist
+        present = compress(unread, pool.backend.find(list(unread))) if unread else ()
+        return count + _delete(pool, [key for key in present if _is_damaged(pool, key)])
+
+
+def _is_damaged(pool: Pool, key: str) -> bool:
+    try:
+        pool.backend.read([key])
+    except Corrupt:
+        return True
+    return False
 
 
 # -- lists --

@@ -365,16 +365,22 @@ class VariableIndex:
         index = self._backend.read([global_id + INDEX])[0]
         return index, Versions([], [], [], 0, []) if index is None else self._parse(global_id, index)
 
-    def remove(self, global_ids: Sequence[str]) -> bool:
-        """Remove the histories of those entries that have one, in this pool only. Return whether any had."""
+    def listed_keys(self, global_ids: Iterable[str]) -> list[str]:
+        """Return the keys of all versions that these entries may have in this pool."""
+        return [key for name, ranges in self._listed(global_ids).items() for key in self._keys(name, ranges)]
+
+    def _listed(self, global_ids: Iterable[str]) -> dict[str, Ranges]:
         ids = list({global_id for global_id in global_ids if len(global_id) <= MAX_ID})
         indexes = zip(ids, self._backend.read([entry_id + INDEX for entry_id in ids]), strict=True)
-        listed = {
+        return {
             global_id: self._parse(global_id, index).listed
             for global_id, index in indexes
             if index is not None
         }
-        if listed:
+
+    def remove(self, global_ids: Sequence[str]) -> bool:
+        """Remove the histories of those entries that have one, in this pool only. Return whether any had."""
+        if listed := self._listed(global_ids):
             self._pool.delete_many(
                 [key for global_id, ranges in listed.items() for key in self._keys(global_id, ranges)]
             )

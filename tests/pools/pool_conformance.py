@@ -300,6 +300,12 @@ class PoolConformance:
         assert pool.put_if("k", record(b"three"), last) is None
         assert pool.put_if("k", record(b"again"), None)
 
+    def test_only_unchanged_records_are_removed(self, pool: Pool) -> None:
+        old, new = constant("old").record, constant("new").record
+        pool.put_many([("a", old), ("b", new), ("c", old)])
+        assert pool.backend.remove_unchanged(dict.fromkeys("abcd", old)) == 2
+        assert pool.keys() == ["b"]
+
     def test_a_swap_is_local_and_takes_any_key_and_any_buffer(self, pool: Pool) -> None:
         last = MemoryPool()
         pool << last

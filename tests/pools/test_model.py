@@ -45,7 +45,7 @@ from tests.support.lossy_proxy import LossyProxy
 
 TTL = 3600
 READS = ("read", "find", "peek", "keys", "read_versioned")
-WRITES = ("write", "swap", "remove", "write_if", "transact")
+WRITES = ("write", "swap", "remove", "remove_unchanged", "write_if", "transact")
 CHOSEN_UUID = "5d1c7a52-6f0e-4b7d-8a34-90c2e7f1b6a8"
 ODD_NAMES = (
     "0b7e7dee-87b0-4c3a-9d5e-3c1f6a2b8e41",

@@ -225,6 +225,15 @@ class PostgresBackend(Backend, Searchable, Shared):
 
         return self._change("delete", remove)
 
+    def remove_unchanged(self, records: Mapping[str, Encoded]) -> int:
+        rows = (_Row.of(key, record) for key, record in encode_records(self, records).items())
+        expected = sorted((row.id, row.digest) for row in rows)  # one order of locks prevents deadlocks
+
+        def remove(session: PostgresSession) -> int:
+            return sum(session.execute(_DELETE_IF, self.name, *row).changed for row in expected)
+
+        return self._change("delete", remove)
+
     def remove(self, keys: Sequence[str]) -> int:
         encoded = encode_keys(self, keys)
         pool = self.name

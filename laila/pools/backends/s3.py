@@ -43,6 +43,7 @@ from laila.pools.backend import (
     after_change,
     encode_keys,
     encode_records,
+    remove_if,
     require_open,
 )
 from laila.pools.backends.record_format import (
@@ -263,6 +264,9 @@ class S3Backend(Backend, Searchable, Shared):
     def _delete(self, name: str, condition: dict[str, str]) -> bool:
         delete = self._client(once=True).delete_object
         return self._change("delete", lambda: delete(Bucket=self.bucket, Key=name, **condition), condition)
+
+    def remove_unchanged(self, records: Mapping[str, Encoded]) -> int:
+        return sum(self._change_each(lambda key: remove_if(self, key, records[key]), list(records)))
 
     def remove(self, keys: Sequence[str]) -> int:
         def remove(key: bytes) -> bool:

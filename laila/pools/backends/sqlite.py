@@ -124,6 +124,20 @@ class SqliteBackend(Backend, Searchable, Shared):
 
         return self._database.write(swap, frees_space=after is None)
 
+    def remove_unchanged(self, records: Mapping[str, Encoded]) -> int:
+        encoded = encode_records(self, records)
+
+        def remove(connection: sqlite3.Connection) -> int:
+            keys = [key for key in encoded if buffers.same(self._select(connection, key), encoded[key])]
+            return _delete(connection, keys) if keys else 0
+
+        try:
+            return self._database.write(remove, frees_space=True)
+        except StorageError as error:
+            if not is_full(error):
+                raise
+        return super().remove_unchanged(records)  # the log may still have room for one at a time
+
     def remove(self, keys: Sequence[str]) -> int:
         encoded = encode_keys(self, keys)
         try:
