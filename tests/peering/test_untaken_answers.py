@@ -12,11 +12,14 @@ import pytest
 from laila import Manifest, Policy, constant
 from laila.errors import Busy, DeadlineExceeded, EntryNotFound, LimitExceeded
 from laila.peering.limits import MIB
+from laila.peering.transport.authorities import credential
+from laila.peering.verbs.long_poll import LongPoll
 from laila.peering.wire import frames as wire
-from laila.peering.wire.messages import Opcode, pack_call, unpack_error
+from laila.peering.wire.messages import Opcode, ServiceAnswer, pack_call, unpack_error
 from laila.pools import FilesystemPool, MemoryPool, SqlitePool
+from laila.system.keyring import Role
 from tests.peering.hand_moved import QUIET, hand_moved
-from tests.peering.support import connect, node
+from tests.peering.support import SECRET, connect, node
 from tests.support.waiting import wait_until
 
 
@@ -125,3 +128,27 @@ def test_links_that_read_are_slowed_and_not_closed_by_their_backlogs(tmp_path: P
                 peer.link.flush()
             wait_until(lambda: hub.communication._server.answers.memory.used, "small answers to claim memory")
         assert {len(call.wait(60).data) for call in calls} == {MIB // 2}
+
+
+@pytest.mark.parametrize("role", [Role.READ, Role.NODE])
+def test_the_unread_answers_of_a_replica_to_clients_have_one_bound(role: Role) -> None:
+    def read(*_: object) -> LongPoll:
+        """Answer as a replica does: from the I/O thread, with a value that no budget has granted."""
+        poll = LongPoll(20)
+        poll.end(ServiceAnswer({}, [bytes(next(sizes) * MIB)]))
+        return poll
+
+    sizes = iter([4, 3, 3])  # each fits its link, but the bound for all is 8 MiB
+    limits = replace(QUIET, max_body=8 * MIB, body_budget=16 * MIB, outbox=4 * MIB)
+    secret = SECRET if role is Role.NODE else credential(SECRET, role)
+    with node("hub", limits=limits) as (hub, listener), ExitStack() as stack:
+        hub.communication.services.offer("table", read, role=Role.READ, inline=True)
+        links = []
+        for _ in range(3):
+            idle = stack.enter_context(hand_moved(listener.port, secret))
+            idle.session.request(pack_call(Opcode.INVOKE, "table", {}))
+            idle.send()
+            idle.read_until(wire.BodyOffered)
+            idle.meet()
+            links.append(hub.peers[idle.node_id].link)
+        assert [link.closed for link in links] == [role is Role.READ, False, False]
