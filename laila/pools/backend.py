@@ -141,14 +141,6 @@ class Backend(ABC):
     def remove(self, keys: Sequence[str]) -> int:
         """Remove the records of one or more distinct keys, and return how many there were."""
 
-    def remove_unchanged(self, records: Mapping[str, Encoded]) -> int:
-        """Like `remove_if` for one or more records. Return how many were removed."""
-        removed = 0
-        for key, record in records.items():
-            with after_change(self, removed):
-                removed += remove_if(self, key, record)
-        return removed
-
     @abstractmethod
     def keys(self) -> list[str]:
         """Return all keys."""
@@ -205,6 +197,14 @@ class GroupCommitting(ABC):
     @abstractmethod
     def write_group(self, items: Sequence[tuple[str, Encoded]]) -> set[str]:
         """Store records, and return the keys of those that were stored; see `Pool.put_group`."""
+
+
+class BatchRemoving(ABC):
+    """A backend that removes many unchanged records faster than with one `swap` after the other."""
+
+    @abstractmethod
+    def remove_unchanged(self, records: Mapping[str, Encoded]) -> int:
+        """Like `remove_if` for one or more records. Return how many were removed."""
 
 
 class Versioned(ABC):
@@ -293,6 +293,17 @@ def remove_if(backend: Backend, key: str, record: Encoded) -> bool:
         if isinstance(error, StorageError) and error.reason != "ENOTSUP":
             raise
     return bool(backend.remove([key]))
+
+
+def remove_unchanged(backend: Backend, records: Mapping[str, Encoded], *, in_batch: bool = True) -> int:
+    """Like `remove_if` for one or more records. Return how many were removed."""
+    if in_batch and isinstance(backend, BatchRemoving):
+        return backend.remove_unchanged(records)
+    removed = 0
+    for key, record in records.items():
+        with after_change(backend, removed):
+            removed += remove_if(backend, key, record)
+    return removed
 
 
 def encode_keys(backend: Backend, keys: Iterable[str]) -> list[bytes]:

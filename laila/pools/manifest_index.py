@@ -53,7 +53,14 @@ from laila.errors import (
     OutcomeUnknown,
     StorageError,
 )
-from laila.pools.backend import Transaction, after_change, before_change, may_have_run, remove_if
+from laila.pools.backend import (
+    Transaction,
+    after_change,
+    before_change,
+    may_have_run,
+    remove_if,
+    remove_unchanged,
+)
 from laila.pools.entries import (
     MAX_TIME,
     Entry,
@@ -588,7 +595,7 @@ def _delete_entries(pool: Pool, items: set[str], goes: _Goes, renew: Callable[[]
         with after_change(pool.backend, count):
             # Histories go first, so that a call that was interrupted can be repeated.
             _delete_batches(pool, pool.index.listed_keys(items & going.keys()), goes, renew)
-            count += pool.backend.remove_unchanged(going) if going else 0
+            count += remove_unchanged(pool.backend, going) if going else 0
     with after_change(pool.backend, count):
         pool.index.discard(list(items))  # it keeps the versions that still exist
         present = compress(unread, pool.backend.find(list(unread))) if unread else ()

@@ -13,6 +13,7 @@ import pytest
 
 import laila
 from laila.pools import MemoryPool, entries, manifest_index
+from laila.pools.ids import random_id
 
 UNNAMED: dict[str, Callable[..., laila.Entry]] = {
     "constant": laila.constant,
@@ -97,14 +98,15 @@ def test_a_newer_entry_under_a_plain_id_stays(make: Any, monkeypatch: pytest.Mon
 def test_an_inner_manifest_that_is_memorized_before_the_lock_is_taken_stays(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def overtaken(pool: MemoryPool) -> Any:
+    def random_ids() -> Iterator[str]:
+        yield random_id()  # for the list of members; the next one names the holder of the lock
         monkeypatch.undo()
         other.memorize(inner, pool=pool).wait()
-        return manifest_index._locked(pool)
+        yield random_id()
 
     pool, inner = MemoryPool(), laila.manifest({"w": laila.constant(1)})
     with laila.Policy() as policy, laila.Policy() as other:
         policy.memorize(laila.manifest({"inner": inner}, nickname="latest"), pool=pool).wait()
-        monkeypatch.setattr(manifest_index, "_locked", overtaken)
+        monkeypatch.setattr(manifest_index, "random_id", random_ids().__next__)
         policy.memorize(laila.manifest({"w": laila.constant(2)}, nickname="latest"), pool=pool).wait()
         assert policy.exists([inner.global_id, inner["w"]], pool=pool).data == [True, True]

@@ -27,6 +27,7 @@ from laila.codec import Encoded
 from laila.errors import Corrupt
 from laila.pools.backend import (
     Backend,
+    BatchRemoving,
     Peek,
     Searchable,
     Shared,
@@ -165,7 +166,7 @@ class PostgresPool(Pool):
         self.name, self.timeout, self.server = self.backend.name, self.backend.timeout, self.backend.server
 
 
-class PostgresBackend(Backend, Searchable, Shared):
+class PostgresBackend(Backend, BatchRemoving, Searchable, Shared):
     def __init__(self, options: ServerOptions) -> None:
         self.name, self.timeout = options.name, options.timeout
         self._sessions = PostgresSessions(options.url, timeout=self.timeout, silence=self.timeout)

@@ -36,6 +36,7 @@ from laila.errors import BadConfig, Corrupt, StorageError
 from laila.pools.backend import (
     MAX_KEY_BYTES,
     Backend,
+    BatchRemoving,
     Peek,
     Searchable,
     Shared,
@@ -186,7 +187,7 @@ class S3Pool(Pool):
         self.bucket = self.backend.bucket
 
 
-class S3Backend(Backend, Searchable, Shared):
+class S3Backend(Backend, BatchRemoving, Searchable, Shared):
     durability = "depends on the server"
     peeks_cheaply = True
     writes_in_order = False

@@ -24,6 +24,7 @@ from laila.errors import Corrupt, StorageError
 from laila.pools.backend import (
     PEEK,
     Backend,
+    BatchRemoving,
     Peek,
     Searchable,
     Shared,
@@ -33,6 +34,7 @@ from laila.pools.backend import (
     decode_keys,
     encode_keys,
     encode_records,
+    remove_unchanged,
     require_open,
 )
 from laila.pools.backends.name_index import indexed_name, name_range
@@ -94,7 +96,7 @@ class SqlitePool(Pool):
         super().__init__(SqliteBackend(self.path), nickname)
 
 
-class SqliteBackend(Backend, Searchable, Shared):
+class SqliteBackend(Backend, BatchRemoving, Searchable, Shared):
     recheck_interval = 0.1  # SQLite tells no other process about a commit
 
     def __init__(self, path: Path) -> None:
@@ -136,7 +138,8 @@ class SqliteBackend(Backend, Searchable, Shared):
         except StorageError as error:
             if not is_full(error):
                 raise
-        return super().remove_unchanged(records)  # the log may still have room for one at a time
+        # The log may still have room for one at a time.
+        return remove_unchanged(self, records, in_batch=False)
 
     def remove(self, keys: Sequence[str]) -> int:
         encoded = encode_keys(self, keys)
