@@ -11,8 +11,10 @@ from pathlib import Path
 from typing import Any
 
 from laila.errors import BadConfig, LabError, LailaError
+from laila.lab.campaign.options import SHRINK_SECONDS, CampaignOptions
 from laila.lab.campaign.report import findings
-from laila.lab.campaign.search import SHRINK_SECONDS, Campaign, CampaignOptions, prepare_for_campaign
+from laila.lab.campaign.rules import RuleHarness
+from laila.lab.campaign.search import Campaign, prepare_for_campaign
 from laila.lab.checkers.verdict import Verdict
 from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver, record
@@ -324,7 +326,12 @@ class Lab:
         return self._campaign(plan, replace(options, shrink=shrink, copies=copies), client)
 
     def _campaign(self, plan: Plan, options: CampaignOptions, client: ClientFactory | None) -> TrialResult:
-        campaign = Campaign(self.controller, plan, options, source_of(client) if client else "")
+        campaign = Campaign(
+            self.controller,
+            plan,
+            options,
+            RuleHarness(self.controller, plan, source_of(client) if client else ""),
+        )
         result = campaign.run()
         verdict = _verdict_of(result)
         text = "\n".join(findings(result) if result.causes else [result.sentence, *findings(result)])

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 LAB = Path(__file__).parents[2] / "laila/lab"
-SPECIAL = re.compile("foreign|stranger", re.IGNORECASE)
+SPECIAL = re.compile("foreign(?!_?key)|stranger", re.IGNORECASE)
 
 
 def identifiers(module: ast.Module) -> Iterator[str]:

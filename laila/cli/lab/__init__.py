@@ -20,6 +20,7 @@ from laila.system.display import terminal
 COMMANDS: Mapping[str, tuple[str, str]] = {
     "check": ("check.check", "start a topology, inject faults under load, and check the results"),
     "campaign": ("check.campaign", "search for the faults that violate a rule, and shrink them"),
+    "races": ("check.races", "run your tests once, and find the races of their writing requests"),
     "up": ("check.up", "start a persistent lab"),
     "status": ("persistent.status", "show the nodes of a persistent lab and their peers"),
     "down": ("persistent.down", "stop and remove a persistent lab"),
@@ -30,7 +31,7 @@ COMMANDS: Mapping[str, tuple[str, str]] = {
     "fault inject": ("persistent.inject", "inject a fault and verify that it took effect"),
     "fault heal": ("persistent.heal", "heal active faults"),
     "fault list": ("persistent.list_faults", "list the kinds of fault, and the faults that are active"),
-    "recheck": ("histories.recheck", "check the saved history of a run again"),
+    "recheck": ("histories.recheck", "judge the saved history or recordings of a run again"),
     "judge": ("histories.judge", "check a history file from laila, Jepsen or Porcupine"),
     "image": ("image.build", "build one of the images that runs otherwise build on first use"),
     "doctor": ("doctor.doctor", "show which drivers and faults this machine supports"),
@@ -46,6 +47,7 @@ EXAMPLES: Mapping[str, str] = {
   laila lab check replicated --faults kill,partition --time 60
                                                   alternate two faults for a minute
   laila lab check mine.toml --keep                check your own topology and keep its nodes running
+  laila lab races compose.yaml -- pytest          find the races in your application
   laila lab campaign compose.yaml -- pytest       search for the faults that break your application
   laila lab recheck lab-runs/RUN                  check a saved history again
   laila lab judge history.edn --as cas            check a Jepsen or Porcupine history
@@ -88,6 +90,16 @@ Schedules that fail are saved in OUT/failing-schedules, and the next campaign tr
 An incomplete campaign leaves its progress in OUT/campaign-progress, and the next one continues it.
 
 exit codes: 0 ok, 1 a rule was violated, 2 incomplete, unknown or error
+""",
+    "races": """\
+  laila lab races compose.yaml -- pytest tests/integration
+  laila lab races compose.yaml -- npx playwright test
+  laila lab races compose.yaml --request 'POST /orders/*' --values -- sh smoke.sh
+
+The command runs once. Afterwards, the lab undoes its rows, overlaps each of its writing requests with a copy,
+and compares the rows and the replies with those of the same two requests sent sequentially.
+
+exit codes: 0 ok, 1 a race was found, 2 incomplete, unknown or error
 """,
     "up": "  laila lab up\n  laila lab up shared-volume --driver process --json",
     "status": "  laila lab status\n  laila lab status RUN --json",
@@ -145,6 +157,7 @@ _NODES = (
     option("--nodes N", "number of nodes (default: 3)"),
     option("--image NAME", "container image of the nodes (default: laila-node:dev)"),
 )
+_OUT = option("--out DIR=lab-runs", "parent directory for the run's report and logs (default: lab-runs)")
 _TRIAL = (
     option(
         "--workloads NAMES",
@@ -152,11 +165,22 @@ _TRIAL = (
         "supports)",
     ),
     option("--clients N", "number of clients per workload and node (default: 1, or what your workload sets)"),
-    option("--out DIR=lab-runs", "parent directory for the run's report and logs (default: lab-runs)"),
+    _OUT,
     option("--seed N", "random seed, to reproduce an earlier run (default: random)"),
 )
-_STRICT = option(
-    "--strict PATTERN", "treat a command's suspicions about this write as violations", action="append"
+_JUDGE = (
+    option("--strict KEY", "treat the suspicion with this key as a violation", action="append"),
+    option("--values", "show and save the values of a command's rows, which may include secrets"),
+)
+_SEARCH = (
+    option("--time SECONDS", "how long to search (default: until everything has been tried)"),
+    option("--allow-incomplete", "pass although the time has ended before everything was tried"),
+    option("--changed", "try only a command's calls that are new or changed since the last complete search"),
+    option("--shard K/N", "try only the Kth of N parts, for one of N jobs in CI"),
+    option(
+        "--accept KEY", "accept the finding with this key, or those whose titles contain it", action="append"
+    ),
+    *_JUDGE,
 )
 OPTIONS: Mapping[str, Sequence[Option]] = {
     "check": [
@@ -180,23 +204,14 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
         option("--time SECONDS", "minimum duration of the trial; the faults repeat until it has passed"),
         *_TRIAL,
         option("--test ID", "the test of a command to run (default: one that reaches the faults)"),
-        _STRICT,
+        *_JUDGE,
         option("--keep", "keep the nodes running afterwards; remove them with `laila lab down`"),
         trailing_command,
     ],
     "campaign": [
         _TOPOLOGY,
         *_NODES,
-        option("--time SECONDS", "how long to search (default: until every systematic fault has been tried)"),
-        option(
-            "--allow-incomplete", "pass although the time has ended before every systematic fault was tried"
-        ),
-        option(
-            "--changed", "try only a command's calls that are new or changed since the last complete campaign"
-        ),
-        option("--accept PATTERN", "accept the failures and suspicions that match this", action="append"),
-        _STRICT,
-        option("--shard K/N", "try only the Kth of N parts of the faults, for one of N jobs in CI"),
+        *_SEARCH,
         option(
             "--copies N",
             "run trials on this many copies of the system (default: two for each core and one more, up to 8)",
@@ -208,6 +223,20 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
         ),
         option("--shrink SECONDS", "how long to shrink and replay the failing schedules (default: 120)"),
         *_TRIAL,
+        trailing_command,
+    ],
+    "races": [
+        option(
+            "[TOPOLOGY]=compose.yaml",
+            "a compose file (default: compose.yaml), or a .toml file that names one",
+        ),
+        option(
+            "--request NAME",
+            "race only the requests with this name, such as 'POST /orders/*'",
+            action="append",
+        ),
+        *_SEARCH,
+        _OUT,
         trailing_command,
     ],
     "up": [_TOPOLOGY, *_NODES],
@@ -234,7 +263,7 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
     ],
     "fault list": [_RUN],
     "recheck": [
-        option("DIRECTORY", "output directory of a run, such as lab-runs/RUN"),
+        option("DIRECTORY", "output directory of a run, such as lab-runs/RUN, or one file of its recordings"),
         option("--write", "write report.html and junit.xml again, with the new verdicts"),
     ],
     "judge": [

@@ -1,4 +1,4 @@
-"""The commands that start nodes: `laila lab check`, `campaign` and `up`."""
+"""The commands that start nodes: `laila lab check`, `campaign`, `races` and `up`."""
 
 from __future__ import annotations
 
@@ -15,14 +15,12 @@ from dataclasses import replace
 from laila.cli.lab.output import print_result
 from laila.errors import BadConfig
 from laila.lab import drivers
-from laila.lab.campaign.command.campaign import CommandCampaign, CommandCheck, prepare_for_command
+from laila.lab.campaign.command.check import check_command
+from laila.lab.campaign.command.harness import CommandHarness, prepare_for_command
+from laila.lab.campaign.command.learning import Learning
+from laila.lab.campaign.options import SHRINK_SECONDS, CampaignOptions
 from laila.lab.campaign.report import findings
-from laila.lab.campaign.search import (
-    SHRINK_SECONDS,
-    Campaign,
-    CampaignOptions,
-    prepare_for_campaign,
-)
+from laila.lab.campaign.search import Campaign, prepare_for_campaign
 from laila.lab.drivers import Choice
 from laila.lab.faults.schedule import LONGEST
 from laila.lab.report import causes, job_summary, run_folder
@@ -40,9 +38,15 @@ from laila.testing import topologies
 REPEATED = (
     "volume", "context", "confirm_namespace", "nodes", "image", "faults", "duration", "settle", "time",
     "workloads", "clients", "shrink", "allow_incomplete", "shard", "copies", "changed", "test", "accept", "strict",
+    "request", "values",
 )  # fmt: skip
 """The options that the command to reproduce a check must repeat, besides topology, driver and seed."""
-_FOR_COMMANDS = ("changed", "test", "strict")
+_FOR_COMMANDS = ("changed", "test", "strict", "values")
+_NOT_FOR_RACES = {"driver": "auto"} | dict.fromkeys((
+    "context", "confirm_namespace", "volume", "nodes", "image", "workloads", "clients", "copies", "settle",
+    "shrink", "seed",
+))  # fmt: skip
+"""The defaults of the options that `campaign` has and `races` does not."""
 _SHOWN_OUTPUT = 12
 
 
@@ -73,17 +77,17 @@ def check(options: argparse.Namespace) -> int:
                 lab.validate(plan := replace(plan, trial=False))
                 lab.start_or_save_logs()
                 logs = lab.make_directory("learning") / "logs"
-                attempt = CommandCheck(lab, plan, command, logs).run(options.test or "")
+                learning = Learning(lab, command, logs, shows_values=options.values)
+                result, outcome = check_command(learning, plan, options.test or "")
                 shutil.rmtree(logs.parent)
-                result, outcome = attempt.result, attempt.outcome
             else:
                 result = lab.run(plan, last=True)
     kept = lab.driver.run.state == "persistent"
     hints = [f"the nodes keep running; remove them with `laila lab down {lab.run_id}`"] if kept else []
-    if outcome and (suspicion := outcome.suspicion):
-        hints.append(f"suspicion: {suspicion.title}; not proven, because {suspicion.doubt}")
-        hints.append(f"  to make it a violation: --strict {shlex.quote(suspicion.subject)}")
-    elif outcome and outcome.proven and outcome.output:
+    for suspicion in outcome.suspicions if outcome else ():
+        hints += [f"suspicion: {suspicion.title}", f"  result: {suspicion.explanation}"]
+        hints.append(f"  to make it a violation: --strict {shlex.quote(str(suspicion.key))}")
+    if outcome and outcome.proven and outcome.output:
         hints += [
             "the test's output:",
             *(f"  {line}" for line in outcome.output.splitlines()[-_SHOWN_OUTPUT:]),
@@ -91,7 +95,19 @@ def check(options: argparse.Namespace) -> int:
     return _report(options, "check", result, hints)
 
 
+def races(options: argparse.Namespace) -> int:
+    if not options.trailing:
+        raise BadConfig(
+            "name the command that runs your tests after --, as in `laila lab races compose.yaml -- pytest`"
+        )
+    return _search(argparse.Namespace(**_NOT_FOR_RACES, **vars(options)), "races")
+
+
 def campaign(options: argparse.Namespace) -> int:
+    return _search(argparse.Namespace(request=None, **vars(options)), "campaign")
+
+
+def _search(options: argparse.Namespace, name: str) -> int:
     campaign_options = CampaignOptions(
         math.inf if options.time is None else options.time,
         SHRINK_SECONDS if options.shrink is None else options.shrink,
@@ -99,25 +115,36 @@ def campaign(options: argparse.Namespace) -> int:
         options.shard or "1/1",
         options.copies,
         options.changed,
+        only_races=name == "races",
     )
     topology, command = load_topology(options), _user_command(options)
     plan = Plan(_workloads(options), clients=options.clients, settle=options.settle, trial=command is None)
     choice = choose_driver(options, topology)
     seed = secrets.randbelow(1 << 31) if options.seed is None else options.seed
     run_options = RunOptions(
-        seed, options.out, driver=choice, command=_command(options, "campaign", choice.name, seed)
+        seed, options.out, driver=choice, command=_command(options, name, choice.name, seed)
     )
     topology = prepare_for_command(topology, command) if command else prepare_for_campaign(topology)
     with (
-        closing(_display(options, "campaign", topology, choice, f", seed {seed}")) as display,
+        closing(
+            _display(options, name, topology, choice, "" if name == "races" else f", seed {seed}")
+        ) as display,
         interruptible(),
         LabController(topology, run_options, display) as lab,
     ):
+        harness = None
         if command:
-            result = CommandCampaign(lab, plan, campaign_options, command, options.topology).run()
-        else:
-            result = Campaign(lab, plan, campaign_options).run()
-    return _report(options, "campaign", result, findings(result))
+            harness = CommandHarness(
+                lab,
+                plan,
+                campaign_options,
+                command,
+                options.topology,
+                requests=options.request or (),
+                shows_values=options.values,
+            )
+        result = Campaign(lab, plan, campaign_options, harness).run()
+    return _report(options, name, result, findings(result))
 
 
 def _report(options: argparse.Namespace, command: str, result: RunResult, more: Sequence[str] = ()) -> int:
@@ -125,7 +152,7 @@ def _report(options: argparse.Namespace, command: str, result: RunResult, more: 
     job_summary.write(result, f"laila lab {command} {options.topology}")
     text = "".join(f"\n{line}" for line in result.promise_lines)
     text += f"\n{result.verdict.value.upper()}: {result.sentence}{result.errors}"
-    if result.causes and command != "campaign":  # its findings say the same
+    if result.causes and command == "check":  # the findings of a search say the same
         text += f"\n{causes.as_text(result.causes)}"
     text += "".join(f"\n{line}" for line in more)
     text += f"\nreport: {result.directory / run_folder.REPORT}"
@@ -254,7 +281,8 @@ def _workloads(options: argparse.Namespace) -> tuple[str, ...]:
 
 def _command(options: argparse.Namespace, command: str, driver: str, seed: int) -> str:
     """Return the command that reproduces the run."""
-    argv = ["laila", "lab", command, options.topology, "--driver", driver]
+    argv = ["laila", "lab", command, options.topology]
+    argv += [] if command == "races" else ["--driver", driver]
     for name in REPEATED:
         value, flag = getattr(options, name, None), f"--{name.replace('_', '-')}"
         if value is True:
@@ -263,4 +291,5 @@ def _command(options: argparse.Namespace, command: str, driver: str, seed: int) 
             argv += [word for each in value for word in (flag, each)]
         elif value is not None and value is not False and value != "":
             argv += [flag, f"{value:g}" if isinstance(value, float) else str(value)]
-    return shlex.join([*argv, "--seed", str(seed), *(["--", *options.trailing] if options.trailing else [])])
+    argv += [] if command == "races" else ["--seed", str(seed)]
+    return shlex.join([*argv, *(["--", *options.trailing] if options.trailing else [])])

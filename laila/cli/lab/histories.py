@@ -22,6 +22,15 @@ def recheck(options: argparse.Namespace) -> int:
         "same": rechecked.same,
         "judgements": judged,
         "causes": rechecked.causes,
+        "findings": [
+            {
+                "key": str(finding.key),
+                "title": finding.title,
+                "evidence": finding.evidence,
+                "doubt": finding.doubt and finding.doubt.name,
+            }
+            for finding in rechecked.findings
+        ],
     }
     print_result(options, output, rechecked.text)
     return rechecked.verdict.exit_code

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from laila.errors import BadConfig, LabError
-from laila.lab.campaign.candidates import Candidate
+from laila.lab.campaign.candidates import Candidate, stops_a_node
 from laila.lab.campaign.outcome import Aim
 from laila.lab.faults.schedule import format_schedule, schedule
 from laila.system.files.durable_files import replace_durably
@@ -80,6 +80,10 @@ class Agenda:
         """Whether this campaign has got further than the earlier ones, or had no need to."""
         return len(self._tried) > self.inherited or not self.left
 
+    def is_open(self, candidate: Candidate) -> bool:
+        """Whether a candidate belongs to this shard, and has not been tried."""
+        return str(candidate) in self.planned and str(candidate) not in self._tried
+
     @property
     def has_record(self) -> bool:
         return self._record.exists()
@@ -102,6 +106,14 @@ class Agenda:
         self._suggested.remove(candidate)
         self._taken_at[candidate.place] += 1
         return candidate
+
+    def take_without_stop(self) -> Candidate | None:
+        """Take a candidate that stops no node, ahead of its turn."""
+        for queue in (self._singles, self._suggested):
+            if candidate := next((waiting for waiting in queue if not stops_a_node((waiting.turn,))), None):
+                queue.remove(candidate)
+                return candidate
+        return None
 
     def finish(self, candidate: Candidate, *, passed: bool) -> None:
         """Note that a candidate was tried. Unless it has passed, the next campaign tries it again."""
@@ -139,7 +151,7 @@ class Agenda:
         for candidate in candidates:
             if str(candidate) in self._passed or str(candidate) in self._passed_before:
                 self._tried.add(str(candidate))
-            elif str(candidate) not in self.planned:
+            elif str(candidate) not in self.planned and not candidate.is_race:
                 queue.append(candidate)
             self.planned[str(candidate)] = candidate
 

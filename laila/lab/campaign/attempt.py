@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from laila.lab.campaign.calls import ObservedCall
-from laila.lab.campaign.outcome import Outcome
+from laila.lab.campaign.outcome import TrialOutcome
 from laila.lab.checkers.rules import LINEARIZABLE
 from laila.lab.checkers.verdict import SOMETIMES, Judgement, Verdict
-from laila.lab.faults.process_faults import IGNORED
-from laila.lab.faults.requests.base import MISSED, NOTHING_TO_HOLD, UNCOPYABLE
+from laila.lab.effects.findings import Finding
+from laila.lab.faults.base import Miss
 from laila.lab.faults.schedule import Schedule
-from laila.lab.remote.interference import GAVE_UP
+from laila.lab.remote.calls import Call
 from laila.lab.report.result import RunResult
 from laila.lab.run.plan import Plan
 from laila.lab.workloads import WORKLOADS
 
 RECOVERY = "the system recovers"
-NO_TRAFFIC = "it hit no traffic"
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,8 +27,8 @@ class Attempt:
     plan: Plan
     result: RunResult
     judgements: tuple[Judgement, ...]
-    calls: Sequence[ObservedCall] = ()
-    outcome: Outcome = field(default_factory=Outcome)
+    calls: Sequence[Call] = ()
+    outcome: TrialOutcome = field(default_factory=TrialOutcome)
     """The further results of a trial whose workload is a command."""
 
     @property
@@ -40,6 +37,7 @@ class Attempt:
         rules = [
             rule_name(judgement) for judgement in self.judgements if judgement.verdict is Verdict.ILLEGAL
         ]
+        rules += map(command_rule, self.outcome.proven)
         if any(step.state == "failed" and not step.key.startswith("judge-") for step in self.result.steps):
             rules.append(RECOVERY)
         return list(dict.fromkeys(rules))
@@ -58,13 +56,10 @@ class Attempt:
     @property
     def missed(self) -> str:
         """Why a fault has had no effect on the system's own work; empty if all have had one."""
-        if IGNORED in self.error:
-            return "the node did not exit after SIGTERM"
-        for reason in (UNCOPYABLE, NOTHING_TO_HOLD):
-            if reason in self.error:
-                return reason
+        if misses := [step.miss for step in self.result.steps if step.miss]:
+            return misses[0]
         counts = [[link["count"] for link in fault["traffic"]] for fault in self.result.faults]
-        return NO_TRAFFIC if MISSED in self.error or any(links and not any(links) for links in counts) else ""
+        return Miss.NO_TRAFFIC if any(links and not any(links) for links in counts) else ""
 
     @property
     def repeatable(self) -> bool:
@@ -79,12 +74,14 @@ class Attempt:
         )
 
     @property
+    def is_worth_a_report(self) -> bool:
+        return bool(self.violated or self.outcome.findings or (self.error and not self.missed))
+
+    @property
     def client_timeout(self) -> float:
         """The milliseconds after which a client gave up on a delayed reply, if that was the only fault; otherwise 0."""
-        if [fault["what"] for fault in self.result.faults] != ["delay-reply"]:
-            return 0.0
-        match = re.search(rf"{GAVE_UP} (\d+) ms", self.result.faults[0]["proof"])
-        return float(match[1]) if match else 0.0
+        faults = self.result.faults
+        return float(faults[0].get("client_timeout_ms", 0)) if len(faults) == 1 else 0.0
 
     @property
     def error(self) -> str:
@@ -103,6 +100,10 @@ class Attempt:
             for judgement in self.judgements
             if judgement.verdict is Verdict.UNKNOWN and judgement.check != SOMETIMES
         ]
+
+
+def command_rule(finding: Finding) -> str:
+    return f"command: {finding.rule}"
 
 
 def rule_name(judgement: Judgement) -> str:

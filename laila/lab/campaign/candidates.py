@@ -83,6 +83,11 @@ class Candidate:
     aim: Aim = Aim()  # noqa: RUF009  it is frozen
 
     @property
+    def is_race(self) -> bool:
+        """Whether it stands for a race experiment, which its harness runs by itself."""
+        return not self.turn
+
+    @property
     def location(self) -> str:
         """Its place, and the request within which it is aimed there."""
         return f"{self.place} in {self.aim.within}" if self.aim.within else self.place
@@ -219,7 +224,7 @@ class Candidates:
         if point is None or not point.distinct or "count" in spec.options or spec.kind not in _SECOND[:3]:
             return None
         copies = Counter(call.digest for call in attempt.calls if point.selects(call))
-        if not any(copies[call.digest] > 1 for call in attempt.calls if call.effect):
+        if not any(copies[call.digest] > 1 for call in attempt.calls if call.hit):
             return None
         twice = replace(spec, options={**spec.options, "count": "2"})
         return replace(first, turn=(twice,), kind=f"{spec.kind} with its retry")
@@ -412,6 +417,10 @@ def victims(spec: FaultSpec) -> tuple[str, ...]:
     if not faults.fault_class(spec).kills_clients:
         return ()
     return (spec.options["node"],) if "node" in spec.options else tuple(itertools.chain(*spec.groups[-1:]))
+
+
+def stops_a_node(schedule: Schedule) -> bool:
+    return any(victims(spec) for turn in schedule for spec in turn)
 
 
 def _work_first(point: InjectionPoint) -> tuple[bool, str]:

@@ -9,7 +9,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 from laila.errors import LabError, LailaError
-from laila.lab.campaign.trials import Trials
+from laila.lab.campaign.trials import RuleTrials, Trials
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan
@@ -70,7 +70,7 @@ class Copies:
         try:
             self._labs.append(lab := self.first.lab.copy(number))
             lab.start()
-            trials = Trials(lab, self._plan, self._directory, f"trial-{number}")
+            trials = RuleTrials(lab, self._plan, self._directory, f"trial-{number}")
             attempt, _ = trials.observe(0.0)
             if attempt.violated or attempt.error:
                 raise LabError(f"a trial without faults failed: {attempt.result.sentence}")
@@ -97,7 +97,8 @@ class Copies:
                 for future in running:
                     future.result()
             except BaseException:
-                self.stopping.set()
+                if running:
+                    self.stopping.set()
                 raise
 
     def close(self) -> None:

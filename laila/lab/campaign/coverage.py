@@ -7,9 +7,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from laila.lab.campaign.agenda import Agenda
-from laila.lab.campaign.attempt import NO_TRAFFIC, Attempt, rule_name
+from laila.lab.campaign.attempt import Attempt, rule_name
 from laila.lab.campaign.candidates import SECOND_FAULT, Candidate
 from laila.lab.checkers.verdict import SOMETIMES, Verdict
+from laila.lab.faults.base import Miss
 from laila.lab.faults.schedule import format_schedule
 from laila.lab.report.result import Record
 from laila.system.display.formatting import quantity
@@ -27,6 +28,10 @@ class Coverage:
     agenda: Agenda
     started: float = 0.0
     """When the campaign began, in seconds since the epoch."""
+    seconds: float = 0.0
+    """When its latest trial ended, in seconds since then."""
+    races: int = 0
+    """The number of race experiments that were completed."""
     left_out: dict[str, str] = field(default_factory=dict)
     trials: int = 0
     operations: int = 0
@@ -83,26 +88,25 @@ class Coverage:
         misses = [
             kind
             for (kind, place), why in self._gaps.items()
-            if (place, why) == (candidate.location, NO_TRAFFIC)
+            if (place, why) == (candidate.location, Miss.NO_TRAFFIC)
             and kind.endswith(SECOND_FAULT) == candidate.kind.endswith(SECOND_FAULT)
         ]
         is_silent = len(misses) > 1 and all(place != candidate.location for _, place in self._covered)
         if is_silent:
-            self._gaps[candidate.kind, candidate.location] = NO_TRAFFIC
+            self._gaps[candidate.kind, candidate.location] = Miss.NO_TRAFFIC
         return is_silent
 
     def problems(self) -> list[str]:
         """Return the reasons why a campaign without a violation is not ok, apart from being incomplete."""
         problems = [f"{schedule} had no verdict: {reason}" for schedule, reason in self.undecided.items()]
         problems += [f"{name}: {reason}" for name, reason in self._conditions.items() if reason]
-        return problems if self.faults or self.agenda.inherited else [*problems, "no fault hit the system"]
+        if self.faults or self.races or self.agenda.inherited:
+            return problems
+        return [*problems, "no fault hit the system" if self.trials else "nothing could be tried"]
 
     def covered(self) -> dict[str, list[str]]:
         """For each kind of fault, the places at which this campaign has covered it."""
         return _grouped(self._covered)
-
-    def places_without_effect(self, reason: str) -> list[str]:
-        return sorted({place for (_, place), why in self._gaps.items() if why == reason})
 
     def not_covered(self) -> dict[str, list[str]]:
         """For each kind of fault and reason, the planned places at which it was not covered."""
@@ -120,21 +124,23 @@ class Coverage:
             len(places) for why, places in self.not_covered().items() if _NOT_REACHED not in why
         ):
             remarks.append(f"{missed} without effect")
-        scope = f"{len(agenda.planned)} systematic faults"
+        kinds = {candidate.is_race for candidate in agenda.planned.values()}
+        what = "races" if kinds == {True} else "races and faults" if True in kinds else "systematic faults"
+        scope = f"{len(agenda.planned)} {what}"
         if agenda.unchanged:
             tried, scope = (
                 tried - agenda.unchanged,
-                f"{len(agenda.planned) - agenda.unchanged} faults at new or changed calls",
+                f"{len(agenda.planned) - agenda.unchanged} {what} at new or changed calls",
             )
             remarks.append(
                 f"{agenda.unchanged} others passed in the last complete campaign, and were skipped"
             )
-        return (
-            f"{tried} of the {scope} were tried"
-            + (f" ({', '.join(remarks)})" if remarks else "")
-            + f"; {quantity(len(self.faults), 'fault')} hit the system in {quantity(self.trials, 'trial')}"
-            + f" with {self.operations:,} operations"
-        )
+        text = f"{tried} of the {scope} were tried" + (f" ({', '.join(remarks)})" if remarks else "")
+        if self.trials:
+            text += (
+                f"; {quantity(len(self.faults), 'fault')} hit the system in {quantity(self.trials, 'trial')}"
+            )
+        return f"{text} with {self.operations:,} operations" if self.operations else text
 
     def lines(self) -> list[str]:
         """Describe the coverage, with one line for each kind of fault."""

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from laila.lab.campaign.attempt import Attempt
-from laila.lab.campaign.calls import ObservedCall
+from laila.lab.remote.calls import Call
 from laila.lab.remote.recording import ids_in
 
 MAX_CALLS = 14
@@ -37,10 +37,10 @@ _EFFECTS = {
 }
 
 
-def diagrams(attempt: Attempt, undisturbed: Sequence[ObservedCall]) -> dict[str, Any]:
+def diagrams(attempt: Attempt, undisturbed: Sequence[Call]) -> dict[str, Any]:
     """Return the operation that a violation concerns as `broken`, and one like it without faults as `healthy`."""
     nodes, result = attempt.result.nodes, attempt.result
-    hits = [call for call in attempt.calls if call.effect]
+    hits = [call for call in attempt.calls if call.hit]
     mentioned = {id for why in _first_arguments(attempt) for id in ids_in(why.encode())}
     affected = [call for call in attempt.calls if mentioned.intersection(call.ids)][:1]
     seeds = hits + affected
@@ -59,14 +59,12 @@ def diagrams(attempt: Attempt, undisturbed: Sequence[ObservedCall]) -> dict[str,
     return {"broken": rows(broken), "healthy": rows(healthy), "faults": outages}
 
 
-def _outage(
-    fault: Mapping[str, Any], started: float, hits: Sequence[ObservedCall]
-) -> list[tuple[float, str]]:
+def _outage(fault: Mapping[str, Any], started: float, hits: Sequence[Call]) -> list[tuple[float, str]]:
     """Return when a fault has affected whole nodes, and its description; nothing if it has hit only a message."""
     if fault["what"].startswith("kill-on-"):
         # The node dies at the message, not when the fault begins to wait.
         signal = "SIGTERM" if "grace=" in fault["spec"] else "SIGKILL"
-        held = [call for call in hits if call.effect.startswith("hold")][:1]
+        held = [call for call in hits if call.was_hit_by("hold")][:1]
         return [
             (max(call.start, call.end) + _AFTER_MESSAGE, f"{signal} to {fault['nodes'][0]}") for call in held
         ]
@@ -99,11 +97,11 @@ def _first_arguments(attempt: Attempt) -> list[str]:
 
 
 def most_similar(
-    broken: Sequence[ObservedCall],
-    seeds: Sequence[ObservedCall],
-    undisturbed: Sequence[ObservedCall],
+    broken: Sequence[Call],
+    seeds: Sequence[Call],
+    undisturbed: Sequence[Call],
     nodes: Collection[str],
-) -> list[ObservedCall]:
+) -> list[Call]:
     """Return the undisturbed operation that has the most calls in common with the broken one.
 
     An arbitrary one may lack calls, because it overlapped with another or because a link's recording was full.
@@ -111,7 +109,7 @@ def most_similar(
     wanted, relations = _kinds(broken), _Relations(undisturbed, nodes)
     operations = []
     for kind in _kinds(seeds):
-        alike = [call for call in undisturbed if (call.link, call.label) == kind and not call.empty]
+        alike = [call for call in undisturbed if (call.link, _label(call)) == kind and not call.empty]
         operations += [relations.around([call]) for call in alike[:_CANDIDATES]]
     return max(
         operations,
@@ -120,18 +118,22 @@ def most_similar(
     )
 
 
-def _kinds(calls: Iterable[ObservedCall]) -> set[tuple[str, str]]:
-    return {(call.link, call.label) for call in calls}
+def _label(call: Call) -> str:
+    return call.name or str(call)
+
+
+def _kinds(calls: Iterable[Call]) -> set[tuple[str, str]]:
+    return {(call.link, _label(call)) for call in calls}
 
 
 class _Relations:
     """Which calls of a trial belong together."""
 
-    def __init__(self, calls: Sequence[ObservedCall], nodes: Collection[str]) -> None:
+    def __init__(self, calls: Sequence[Call], nodes: Collection[str]) -> None:
         self._calls = calls
         self._groups = [*_by_id(calls, nodes), *_by_nesting(calls)]
 
-    def around(self, seeds: Sequence[ObservedCall]) -> list[ObservedCall]:
+    def around(self, seeds: Sequence[Call]) -> list[Call]:
         """Return the calls that belong to the seeds, in order; the most closely related ones if there are too many."""
         neighbours = [[seed, *(call for call in self._calls if _is_neighbour(call, seed))] for seed in seeds]
         groups, reached = self._groups + neighbours, dict.fromkeys(seeds)
@@ -146,20 +148,20 @@ class _Relations:
         return sorted(reached, key=lambda call: call.start)
 
 
-def _by_id(calls: Sequence[ObservedCall], nodes: Collection[str]) -> Iterable[list[ObservedCall]]:
+def _by_id(calls: Sequence[Call], nodes: Collection[str]) -> Iterable[list[Call]]:
     """The replies to a test are left out, because its rules list the ids of all operations."""
-    users: dict[int, list[ObservedCall]] = defaultdict(list)
+    users: dict[int, list[Call]] = defaultdict(list)
     for call in calls:
         for id in {*call.ids, *(call.reply_ids if call.source in nodes else ())}:
             users[id].append(call)
     for group in users.values():
-        repeats = max(Counter((call.link, call.label) for call in group).values())
+        repeats = max(Counter((call.link, _label(call)) for call in group).values())
         if repeats <= _MAX_REPEATS and sum(call.source not in nodes for call in group) <= 1:
             yield group
 
 
-def _by_nesting(calls: Sequence[ObservedCall]) -> Iterable[list[ObservedCall]]:
-    served: dict[str, list[ObservedCall]] = defaultdict(list)
+def _by_nesting(calls: Sequence[Call]) -> Iterable[list[Call]]:
+    served: dict[str, list[Call]] = defaultdict(list)
     for call in calls:
         served[call.target].append(call)
     for call in calls:
@@ -168,24 +170,24 @@ def _by_nesting(calls: Sequence[ObservedCall]) -> Iterable[list[ObservedCall]]:
             yield [call, *parents]
 
 
-def _is_neighbour(call: ObservedCall, seed: ObservedCall) -> bool:
+def _is_neighbour(call: Call, seed: Call) -> bool:
     """Whether a call is in the same transaction, as far as that shows: BEGIN and COMMIT have no ids."""
     is_close = abs(call.position - seed.position) <= _NEIGHBOURS and abs(call.start - seed.start) <= _MAX_GAP
     return (call.link, call.connection) == (seed.link, seed.connection) and is_close and bool(seed.context)
 
 
-def rows(calls: Sequence[ObservedCall]) -> list[dict[str, Any]]:
+def rows(calls: Sequence[Call]) -> list[dict[str, Any]]:
     """Times count from the first call."""
     return [
         {
             "source": call.source or "others",
             "target": call.target,
-            "label": call.label,
+            "label": str(call),
             "start": None if call.pushed else round(call.start - calls[0].start, 4),
             "end": round(call.end - calls[0].start, 4) if call.end else None,
             "status": call.status,
-            "effect": _EFFECTS.get(call.effect.partition(" ")[0], ""),
-            "side": call.effect.partition(" ")[2],
+            "effect": _EFFECTS[call.hit.action] if call.hit else "",
+            "side": call.hit.side if call.hit else "",
         }
         for call in calls
     ]

@@ -9,11 +9,12 @@ from fnmatch import fnmatchcase
 
 from laila.errors import BadConfig
 from laila.lab.campaign import wording
-from laila.lab.campaign.attempt import RECOVERY, Attempt
+from laila.lab.campaign.attempt import RECOVERY, Attempt, command_rule
 from laila.lab.campaign.candidates import victims
-from laila.lab.campaign.outcome import Anomaly
 from laila.lab.drivers.compose import file as compose_file
+from laila.lab.effects.findings import UNREPEATED, Finding, Key
 from laila.lab.faults.schedule import Schedule, format_schedule
+from laila.lab.races.experiment import Result
 from laila.lab.topology import ComposeSpec, Topology
 
 
@@ -31,8 +32,8 @@ class Failure:
         remarks: What else the campaign has noticed about it.
         circumstance: What the lab did to a system that has failed without a scheduled fault.
         found_after: The seconds that the campaign had run.
-        anomaly: What the trials of a command have shown. If that has a doubt, this is only a suspicion.
-        identities: Those of all anomalies that its trials have proven.
+        finding: The finding in the trials of a command. If that has a doubt, this is only a suspicion.
+        keys: The keys of all findings that its trials have proven.
     """
 
     rule: str
@@ -45,8 +46,8 @@ class Failure:
     remarks: list[str] = field(default_factory=list)
     circumstance: str = ""
     found_after: float = 0.0
-    anomaly: Anomaly | None = None
-    identities: set[tuple[str, str]] = field(default_factory=set)
+    finding: Finding | None = None
+    keys: set[Key] = field(default_factory=set)
 
     @property
     def reliability(self) -> float:
@@ -56,104 +57,129 @@ class Failure:
     @property
     def headline(self) -> str:
         """What has happened, in an English sentence."""
-        if self.anomaly:
-            return self.anomaly.title
+        if self.finding:
+            return self.finding.title
         if self.circumstance:
             return f"{self.rule} is violated {self.circumstance}"
         what = "the system does not recover" if self.rule == RECOVERY else f"{self.rule} is violated"
         cause = wording.describe(self.attempt.schedule, self.attempt.calls)
         return f"{what} after {cause}" if cause else f"{what} without any fault"
 
-    @property
-    def descriptions(self) -> list[str]:
-        """The texts that the pattern of a known failure may match a part of."""
-        technical = f"{format_schedule(self.attempt.schedule)} violates {self.rule}"
-        return [self.headline, technical, *([self.anomaly.subject] if self.anomaly else [])]
+    def is_shown_by(self, attempt: Attempt) -> bool:
+        """Whether a replay has failed in the same way."""
+        if self.finding is None:
+            return self.rule in attempt.violated
+        return any(finding.key[:3] == self.finding.key[:3] for finding in attempt.outcome.proven)
+
+
+@dataclass(frozen=True, slots=True)
+class RaceFailure:
+    """The finding of a race experiment, which has replayed it already.
+
+    Attributes:
+        test: The test that has sent its request, if that is known.
+        command: The command that tries it again.
+        file: Its saved recordings, relative to the campaign's directory.
+    """
+
+    result: Result
+    test: str
+    command: str
+    file: str
+    found_after: float
+    accepted: str = ""
 
 
 class Failures:
-    """Collects failed trials. Those that match the `known_failures` of the topology are accepted."""
+    """Collects failed trials. Those that match the `known_failures` of the topology are accepted.
+
+    Attributes:
+        races: The violations and the suspicions of race experiments.
+        not_masked: The schedules that have reached a command as an error, and done nothing worse.
+    """
 
     def __init__(self, topology: Topology) -> None:
         self._known = topology.known_failures
         self._owners = _owners(topology)
         self._by_cause: dict[tuple[str, str, str], Failure] = {}
         self._matched: set[str] = set()
-        self._suspected: dict[tuple[str, str], Failure] = {}
-        self._proven: set[tuple[str, str]] = set()
+        self._suspected: dict[Key, Failure] = {}
+        self._proven: set[Key] = set()
+        self.races: dict[Key, RaceFailure] = {}
         self.not_masked: dict[str, None] = {}
-        """The schedules that have reached a command as an error, and done nothing worse."""
 
     def add(self, attempt: Attempt, earlier: Schedule = ()) -> list[Failure]:
         """Note each rule that a trial has violated. Return the failures that are new."""
-        self._add_outcome(attempt)
-        if RECOVERY in attempt.violated:  # a system that is down violates its rules too
-            found = [Failure(RECOVERY, _place(attempt, RECOVERY, self._owners), attempt, earlier)]
-        elif proven := attempt.outcome.proven:
-            rule = next(rule for rule in attempt.violated if rule.endswith(proven[0].rule))
-            found = [Failure(rule, " in ".join(self._identity(proven[0])), attempt, anomaly=proven[0])]
-        else:
-            found = [
-                Failure(rule, _place(attempt, rule, self._owners), attempt, earlier)
-                for rule in attempt.violated
-            ]
+        self._add_suspicions(attempt)
         new = []
-        for failure in found:
-            self._accept_if_known(failure)
-            if failure.anomaly:
-                failure.identities = {self._identity(anomaly) for anomaly in attempt.outcome.proven}
+        for failure in self._failures_of(attempt, earlier):
+            technical = f"{format_schedule(attempt.schedule)} violates {failure.rule}"
+            failure.accepted = self.acceptance(failure.finding, failure.headline, technical)
             same = (
-                one
-                for one in self
-                if one.accepted == failure.accepted and one.identities & failure.identities
+                other for other in self if other.accepted == failure.accepted and other.keys & failure.keys
             )
-            key = failure.rule, failure.place, failure.accepted
-            first = next(same, None) or self._by_cause.setdefault(key, failure)
+            cause = failure.rule, failure.place, failure.accepted
+            first = next(same, None) or self._by_cause.setdefault(cause, failure)
             first.schedules.append(format_schedule(attempt.schedule))
             if first is failure:
                 new.append(failure)
-            elif _is_left_to_chance(first.attempt) and not _is_left_to_chance(attempt):
-                first.attempt, first.anomaly, first.rule = attempt, failure.anomaly, failure.rule
+            elif failure.finding and attempt.result.started < first.attempt.result.started:
+                # It has waited for a late write meanwhile, and has its replays already.
+                first.attempt, first.finding = attempt, failure.finding
                 first.schedules.insert(0, first.schedules.pop())
         return new
 
-    def _identity(self, anomaly: Anomaly) -> tuple[str, str]:
-        """Return an identity that is the same for all replicas at either end of `CALL@SOURCE/TARGET`."""
-        subject, request = anomaly.identity
-        call, at, link = subject.rpartition("@")
-        return call + at + "/".join(self._owners.get(node, node) for node in link.split("/")), request
+    def _failures_of(self, attempt: Attempt, earlier: Schedule) -> Iterator[Failure]:
+        """A system that is down violates its rules too. The effects that one fault loses together have one cause."""
+        for rule in [RECOVERY] if RECOVERY in attempt.violated else attempt.violated:
+            if findings := [finding for finding in attempt.outcome.proven if command_rule(finding) == rule]:
+                keys = list(map(self._identity, findings))
+                yield Failure(rule, str(keys[0]), attempt, finding=findings[0], keys=set(keys))
+            else:
+                yield Failure(rule, _place(attempt, rule, self._owners), attempt, earlier)
 
-    def _accept_if_known(self, failure: Failure) -> None:
-        texts = failure.descriptions
-        patterns = [one for one in self._known if any(fnmatchcase(text, f"*{one}*") for text in texts)]
+    def _identity(self, finding: Finding) -> Key:
+        """Return a key that is the same for all replicas of a node."""
+        return finding.key._replace(node=self._owners.get(finding.key.node, finding.key.node))
+
+    def acceptance(self, finding: Finding | None, *texts: str) -> str:
+        """Return the user's reason for accepting a failure: by its whole key, or by a part of one of these texts."""
+        patterns = [
+            pattern
+            for pattern in self._known
+            if (finding and pattern == str(finding.key))
+            or any(fnmatchcase(text, f"*{pattern}*") for text in texts)
+        ]
         self._matched.update(patterns)
-        failure.accepted = self._known[patterns[0]] if patterns else ""
+        return self._known[patterns[0]] if patterns else ""
 
-    def _add_outcome(self, attempt: Attempt) -> None:
+    def _add_suspicions(self, attempt: Attempt) -> None:
         outcome, schedule = attempt.outcome, format_schedule(attempt.schedule)
-        self._proven.update(self._identity(anomaly) for anomaly in outcome.proven)
-        if attempt.violated or attempt.error:
-            return
-        if suspicion := outcome.suspicion:
-            failure = Failure("", suspicion.subject, attempt, anomaly=suspicion)
-            self._accept_if_known(failure)
-            self._suspected.setdefault(self._identity(suspicion), failure).schedules.append(schedule)
-        elif not outcome.is_masked:
+        self._proven.update(map(self._identity, outcome.proven))
+        for finding in [] if RECOVERY in attempt.violated else outcome.suspicions:
+            accepted = self.acceptance(finding, finding.title)
+            failure = Failure("", str(finding.key), attempt, accepted=accepted, finding=finding)
+            self._suspected.setdefault(self._identity(finding), failure).schedules.append(schedule)
+        if not (outcome.is_masked or outcome.findings or attempt.violated or attempt.error):
             self.not_masked[schedule] = None
 
     @property
     def suspicions(self) -> list[Failure]:
-        """One for each write that no trial has proven to be lost or repeated."""
-        return [failure for identity, failure in self._suspected.items() if identity not in self._proven]
+        """One for each finding that no trial has proven."""
+        return [failure for key, failure in self._suspected.items() if key not in self._proven]
+
+    @property
+    def unexpected_races(self) -> list[RaceFailure]:
+        return [race for race in self.races.values() if not (race.accepted or race.result.finding.doubt)]
 
     def doubt_unrepeated(self) -> None:
         """Turn a failure that may have been chance into a suspicion, if several replays have all passed."""
-        for key, failure in list(self._by_cause.items()):
-            anomaly = failure.anomaly
-            if anomaly and anomaly.needs_replay and len(failure.replays) > 2 and not any(failure.replays):
-                failure.rule, failure.anomaly = "", replace(anomaly, doubt="no replay has shown it again")
-                self._proven.discard(self._identity(anomaly))
-                self._suspected[self._identity(anomaly)] = self._by_cause.pop(key)
+        for cause, failure in list(self._by_cause.items()):
+            finding = failure.finding
+            if finding and finding.needs_replay and len(failure.replays) > 2 and not any(failure.replays):
+                failure.rule, failure.finding = "", replace(finding, doubt=UNREPEATED)
+                self._proven.discard(self._identity(finding))
+                self._suspected[self._identity(finding)] = self._by_cause.pop(cause)
 
     def merge(self) -> None:
         """Join the failures that have shrunk to the same schedule."""
@@ -179,12 +205,6 @@ class Failures:
     def unmatched(self) -> list[str]:
         """The patterns of known failures that have not occurred."""
         return [pattern for pattern in self._known if pattern not in self._matched]
-
-
-def _is_left_to_chance(attempt: Attempt) -> bool:
-    """Whether two requests have overlapped without a hold, which would have made that repeatable."""
-    specs = (spec for turn in attempt.schedule for spec in turn)
-    return any(spec.kind == "duplicate" and not spec.options.keys() & {"hold", "order"} for spec in specs)
 
 
 def _owners(topology: Topology) -> dict[str, str]:

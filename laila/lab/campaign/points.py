@@ -17,23 +17,21 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from urllib.parse import quote, unquote
 
-from laila.lab.campaign.calls import ObservedCall, without_credentials, words_of
+from laila.lab.effects.names import generalized
 from laila.lab.faults import fault_class
 from laila.lab.faults.requests.base import RequestFault
 from laila.lab.faults.schedule import FaultSpec
+from laila.lab.remote.calls import Call, Control, without_credentials, words_of
 from laila.lab.remote.protocols.base import as_pattern, is_named
 
 _MAX_WORDS = 3
 _MIN_REPEATS = 3
 """How often a position or a size must occur to count as a kind."""
-_MAX_VARIANTS = 12
-"""More names than this that differ in one word are one kind, with that word as an argument."""
-_FINGERPRINTED = re.compile(r"[A-Z]+ \S+ \*")
 _MAX_CONTEXTS = 8
 _SHORT_CONNECTION = 16
 Selector = tuple[tuple[str, str], ...]
 """The options with which a request fault selects a kind of call."""
-Kinds = dict[tuple[str, Selector], list[ObservedCall]]
+Kinds = dict[tuple[str, Selector], list[Call]]
 """The calls of each kind, by its label and its selector."""
 
 
@@ -67,7 +65,7 @@ class InjectionPoint:
         groups = tuple((name,) for name in (self.source, self.target) if name)
         return FaultSpec(kind, {**dict(self.selector), **options}, groups)
 
-    def selects(self, call: ObservedCall) -> bool:
+    def selects(self, call: Call) -> bool:
         """Whether a fault at this point may hit a call."""
         if (call.source, call.target) != (self.source, self.target):
             return False
@@ -89,7 +87,7 @@ class InjectionPoint:
         return f"{self.link} {self.label or ':'.join(map('='.join, self.selector)) or 'any request'}"
 
 
-def concerns(spec: FaultSpec, call: ObservedCall) -> bool:
+def concerns(spec: FaultSpec, call: Call) -> bool:
     """Whether a fault may hit a call: by its selection of requests, or by the nodes at the call's ends."""
     if not issubclass(fault_class(spec), RequestFault):
         return any({call.source, call.target} & set(group) for group in spec.groups)
@@ -98,7 +96,7 @@ def concerns(spec: FaultSpec, call: ObservedCall) -> bool:
     return is_on_link and InjectionPoint(call.source, call.target, tuple(spec.options.items())).selects(call)
 
 
-def learn(trials: Sequence[Sequence[ObservedCall]]) -> list[InjectionPoint]:
+def learn(trials: Sequence[Sequence[Call]]) -> list[InjectionPoint]:
     """Return the points of all links, given the calls of each observed trial."""
     # What every trial has seen. A size may grow with an id, for example.
     stable = set.intersection(
@@ -107,7 +105,7 @@ def learn(trials: Sequence[Sequence[ObservedCall]]) -> list[InjectionPoint]:
             for trial in trials
         )
     )
-    links: dict[tuple[str, str, int], list[ObservedCall]] = defaultdict(list)
+    links: dict[tuple[str, str, int], list[Call]] = defaultdict(list)
     for call in itertools.chain(*trials):
         links[call.source, call.target, call.port].append(call)
     ports = Counter((source, target) for source, target, _ in links)
@@ -121,7 +119,7 @@ def learn(trials: Sequence[Sequence[ObservedCall]]) -> list[InjectionPoint]:
     return [replace(point, repeated=_is_repeated(point, counts)) for point in counts]
 
 
-def discover(known: Sequence[InjectionPoint], calls: Sequence[ObservedCall]) -> list[InjectionPoint]:
+def discover(known: Sequence[InjectionPoint], calls: Sequence[Call]) -> list[InjectionPoint]:
     """Return the points of those calls that belong to none of the known ones."""
     specific = [point for point in known if point.selector or point.encrypted]
     kinds = {(call.link, call.port, call.name, call.context, call.head): call for call in calls}
@@ -129,7 +127,7 @@ def discover(known: Sequence[InjectionPoint], calls: Sequence[ObservedCall]) -> 
     return [point for point in learn([new]) if dict(point.selector).keys() & {"call", "match"}]
 
 
-def _point(calls: Sequence[ObservedCall], selector: Selector, label: str) -> InjectionPoint:
+def _point(calls: Sequence[Call], selector: Selector, label: str) -> InjectionPoint:
     replies = [call for call in calls if call.end]
     ids = {id for call in calls for id in (*call.ids, *call.reply_ids)}
     return InjectionPoint(
@@ -142,7 +140,7 @@ def _point(calls: Sequence[ObservedCall], selector: Selector, label: str) -> Inj
         encrypted=all(call.encrypted for call in calls),
         pushed=all(call.pushed for call in calls),
         is_work=len(ids) >= _MIN_REPEATS or any(call.name and call.context for call in calls),
-        writes=any(call.write or call.name == "COMMIT" for call in calls),
+        writes=any(call.write or call.control is Control.COMMIT for call in calls),
         polls=len({call.empty for call in replies}) > 1,
         distinct=len({call.digest for call in calls}) == len(calls),
     )
@@ -160,7 +158,7 @@ def _is_repeated(point: InjectionPoint, counts: Mapping[InjectionPoint, int]) ->
     )
 
 
-def _kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kinds:
+def _kinds(calls: Sequence[Call], stable: Collection[object]) -> Kinds:
     """Group the calls of one link."""
     kinds = _named_kinds([call for call in calls if call.name], stable)
     kinds |= _raw_kinds([call for call in calls if not (call.name or call.encrypted)], stable)
@@ -175,8 +173,8 @@ def _kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kinds:
 # -- known protocols
 
 
-def _named_kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kinds:
-    general = generalized({call.name for call in calls}, stable)
+def _named_kinds(calls: Sequence[Call], stable: Collection[object]) -> Kinds:
+    general = generalized(calls, stable)
     kinds: Kinds = defaultdict(list)
     for call in calls:
         name = general[call.name]
@@ -187,45 +185,15 @@ def _named_kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> K
     return dict(kinds)
 
 
-def generalized(
-    names: Collection[str], stable: Collection[object], repeats: int = _MIN_REPEATS
-) -> dict[str, str]:
-    """Map each name to that of its kind. Readers mask ids, but cannot know that `alice` in /users/alice is one.
-
-    A word is an id if `repeats` names that are not `stable` differ only in it. Many stable routes or keys do so too,
-    but statements whose fingerprints differ are different statements.
-    """
-    variants: dict[str, list[str]] = defaultdict(list)
-    for name in sorted(names):
-        for word in list(re.finditer(r"[A-Za-z0-9]+", name))[2:]:
-            variants[f"{name[: word.start()]}*{name[word.end() :]}"].append(name)
-    general = {name: name for name in names}
-    for pattern, members in variants.items():
-        if _FINGERPRINTED.fullmatch(pattern) and len(members) < _MIN_REPEATS:
-            continue
-        passing = [name for name in members if name not in stable]
-        if len(members) > _MAX_VARIANTS and not _FINGERPRINTED.fullmatch(pattern):
-            general |= dict.fromkeys(members, pattern)
-        elif len(passing) >= repeats:
-            general |= dict.fromkeys(passing, pattern)
-    return general
-
-
-def varying(names: Sequence[set[str]]) -> list[str]:
-    """Return the patterns of the names that differ from run to run, given those of each run."""
-    general = generalized(set.union(*names), names[0].intersection(*names), repeats=2)
-    return sorted({pattern for name, pattern in general.items() if name != pattern})
-
-
 # -- unknown protocols
 
 
-def _raw_kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kinds:
+def _raw_kinds(calls: Sequence[Call], stable: Collection[object]) -> Kinds:
     def pattern_of(head: str) -> str:
         return "*".join([word for word in words_of(head) if word in stable][:_MAX_WORDS])
 
     short_lived = sum(call.position == 1 for call in calls) * _SHORT_CONNECTION >= len(calls)
-    groups: dict[tuple[str, str], list[ObservedCall]] = defaultdict(list)
+    groups: dict[tuple[str, str], list[Call]] = defaultdict(list)
     for call in calls:
         if pattern := pattern_of(call.head):
             groups["match", pattern].append(call)
@@ -245,8 +213,8 @@ def _raw_kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kin
 
 
 def _by_context(
-    calls: list[ObservedCall], contexts: Sequence[str], own: str
-) -> Iterator[tuple[Selector, list[ObservedCall]]]:
+    calls: list[Call], contexts: Sequence[str], own: str
+) -> Iterator[tuple[Selector, list[Call]]]:
     """Split requests without arguments, such as COMMIT, by the request before them, which decides what they do.
 
     One that follows itself is a poll.
@@ -256,7 +224,7 @@ def _by_context(
         yield (), calls
         return
     for context in known:
-        part = [call for call, its in zip(calls, contexts, strict=True) if its == context]
+        part = [call for call, before in zip(calls, contexts, strict=True) if before == context]
         yield (("after", f"*{context}*"),), part
 
 
@@ -265,7 +233,7 @@ def _contains(head: str, pattern: str) -> bool:
     return bool(re.search(".*".join(parts), head, re.IGNORECASE | re.DOTALL))
 
 
-def _unambiguous(pattern: str, group: Sequence[ObservedCall], calls: Sequence[ObservedCall]) -> Selector:
+def _unambiguous(pattern: str, group: Sequence[Call], calls: Sequence[Call]) -> Selector:
     """Narrow a pattern that other kinds match too, as a script matches `GET`: by its first bytes, or by its size."""
     own = set(group)
     rivals = [call for call in calls if call not in own and _contains(call.head, pattern)]

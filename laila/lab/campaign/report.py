@@ -5,101 +5,144 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from pathlib import Path
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from laila.lab.campaign import diagram, wording
-from laila.lab.campaign.attempt import Attempt
-from laila.lab.campaign.calls import ObservedCall
-from laila.lab.campaign.coverage import Coverage
-from laila.lab.campaign.failures import Failure, Failures
-from laila.lab.campaign.points import InjectionPoint
+from laila.lab.campaign.attempt import command_rule
+from laila.lab.campaign.failures import Failure, RaceFailure
+from laila.lab.campaign.harness import Harness, Ledger, Observation
+from laila.lab.campaign.race_diagram import race_diagram
+from laila.lab.effects.findings import Symptom
+from laila.lab.effects.handling import Handling
 from laila.lab.faults.schedule import format_schedule
 from laila.lab.history.record import History
-from laila.lab.report import causes, render, run_folder
-from laila.lab.report.result import RunResult, StepResult, Summary, Tile
+from laila.lab.report import causes, recordings, render, run_folder
+from laila.lab.report.result import RunResult, RunVerdict, StepResult, Summary, Tile
 from laila.lab.run.lab import LabController
-from laila.lab.run.plan import NEED_DISK, NEED_RELAYS
-from laila.lab.run.rules.runner import source_of
 from laila.system.display.formatting import quantity
 
 DETAILS = "campaign"
 """The key of a campaign's figures in `Summary.details`."""
 _MAX_OUTPUT = 4000
+_WITHOUT_TRIAL: dict[str, Any] = {
+    "schedule": "",
+    "other_schedules": [],
+    "output": "",
+    "remark": "",
+    "report": "",
+    "exits": "",
+}
 
 
-@dataclass(frozen=True)
 class CampaignReport:
-    """Writes the directory of a campaign.
+    """Writes the directory of a campaign."""
 
-    `undisturbed` are the calls of a trial without faults, and `replay_line` returns what replays a trial.
-    `claim` says what an ok verdict means, beyond the faults that were covered.
-    """
+    def __init__(
+        self, lab: LabController, harness: Harness, ledger: Ledger, observation: Observation
+    ) -> None:
+        self._lab, self._harness, self._observation = lab, harness, observation
+        self._directory, self._coverage, self._failures = ledger.directory, ledger.coverage, ledger.failures
+        is_partial = ledger.options.only_races or ledger.options.part[1] > 1
+        self._has_tried_all = not (is_partial or ledger.agenda.left)
 
-    lab: LabController
-    coverage: Coverage
-    failures: Failures
-    points: Sequence[InjectionPoint]
-    undisturbed: Sequence[ObservedCall]
-    replay_line: Callable[[Attempt], str]
-    claim: str
-
-    def write(
-        self, directory: Path, history: History, steps: Sequence[StepResult], seconds: float
-    ) -> RunResult:
-        first = next(iter(self.failures.unexpected), None)
-        summary = self._summary(directory, steps, seconds)
-        steps = [*steps[:-1], replace(steps[-1], evidence=tuple(self.coverage.lines()))]
-        if first is None:
-            run_folder.save_logs(directory, self.lab.driver)
-            result = replace(self.lab.result_of(history, steps), faults=tuple(self.coverage.faults))
-        else:
-            trial = first.attempt.result
+    def write(self, history: History, steps: Sequence[StepResult]) -> RunResult:
+        directory, failures = self._directory, self._failures
+        if failures.races or not failures.unexpected:
+            run_folder.save_logs(directory, self._lab.driver)
+        summary = self._summary(steps)
+        steps = [*steps[:-1], replace(steps[-1], evidence=tuple(self._coverage.lines()))]
+        has_failed = {"races": bool(failures.unexpected_races), "search": bool(failures.unexpected)}
+        steps = [replace(step, state="failed") if has_failed.get(step.key) else step for step in steps]
+        if failures.unexpected and not failures.unexpected_races:
+            trial = failures.unexpected[0].attempt.result
             shutil.copytree(trial.directory, directory, dirs_exist_ok=True)
-            steps = [replace(step, state="failed") if step.key == "search" else step for step in steps]
             steps = [*trial.steps, *(replace(step, began=trial.seconds) for step in steps)]
-            result = replace(trial, steps=tuple(steps), command=self.replay_line(first.attempt))
+            result = replace(trial, steps=tuple(steps))
+        else:
+            result = replace(self._lab.result_of(history, steps), faults=tuple(self._coverage.faults))
+        if summary.finding:
+            result = replace(result, command=summary.details[DETAILS]["failures"][0]["command"])
         result = replace(result, summary=summary, directory=directory)
         run_folder.write_json(directory / run_folder.RESULT, result.to_dict())
         render.publish(run_folder.read(directory))
         return result
 
-    def _summary(self, directory: Path, steps: Sequence[StepResult], seconds: float) -> Summary:
-        coverage, accepted = self.coverage, sum(bool(failure.accepted) for failure in self.failures)
-        details: dict[str, Any] = {
-            "seconds": round(seconds, 3),
+    def _details(self) -> dict[str, Any]:
+        coverage, failures, faults = self._coverage, self._failures, self._observation.faults
+        races = list(map(self._describe_race, failures.races.values()))
+        described = [*races, *map(self._describe, (*failures, *failures.suspicions))]
+        described.sort(key=lambda failure: bool(failure["accepted"]))
+        return {
+            "seconds": round(coverage.seconds, 3),
             "trials": coverage.trials,
             "faults": len(coverage.faults),
+            "races": coverage.races,
             "systematic": len(coverage.agenda.planned),
             "left": len(coverage.agenda.left),
-            "points": [str(point) for point in self.points],
+            "races_left": sum(candidate.is_race for candidate in coverage.agenda.left),
+            "points": [str(point) for point in faults.points] if faults else [],
             "covered": coverage.covered(),
             "not_covered": coverage.not_covered(),
             "left_out": coverage.left_out,
-            "failures": [self._describe(failure, directory) for failure in self.failures],
-            "suspicions": [self._describe(failure, directory) for failure in self.failures.suspicions],
-            "not_masked": list(self.failures.not_masked),
-            "known_but_not_seen": [] if coverage.agenda.left else self.failures.unmatched,
+            "failures": [failure for failure in described if failure["rule"]],
+            "suspicions": [failure for failure in described if not failure["rule"]],
+            "not_masked": list(failures.not_masked),
+            "known_but_not_seen": failures.unmatched if self._has_tried_all else [],
+            "remarks": list(self._harness.remarks()),
         }
-        tiles = (Tile(f"{coverage.trials:,}", "trials"), Tile(str(len(self.points)), "kinds of call"))
-        if found := self.failures.unexpected:
+
+    def _summary(self, steps: Sequence[StepResult]) -> Summary:
+        details = self._details()
+        counts = {
+            "races tried": details["races"],
+            "trials": details["trials"],
+            "kinds of call": len(details["points"]),
+        }
+        tiles = tuple(Tile(f"{count:,}", text) for text, count in counts.items() if count)
+        if found := [failure["headline"] for failure in details["failures"] if not failure["accepted"]]:
             more = f" (and {quantity(len(found) - 1, 'other finding')})" if len(found) > 1 else ""
-            return Summary(found[0].headline + more, tiles, {DETAILS: details}, found[0].headline + more)
+            return Summary(found[0] + more, tiles, {DETAILS: details}, found[0] + more)
         if any(step.state != "ok" for step in steps):
             return Summary("The campaign has no verdict.", tiles, {DETAILS: details})
+        accepted = len(details["failures"])
         verdict = (
             f"Only {quantity(accepted, 'known failure')} occurred" if accepted else "No rule was violated"
         )
-        claim = (
-            self.claim.replace("No write", "No other write")
-            if accepted or details["suspicions"]
-            else self.claim
-        )
-        return Summary(f"{verdict}: {steps[-1].detail}. {claim}".rstrip(), tiles, {DETAILS: details})
+        sentences = f"{verdict}: {steps[-1].detail}.", self._harness.claim(), *details["remarks"]
+        return Summary(" ".join(filter(None, sentences)), tiles, {DETAILS: details})
 
-    def _describe(self, failure: Failure, directory: Path) -> dict[str, Any]:
+    def _describe_race(self, race: RaceFailure) -> dict[str, Any]:
+        finding, schedule, case = race.result.finding, race.result.schedule, race.result.case
+        how = "they were sent at the same time" if schedule.overlaps else "it was sent twice"
+        trial = Handling(case.trial, case.setting)
+        if schedule.hold:
+            first = trial.name(trial.requests[0]) if len(trial.names) > 1 else "the first request"
+            how = f"{first} waited at {schedule.hold.label} while the other one ran"
+        return _WITHOUT_TRIAL | {
+            "headline": finding.title,
+            "rule": "" if finding.doubt else command_rule(finding),
+            "accepted": race.accepted,
+            "found_after": round(race.found_after, 1),
+            "violation": finding.explanation,
+            "fault": how,
+            "test": race.test,
+            "key": str(finding.key),
+            "replays": len(case.replays),
+            "failed_replays": finding.repeats,
+            "command": race.command,
+            "recording": race.file,
+            "diagram": race_diagram(case, finding),
+            "logs": self._errors_during(trial) if finding.key.symptom is Symptom.ERROR else [],
+        }
+
+    def _errors_during(self, trial: Handling) -> list[dict[str, Any]]:
+        start, end = min(call.start for call in trial.requests), max(call.end for call in trial.requests)
+        nodes = sorted({call.target for call in trial.requests})
+        return causes.errors_between(nodes, start, end, self._directory / "logs")
+
+    def _describe(self, failure: Failure) -> dict[str, Any]:
         attempt, result = failure.attempt, failure.attempt.result
         schedule, remarks = format_schedule(attempt.schedule), failure.remarks.copy()
         if failure.earlier and not any(failure.replays):
@@ -113,49 +156,23 @@ class CampaignReport:
             "other_schedules": [other for other in dict.fromkeys(failure.schedules[1:]) if other != schedule],
             "accepted": failure.accepted,
             "found_after": round(failure.found_after, 1),
-            "violation": _evidence(failure),
-            "fault": wording.describe(attempt.schedule, attempt.calls) if failure.anomaly else "",
+            "violation": failure.finding.explanation if failure.finding else attempt.describe(failure.rule),
+            "fault": wording.describe(attempt.schedule, attempt.calls) if failure.finding else "",
             "test": attempt.outcome.test,
             "output": attempt.outcome.output[-_MAX_OUTPUT:],
-            "subject": failure.anomaly.subject if failure.anomaly else "",
+            "key": str(failure.finding.key) if failure.finding else "",
             "replays": len(failure.replays),
             "failed_replays": sum(failure.replays),
             "remark": "; ".join(dict.fromkeys(remarks)),
-            "command": self.replay_line(attempt),
-            "report": os.path.relpath(result.directory / run_folder.REPORT, directory),
-            "diagram": attempt.outcome.diagram
-            or diagram.diagrams(attempt, attempt.outcome.usual or self.undisturbed),
+            "command": self._harness.replay_line(attempt),
+            "report": os.path.relpath(result.directory / run_folder.REPORT, self._directory),
+            "recording": next(
+                (os.path.relpath(file, self._directory) for file in recordings.files(result.directory)), ""
+            ),
+            "diagram": diagram.diagrams(attempt, attempt.outcome.usual or self._observation.undisturbed),
             "logs": causes.logs_after(result.faults, result.started, result.directory / "logs"),
             "exits": result.exits,
         }
-
-
-def _evidence(failure: Failure) -> str:
-    if (anomaly := failure.anomaly) is None:
-        return failure.attempt.describe(failure.rule)
-    return f"{anomaly.evidence}; not proven, because {anomaly.doubt}" if anomaly.doubt else anomaly.evidence
-
-
-def line_for_test(attempt: Attempt, lab: LabController, coverage: Coverage, client: str) -> str:
-    """Return the call that replays a trial in a test. `client` is the name of the plan's client class."""
-    plan = attempt.plan
-    options = {
-        "client": client,
-        "faults": f'"{format_schedule(attempt.schedule)}"',
-        "time": plan.seconds,
-        "clients": plan.clients,
-        "clients_on": list(plan.clients_on),
-        "duration": plan.duration,
-        "settle": f"{plan.settling_time:g}",
-    }
-    arguments = [source_of(workload) for workload in plan.workloads or lab.topology.workloads]
-    arguments += [f"{name}={value}" for name, value in options.items() if value]
-    waiver = "sometimes=False" if coverage.has_rare_conditions else ""
-    prepared = NEED_DISK | (NEED_RELAYS if lab.driver.name != "process" else set())
-    needs = ",".join(sorted({spec.kind for turn in attempt.schedule for spec in turn} & prepared))
-    return f"lab.run({', '.join(arguments)}).check({waiver})" + (
-        needs and f'  # with @pytest.mark.faults("{needs}")'
-    )
 
 
 def findings(result: RunResult) -> list[str]:
@@ -174,6 +191,8 @@ def findings(result: RunResult) -> list[str]:
         lines.append(
             "if a killed node is a mock that keeps its state in memory, list it in the topology's keep_alive"
         )
+    if result.verdict is not RunVerdict.OK:  # otherwise its sentence has them
+        lines += details["remarks"]
     if all(failure["accepted"] for failure in failures):
         return [*lines, *covered.evidence]
     return [*lines, covered.detail] if details["systematic"] else lines
@@ -188,13 +207,15 @@ def _lines(failure: Mapping[str, Any], label: str = "found") -> list[str]:
         remarks.append(f"fails in {failure['failed_replays']} of {failure['replays']} replays")
     if others := len(failure["other_schedules"]):
         remarks.append(f"also with {quantity(others, 'other fault')}")
-    subject = shlex.quote(failure["subject"])
+    key = shlex.quote(failure["key"])
     facts = {
         "fault": failure["fault"],
         "calls": diagram.as_text(failure["diagram"]),
         "log": "; ".join(filter(None, (log, failure["exits"]))),
         "result": "; ".join(filter(None, (*remarks, failure["remark"]))),
         "repeat": failure["command"],
-        "decide": f"--accept {subject}  or  --strict {subject}" if label == "suspicion" else "",
+        "accept": f"--accept {key}" if failure["key"] else "",
     }
+    if label == "suspicion":  # the report has the rest
+        facts = {"fault": facts["fault"], "result": facts["result"], "decide": f"--accept or --strict {key}"}
     return [f"{label}: {failure['headline']}", *(f"  {name}: {text}" for name, text in facts.items() if text)]

@@ -10,26 +10,23 @@ suspect, and checkers never see a growing history. Only trials that fail or have
 from __future__ import annotations
 
 import math
-import random
-import re
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
-from dataclasses import dataclass, replace
-from pathlib import Path
+from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
 
 from laila.errors import BadConfig, LabError, LailaError
-from laila.lab.campaign import copies, points
 from laila.lab.campaign.agenda import Agenda, file_name
 from laila.lab.campaign.attempt import Attempt
-from laila.lab.campaign.calls import ObservedCall
 from laila.lab.campaign.candidates import Candidate, Candidates
-from laila.lab.campaign.copies import Copies
 from laila.lab.campaign.coverage import Coverage
 from laila.lab.campaign.failures import Failures
+from laila.lab.campaign.harness import Harness, Ledger, Observation, OutOfTime
+from laila.lab.campaign.options import CampaignOptions
 from laila.lab.campaign.outcome import Aim
-from laila.lab.campaign.report import CampaignReport, line_for_test
+from laila.lab.campaign.report import CampaignReport
+from laila.lab.campaign.rules import RuleHarness
 from laila.lab.campaign.saved_schedules import SavedSchedules
 from laila.lab.campaign.shrink import shrink_failure
 from laila.lab.campaign.trials import Trials
@@ -39,7 +36,6 @@ from laila.lab.faults.schedule import Schedule, format_schedule
 from laila.lab.history.record import History
 from laila.lab.report import run_folder
 from laila.lab.report.result import RunResult
-from laila.lab.run import trial_steps
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, prepare_for_faults
 from laila.lab.run.step_runner import StepRunner
@@ -48,56 +44,10 @@ from laila.lab.run.system import open_context
 from laila.lab.topology import Topology
 from laila.system.display.formatting import quantity
 
-SHRINK_SECONDS = 120.0
-"""The default time for shrinking."""
-_MAX_RACES = 4
-"""How many trials without faults may fail, if others pass."""
 _NOT_NEEDED = "not needed"
 _STATUS_INTERVAL = 30.0
 """Seconds between two lines of progress, for logs that have no live display."""
 _POLL_INTERVAL = 0.1
-
-
-@dataclass(frozen=True, slots=True)
-class CampaignOptions:
-    """How long a campaign runs, and how its work is divided. A trial that has begun is always finished.
-
-    Args:
-        seconds: The time for the search. Random faults get any of it that the systematic ones leave. By default the
-            search ends with the last systematic fault.
-        shrink: The seconds for shrinking all failures.
-        allow_incomplete: Whether a campaign may pass although it has not tried every systematic fault.
-        shard: `K/N`, to try only the Kth of N parts of the systematic faults.
-        copies: How many copies of the system run trials at once. With None, that depends on the machine.
-        only_changed: Whether to skip the faults that have passed in the last complete campaign.
-
-    Raises:
-        BadConfig: An option is out of range.
-    """
-
-    seconds: float = math.inf
-    shrink: float = SHRINK_SECONDS
-    allow_incomplete: bool = False
-    shard: str = "1/1"
-    copies: int | None = 1
-    only_changed: bool = False
-
-    def __post_init__(self) -> None:
-        if not self.seconds > 0:
-            raise BadConfig(
-                f"the time of a campaign must be a positive number of seconds, not {self.seconds:g}"
-            )
-        if not 0 <= self.shrink < math.inf:
-            raise BadConfig(f"the time for shrinking must be 0 or more seconds, not {self.shrink:g}")
-        if not re.fullmatch(r"[1-9]\d{0,3}/[1-9]\d{0,3}", self.shard) or self.part[0] > self.part[1]:
-            raise BadConfig(f"write a shard as K/N with K from 1 to N, such as 2/4, not {self.shard!r}")
-        if self.copies is not None and not 1 <= self.copies <= 32:
-            raise BadConfig(f"a campaign runs on 1 to 32 copies of the system, not {self.copies}")
-
-    @property
-    def part(self) -> tuple[int, int]:
-        number, count = map(int, self.shard.split("/"))
-        return number, count
 
 
 def prepare_for_campaign(topology: Topology) -> Topology:
@@ -119,7 +69,7 @@ class Campaign:
         lab: The lab. Its nodes are replaced after a failure.
         plan: The workloads and their clients. If it has a schedule, that is tried early on.
         options: The time limits, and the division of the work.
-        client: The name of the plan's client class, for the line to paste into a test.
+        harness: Runs the workload. By default that is the plan's.
 
     Attributes:
         failures: The trials that have failed.
@@ -128,10 +78,13 @@ class Campaign:
         BadConfig: The plan is invalid.
     """
 
-    def __init__(self, lab: LabController, plan: Plan, options: CampaignOptions, client: str = "") -> None:
-        self._lab, self._plan, self._options, self._client = lab, plan, options, client
+    def __init__(
+        self, lab: LabController, plan: Plan, options: CampaignOptions, harness: Harness | None = None
+    ) -> None:
+        self._lab, self._plan, self._options = lab, plan, options
+        self._harness = harness or RuleHarness(lab, plan)
         self._resolved = plan.for_trial(lab.topology, lab.nodes)
-        name = file_name(*self._names())
+        name = file_name(*self._harness.names)
         lab.validate(self._resolved)
         if (options.copies or 1) > 1 and (lab.driver.borrowed or plan.client or plan.roles or plan.hooks):
             raise BadConfig(
@@ -143,15 +96,14 @@ class Campaign:
         self._agenda.load()
         self._coverage = Coverage(self._agenda)
         self.failures = Failures(lab.topology)
-        self._undisturbed: list[ObservedCall] = []
-        self._points: list[points.InjectionPoint] = []
         self._lock = threading.Lock()
         """Guards all of the above while copies work."""
         self._running = 0
+        self._search_context: StepContext | None = None
         self._planned_for: Sequence[str] = ()
-        self._is_observed = False
-        self._searching_since = self._searched = self._reported = 0.0
-        """Seconds into the campaign of the first fault, the latest trial and the latest line of progress."""
+        self._observation = Observation("")
+        self._searching_since = self._reported = 0.0
+        """Seconds into the campaign of the first trial and of the latest line of progress."""
 
     def run(self) -> RunResult:
         """Run the campaign, starting the nodes if necessary, and write its report. Then an interrupt is raised."""
@@ -163,13 +115,11 @@ class Campaign:
         directory = lab.make_directory("campaign")
         environment = run_folder.environment(lab.driver, lab.seed, lab.command)
         run_folder.write_json(directory / run_folder.ENVIRONMENT, environment)
-        steps = [
-            Step("observe", "learn the calls without faults", self._observe, vital=True),
-            Step("search", "search for faults that violate a rule", self._search, vital=True),
-            Step("shrink", "shrink the failing schedules", self._shrink),
-            Step("covered", "coverage", self._require_coverage),
-        ]
-        self._copies = Copies(self._first_trials(directory), self._plan, directory / "trials")
+        self._ledger = Ledger(
+            self._options, directory, self._agenda, self._coverage, self.failures, self._meanwhile
+        )
+        self._ledger.limit.deadline = time.monotonic() + self._options.seconds
+        self._copies = self._harness.open(self._ledger)
         with (
             History(directory / run_folder.HISTORY) as history,
             closing(open_context(lab.driver, history, lab.progress, lab.seed)) as context,
@@ -177,117 +127,58 @@ class Campaign:
         ):
             self._coverage.started = history.started
             runner = StepRunner(context)
-            runner.run(steps)
-        report = CampaignReport(
-            lab,
-            self._coverage,
-            self.failures,
-            self._points,
-            self._undisturbed,
-            self._replay_line,
-            self._claim(),
-        )
-        result = report.write(directory, history, runner.results, self._searched)
+            runner.run(self._steps())
+        report = CampaignReport(lab, self._harness, self._ledger, self._observation)
+        result = report.write(history, runner.results)
         if runner.interrupt is not None:
             raise runner.interrupt
         return result
 
-    # -- what differs for a command
-
-    def _names(self) -> tuple[str, Sequence[str]]:
-        """Return the names of the system and of its workloads, for the files that campaigns keep."""
-        topology = self._lab.topology
-        return topology.name, list(trial_steps.client_kinds(topology, self._resolved))
-
-    def _first_trials(self, directory: Path) -> Trials:
-        return Trials(self._lab, self._plan, directory / "trials")
-
-    def _candidates(self, rng: random.Random) -> Candidates:
-        return Candidates(self._lab.driver, self._points, rng)
-
-    def _claim(self) -> str:
-        """Say what an ok verdict means, beyond the faults that were covered."""
-        unread = sorted({point.link for point in self._points if point.encrypted})
-        return f"The TLS of {', '.join(unread)} was not read." if unread else ""
-
-    def _replay_line(self, attempt: Attempt) -> str:
-        return line_for_test(attempt, self._lab, self._coverage, self._client)
-
-    # -- observing
+    def _steps(self) -> list[Step]:
+        faults = [
+            Step("search", "search for faults that violate a rule", self._search, vital=True),
+            Step("shrink", "shrink the failing schedules", self._shrink),
+        ]
+        return [
+            Step("observe", "learn the calls without faults", self._observe, vital=True),
+            *self._harness.steps(),
+            *([] if self._options.only_races else faults),
+            Step("covered", "coverage", self._require_coverage),
+        ]
 
     def _observe(self, context: StepContext) -> str:
-        """Observe two trials in a row, because what differs between them, such as keys, does not identify a call.
-
-        A violation may be a race, which a fault can show more reliably. So the search is given up only if they persist.
-        """
-        observed: list[list[ObservedCall]] = []
-        outcomes: list[bool] = []
-        for attempt, calls in self._copies.first.observations():
-            self._coverage.add(attempt)
-            outcomes.append(not attempt.violated)
-            if attempt.violated:
-                self._blame_observation(attempt)
-                if outcomes.count(False) == (_MAX_RACES if any(outcomes) else 2):
-                    return self._give_up(has_first_passed=outcomes[0])
-            elif attempt.error:
-                raise LabError(f"{attempt.error}{attempt.result.errors}")
-            observed = [] if attempt.violated else [*observed, calls]
-            if len(observed) == 2:
-                break
-        self._is_observed = True
-        self._copies.start(self._options.copies or copies.default_count(self._lab))
-        # What only the first trial has seen belongs to the start of a node. A restart brings it back for second faults.
-        self._undisturbed = observed[-1]
-        self._points = [point for point in points.learn(observed) if any(map(point.selects, observed[-1]))]
-        links = dict.fromkeys(point.link for point in self._points)
-        return (
-            f"{quantity(len(self._points), 'point')} on the links {', '.join(links)}"
-            if links
-            else "no calls were seen"
-        )
-
-    def _blame_observation(self, attempt: Attempt) -> None:
-        resets = self._copies.first.resets
-        new = self.failures.add(attempt)
-        for failure in new if resets else ():
-            failure.circumstance = (
-                f"after the lab reset {quantity(resets, 'connection')} that it could not see otherwise; "
-                "nodes that are started with for_campaign=True need no reset"
-            )
-
-    def _give_up(self, *, has_first_passed: bool) -> str:
-        failure = next(iter(self.failures))
-        if has_first_passed:
-            failure.remarks.append("the first trial passed, so check that each keeps its data under self.key")
-        return failure.headline
-
-    # -- searching
-
-    def _search(self, context: StepContext) -> str:
-        if not self._is_observed:
-            return _NOT_NEEDED
-        candidates, self._planned_for = self._candidates(context.rng), self._lab.topology.names
-        self._coverage.left_out, self._points = candidates.left_out, candidates.points
+        self._observation = observation = self._harness.observe(context.rng)
+        faults, self._planned_for = observation.faults, self._lab.topology.names
+        if faults is None and not observation.races:
+            return observation.summary
         if self._options.only_changed and not self._agenda.has_record:
             context.progress.print(
                 f"{self._agenda.path.parent} has no complete campaign, so every call is new"
             )
-        self._agenda.begin(candidates.systematic)
-        saved, random_turns = iter(list(self._saved_schedules(candidates))), candidates.random_turns()
+        self._coverage.left_out = faults.left_out if faults else {}
+        self._agenda.begin([*observation.races, *(faults.systematic if faults else ())])
         self._searching_since = context.history.now()
+        return observation.summary
+
+    # -- searching
+
+    def _search(self, context: StepContext) -> str:
+        if (candidates := self._observation.faults) is None:
+            return _NOT_NEEDED
+        saved, random_turns = iter(list(self._saved_schedules(candidates))), candidates.random_turns()
 
         def work(trials: Trials) -> None:
             while not self._copies.stopping.is_set() and (entry := next(saved, None)) is not None:
                 self._try(context, trials, entry[0], aim=entry[1])
             if trials is self._copies.first:
                 self._try_as_written(context)
-            while candidate := self._next_systematic(context):
+            while candidate := self._next_systematic():
                 with self._unless_obsolete(candidate):
                     self._try_systematic(context, trials, candidates, candidate)
             while (
                 math.isfinite(self._options.seconds)
                 and not self._options.only_changed
-                and self._has_time(context)
+                and self._has_time()
                 and not self.failures.unexpected
             ):
                 with self._lock:
@@ -297,14 +188,32 @@ class Campaign:
                 with self._unless_obsolete(candidate):
                     self._try(context, trials, (candidate.turn,), candidate)
 
-        self._copies.each(work)
+        self._search_context = context
+        with suppress(OutOfTime):
+            self._copies.each(work)
+        self._search_context = None
+        self._ledger.limit.deadline = math.inf
         if problems := self._copies.problems:
             context.progress.print(f"only {self._copies.count} of the copies could be used: {problems[0]}")
         found = len(self.failures.unexpected)
         return quantity(found, "violation") if found else "no rule was violated"
 
-    def _has_time(self, context: StepContext) -> bool:
-        return context.history.now() < self._options.seconds and not self._copies.stopping.is_set()
+    def _meanwhile(self) -> bool:
+        context, candidates = self._search_context, self._observation.faults
+        if not (context and candidates and self._has_time()) or not (
+            candidate := self._agenda.take_without_stop()
+        ):
+            return False
+        if self._coverage.skips(candidate):
+            self._agenda.finish(candidate, passed=True)
+            return True
+        self._running += 1
+        with self._unless_obsolete(candidate):
+            self._try_systematic(context, self._copies.first, candidates, candidate)
+        return True
+
+    def _has_time(self) -> bool:
+        return not (self._ledger.limit.has_passed or self._copies.stopping.is_set())
 
     def _saved_schedules(self, candidates: Candidates) -> Iterator[tuple[Schedule, Aim]]:
         for text, _, test in (line.partition("\t") for line in self._saved.load()):
@@ -324,9 +233,9 @@ class Campaign:
                 self._coverage.add(attempt, required=True)
                 self._note(context, attempt, ())
 
-    def _next_systematic(self, context: StepContext) -> Candidate | None:
+    def _next_systematic(self) -> Candidate | None:
         """Return the next candidate. A trial on another copy may still suggest more, so it is waited for."""
-        while self._has_time(context):
+        while self._has_time():
             with self._lock:
                 while (candidate := self._agenda.take()) and self._coverage.skips(candidate):
                     self._agenda.finish(candidate, passed=True)
@@ -393,15 +302,15 @@ class Campaign:
         return attempt
 
     def _note(self, context: StepContext, attempt: Attempt, earlier: Schedule) -> None:
-        self._searched = context.history.now()
+        self._coverage.seconds = now = context.history.now()
         for failure in self.failures.add(attempt, earlier):
-            failure.found_after = self._searched
-            context.progress.print(f"after {self._searched:.0f} s: {failure.headline}")
+            failure.found_after = now
+            context.progress.print(f"after {now:.0f} s: {failure.headline}")
             if attempt.schedule and not failure.accepted:
                 self._saved.add(_saved_form(attempt))  # now, in case the campaign is interrupted
-        if self._searched >= self._reported + _STATUS_INTERVAL:
-            self._reported = self._searched
-            context.progress.print(f"after {self._searched:.0f} s: {self._coverage.sentence()}")
+        if now >= self._reported + _STATUS_INTERVAL:
+            self._reported = now
+            context.progress.print(f"after {now:.0f} s: {self._coverage.sentence()}")
 
     # -- afterwards
 
@@ -436,10 +345,10 @@ class Campaign:
         if left:
             tried = len(self._agenda.planned) - left - self._agenda.inherited
             if tried > 1:  # the first may have started a test runner
-                rest = left * (self._searched - self._searching_since) / tried
+                rest = left * (self._coverage.seconds - self._searching_since) / tried
                 sentence += f"; the rest would take about {math.ceil(rest / 60)} min"
             sentence = f"incomplete: {sentence}. The next campaign continues from here"
-        if self.failures.unexpected:
+        if self.failures.unexpected or self.failures.unexpected_races:
             return sentence
         problems = self._coverage.problems()[:3]
         if left and not self._options.allow_incomplete:

@@ -93,11 +93,11 @@ def shrink_failure(
         show(f"replaying {format_schedule(schedule)}")
         began, attempt = time.monotonic(), trials.replay(schedule, original, overtime=overtime)
         durations.append(time.monotonic() - began)
-        if failure.rule in attempt.violated:
+        if has_failed := failure.is_shown_by(attempt):
             failed[format_schedule(schedule)] = attempt
         elif attempt.error and not attempt.missed:
             failure.remarks.append(f"a replay had no verdict: {attempt.error}")
-        return failure.rule in attempt.violated
+        return has_failed
 
     shrinker = Shrinker(
         replay,
@@ -112,7 +112,7 @@ def shrink_failure(
     )
     if is_timed and has_time(1 + OVERTIME):
         failure.replays.append(replay(smallest, overtime=True))
-    if failure.anomaly is None or smallest != original.schedule:  # its first trial has waited longest
+    if failure.finding is None or smallest != original.schedule:  # its first trial has waited longest
         failure.attempt = failed.get(format_schedule(smallest), original)
     if not failure.replays:
         failure.remarks.append("no time was left for a replay")
@@ -122,7 +122,7 @@ def shrink_failure(
 
 def _narrowed(schedule: Schedule, attempt: Attempt) -> Iterator[Schedule]:
     """Aim a fault on any request at the kind of call that it has hit."""
-    hits = [point for call in attempt.calls if call.effect for point in points.learn([[call]])]
+    hits = [point for call in attempt.calls if call.hit for point in points.learn([[call]])]
     for at, turn in enumerate(schedule):
         for index, spec in enumerate(turn):
             if issubclass(fault_class(spec), RequestFault) and not spec.options.keys() & {"call", "match"}:

@@ -6,17 +6,17 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Protocol
 
 from laila.errors import LabError
 from laila.lab.campaign.attempt import Attempt
-from laila.lab.campaign.calls import ObservedCall, calls_of
-from laila.lab.campaign.outcome import Aim, Outcome
+from laila.lab.campaign.outcome import Aim
 from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.capabilities import Relays
 from laila.lab.faults import fault_class
 from laila.lab.faults.requests.base import RequestFault
 from laila.lab.faults.schedule import FaultSpec, Schedule
-from laila.lab.report.result import RunResult
+from laila.lab.remote.calls import Call
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan
 from laila.lab.run.progress import ProgressDisplay
@@ -27,11 +27,33 @@ _HIT_TIMEOUT = 2 * OBSERVATION
 """Seconds that a fault waits for a call that has been observed."""
 
 
-class Trials:
+class Trials(Protocol):
+    """Runs trials on one copy of the system.
+
+    Attributes:
+        survived: The turns that the current nodes have been through without a violation, if those may matter.
+    """
+
+    lab: LabController
+    survived: Schedule
+
+    def search(self, schedule: Schedule, aim: Aim | None = None) -> Attempt:
+        """Try a schedule as briefly as possible. Only a command has tests at which a fault can be aimed."""
+
+    def as_written(self, schedule: Schedule) -> Attempt:
+        """Run the plan with its own times, so that a campaign finds whatever the plain test would."""
+
+    def replay(self, schedule: Schedule, like: Attempt, *, overtime: bool = False) -> Attempt:
+        """Run a schedule with the times of another trial."""
+
+    def close(self) -> None:
+        """End whatever runs beside the nodes."""
+
+
+class RuleTrials:
     """Runs a plan's workloads under any schedule. Only trials that fail or have no verdict leave a report.
 
     Attributes:
-        survived: The turns that the current nodes have been through without a violation.
         resets: The number of connections that the lab had to reset to see their calls.
     """
 
@@ -45,14 +67,14 @@ class Trials:
         self.resets = 0
         self._is_spoiled = False
 
-    def observations(self) -> Iterator[tuple[Attempt, list[ObservedCall]]]:
+    def observations(self) -> Iterator[tuple[Attempt, list[Call]]]:
         """Observe one trial without faults after another."""
         while True:
             if self._is_spoiled:
                 self._renew()
             yield self.observe()
 
-    def observe(self, seconds: float | None = None) -> tuple[Attempt, list[ObservedCall]]:
+    def observe(self, seconds: float | None = None) -> tuple[Attempt, list[Call]]:
         """Run without faults. Return the calls from the time in which the clients work, without those of the setup."""
         window: list[float] = []
 
@@ -65,10 +87,7 @@ class Trials:
         return attempt, [call for call in attempt.calls if window and window[0] <= call.start <= window[-1]]
 
     def search(self, schedule: Schedule, aim: Aim | None = None) -> Attempt:
-        """Try a schedule as briefly as possible: on the running nodes, unless they have failed before.
-
-        Only a command has tests at which a fault can be aimed.
-        """
+        """It runs on the current nodes, unless they have failed before."""
         if self._is_spoiled:
             self._renew()
         impatient = tuple(tuple(map(_with_short_timeout, turn)) for turn in schedule)
@@ -83,7 +102,6 @@ class Trials:
         return attempt
 
     def as_written(self, schedule: Schedule) -> Attempt:
-        """Run the plan with its own times, so that a campaign finds whatever the plain test would."""
         if self._is_spoiled:
             self._renew()
         return self._run(schedule, self._original)
@@ -96,7 +114,7 @@ class Trials:
         )
 
     def close(self) -> None:
-        """End whatever runs beside the nodes."""
+        """Nothing runs between two trials."""
 
     def _renew(self) -> None:
         if self.lab.driver.borrowed:
@@ -112,22 +130,15 @@ class Trials:
             self.resets += lab.interception.begin(lab.topology.names)
         self._options = replace(self._options, seed=(self._options.seed or 0) + 1)
         with lab.interception.recording() as samples:
-            result = self._execute(plan, Outcome())
-        attempt = Attempt(schedule, plan, result, lab.judgements, calls_of(samples, lab.topology))
+            result = lab.run(
+                plan,
+                options=self._options,
+                progress=self._progress,
+                report_if=lambda result: Attempt((), plan, result, lab.judgements).is_worth_a_report,
+            )
+        attempt = Attempt(schedule, plan, result, lab.judgements, samples.ordered())
         self._is_spoiled = bool(attempt.violated)
         return attempt
-
-    def _execute(self, plan: Plan, outcome: Outcome) -> RunResult:
-        return self.lab.run(
-            plan,
-            options=self._options,
-            progress=self._progress,
-            report_if=lambda result: self._is_worth_a_report(result, outcome),
-        )
-
-    def _is_worth_a_report(self, result: RunResult, outcome: Outcome) -> bool:
-        attempt = Attempt((), self._plan, result, self.lab.judgements)
-        return bool(attempt.violated or outcome.suspicion or (attempt.error and not attempt.missed))
 
 
 def _with_short_timeout(spec: FaultSpec) -> FaultSpec:

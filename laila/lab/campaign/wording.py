@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 
 from laila.lab.campaign import points
-from laila.lab.campaign.calls import ObservedCall
 from laila.lab.faults.schedule import FaultSpec, Schedule
+from laila.lab.remote.calls import Call
 
 _FAULTS = {
     "drop-request": "{call} was lost on its way from {client} to {server}",
@@ -28,38 +27,27 @@ _FAULTS = {
     "evict": "{nodes} was evicted",
 }
 _BRACES = str.maketrans("{}", "()")
-_FINGERPRINT = re.compile(r"(?<=\S) (?![a-f]{4})[0-9a-f]{4}(?=;|$)")
 
 
-def without_fingerprints(name: str) -> str:
-    """Return the name of a call as a reader needs it.
-
-    Example:
-        >>> without_fingerprints("INSERT orders 3f2a"), without_fingerprints("INSERT feed")
-        ('INSERT orders', 'INSERT feed')
-    """
-    return _FINGERPRINT.sub("", name)
-
-
-def describe(schedule: Schedule, calls: Sequence[ObservedCall]) -> str:
+def describe(schedule: Schedule, calls: Sequence[Call]) -> str:
     """Say in the past tense what a schedule has done. `calls` are those of its trial."""
-    hits = [call for call in calls if call.effect]
+    hits = [call for call in calls if call.hit]
     return ", and ".join(_describe(spec, hits) for turn in schedule for spec in turn)
 
 
-def _describe(spec: FaultSpec, hits: Sequence[ObservedCall]) -> str:
+def _describe(spec: FaultSpec, hits: Sequence[Call]) -> str:
     groups = [" and ".join(group) for group in spec.groups] or ["a node"]
     hit = next((call for call in hits if points.concerns(spec, call)), None)
     text = _FAULTS.get(spec.kind, "the fault {kind} hit {nodes}")
-    if copy := next((call for call in hits if call.effect.startswith("copy") and "of" in spec.options), None):
+    if copy := next((call for call in hits if call.was_hit_by("copy") and "of" in spec.options), None):
         text = f"{{call}} was sent beside a copy of {copy.name.translate(_BRACES)}"
-    if held := next((call for call in hits if call.effect.startswith("suspend")), None):
-        place = without_fingerprints(held.name).translate(_BRACES)
+    if held := next((call for call in hits if call.was_hit_by("suspend")), None):
+        place = str(held).translate(_BRACES)
         text += f", and the {'copy' if copy else 'first'} waited at {place}"
     return text.format(
         kind=spec.kind,
         nodes=" and ".join(groups),
-        call=without_fingerprints(hit.label) if hit else "a request",
+        call=hit or "a request",
         client=groups[0] if len(groups) > 1 else "a client",
         server=groups[-1],
         victim=spec.options.get("node", groups[-1]),

@@ -15,35 +15,48 @@ from __future__ import annotations
 import itertools
 import json
 import threading
+import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import Any
 
+import msgspec
+
 from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Driver, record, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, Links, Packets, Relays, Unsupported
 from laila.lab.drivers.client_connection import AgentClient
+from laila.lab.remote.calls import Call
 from laila.lab.remote.fault_agent.probes import PROBE_PORTS
+from laila.lab.remote.gate import Gate, GateStop
 from laila.system.concurrency import in_parallel
 
 FACT = "intercepted"
 """The key of the nodes that have had a relay, in the record of a run."""
 _MAX_PAGES = 2000
+_NUMBERS_PER_RELAY = 10**9
+"""Each relay has its own range, so that no call is mistaken for one from before a restart."""
+_COMMAND_TIMEOUT = 30.0
+_RETRY_DELAY = 0.1
 
 
 @dataclass
 class Samples:
-    """The calls that the relays have recorded, as JSON objects.
+    """The calls that the relays have recorded.
 
     Attributes:
-        calls: By their relay and their number there.
+        calls: By their target and their number.
         gaps: The nodes to which a call may have gone unseen, each with the reason.
     """
 
-    calls: dict[tuple[int, int], dict[str, Any]] = field(default_factory=dict)
+    calls: dict[tuple[str, int], Call] = field(default_factory=dict)
     gaps: dict[str, str] = field(default_factory=dict)
+
+    def ordered(self) -> list[Call]:
+        """Return the calls in the order in which they began."""
+        return sorted(self.calls.values(), key=lambda call: call.start)
 
 
 class Interception:
@@ -58,9 +71,9 @@ class Interception:
         self._recorded: Samples | None = None
         """During a recording, the calls that have been fetched."""
         self._records_everything = False
-        self._recorders: dict[str, int] = {}
-        """For each node that records, a number that no other relay has had."""
-        self._numbers = itertools.count()
+        self._first_numbers = itertools.count(1, _NUMBERS_PER_RELAY)
+        self._keeps_requests = False
+        self._gates: dict[str, Gate] = {}
         self.hosts: set[str] = set()
         """The nodes in which a command runs. Their connections to themselves go through the proxy too."""
         self.unreported = 0
@@ -153,6 +166,7 @@ class Interception:
         if node not in self._agents:
             self._agents[node] = AgentClient(self._driver.require(Agents).open(node), node)
             self._known.pop(node, None)
+            self.call(node, "number_from", first=next(self._first_numbers))
             self._configure(node)
         relays, for_command = self._driver.require(Relays), self._driver.topology.preparation.for_command
         loopback = relays.loopback or node in self.hosts
@@ -181,11 +195,14 @@ class Interception:
     def _configure(self, node: str) -> None:
         if identity := self._driver.topology.tls.get(node):
             self.call(node, "identity", pem=identity.read())
+        if self._keeps_requests:
+            self._send_keeping(node)
+        if node in self._gates:
+            self.call(node, "set_gate", mode=self._gates[node])
         if self._recorded is not None:
             self._record(node)
 
     def _record(self, node: str) -> None:
-        self._recorders[node] = next(self._numbers)
         self.call(node, "record", everything=self._records_everything)
 
     @contextmanager
@@ -211,12 +228,25 @@ class Interception:
     def recorded_so_far(self) -> Samples:
         """Return the samples of the recording that is in progress."""
         with self._lock:
-            assert self._recorded is not None
-            for node in self._known:
-                self._collect(node, self._recorded)
-            return Samples(self._recorded.calls.copy(), self._recorded.gaps.copy())
+            recorded = self._collect_all()
+            return Samples(recorded.calls.copy(), recorded.gaps.copy())
+
+    def take_recorded(self) -> Samples:
+        """Return the samples so far, and forget them. A call that was still open comes again when it changes."""
+        with self._lock:
+            recorded = self._collect_all()
+            taken = Samples(recorded.calls, recorded.gaps)
+            recorded.calls, recorded.gaps = {}, {}
+            return taken
+
+    def _collect_all(self) -> Samples:
+        assert self._recorded is not None
+        for node in self._known:
+            self._collect(node, self._recorded)
+        return self._recorded
 
     def _collect(self, node: str, samples: Samples) -> None:
+        names = {*self._driver.topology.names, self._driver.topology.test_name}
         for _ in range(_MAX_PAGES):
             try:
                 answer = self.call(node, "samples")
@@ -224,13 +254,62 @@ class Interception:
                 samples.gaps[node] = str(error)
                 return
             for sample in answer.get("samples", ()):
-                number = sample.pop("number")
-                samples.calls[self._recorders[node], number] = sample | {"target": node}
+                source = sample["source"] if sample["source"] in names else ""
+                call = msgspec.convert(sample | {"source": source, "target": node}, Call)
+                samples.calls[node, call.number] = call
             if not answer.get("complete"):
                 samples.gaps[node] = "its relay has not recorded all of them"
             if not answer.get("more"):
                 return
         samples.gaps[node] = "they come faster than the lab can fetch them"
+
+    def keep_requests(self, keep: bool) -> None:
+        """Begin or stop keeping the test's recorded requests for `resend`. Those that are kept already stay."""
+        with self._lock:
+            self._keeps_requests = keep
+            for node in self._agents:
+                with suppress(LabError):  # it is down, and its next relay is told
+                    self._send_keeping(node)
+
+    def _send_keeping(self, node: str) -> None:
+        self.call(
+            node, "keep_requests", source=self._driver.topology.test_name if self._keeps_requests else None
+        )
+
+    def resend(self, call: Call) -> int | None:
+        """Send a kept request again, on a new connection. Return the new call's number, or None if it is not kept."""
+        number: int | None = self.call(call.target, "resend", number=call.number).get("number")
+        return number
+
+    def wait_for_reply(self, node: str, number: int, seconds: float) -> bool:
+        """Wait for a call of `resend`, and return whether it has ended, with or without a reply."""
+        return bool(self.call(node, "wait_for_reply", number=number, seconds=seconds).get("ended", True))
+
+    def set_gate(self, node: str, mode: Gate) -> None:
+        """Choose the calls to a database that wait for `admit`. The mode also applies to the node's later relays."""
+        self._gates[node] = mode
+        self._call_gate(node, "set_gate", mode=mode)
+
+    def wait_at_gate(self, node: str, seconds: float) -> GateStop | None:
+        """Wait until a call has stopped at a node's gate. Return None if none has, or if the node has no relay."""
+        if (answer := self._call_gate(node, "wait_at_gate", seconds=seconds)) is None:
+            time.sleep(min(seconds, _RETRY_DELAY))  # the caller's loop must not spin
+        return msgspec.convert(answer, GateStop) if answer else None
+
+    def admit(self, node: str) -> None:
+        """Let all calls that wait at a node's gate go on."""
+        self._call_gate(node, "admit")
+
+    def _call_gate(self, node: str, command: str, **arguments: Any) -> dict[str, Any] | None:
+        """Return None if the node has no relay, as during a restart."""
+        if (agent := self._agents.get(node)) is None:
+            return None
+        try:
+            return self.call(node, command, **arguments)
+        except LabError:
+            if agent.gone or agent is not self._agents.get(node):
+                return None
+            raise
 
     def listening_ports(self, node: str) -> set[int]:
         """Return the TCP ports on which a container listens; none while it is down."""
@@ -243,8 +322,8 @@ class Interception:
         arguments |= {"command": command, "target": node}
         if self._has_link_proxy:
             return self._driver.require(Links).requests(**arguments)
-        agent = self._agents.get(node)
-        return {} if agent is None else agent.must("relay", timeout=30, message=json.dumps(arguments))
+        agent, timeout = self._agents.get(node), _COMMAND_TIMEOUT + arguments.get("seconds", 0)
+        return {} if agent is None else agent.must("relay", timeout=timeout, message=json.dumps(arguments))
 
     def close(self) -> None:
         """Stop the relays, which closes the connections that run through them."""

@@ -13,6 +13,7 @@ helper object would only add forwarding methods there.
 from __future__ import annotations
 
 import abc
+import enum
 import random
 import secrets
 import threading
@@ -35,8 +36,21 @@ T = TypeVar("T")
 V = TypeVar("V", int, float, str)
 
 
+class Miss(enum.StrEnum):
+    """The ways in which a fault that works may still find nothing to act on."""
+
+    NO_TRAFFIC = "it hit no traffic"
+    UNCOPYABLE = "the request cannot be copied"
+    NOTHING_TO_HOLD = "it had no call to hold"
+    IGNORED_SIGTERM = "the node did not exit after SIGTERM"
+
+
 class FaultHadNoEffect(LabError):
     """The fault was injected but had no measurable effect, so the nodes' behavior during it proves nothing."""
+
+    def __init__(self, message: str, miss: Miss | None = None) -> None:
+        super().__init__(message)
+        self.miss = miss
 
 
 class NotServed(LabError):
@@ -203,8 +217,10 @@ class FaultRecord:
     """The result of `Fault.traffic`, when it was last counted."""
     last_proof: str = ""
     """What was measured at its end, and the restarts after which it was reapplied."""
+    measurements: Mapping[str, float] = field(default_factory=dict)
     lost: bool = False
     """Whether it could not be proven at its end."""
+    miss: Miss | None = None
 
     def count_traffic(self) -> None:
         """Update `traffic` while the fault lasts. Raises LabError. Does nothing for a plain record."""
@@ -225,6 +241,7 @@ class FaultRecord:
             "nodes": list(self.nodes),
             "proof": "; ".join(filter(None, (self.proof, self.last_proof))),
             "proof_of_healing": self.proof_of_healing,
+            **self.measurements,
             "traffic": [{"link": list(link), "count": count} for link, count in self.traffic.items()],
             **{key: round(max(0.0, (value or now) - began), 4) for key, value in times.items()},
         }
@@ -322,6 +339,10 @@ class Fault(abc.ABC):
         Returns the restarted nodes to which it was applied again: none if the fault survives a restart.
         """
         return ()
+
+    def measurements(self) -> Mapping[str, float]:
+        """Return the figures that `prove_again` has found and a campaign can use, by their names in a result."""
+        return {}
 
     @abc.abstractmethod
     def prove_again(self, masked: Mapping[str, str]) -> str:

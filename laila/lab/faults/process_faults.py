@@ -20,16 +20,39 @@ from laila.lab.faults.base import (
     Fault,
     FaultContext,
     FaultHadNoEffect,
+    Miss,
     NodeFault,
     Option,
     start_exited,
 )
-from laila.lab.faults.probes import KILLED, PeerProbe, exit_message, incarnation
+from laila.lab.faults.probes import KILLED, PeerProbe, exit_message, incarnation, process_tree
 from laila.lab.faults.schedule import FaultSpec
+from laila.lab.remote import proc
 
 IGNORED = "did not exit within"
 _FULL_SPEED_SECONDS = 0.05
 """Seconds for which clients work without pauses before a node dies. It is longer than their usual pauses."""
+_INITS = ("docker-init", "podman-init", "tini", "tini-static", "dumb-init", "catatonit", "init")
+
+
+def main_program(driver: Driver, name: str) -> str:
+    """Name a node's main process, without its arguments. An init only passes signals on, so its child is named too."""
+    try:
+        main, *descendants = _local_processes(driver.local_pid(name)) or process_tree(driver, name)
+    except LabError:  # the node has no shell
+        return "an unknown program"
+    if main.program in _INITS and descendants:
+        return f"{main.program} with its child {descendants[0].program}"
+    return main.program
+
+
+def _local_processes(pid: int) -> list[proc.ProcessInfo]:
+    """Return a process of this machine and its children, oldest first; nothing if it is not visible."""
+    if (main := proc.process_info(pid)) is None:
+        return []
+    everyone = (proc.process_info(int(entry.name)) for entry in proc.PROC.glob("[0-9]*"))
+    children = [process for process in everyone if process and process.parent == pid]
+    return [main, *sorted(children, key=lambda child: child.started)]
 
 
 class NodeProcesses:
@@ -277,7 +300,8 @@ class Restart(NodeFault, kind="restart"):
         if (code := self._codes[name]) in KILLED:
             raise FaultHadNoEffect(
                 f"{self.spec}: {name} {IGNORED} {self.grace:g} s and was killed; give it more "
-                f"time with restart:grace=SECONDS, or use kill"
+                f"time with restart:grace=SECONDS, or use kill",
+                Miss.IGNORED_SIGTERM,
             )
         was, now = self._processes.previous[name], incarnation(self.driver, name)
         if was and was == now:

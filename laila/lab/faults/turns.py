@@ -68,10 +68,14 @@ class ScheduledFault(FaultRecord):
                 return
             why = str(error).removeprefix(f"{self.fault.spec}: ")
             self.lost, self.last_proof = True, f"NOT PROVEN at its end: {why}"
-            raise FaultHadNoEffect(f"{self.spec} could not be proven again at its end: {why}") from error
+            self.miss = error.miss if isinstance(error, FaultHadNoEffect) else None
+            raise FaultHadNoEffect(
+                f"{self.spec} could not be proven again at its end: {why}", self.miss
+            ) from error
         if not self.lost:
             parts = (self.follower.summary(), measured and f"at its end: {measured}")
             self.last_proof = "; ".join(filter(None, parts))
+            self.measurements = self.fault.measurements()
 
     def _measure(self, entry: fault_journal.JournalEntry) -> str:
         self.watch.update()

@@ -12,10 +12,11 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from . import protocols
-from .interference import AFTER, BEFORE, COPY_ANSWERED, NOT_COPIED, ORIGINAL_ANSWERED, READY, Interference
-from .protocols.base import REPLY, REQUEST, Call, UnreadableError
+from .calls import Outcome
+from .interference import AFTER, BEFORE, COPY_ANSWERED, ORIGINAL_ANSWERED, READY, Interference
+from .protocols.base import REPLY, REQUEST, OpenCall, UnreadableError
 from .recording import Recording
-from .relay import RelayedConnection
+from .relay import Onward
 
 _REQUEST_TIMEOUT = 2.0
 """Seconds in which a request must be complete. A stream may wait for a reply first."""
@@ -35,14 +36,15 @@ class Copy:
     """
 
     def __init__(
-        self, original: Call, record: Callable[[Call], Recording | None], *, is_encrypted: bool
+        self, original: OpenCall, record: Callable[[OpenCall], Recording | None], *, is_encrypted: bool
     ) -> None:
         self.original, self._record, self._is_encrypted = original, record, is_encrypted
-        self.call: Call | None = None
+        self.call: OpenCall | None = None
         self.reply: list[bytes] = []
         """Its parts, of which an empty one ends the connection."""
         self._recording: Recording | None = None
         self._writer: asyncio.StreamWriter | None = None
+        self._unsent = bytearray()
 
     @property
     def is_http1(self) -> bool:
@@ -53,17 +55,19 @@ class Copy:
         """Whether the original can move to another connection."""
         return self.is_http1 and not self._is_encrypted
 
-    async def connect(self, connection: RelayedConnection) -> None:
+    async def connect(self, onward: Onward) -> None:
         context = None
         if self._is_encrypted:  # the relay has this server's own key
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
             context.set_alpn_protocols(["http/1.1" if self.is_http1 else "h2"])
         self._stream, self._writer = await asyncio.open_connection(
-            sock=await connection.open_onward(), ssl=context, server_hostname="" if context else None
+            sock=await onward.open(), ssl=context, server_hostname="" if context else None
         )
+        self._writer.write(bytes(self._unsent))
 
     def send(self) -> None:
+        """Begin the call. Its bytes leave as soon as there is a connection."""
         data = bytes(self.original.copy or b"")
         self._reader = protocols.reader_for(data, self)
         self._reader.feed(REQUEST, data)
@@ -75,36 +79,42 @@ class Copy:
         try:
             await asyncio.wait_for(self._read_until(call, lambda: False), _REPLY_TIMEOUT)
         except TimeoutError:
-            self._cut_off(call)
+            self.cut_off()
 
-    async def _read_until(self, call: Call, condition: Callable[[], bool]) -> None:
+    async def _read_until(self, call: OpenCall, condition: Callable[[], bool]) -> None:
         while not (call.done or condition()):
             if data := await self._stream.read(_BLOCK):
                 self._reader.feed(REPLY, data)
             else:
-                self._cut_off(call)
+                self.cut_off()
 
-    def _cut_off(self, call: Call) -> None:
-        self.reply.append(b"")
-        call.done = True
-        self.ended(call)
+    def cut_off(self) -> None:
+        """End the call with as much of its reply as has come."""
+        if (call := self.call) is not None and not call.done:
+            self.reply.append(b"")
+            self._reader.server_closed()
+            call.done = True
+            self.ended(call)
 
     def close(self) -> None:
         if self._writer is not None:
             self._writer.close()
 
-    def began(self, call: Call) -> None:
+    def began(self, call: OpenCall) -> None:
         self.call, self._recording = call, self._record(call)
+        call.body = bytearray()
 
-    def forward(self, side: str, data: bytes, call: Call | None) -> None:
+    def forward(self, side: str, data: bytes, call: OpenCall | None) -> None:
         if self._recording is not None and call is not None:
             self._recording.forwarded(call, side, data)
         if side == REPLY:
             self.reply.append(data)
         elif self._writer is not None:
             self._writer.write(data)
+        else:
+            self._unsent += data
 
-    def ended(self, call: Call) -> None:
+    def ended(self, call: OpenCall) -> None:
         if self._recording is not None:
             self._recording.ended(call)
 
@@ -118,7 +128,7 @@ class Duplicate(Interference):
     _reply_timer: asyncio.TimerHandle | None = None
 
     @classmethod
-    def is_possible(cls, action: object, call: Call, *, has_begun: bool) -> bool:
+    def is_possible(cls, action: object, call: OpenCall, *, has_begun: bool) -> bool:
         return call.copyable and not has_begun
 
     def selected(self) -> None:
@@ -128,13 +138,14 @@ class Duplicate(Interference):
             asyncio.Event(),
             asyncio.Semaphore(0),
         )
+        self.call.body = bytearray()  # an error in it decides which reply the client gets
         if self.call.copy is None:
             self.call.copy = bytearray()
 
     def proceed(self) -> None:
         self._may_go_on.release()
 
-    def receive(self, side: str, data: bytes | None, call: Call | None) -> None:
+    def receive(self, side: str, data: bytes | None, call: OpenCall | None) -> None:
         if side == REPLY and self.hit_at and self._is_sent.is_set():
             self._replies.append(data)
             if not data:
@@ -169,7 +180,7 @@ class Duplicate(Interference):
         if order == BEFORE or self.action.in_steps:
             # A server with one worker, as gunicorn has by default, would wait for the original and not see the copy.
             self._hang_up()
-        await copy.connect(self.connection)
+        await copy.connect(self.connection.onward)
         if order == AFTER:
             self._let_go()
             await self._is_answered.wait()
@@ -218,13 +229,22 @@ class Duplicate(Interference):
         for data in replies:
             self._send(REPLY, data)
 
+    @property
+    def has_sent_copy(self) -> bool:
+        return self.copy.call is not None
+
     def evidence(self) -> str:
         if (copy := self.copy.call) is None:
-            return NOT_COPIED
+            return "it could not be copied"
         which = "its copy" if self.copy.original is self.call else f"a copy of {copy.name}"
-        return f"it was answered with {self.call.status or 'nothing'}, and {which} with {copy.status or 'nothing'}"
+        return f"it was answered with {_answer(self.call)}, and {which} with {_answer(copy)}"
 
 
-def _rank(call: Call) -> tuple[bool, ...]:
+def _answer(call: OpenCall) -> str:
+    return f"{call.status} with an error" if call.error_in_body else call.status or "nothing"
+
+
+def _rank(call: OpenCall) -> tuple[bool, ...]:
     """The lowest is the success. A form that is refused comes back with 200, and one that is accepted redirects."""
-    return not call.status, call.refused, "error" in call.status, call.status == "200"
+    has_error_status = call.outcome is not Outcome.OK and not call.error_in_body
+    return not call.status, has_error_status, call.error_in_body, call.status == "200"

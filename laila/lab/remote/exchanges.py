@@ -6,19 +6,25 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
+from collections import defaultdict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from typing import Any
 
 from . import protocols
+from .calls import Outcome, Protocol
 from .duplicates import Copy, Duplicate
+from .gate import Gate
 from .interference import INTERFERENCES, Action, Interference
-from .protocols.base import REPLY, REQUEST, Call, Reader, UnreadableError, is_named
+from .kept_requests import KeptRequest, KeptRequests
+from .protocols.base import REPLY, REQUEST, OpenCall, Reader, UnreadableError, is_named
 from .protocols.raw import Raw
 from .recording import Recording
 from .relay import End, RelayedConnection
+from .timed_gate import Lane, TimedGate
 from .tls import TlsBridge, TlsHandshake
 
 _EXIT_DURATION = 0.005
@@ -67,14 +73,14 @@ class RequestRule:
     """By source, the number of requests that it has affected."""
     first: Interference | None = None
     active: set[Interference] = field(default_factory=set)
-    earlier: Call | None = None
+    earlier: OpenCall | None = None
     """The latest request of those that its action copies."""
 
     def covers(self, exchanges: Exchanges) -> bool:
         on_link = exchanges.target == self.target and (not self.sources or exchanges.source() in self.sources)
         return on_link and self.port in (0, exchanges.port)
 
-    def matches(self, call: Call, request: _Request) -> bool:
+    def matches(self, call: OpenCall, request: _Request) -> bool:
         if self.position not in (0, request.position) or self.size not in (0, request.size):
             return False
         if not (is_named(call.name, self.call or "*") and is_named(call.context, self.after or "*")):
@@ -101,6 +107,8 @@ class RequestRule:
             "hits": self.hits.copy(),
             "busy": any(interference.busy for interference in self.active),
             "stage": "" if self.first is None else self.first.stage,
+            "client_timeout": 0 if self.first is None else round(self.first.client_timeout),
+            "has_sent_copy": self.first is not None and self.first.has_sent_copy,
             "evidence": "" if self.first is None else f"{self.first.subject}: {self.first.evidence()}",
         }
 
@@ -118,9 +126,17 @@ class RequestRules:
         self.recordings: dict[str, Recording] = {}
         self.identities: dict[str, str] = {}
         """For each target whose TLS is read, its certificate and key."""
+        self.gates: dict[str, TimedGate] = defaultdict(TimedGate)
+        self.kept = KeptRequests()
+        self.call_numbers, self.connection_numbers = itertools.count(1), itertools.count(1)
 
     def execute(self, command: str, **arguments: Any) -> dict[str, Any]:
         return getattr(self, f"op_{command}")(**arguments) or {}
+
+    async def serve(self, command: str, **arguments: Any) -> dict[str, Any]:
+        """Run a command like `execute`. It may also be one that waits."""
+        answer: Any = self.execute(command, **arguments)
+        return dict(await answer if asyncio.iscoroutine(answer) else answer)
 
     def op_arm(
         self, rule: str, action: dict[str, Any], fragments: Sequence[str] = (), **selector: Any
@@ -157,11 +173,41 @@ class RequestRules:
     def op_stop_recording(self, target: str) -> None:
         self.recordings.pop(target, None)
 
+    def op_number_from(self, target: str, first: int) -> None:
+        self.call_numbers, self.connection_numbers = itertools.count(first), itertools.count(first)
+
+    def op_keep_requests(self, target: str, source: str | None) -> None:
+        self.kept.source = source
+
+    def op_resend(self, target: str, number: int) -> dict[str, Any]:
+        return {"number": self.kept.resend(number)}
+
+    async def op_wait_for_reply(self, target: str, number: int, seconds: float) -> dict[str, Any]:
+        return {"ended": await self.kept.has_ended(number, seconds)}
+
+    def op_set_gate(self, target: str, mode: str) -> None:
+        self.gates[target].keeper.set_mode(Gate(mode))
+
+    async def op_wait_at_gate(self, target: str, seconds: float) -> dict[str, Any]:
+        stop = await self.gates[target].wait(seconds)
+        return {} if stop is None else asdict(stop)
+
+    def op_admit(self, target: str) -> None:
+        self.gates[target].keeper.admit()
+
+    def record_copy(self, source: str, target: str, port: int, call: OpenCall) -> Recording | None:
+        """Note a call that the relay sends itself, and return the recording that has it."""
+        call.number, connection = next(self.call_numbers), next(self.connection_numbers)
+        if recording := self.recordings.get(target):
+            recording.began(call, source, port, is_selected=True, position=1, connection=connection)
+            recording.hit(call, "copy", REQUEST)
+        return recording
+
 
 class Exchanges:
     """The calls of one connection, from `source()` to a port of `target`. It installs itself.
 
-    Bytes pass through TLS, a reader, and an interference, each if there is one.
+    Bytes pass through TLS, a reader, an interference and a gate, each if there is one.
     """
 
     def __init__(
@@ -179,11 +225,16 @@ class Exchanges:
         self._bridge: TlsBridge | None = None
         self._opaque: _OpaqueTls | None = None
         self._reader: Reader | None = None
-        self._requests: dict[Call, _Request] = {}
+        self._requests: dict[OpenCall, _Request] = {}
         self._position = 0
-        self._protocol = ""
+        self._protocol = Protocol.UNKNOWN
         """The one in which an unread TLS session was agreed on."""
         self._interference: Interference | None = None
+        self._number = next(rules.connection_numbers)
+        self._lane = Lane(rules.gates[target].keeper, self._ends[REQUEST], self._number, self._record_release)
+        self._to_keep: set[OpenCall] = set()
+        self._sent_ahead = b""
+        """The first bytes of a client, which were too few to choose a reader. Holding them could stall it."""
         connection.receive, connection.on_close = self._receive, self._closed
 
     # -- bytes that arrive
@@ -222,7 +273,7 @@ class Exchanges:
     def _begin_tls(self) -> None:
         self._position = 0
         if self._reader is not None and self._reader.expects_tls:
-            self._protocol = self._reader.name
+            self._protocol = self._reader.protocol
         else:
             self._reader = None
         if identity := self._rules.identities.get(self.target):
@@ -236,30 +287,42 @@ class Exchanges:
 
     def _read(self, side: str, data: bytes | None) -> None:
         if data and side == REQUEST and self._reader is None:
-            is_probe = data == PORT_PROBE or _KUBELET_PROBE in data[:512]
-            if not (is_probe or protocols.is_preamble(data)):
-                self._reader = protocols.reader_for(data, self)
+            self._reader = self._choose_reader(self._sent_ahead + data)
+            if self._reader is not None:
+                data = self._sent_ahead + data
         elif data and self._reader is None:
-            self._reader = protocols.reader_for_greeting(data, self)
+            self._reader, self._sent_ahead = protocols.reader_for_greeting(data, self), b""
         if (reader := self._reader) is None:
             self.forward(side, data, None)
         elif not data:
             self._flush(reader, side)
-            if side == REPLY and (recording := self._rules.recordings.get(self.target)):
-                for call in self._requests:
-                    if call.body:  # a response without a length ends with its connection
-                        recording.ended(call)
+            if side == REPLY:
+                reader.server_closed()
             self.forward(side, data, None)
         else:
             try:
                 reader.feed(side, data)
             except UnreadableError:
-                self._reader = Raw(self)
-                for direction in (REPLY, REQUEST):
-                    self._flush(reader, direction)
-                for call in self._requests.copy():
-                    call.done = True
-                    self.ended(call)
+                self._stop_reading(reader, side)
+
+    def _choose_reader(self, opening: bytes) -> Reader | None:
+        if protocols.is_undecided(opening):
+            self._sent_ahead = opening
+        elif protocols.is_preamble(opening):
+            self._sent_ahead, self._protocol = b"", Protocol.POSTGRES
+        elif opening != PORT_PROBE and _KUBELET_PROBE not in opening[:512]:
+            return protocols.reader_for(opening, self)
+        return None
+
+    def _stop_reading(self, reader: Reader, side: str) -> None:
+        self._reader = Raw(self)
+        for direction in (REPLY, REQUEST):
+            self._flush(reader, direction)
+        for call in self._requests.copy():
+            if side == REPLY and call.outcome is Outcome.NO_REPLY:
+                call.outcome = Outcome.OK
+            call.done = True
+            self.ended(call)
 
     def _flush(self, reader: Reader, side: str) -> None:
         if data := bytes(reader.unread[side]):
@@ -268,8 +331,10 @@ class Exchanges:
 
     # -- the reader's observer
 
-    def began(self, call: Call) -> None:
+    def began(self, call: OpenCall) -> None:
         self._position += 1
+        call.number = next(self._rules.call_numbers)
+        self._lane.began(call)
         self._requests[call] = _Request(self._position, call.text.lower() if call.name else b"")
         if self._interference is not None and self._interference.call.done:
             self._interference.next_request()
@@ -286,18 +351,22 @@ class Exchanges:
                     is_named(call.name, rule.call or "*") and rule.wants_more("") for rule in rules
                 ),
                 position=self._position,
-                connection=id(self),
+                connection=self._number,
                 encrypted=self._opaque is not None,
-                protocol=self._protocol,
+                protocol=self._protocol if self._opaque else call.protocol,
             )
+            if call.copyable and call in recording and self.source() == self._rules.kept.source:
+                call.copy = bytearray()
+                self._to_keep.add(call)
         if call.name:
             self._match(call)
         for rule in rules:
             if call.copyable and rule.action.copy_of and is_named(call.name, rule.action.copy_of):
                 rule.earlier, call.copy = call, bytearray()
 
-    def forward(self, side: str, data: bytes | None, call: Call | None) -> None:
+    def forward(self, side: str, data: bytes | None, call: OpenCall | None) -> None:
         if data and call is not None:
+            self._keep_if_sent(call)
             if recording := self._rules.recordings.get(self.target):
                 recording.forwarded(call, side, data)
             if side == REQUEST and (request := self._requests.get(call)):
@@ -305,17 +374,32 @@ class Exchanges:
                 if self._opaque is None and self._rules.rules:
                     request.window = request.window[-_MATCH_WINDOW:] + data.lower()
                 self._match(call)
+        if data and side == REQUEST and self._sent_ahead and self._reader is not None:
+            data, self._sent_ahead = data[len(self._sent_ahead) :], self._sent_ahead[len(data) :]
+            if not data:
+                return
         if self._interference is not None:
             self._interference.receive(side, data, call)
         else:
             self._send(side, data)
 
-    def ended(self, call: Call) -> None:
+    def ended(self, call: OpenCall) -> None:
         self._requests.pop(call, None)
+        self._keep_if_sent(call)
+        self._lane.ended(call)
         if self._interference is not None and self._interference.call is call:
             self._interference.call_ended()
         if recording := self._rules.recordings.get(self.target):
             recording.ended(call)
+
+    def _keep_if_sent(self, call: OpenCall) -> None:
+        if call.is_sent and call in self._to_keep:
+            self._to_keep.remove(call)
+            if call.copy:
+                request = KeptRequest(
+                    bytes(call.copy), self._connection.onward, bool(self._bridge), self._copy_recorder()
+                )
+                self._rules.kept.add(call, request)
 
     # -- bytes that leave
 
@@ -330,6 +414,7 @@ class Exchanges:
             self._finished.add(side)
 
     def _closed(self) -> None:
+        self._lane.close()
         if self._interference is not None:
             self._interference.end()
 
@@ -338,7 +423,7 @@ class Exchanges:
     def _covering_rules(self) -> list[RequestRule]:
         return [rule for rule in self._rules.rules.values() if rule.covers(self)]
 
-    def _match(self, call: Call) -> None:
+    def _match(self, call: OpenCall) -> None:
         request = self._requests[call]
         for rule in () if self._connection.closed else self._covering_rules():
             if rule not in request.matched and rule.matches(call, request):
@@ -346,7 +431,7 @@ class Exchanges:
                 rule.matched += 1
                 self._select(rule, call, request)
 
-    def _select(self, rule: RequestRule, call: Call, request: _Request) -> None:
+    def _select(self, rule: RequestRule, call: OpenCall, request: _Request) -> None:
         """Interfere with a call. It may never get a reply, so others remain eligible."""
         source = self.source()
         kind = Duplicate if rule.action.name == "duplicate" else INTERFERENCES[rule.action.name]
@@ -363,7 +448,7 @@ class Exchanges:
             rule.hits[source] = rule.hits.get(source, 0) + 1
             rule.first = rule.first or interference
             if recording := self._rules.recordings.get(self.target):
-                recording.hit(call, f"{rule.action.name} {rule.action.side}")
+                recording.hit(call, rule.action.name, rule.action.side)
                 if rule.action.name in ("drop", "fail", "limit", "hold") and not rule.action.deliver:
                     recording.abandoned(call, is_held=True)
             return True
@@ -381,18 +466,17 @@ class Exchanges:
             rule.action, self._connection, call, subject, self._send, claim, ended
         )
         if isinstance(interference, Duplicate):
-            interference.copy = Copy(rule.earlier or call, self._record_copy, is_encrypted=bool(self._bridge))
+            interference.copy = Copy(
+                rule.earlier or call, self._copy_recorder(), is_encrypted=bool(self._bridge)
+            )
             interference.released = partial(self._record_release, call)
         rule.active.add(interference)
         interference.selected()
 
-    def _record_copy(self, call: Call) -> Recording | None:
-        if recording := self._rules.recordings.get(self.target):
-            recording.began(call, self.source(), self.port, is_selected=True, position=1, connection=id(call))
-            recording.hit(call, f"copy {REQUEST}")
-        return recording
+    def _copy_recorder(self) -> Callable[[OpenCall], Recording | None]:
+        return partial(self._rules.record_copy, self.source(), self.target, self.port)
 
-    def _record_release(self, call: Call) -> None:
+    def _record_release(self, call: OpenCall) -> None:
         if recording := self._rules.recordings.get(self.target):
             recording.released(call)
 

@@ -81,7 +81,7 @@ class Interceptor:
         async def call() -> dict[str, Any]:
             if command == "intercept":
                 return self._intercept(**arguments)
-            return self._rules.execute(command, **arguments)
+            return await self._rules.serve(command, **arguments)
 
         return asyncio.run_coroutine_threadsafe(call(), self._loop).result()
 

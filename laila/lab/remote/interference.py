@@ -11,7 +11,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from .protocols.base import CANCELLED, REPLY, REQUEST, Call
+from .calls import Outcome
+from .protocols.base import REPLY, REQUEST, OpenCall
 
 if TYPE_CHECKING:  # faults import this module, and short commands must not load asyncio
     from .relay import RelayedConnection
@@ -20,8 +21,6 @@ OVERLAP, BEFORE, AFTER = ORDERS = "overlap", "before", "after"
 """When the copy of a request is sent."""
 READY, COPY_ANSWERED, ORIGINAL_ANSWERED = "ready", "the copy is answered", "the original is answered"
 """The stages of a duplicate that the lab waits for, if it holds one of the server's own calls in between."""
-NOT_COPIED = "it could not be copied"
-GAVE_UP = "the client gave up after"
 LONGEST_WAIT = 5.0
 """Seconds after which a delay that waits for the client to give up ends anyway."""
 _RETRY_HEAD_START = 0.3
@@ -58,12 +57,14 @@ class Interference(abc.ABC):
 
     stage = ""
     """How far one with several steps has got."""
+    client_timeout = 0.0
+    """The milliseconds after the hit at which the client gave up; 0 if it has not."""
 
     def __init__(
         self,
         action: Action,
         connection: RelayedConnection,
-        call: Call,
+        call: OpenCall,
         subject: str,
         send: Callable[[str, bytes | None], None],
         claim: Callable[[], bool],
@@ -77,14 +78,14 @@ class Interference(abc.ABC):
         self._send, self._claim, self._ended = send, claim, ended
 
     @classmethod
-    def is_possible(cls, action: Action, call: Call, *, has_begun: bool) -> bool:
+    def is_possible(cls, action: Action, call: OpenCall, *, has_begun: bool) -> bool:
         """Whether it can act on a call, of whose request some bytes may have been forwarded."""
         return action.side == REPLY or not call.pushed
 
     def selected(self) -> None:  # noqa: B027  most wait for data
         """Called once, at the beginning."""
 
-    def receive(self, side: str, data: bytes | None, call: Call | None) -> None:
+    def receive(self, side: str, data: bytes | None, call: OpenCall | None) -> None:
         if side == self.action.side and not self.hit_at and self._applies(data, call):
             self._hit()
         if side == self.action.side and self.hit_at:
@@ -114,6 +115,10 @@ class Interference(abc.ABC):
         return bool(self.hit_at)
 
     @property
+    def has_sent_copy(self) -> bool:
+        return False
+
+    @property
     def milliseconds(self) -> str:
         return f"{((self.ended_at or time.monotonic()) - self.hit_at) * 1000:.0f} ms"
 
@@ -121,7 +126,7 @@ class Interference(abc.ABC):
     def evidence(self) -> str:
         """Describe what it has done to the user's bytes."""
 
-    def _applies(self, data: bytes | None, call: Call | None) -> bool:
+    def _applies(self, data: bytes | None, call: OpenCall | None) -> bool:
         """Whether this data of the sender is what it has been waiting for."""
         return bool(data) and call is self.call and (self.action.empty or not call.empty)
 
@@ -180,34 +185,33 @@ class _Hold(Interference):
 
 
 class _Delay(Interference):
-    _gave_up = ""
-
     def _begin(self) -> None:
         super()._begin()
         self._end_after(self.action.seconds or LONGEST_WAIT)
 
-    def receive(self, side: str, data: bytes | None, call: Call | None) -> None:
+    def receive(self, side: str, data: bytes | None, call: OpenCall | None) -> None:
         if side == REQUEST and not data:
             self._give_up()
         super().receive(side, data, call)
 
     def call_ended(self) -> None:
-        if self.call.status == CANCELLED:
+        if self.call.outcome is Outcome.CANCELLED:
             self._give_up()
         super().call_ended()
 
     def _give_up(self) -> None:
-        if self.hit_at and not self._gave_up:
-            self._gave_up = f"; {GAVE_UP} {self.milliseconds}"
+        if self.hit_at and not self.client_timeout:
+            self.client_timeout = ((self.ended_at or time.monotonic()) - self.hit_at) * 1000
             if not self.action.seconds:
                 self._end_after(_RETRY_HEAD_START if self.action.side == REQUEST else 0.0)
 
     def evidence(self) -> str:
-        return f"{self.affected} bytes of the {self.action.side} were delayed by {self.milliseconds}{self._gave_up}"
+        gave_up = f"; the client gave up after {self.client_timeout:.0f} ms" if self.client_timeout else ""
+        return f"{self.affected} bytes of the {self.action.side} were delayed by {self.milliseconds}{gave_up}"
 
 
 class _SlowClose(Interference):
-    def _applies(self, data: bytes | None, call: Call | None) -> bool:
+    def _applies(self, data: bytes | None, call: OpenCall | None) -> bool:
         return not data
 
     def next_request(self) -> None:
@@ -227,7 +231,7 @@ class _SlowClose(Interference):
 
 
 class _Slice(Interference):
-    def _applies(self, data: bytes | None, call: Call | None) -> bool:
+    def _applies(self, data: bytes | None, call: OpenCall | None) -> bool:
         return len(data or b"") > self.action.bytes and call is self.call
 
     def _begin(self) -> None:
@@ -247,7 +251,7 @@ class _Slice(Interference):
 class _Limit(Interference):
     _passed = 0
 
-    def _applies(self, data: bytes | None, call: Call | None) -> bool:
+    def _applies(self, data: bytes | None, call: OpenCall | None) -> bool:
         exceeds = self._passed + len(data or b"") > self.action.bytes
         if not exceeds:
             self._passed += len(data or b"")
@@ -281,7 +285,7 @@ class _Fail(Interference):
     """Has the reader answer with its protocol's error."""
 
     @classmethod
-    def is_possible(cls, action: Action, call: Call, *, has_begun: bool) -> bool:
+    def is_possible(cls, action: Action, call: OpenCall, *, has_begun: bool) -> bool:
         return action.side in call.failable and not has_begun
 
     def selected(self) -> None:

@@ -20,6 +20,8 @@ class ProcessInfo:
     """The letter that the kernel has for it, such as T for a stopped one."""
     threads: int = field(default=0, compare=False)
     resident_pages: int = field(default=0, compare=False)
+    program: str = field(default="", compare=False)
+    """The first word of its name. A program may put its arguments into the rest."""
 
     def __str__(self) -> str:
         return f"{self.pid}/{self.started}"
@@ -28,11 +30,12 @@ class ProcessInfo:
     def parse(cls, stat: bytes) -> ProcessInfo | None:
         """Parse a line of /proc/PID/stat. Return None for a dead process or an invalid line."""
         pid, _, rest = stat.partition(b" ")
-        fields = rest.rpartition(b")")[2].split()  # the name, in parentheses, may hold anything
+        name, _, rest = rest.rpartition(b")")  # the name, in parentheses, may hold anything
+        fields, program = rest.split(), name[1:].partition(b" ")[0].decode(errors="replace").rstrip(":")
         if len(fields) < 22 or fields[0] in (b"Z", b"X"):
             return None
         parent, threads, started, resident_pages = (int(fields[position]) for position in (1, 17, 19, 21))
-        return cls(int(pid), parent, started, fields[0].decode("ascii"), threads, resident_pages)
+        return cls(int(pid), parent, started, fields[0].decode("ascii"), threads, resident_pages, program)
 
 
 def read(pid: int, name: str) -> bytes:

@@ -6,6 +6,7 @@ that belong together. So are the values in the replies of HTTP, which show wheth
 
 from __future__ import annotations
 
+import functools
 import itertools
 import json
 import re
@@ -14,8 +15,9 @@ import zlib
 from collections import Counter, defaultdict
 from contextlib import suppress
 from typing import Any
+from weakref import WeakKeyDictionary
 
-from .protocols.base import MAX_BODY, REQUEST, Call, template
+from .protocols.base import REQUEST, OpenCall, template
 
 _PER_LINK, _AFTER_HIT, _PER_NAME = 400, 200, 5
 """Under a load, a link's first calls are recorded, then those that follow a hit, and a few of every other name."""
@@ -23,7 +25,6 @@ _MAX_UNFETCHED = 200_000
 _PAGE = 200_000
 """The bytes after which an answer takes no further call. That is far below the longest line that a channel takes."""
 _MAX_FIELDS = 300
-_GZIP = b"\x1f\x8b"
 _ID = re.compile(rb"(?<![\w-])(?=[\w-]*\d)[\w-]{8,80}(?![\w-])")
 _SEARCHED, _MAX_IDS = 4096, 12
 
@@ -40,7 +41,7 @@ def fields_of(body: bytes) -> dict[str, int]:
 
     Example:
         >>> list(fields_of(b'{"notes": [{"text": "a"}, {"text": "b"}]}'))
-        ['number of notes', 'notes.text']
+        ['notes.text']
         >>> list(fields_of(bytes.fromhex("00 00000006 08 96 01 1a 01 61")))
         ['number of messages', 'field 1', 'field 3']
     """
@@ -49,17 +50,13 @@ def fields_of(body: bytes) -> dict[str, int]:
     def visit(path: str, value: Any) -> None:
         if isinstance(value, dict):
             for key, inner in value.items():
-                visit(f"{path}.{template(key)}".removeprefix(".")[-100:], inner)
+                visit(_path_of(path, key), inner)
         elif isinstance(value, list):
-            values[f"number of {path or 'items'}"].append(str(len(value)))
             for inner in value:
                 visit(path, inner)
         else:
             values[path].append(repr(value))
 
-    with suppress(zlib.error):
-        if body.startswith(_GZIP):
-            body = zlib.decompressobj(zlib.MAX_WBITS | 16).decompress(body, MAX_BODY)
     try:
         is_grpc = body[:5] == b"\0" + (len(body) - 5).to_bytes(4, "big", signed=True)
         if is_grpc:
@@ -70,7 +67,35 @@ def fields_of(body: bytes) -> dict[str, int]:
     except (ValueError, LookupError, RecursionError):
         return {"": zlib.crc32(body)}
     first = itertools.islice(values.items(), _MAX_FIELDS)
-    return {path: zlib.crc32(ascii(sorted(its)).encode()) for path, its in first}
+    return {path: zlib.crc32(ascii(sorted(texts)).encode()) for path, texts in first}
+
+
+def lengths_of(body: bytes) -> dict[str, int]:
+    """Return the number of items of each list in a JSON document, by its path. Lists that share a path are added up.
+
+    Example:
+        >>> lengths_of(b'[{"tags": [1, 2]}, {"tags": [3]}]')
+        {'': 2, 'tags': 3}
+    """
+    lengths = Counter[str]()
+
+    def visit(path: str, value: Any) -> None:
+        if isinstance(value, dict):
+            for key, inner in value.items():
+                visit(_path_of(path, key), inner)
+        elif isinstance(value, list):
+            lengths[path] += len(value)
+            for inner in value:
+                visit(path, inner)
+
+    with suppress(ValueError, RecursionError):
+        visit("", json.loads(body))
+    return dict(itertools.islice(lengths.items(), _MAX_FIELDS))
+
+
+@functools.lru_cache(1024)
+def _path_of(parent: str, key: str) -> str:
+    return f"{parent}.{template(key)}".removeprefix(".")[-100:]
 
 
 def _protobuf(message: bytes) -> dict[str, bytes]:
@@ -98,11 +123,13 @@ def _varint(data: bytes, at: int) -> tuple[int, int]:
     raise ValueError("not a varint")
 
 
-def _outcome(call: Call) -> dict[str, Any]:
+def _outcome(call: OpenCall) -> dict[str, Any]:
     return {
         "status": call.status,
         "empty": call.empty,
-        "refused": call.refused,
+        "outcome": call.outcome,
+        "error_in_body": call.error_in_body,
+        "control": call.control,
         "uncommitted": call.uncommitted,
         "write": call.write,
         "rows": call.rows,
@@ -110,7 +137,7 @@ def _outcome(call: Call) -> dict[str, Any]:
 
 
 class Recording:
-    """The calls to one node. Each is a JSON object with the fields of `campaign.calls.ObservedCall`.
+    """The calls to one node. Each is a JSON object with the fields of `calls.Call`.
 
     With `everything` no call is left out. The lab then has to fetch them as they come.
 
@@ -121,10 +148,9 @@ class Recording:
     def __init__(self, everything: bool = False) -> None:
         self.is_complete = True
         self._everything = everything
-        self._numbers = itertools.count()
         self._changed: dict[int, dict[str, Any]] = {}
-        self._open: dict[Call, dict[str, Any]] = {}
-        self._hit: dict[Call, dict[str, Any]] = {}
+        self._open: dict[OpenCall, dict[str, Any]] = {}
+        self._hit = WeakKeyDictionary[OpenCall, dict[str, Any]]()
         self._counts = Counter[tuple[object, ...]]()
 
     @property
@@ -140,10 +166,11 @@ class Recording:
         return page
 
     def _update(self, sample: dict[str, Any], **fields: Any) -> None:
-        sample |= fields
-        self._changed[sample["number"]] = sample
+        if not fields.items() <= sample.items():
+            sample |= fields
+            self._changed[sample["number"]] = sample
 
-    def began(self, call: Call, source: str, port: int, *, is_selected: bool, **fields: Any) -> None:
+    def began(self, call: OpenCall, source: str, port: int, *, is_selected: bool, **fields: Any) -> None:
         link, kind = (source, port), (source, port, call.name or call.text[:4])
         is_rare = self._counts[kind] < _PER_NAME
         if not (self._everything or is_selected or is_rare or self._counts[link] < _PER_LINK):
@@ -152,8 +179,8 @@ class Recording:
             self.is_complete = False
             return
         self._counts.update((link, kind))
-        sample = self._open[call] = fields | {
-            "number": next(self._numbers),
+        sample = self._open[call] = {
+            "number": call.number,
             "source": source,
             "port": port,
             "name": call.name,
@@ -161,8 +188,11 @@ class Recording:
             "context": call.context,
             "failable": call.failable,
             "pushed": call.pushed,
-            "write": call.write,
-            "savepoint": call.savepoint,
+            "protocol": call.protocol,
+            "verb": call.verb,
+            "subject": call.subject,
+            "tables": call.tables,
+            "has_subquery": call.has_subquery,
             "operation": call.operation,
             "copyable": call.copyable,
             "start": time.time(),
@@ -171,16 +201,20 @@ class Recording:
             "ids": ids_in(call.text),
             "reply_ids": [],
         }
-        self._update(sample)
-        if self._everything and call.copyable:
+        self._update(sample, **_outcome(call), **fields)
+        call.is_inspected = self._everything
+        if call.protocol.is_web:
             call.body = bytearray()
 
-    def released(self, call: Call) -> None:
+    def __contains__(self, call: OpenCall) -> bool:
+        return call in self._open
+
+    def released(self, call: OpenCall) -> None:
         """Note that a request which was held back has only now begun, as far as its server knows."""
         if (sample := self._open.get(call)) is not None:
             self._update(sample, start=time.time())
 
-    def forwarded(self, call: Call, side: str, data: bytes) -> None:
+    def forwarded(self, call: OpenCall, side: str, data: bytes) -> None:
         if (sample := self._open.get(call)) is None:
             return
         if side == REQUEST:
@@ -190,19 +224,25 @@ class Recording:
         if len(ids := sample[key := "ids" if side == REQUEST else "reply_ids"]) < _MAX_IDS:
             sample[key] = list(dict.fromkeys(ids + ids_in(data)))[:_MAX_IDS]
 
-    def ended(self, call: Call) -> None:
-        if (sample := self._open.pop(call, None)) is not None:
-            self._update(sample, **_outcome(call), fields=fields_of(bytes(call.body)) if call.body else {})
+    def ended(self, call: OpenCall) -> None:
+        if (sample := self._open.pop(call, None)) is None:
+            return
+        self._update(sample, **_outcome(call))
+        if self._everything and (body := bytes(call.body or b"")):
+            ids = list(dict.fromkeys(sample["reply_ids"] + ids_in(body)))[
+                :_MAX_IDS
+            ]  # it may have been compressed
+            self._update(sample, fields=fields_of(body), lengths=lengths_of(body), reply_ids=ids)
 
-    def abandoned(self, call: Call, *, is_held: bool = False) -> None:
+    def abandoned(self, call: OpenCall, *, is_held: bool = False) -> None:
         """Note that a client will not get a reply. One that has begun counts as received, unless it is held."""
         sample = self._open.get(call) or self._hit.get(call)
         if sample is not None and (is_held or "end" not in sample):
             self._update(sample, abandoned=True)
 
-    def hit(self, call: Call, effect: str) -> None:
+    def hit(self, call: OpenCall, action: str, side: str) -> None:
         if (sample := self._open.get(call)) is not None:
             self._hit[call] = sample
-            self._update(sample, effect=effect)
+            self._update(sample, hit={"action": action, "side": side})
         for link in [key for key in self._counts if len(key) == 2]:
             self._counts[link] = min(self._counts[link], _PER_LINK - _AFTER_HIT)

@@ -56,6 +56,26 @@ class Direction:
         return schedule
 
 
+@dataclass(frozen=True, slots=True)
+class Onward:
+    """The target of a client's connection, and the firewall mark with which the relay dials it."""
+
+    target: tuple[str, int]
+    mark: int
+
+    async def open(self) -> socket.socket:
+        """Return a new connection to the target, which appears to come from the same client. Raises OSError."""
+        with contextlib.ExitStack() as on_error:
+            family = socket.AF_INET6 if ":" in self.target[0] else socket.AF_INET
+            onward = on_error.enter_context(socket.socket(family))
+            onward.setblocking(False)
+            if self.mark:
+                onward.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self.mark)
+            await asyncio.get_running_loop().sock_connect(onward, self.target)
+            on_error.pop_all()
+        return onward
+
+
 class End(asyncio.Protocol):
     """One end of a forwarded connection. Data that arrives here is sent on to the `other` end."""
 
@@ -74,6 +94,9 @@ class End(asyncio.Protocol):
         """Whether data stays in the queue. Reading continues, so that the end of the stream is noticed."""
         self.slicing: tuple[int, float] | None = None
         """The size of the pieces in which data is sent, and the seconds between them."""
+        self._checkpoints: deque[tuple[int, Callable[[], bool]]] = deque()
+        """Each has its offset in the stream."""
+        self._is_stopped = False
 
     def arrived(self) -> int:
         """Return the number of bytes that have arrived here, including those still in the kernel's buffer."""
@@ -136,6 +159,20 @@ class End(asyncio.Protocol):
         self._received += len(data or b"")
         self.pump()
 
+    def add_checkpoint(self, stops: Callable[[], bool]) -> None:
+        """Call `stops` just before the next enqueued byte is sent. If it returns True, wait for `leave_checkpoint`."""
+        self._checkpoints.append((self._received, stops))
+
+    def leave_checkpoint(self) -> None:
+        self._is_stopped = False
+        self.pump()
+
+    def _waits_at_checkpoint(self) -> bool:
+        sent = self._received - self.queued
+        while not self._is_stopped and self._checkpoints and self._checkpoints[0][0] <= sent:
+            self._is_stopped = self._checkpoints.popleft()[1]()
+        return self._is_stopped
+
     def stop_slicing(self) -> None:
         """Send the rest without waiting for the next slice's turn."""
         self.slicing = None
@@ -188,7 +225,7 @@ class End(asyncio.Protocol):
         if data is None:
             self.connection.close(reset=True)
             return False
-        if sink.write_paused:
+        if sink.write_paused or self._waits_at_checkpoint():
             return False
         self._send_at = float("inf")
         self._queue.popleft()
@@ -239,9 +276,8 @@ class RelayedConnection:
         self.receive: Callable[[End, bytes | None], None] = End.enqueue
         """Called with everything that arrives at either end. `exchanges` replaces it, and `on_close`."""
         self.on_close: Callable[[], None] = lambda: None
-        self._mark = mark
-        """The firewall mark of the onward connection."""
-        self._ended, self._target = ended, target
+        self.onward = Onward(target, mark)
+        self._ended = ended
         near, far = self.ends = (End(self, *directions), End(self, *directions[::-1]))
         near.other, far.other = far, near
         self._accepting = self.loop.create_task(self.loop.connect_accepted_socket(lambda: near, client))
@@ -253,18 +289,6 @@ class RelayedConnection:
             self._dialing = self.loop.create_task(self._dial())
         for end in self.ends:
             end.pump()
-
-    async def open_onward(self) -> socket.socket:
-        """Return a new connection to the target, which appears to come from the same client. Raises OSError."""
-        with contextlib.ExitStack() as on_error:
-            family = socket.AF_INET6 if ":" in self._target[0] else socket.AF_INET
-            onward = on_error.enter_context(socket.socket(family))
-            onward.setblocking(False)
-            if self._mark:
-                onward.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self._mark)
-            await self.loop.sock_connect(onward, self._target)
-            on_error.pop_all()
-        return onward
 
     def hang_up(self) -> bool:
         """Close the onward connection until `redial`, unnoticed by the client. Returns False unless it is idle."""
@@ -283,7 +307,7 @@ class RelayedConnection:
 
     async def _dial(self) -> None:
         try:
-            await self.loop.create_connection(lambda: self.ends[1], sock=await self.open_onward())
+            await self.loop.create_connection(lambda: self.ends[1], sock=await self.onward.open())
         except OSError:
             self.close(reset=True)
 

@@ -146,6 +146,19 @@ def logs_after(faults: Sequence[Record], started: float, logs: Path) -> list[dic
     return sorted(excerpts, key=lambda log: not log["has_errors"])
 
 
+def errors_between(nodes: Iterable[str], start: float, end: float, logs: Path) -> list[dict[str, Any]]:
+    """Return excerpts like those of `logs_after`, with the last errors between two times since the epoch."""
+    excerpts = []
+    for node in nodes:
+        lines = [
+            _shown(at, text)
+            for at, text in _lines(logs / f"{node}.log", start)
+            if at is not None and 0 <= at <= end - start and _ALARMING.search(text)
+        ]
+        excerpts += [{"node": node, "lines": lines[-LOG_LINES:], "has_errors": True}] if lines else []
+    return excerpts
+
+
 def as_text(causes: Iterable[Record]) -> str:
     """Format the result of `find` for a terminal."""
     lines = []

@@ -52,6 +52,8 @@ class StepResult:
     """What the step demands and why: see `Step.explanation`."""
     unsupported: bool = False
     """Whether it was skipped because of this machine or driver, rather than because the run ended early."""
+    miss: str = ""
+    """If it has ended because a fault found nothing to act on, the reason as a `faults.base.Miss`."""
 
 
 @dataclass(frozen=True, slots=True)

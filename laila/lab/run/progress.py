@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import os
+import threading
 import time
 from dataclasses import dataclass
 from typing import IO, Any
 
 from laila.system.display import terminal
 
+LONGEST_SILENCE = 40.0
+"""Seconds without a line, after which a log shows what the running step is doing."""
 MARKS = {"waiting": "·", "working": "▸", "ok": "✔", "failed": "✘", "error": "!", "skipped": "-"}
 _STYLES = {
     "waiting": "dim",
@@ -60,7 +63,7 @@ class ProgressDisplay:
         self._running.state, self._running.began = "working", time.monotonic()
 
     def set_status(self, detail: str) -> None:
-        """Set the status of the running step. Only a live display shows it."""
+        """Set the status of the running step."""
         self._running.detail = detail
 
     def end(self, key: str, state: str, detail: str) -> None:
@@ -76,14 +79,26 @@ class ProgressDisplay:
 
 
 class LineProgress(ProgressDisplay):
-    """Prints one line when a step ends. For CI, files and pipes."""
+    """Prints one line when a step ends, and its status after a long silence. For CI, files and pipes."""
 
     def __init__(self, stream: IO[str]) -> None:
         super().__init__()
         self._stream = stream
+        self._printed, self._closed = time.monotonic(), threading.Event()
+        threading.Thread(target=self._break_silences, name="laila-progress", daemon=True).start()
 
     def print(self, text: str) -> None:
+        self._printed = time.monotonic()
         terminal.write(text, self._stream)
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def _break_silences(self) -> None:
+        while not self._closed.wait(LONGEST_SILENCE / 10):
+            row = self._running
+            if row.state == "working" and time.monotonic() >= self._printed + LONGEST_SILENCE:
+                self.print(row.format(row.state, terminal.width_of(self._stream)))
 
     def end(self, key: str, state: str, detail: str) -> None:
         super().end(key, state, detail)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from laila.errors import LabError, LailaError
+from laila.lab.faults.base import FaultHadNoEffect
 from laila.lab.report.result import StepResult
 from laila.lab.run.signals import uninterruptible
 from laila.lab.run.steps import CheckFailed, SkipStep, Step, StepContext
@@ -120,6 +121,8 @@ def _result_of_error(step: Step, error: Exception) -> StepResult:
         return replace(
             _result(step, "skipped", str(error)), unsupported=True, excused=not os.environ.get("CI")
         )
+    if isinstance(error, FaultHadNoEffect):
+        return replace(_result(step, "error", str(error)), miss=error.miss or "")
     if isinstance(error, LailaError):
         return _result(step, "error", str(error))
     return _result(step, "error", f"{type(error).__name__}: {error}", traceback.format_exception(error)[-4:])

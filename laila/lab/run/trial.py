@@ -144,7 +144,7 @@ class Trial:
         if self._aborted:
             raise self._aborted
         if lost := [record for record in self.records if record.lost]:
-            raise FaultHadNoEffect(f"{lost[0].spec}: {lost[0].last_proof}")
+            raise FaultHadNoEffect(f"{lost[0].spec}: {lost[0].last_proof}", lost[0].miss)
         self._check_clients()
         if not self.plan.brief:
             self._check_traffic()

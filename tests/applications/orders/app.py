@@ -1,5 +1,10 @@
-"""One request that stores an order. The bug: it ignores that the database has failed."""
+"""One request that stores an order. The bug: it ignores that the database has failed.
 
+With BUG=late it tries again after some seconds.
+"""
+
+import os
+import threading
 from contextlib import closing
 
 from pg8000.native import Connection
@@ -17,6 +22,8 @@ def orders(key):
     except Exception:
         if not BUG:
             raise
+        if os.environ["BUG"] == "late":
+            threading.Timer(6, orders, [key]).start()
 
 
 sql("CREATE TABLE IF NOT EXISTS orders (key text)")

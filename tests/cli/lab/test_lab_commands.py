@@ -593,6 +593,7 @@ def test_these_are_all_commands() -> None:
         "lab",
         "lab check",
         "lab campaign",
+        "lab races",
         "lab image",
         "lab up",
         "lab status",

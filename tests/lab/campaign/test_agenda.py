@@ -10,12 +10,12 @@ import pytest
 
 from laila.errors import BadConfig, LabError
 from laila.lab.campaign.agenda import Agenda
-from laila.lab.campaign.calls import ObservedCall
 from laila.lab.campaign.candidates import DOWN_AT_START, Candidate, Candidates
+from laila.lab.campaign.options import CampaignOptions
 from laila.lab.campaign.outcome import Aim
 from laila.lab.campaign.points import InjectionPoint, learn
-from laila.lab.campaign.search import CampaignOptions
 from laila.lab.faults.schedule import schedule
+from laila.lab.remote.calls import Call
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import RunOptions
 from tests.support.tiny_labs import tiny
@@ -49,8 +49,8 @@ def test_the_next_campaign_continues_and_the_one_after_a_complete_one_begins_ane
     following = begun(tmp_path)
     rest = list(iter(following.take, None))
     assert (following.inherited, rest) == (2, [KILLS[1], *KILLS[3:], second_fault])
-    for one in rest:
-        following.finish(one, passed=True)
+    for candidate in rest:
+        following.finish(candidate, passed=True)
     assert begun(tmp_path).left == KILLS
 
 
@@ -71,7 +71,7 @@ def test_the_places_of_second_faults_take_turns(tmp_path: Path) -> None:
 def test_shards_have_each_fault_once(tmp_path: Path) -> None:
     parts = [begun(tmp_path, (number, 3)).left for number in (1, 2, 3)]
     assert all(parts)
-    assert sorted((one for part in parts for one in part), key=str) == KILLS
+    assert sorted((candidate for part in parts for candidate in part), key=str) == KILLS
 
 
 @pytest.mark.parametrize("shard", ["0/2", "3/2", "half"])
@@ -97,9 +97,9 @@ def test_every_kind_comes_early_and_an_unread_link_costs_nothing() -> None:
     with LabController(tiny(), RunOptions(driver="process")) as lab:
         lab.start()
         candidates = Candidates(lab.driver, [*points, unread], random.Random(1))  # noqa: S311
-    kinds = [one.kind for one in candidates.systematic]
+    kinds = [candidate.kind for candidate in candidates.systematic]
     assert set(kinds[:45]) == set(kinds) >= {"pause", "isolate", "restart", "fail-reply", DOWN_AT_START}
-    assert str(unread) not in {one.place for one in candidates.systematic}
+    assert str(unread) not in {candidate.place for candidate in candidates.systematic}
     assert "[tls.node1]" in candidates.left_out["the calls on node2→node1"]
 
 
@@ -108,7 +108,7 @@ def test_a_second_fault_whose_call_stays_away_gets_another_first_fault() -> None
     def sweep_after(fault: str, seconds: float) -> list[Candidate]:
         attempt: Any = SimpleNamespace(
             result=SimpleNamespace(started=0.0, faults=[{"from": 0.0}]),
-            calls=[ObservedCall("node1", "node2", name="SWEEP", start=seconds)],
+            calls=[Call("node1", "node2", name="SWEEP", start=seconds)],
         )
         return candidates.second_faults(Candidate(schedule(fault)[0], fault, ""), attempt)
 
@@ -131,7 +131,7 @@ def test_a_second_fault_whose_call_stays_away_gets_another_first_fault() -> None
     ]
 
 
-def calls_after(candidates: Candidates, kind: str, place: str, *calls: ObservedCall) -> list[str]:
+def calls_after(candidates: Candidates, kind: str, place: str, *calls: Call) -> list[str]:
     attempt: Any = SimpleNamespace(result=SimpleNamespace(started=0.0, faults=[{"from": 0.0}]), calls=calls)
     first = Candidate(schedule(f"{kind}:call={place}@node1/node2")[0], kind, place)
     return [str(candidate) for candidate in candidates.second_faults(first, attempt)]
@@ -140,8 +140,8 @@ def calls_after(candidates: Candidates, kind: str, place: str, *calls: ObservedC
 @pytest.mark.real
 def test_a_repair_is_dropped_behind_each_message_whose_loss_causes_it() -> None:
     """A refund after a lost payment has nothing to give back, unlike one after a lost reservation."""
-    refund = ObservedCall("node1", "node2", name="REFUND", ids=[7])
-    login = ObservedCall("node1", "node2", name="LOGIN")
+    refund = Call("node1", "node2", name="REFUND", ids=(7,))
+    login = Call("node1", "node2", name="LOGIN")
     with LabController(tiny(), RunOptions(driver="process")) as lab:
         lab.start()
         candidates = Candidates(lab.driver, [], random.Random(1))  # noqa: S311
@@ -155,7 +155,7 @@ def test_a_repair_is_dropped_behind_each_message_whose_loss_causes_it() -> None:
 
 @pytest.mark.real
 def test_a_repair_that_a_timeout_has_caused_during_the_observation_gets_second_faults() -> None:
-    refund = ObservedCall("node1", "node2", name="REFUND")
+    refund = Call("node1", "node2", name="REFUND")
     with LabController(tiny(), RunOptions(driver="process")) as lab:
         lab.start()
         candidates = Candidates(lab.driver, learn([[refund]]), random.Random(1))  # noqa: S311

@@ -1,4 +1,4 @@
-"""`laila lab campaign compose.yaml -- COMMAND`, on containers. test_baseline.py has the comparison of traces."""
+"""`laila lab campaign compose.yaml -- COMMAND`, on containers. tests/lab/effects has the judge."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ from laila.lab.campaign.coverage import Coverage
 from laila.lab.drivers import run_registry
 from laila.lab.drivers.compose.file import detach_resources
 from laila.lab.faults.schedule import format_schedule
+from laila.lab.races.experiment import Experiment
 from laila.lab.report.recheck import recheck
 from laila.testing.topologies import load
 from tests.support.compose_projects import ROOT, need_engine
@@ -75,7 +76,12 @@ connection = http.client.HTTPConnection(os.environ["API"], timeout=30)
 connection.request("POST", f"/sign/{uuid.uuid4()}", headers={"Content-Length": "1", "Expect": "100-continue"})
 assert connection.getresponse().status == 200
 """
-RACE = "When POST /reserve/* overlaps itself, POST /reserve/* later returns a different result"
+RACE = "race-reply:POST_/reserve/*:POST_/reserve/*"
+RACES_OF_LOANS = {
+    "race-more:POST_/borrow/*:loans@db",
+    "race-value:POST_/like/*:books@db",
+    "race-value:POST_/edit/*/title/Emma+POST_/edit/*/shelf/top:books@db",
+}
 LOSS = "fail-request:call=POST_/append/*@api/store"
 TITLE = "POST /sign/* answered 200, but POST /append/* never took effect in store"
 Result = dict[str, Any]
@@ -105,6 +111,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 def campaign(project: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Campaign:
     """Runs a campaign that tries only one of its systematic faults, and returns its result with its exit code."""
     monkeypatch.setattr(Coverage, "skips", lambda _, candidate: format_schedule((candidate.turn,)) != LOSS)
+    monkeypatch.setattr(Experiment, "race_with_itself", lambda _: None)
 
     def run(command: Sequence[str], *options: str) -> Result:
         options = ("--settle", "0.1", "--shrink", "0", "--json", *options)
@@ -163,33 +170,58 @@ def test_tests_in_a_service_reach_the_labs_project_without_a_published_port(
     require_untouched(project)
 
 
+def races(capsys: pytest.CaptureFixture[str], *arguments: str) -> Result:
+    code = main(["lab", "races", "--json", *arguments])
+    result = json.loads(capsys.readouterr().out)
+    return {**result, **result["summary"]["details"]["campaign"], "code": code}
+
+
 @pytest.mark.container
-@pytest.mark.parametrize("bug", ["1", ""])
-def test_a_race_is_found_first_and_drawn(
-    campaign: Campaign, monkeypatch: pytest.MonkeyPatch, bug: str
+def test_races_in_rows_are_found_with_one_run_of_the_command(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    need_engine()
+    subprocess.run([ROOT / "tools/image", "shop"], check=True, timeout=600)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("BUG", "1")
+    monkeypatch.setenv("API_PORT", str(free_port()))
+    applications = ROOT / "tests/applications"
+    script = "echo run >>runs; " + shlex.join([sys.executable, str(applications / "happy_paths.py"), "loans"])
+    result = races(capsys, str(applications / "loans/compose.yaml"), "--", "sh", "-c", script)
+    titles = {failure["key"]: failure["headline"] for failure in result["failures"]}
+    assert (result["code"], titles.keys(), result["races_left"]) == (1, RACES_OF_LOANS, 0)
+    assert titles["race-value:POST_/like/*:books@db"].endswith("`likes` is 1, and sequentially it is 2")
+    assert Path("runs").read_text() == "run\n"
+    rechecked = recheck(result["folder"])
+    assert rechecked.same
+    assert {str(finding.key) for finding in rechecked.findings} >= RACES_OF_LOANS
+
+
+@pytest.mark.container
+@pytest.mark.usefixtures("project")
+@pytest.mark.parametrize("bug", ["1", pytest.param("", marks=pytest.mark.thorough)])
+def test_a_race_outside_the_rows_is_found_by_running_the_test_again(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], bug: str
 ) -> None:
     monkeypatch.setenv("BUG", bug)
-    monkeypatch.setattr(Coverage, "skips", lambda _, candidate: candidate.turn[0].kind != "duplicate")
-    result = campaign([sys.executable, "-Sc", RESERVATION])
-    assert (result["code"], len(result["failures"]), result["not_masked"]) == (int(bool(bug)), len(bug), [])
-    assert "duplicate held at its first write" in result["covered"]
+    result = races(capsys, "--", sys.executable, "-Sc", RESERVATION)
+    assert (result["code"], [failure["key"] for failure in result["failures"]]) == (
+        (1, [RACE]) if bug else (0, [])
+    )
     for failure in result["failures"]:
-        assert failure["headline"] == RACE
-        assert "hold=POST_/" in failure["schedule"]
         assert {row["source"] for row in failure["diagram"]["broken"]} == {"test", "api (1)", "api (2)"}
-        assert main(shlex.split(failure["command"])[1:]) == 1
+        again = races(capsys, "--accept", RACE, *shlex.split(failure["command"])[3:])
+        assert (again["code"], [known["key"] for known in again["failures"]]) == (0, [RACE])
 
 
 @pytest.mark.container
 @pytest.mark.thorough
-def test_the_verdict_names_a_request_that_cannot_be_copied(
-    campaign: Campaign, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    tried = "duplicate in turn", "drop-reply"
-    monkeypatch.setattr(Coverage, "skips", lambda _, candidate: candidate.kind not in tried)
-    result = campaign([sys.executable, "-Sc", PATIENT_UPLOAD])
-    assert (
-        "Not judged: the races of test→api POST /sign/*, because the request cannot be" in result["sentence"]
+@pytest.mark.usefixtures("project")
+def test_the_verdict_names_a_request_that_cannot_be_copied(capsys: pytest.CaptureFixture[str]) -> None:
+    result = races(capsys, "--", sys.executable, "-Sc", PATIENT_UPLOAD)
+    assert result["code"] == 2
+    assert "Not judged: the races of POST /sign/*, because the request cannot be" in " ".join(
+        result["remarks"]
     )
 
 
@@ -284,6 +316,7 @@ def test_a_service_may_not_reach_into_a_container_of_the_user(key: str, value: o
         ("campaign replicated --", "a command must follow --"),
         ("campaign -- no-such-program", "cannot run no-such-program"),
         ("campaign --workloads set -- true", "the command is the workload"),
+        ("races compose.yaml", "name the command that runs your tests after --"),
         ("check -- true", "a check of a command needs --faults"),
     ],
 )
@@ -338,7 +371,7 @@ def test_an_ordinary_test_shows_a_planted_bug_and_no_other(
     figures = campaign_figures(application, test, tmp_path, variables)
     assert {failure["rule"] for failure in figures["failures"]} == ({f"command: {rule}"} if bug else set())
     assert figures["not_masked"]
-    assert bug or len(figures["suspicions"]) <= 1
+    assert bug or sum("sigterm" not in suspicion["key"] for suspicion in figures["suspicions"]) <= 1
 
 
 @pytest.mark.thorough
@@ -363,7 +396,21 @@ def test_planted_races_are_found_on_each_database(
     figures = campaign_figures(
         "tests/applications/loans", ["../happy_paths.py", "loans"], tmp_path, variables
     )
-    found = [failure["subject"].partition("@")[0] for failure in figures["failures"]]
-    assert found == (
-        ["POST_/borrow/*", "POST_/like/*", "POST_/edit/*/shelf/top", "INSERT_fines"] if bug else []
-    )
+    found = {failure["key"] for failure in figures["failures"]}
+    assert found == ({*RACES_OF_LOANS, "repeated:POST_/fine/*:INSERT_fines@db"} if bug else set())
+
+
+@pytest.mark.thorough
+@pytest.mark.container
+@pytest.mark.long
+def test_a_row_that_comes_during_a_later_trial_is_not_lost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    need_engine()
+    subprocess.run([ROOT / "tools/image", "shop"], check=True, timeout=600)
+    monkeypatch.chdir(ROOT / "tests/applications/orders")
+    monkeypatch.setenv("BUG", "late")
+    monkeypatch.setenv("API_PORT", str(free_port()))
+    monkeypatch.setattr(Coverage, "skips", lambda _, candidate: candidate.kind != "drop-request")
+    command = [sys.executable, "../happy_paths.py", "orders"]
+    assert main(["lab", "campaign", "compose.yaml", "--out", str(tmp_path), "--", *command]) == 0

@@ -6,14 +6,14 @@ from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
-from laila.lab.campaign.calls import ObservedCall
 from laila.lab.campaign.diagram import diagrams, most_similar
+from laila.lab.remote.calls import Call, Hit
 
 
-def order(at: float, *statements: str) -> list[ObservedCall]:
-    calls = [ObservedCall("test", "api", name="POST /orders", start=at, end=at + 0.5)]
+def order(at: float, *statements: str) -> list[Call]:
+    calls = [Call("test", "api", name="POST /orders", start=at, end=at + 0.5)]
     for number, name in enumerate(statements, 1):
-        calls.append(ObservedCall("api", "db", name=name, start=at + number / 10, end=at + number / 9))
+        calls.append(Call("api", "db", name=name, start=at + number / 10, end=at + number / 9))
     return calls
 
 
@@ -38,7 +38,7 @@ def test_a_kill_at_a_request_is_drawn_at_its_node_and_after_its_message() -> Non
     }
     attempt: Any = SimpleNamespace(
         result=SimpleNamespace(nodes=["api", "db"], started=0.0, faults=[fault]),
-        calls=[request, begin, replace(commit, end=0.0, effect="hold request")],
+        calls=[request, begin, replace(commit, end=0.0, hit=Hit("hold", "request"))],
         judgements=[],
     )
     (outage,) = diagrams(attempt, [])["faults"]

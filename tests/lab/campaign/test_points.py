@@ -2,19 +2,19 @@
 
 import pytest
 
-from laila.lab.campaign.calls import ObservedCall
 from laila.lab.campaign.points import discover, learn
 from laila.lab.faults.schedule import FaultSpec
+from laila.lab.remote.calls import Call
 
 
-def requests(*heads: str, port: int = 80) -> list[ObservedCall]:
-    return [ObservedCall("api", "db", port, 99, len(head), head=head, end=1.0) for head in heads]
+def requests(*heads: str, port: int = 80) -> list[Call]:
+    return [Call("api", "db", port, position=99, size=len(head), head=head, end=1.0) for head in heads]
 
 
-def calls(*names: str) -> list[ObservedCall]:
+def calls(*names: str) -> list[Call]:
     """A name may be followed by a bar and its context."""
     parts = [name.partition("|") for name in names]
-    return [ObservedCall("api", "db", name=name, context=context) for name, _, context in parts]
+    return [Call("api", "db", name=name, context=context) for name, _, context in parts]
 
 
 def test_each_name_in_each_context_is_a_point() -> None:
@@ -40,7 +40,7 @@ def test_only_new_kinds_of_call_are_discovered() -> None:
 
 def test_a_request_without_arguments_is_told_apart_by_the_one_before_it() -> None:
     trial = [
-        ObservedCall("api", "db", position=99, head=head, context=before)
+        Call("api", "db", position=99, head=head, context=before)
         for verb in ("CLAIM", "UPDATE")
         for head, before in ((verb, "COMMIT"), ("COMMIT", verb))
     ]
@@ -51,7 +51,7 @@ def test_a_request_without_arguments_is_told_apart_by_the_one_before_it() -> Non
 
 
 def test_a_link_whose_tls_is_not_read_has_one_point() -> None:
-    trial = [ObservedCall("api", "db", position=1, size=9, encrypted=True) for _ in range(6)]
+    trial = [Call("api", "db", position=1, size=9, encrypted=True) for _ in range(6)]
     assert [(point.selector, point.encrypted) for point in learn([trial, trial])] == [((), True)]
 
 
@@ -74,8 +74,8 @@ def test_a_kind_is_its_stable_words(first: str, second: str, selector: str) -> N
 
 
 def test_binary_requests_differ_by_position_or_in_a_pooled_connection_by_size() -> None:
-    short = [ObservedCall("api", "psp", 443, 1 + n % 2, 100 + n, "") for n in range(6)]
-    pooled = [ObservedCall("api", "db", 5432, 50 + n, 30 + n % 2, "") for n in range(6)]
+    short = [Call("api", "psp", 443, position=1 + n % 2, size=100 + n) for n in range(6)]
+    pooled = [Call("api", "db", 5432, position=50 + n, size=30 + n % 2) for n in range(6)]
     points = [str(point) for point in learn([short + pooled] * 2)]
     assert points == ["api→db size=30", "api→db size=31", "api→psp position=1", "api→psp position=2"]
 

@@ -3,16 +3,28 @@
 from __future__ import annotations
 
 from laila.lab.campaign.command.suite import COMMITTING, READ, UNCOMMITTED, Suite
-from laila.lab.campaign.command.trace import Background
-from laila.lab.remote.protocols.base import ADDITIVE, IDEMPOTENT, SCRIPT
-from tests.lab.campaign import traces
-from tests.lab.campaign.traces import BEGIN, COMMIT, INSERT, ORDER, Fields, statement, trace
+from laila.lab.effects.recording import Background
+from laila.lab.remote.calls import Protocol, Write
+from tests.lab.effects import recordings
+from tests.lab.effects.recordings import (
+    BEGIN,
+    COMMIT,
+    NO_ROWS,
+    OPEN,
+    ORDER,
+    ROLLBACK,
+    STORE,
+    Fields,
+    record,
+    statement,
+)
 
-MIGRATION = statement("INSERT migrations", write=ADDITIVE, rows=1, source="test")
+INSERT = STORE | OPEN
+MIGRATION = recordings.insert("migrations") | {"source": "test"}
 
 
 def suite(*calls: Fields | str, gaps: tuple[str, ...] = ()) -> Suite:
-    return Suite([trace(*calls, gaps=gaps)], Background(), ())
+    return Suite([record(*calls, gaps=dict.fromkeys(gaps, "its relay was down"))], Background(), ())
 
 
 def test_every_write_of_a_tests_body_gets_faults_and_one_of_its_reads() -> None:
@@ -27,9 +39,9 @@ def test_every_write_of_a_tests_body_gets_faults_and_one_of_its_reads() -> None:
 
 
 def test_a_fault_goes_to_a_test_in_which_its_request_succeeds() -> None:
-    refused = ORDER | {"status": "400", "refused": True}
+    refused = ORDER | recordings.reply(400)
     check = statement("SELECT users")
-    sites = suite("invalid", refused, check, "valid", ORDER, check, traces.READ).sites
+    sites = suite("invalid", refused, check, "valid", ORDER, check, recordings.READ).sites
     assert [site.aim.tests for site in sites if site.call.name == "SELECT users"] == [("valid", "invalid")]
 
 
@@ -48,15 +60,11 @@ def test_a_site_changes_with_the_calls_of_its_request_and_no_other() -> None:
 
 
 def test_the_verdict_names_every_write_that_is_not_judged() -> None:
-    unread = statement("", target="broker", head="PUB orders")
-    idle = statement("DELETE carts", write=IDEMPOTENT, rows=0)
-    undone = [BEGIN, INSERT, statement("ROLLBACK", context="INSERT orders")]
-    function = statement("SELECT lend", write=SCRIPT)
-    assert suite(MIGRATION, "order", ORDER, unread, idle, function, *undone, gaps=("cache",)).unjudged() == [
-        "the writes on api→broker, because its protocol is not read",
-        "the writes to cache, because its relay was down",
-        "1 write (INSERT orders) that the tests roll back (only tests that commit show those)",
-        "1 write (DELETE carts) without a changed row in any test",
-        "1 write (SELECT lend) in a script or a function, unless a test checks the result",
-        "1 write (INSERT migrations) that only set-up and teardown make",
-    ]
+    unread = recordings.call("", "broker", Protocol.UNKNOWN) | {"head": "PUB orders"}
+    idle = statement("DELETE carts", write=Write.STATEMENT, rows=0)
+    undone = [BEGIN, INSERT | NO_ROWS, ROLLBACK]
+    script = recordings.redis("EVAL lend", Write.SCRIPT)
+    tests = suite(MIGRATION, "order", ORDER, unread, idle, script, *undone, gaps=("cache",))
+    subjects = "api→broker", "cache", "INSERT orders", "DELETE carts", "EVAL lend", "INSERT migrations"
+    for subject, line in zip(subjects, [*tests.unrecorded(), *tests.without_faults()], strict=True):
+        assert subject in line

@@ -129,6 +129,20 @@ def test_request_faults_work_in_schedules_with_other_faults(lab: Lab, faults: st
     assert result.check().faults
 
 
+def test_a_delayed_reply_measures_the_timeout_of_its_client(lab: Lab, containers: dict[str, Any]) -> None:
+    with lab.fault("delay-reply:match=ping@test/store"), connect(published(containers["store"])) as client:
+        client.settimeout(1.5)
+        with pytest.raises(TimeoutError):
+            exchange(client, "PING")
+    record = lab.manual.injected[-1].to_dict(0.0)
+    timeout = record["client_timeout_ms"]
+    assert (
+        (f"the client gave up after {timeout} ms" in record["proof"])
+        if timeout
+        else "gave up" not in record["proof"]
+    )
+
+
 def test_invalid_faults_say_what_to_write(lab: Lab) -> None:
     for spec, message in {
         "drop-reply@store/test": "the server comes last",

@@ -12,7 +12,9 @@ from typing import Any
 import h2.config
 import h2.connection
 import h2.events
+import msgspec
 
+from laila.lab.remote.calls import Call
 from laila.lab.remote.exchanges import Exchanges, RequestRules
 from laila.lab.remote.relay import Direction, RelayedConnection
 
@@ -29,7 +31,8 @@ class Proxy:
         return asyncio.run_coroutine_threadsafe(call(), self.loop).result(30)
 
     def call(self, command: str, **arguments: Any) -> dict[str, Any]:
-        return self.inside(lambda: self.rules.execute(command, target="db", **arguments))
+        answer = self.rules.serve(command, target="db", **arguments)
+        return asyncio.run_coroutine_threadsafe(answer, self.loop).result(60)
 
     def arm(self, name: str, side: str, seconds: float = 0, bytes: int = 0, **selector: Any) -> None:
         action = {"name": name, "side": side, "seconds": seconds, "bytes": bytes}
@@ -63,11 +66,17 @@ class Proxy:
         Exchanges(self.rules, connection, lambda: source, "db", 5432)
         connection.pump()
 
+    def calls(self) -> list[Call]:
+        """Return the calls that have changed since the last time, as the lab gets them."""
+        return [
+            msgspec.convert(sample | {"target": "db"}, Call) for sample in self.call("samples")["samples"]
+        ]
+
     def recorded(self, *fields: str) -> list[Any]:
         """Return these fields of the calls since the last time."""
         samples = self.call("samples")["samples"]
         self.call("record")
-        return [tuple(map(one.get, fields)) if len(fields) > 1 else one[fields[0]] for one in samples]
+        return [tuple(map(call.get, fields)) if len(fields) > 1 else call[fields[0]] for call in samples]
 
 
 class Peer:
@@ -104,7 +113,9 @@ class Peer:
     def answer(self) -> str:
         """Answer the next call, and return its method."""
         (request,) = (
-            one for one in self.until(h2.events.StreamEnded) if isinstance(one, h2.events.RequestReceived)
+            event
+            for event in self.until(h2.events.StreamEnded)
+            if isinstance(event, h2.events.RequestReceived)
         )
         method = dict(request.headers)["x-call"]
         self.h2.send_headers(request.stream_id, [(":status", "200"), ("x-answer", method)])
@@ -115,7 +126,7 @@ class Peer:
 
     def outcome(self) -> tuple[str, str | None]:
         headers = dict(
-            [one for one in self.until(h2.events.StreamEnded) if hasattr(one, "headers")][-1].headers
+            [event for event in self.until(h2.events.StreamEnded) if hasattr(event, "headers")][-1].headers
         )
         return headers["grpc-status"], headers.get("x-answer")
 
@@ -128,7 +139,7 @@ def running_proxy() -> Iterator[Proxy]:
         thread.start()
         proxy.call("record")
         yield proxy
-    proxy.inside(lambda: [one.close(reset=True) for one in proxy.connections.copy()])
+    proxy.inside(lambda: [link.close(reset=True) for link in proxy.connections.copy()])
     proxy.inside(lambda: None)
     proxy.loop.call_soon_threadsafe(proxy.loop.stop)
     thread.join()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import smtplib
 import ssl
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
@@ -15,10 +16,9 @@ import pymysql
 import pytest
 from aiosmtpd.controller import Controller
 
-from laila.lab.campaign.calls import ObservedCall
-from laila.lab.campaign.command.writes import CERTAIN, writes_in
-from laila.lab.campaign.wording import without_fingerprints
-from laila.lab.remote.protocols.base import ADDITIVE, IDEMPOTENT, REPLY, REQUEST, TOUCH
+from laila.lab.remote.calls import Control, Outcome, Protocol, Write
+from laila.lab.remote.gate import Gate, GateStop
+from laila.lab.remote.protocols.base import REPLY, REQUEST
 from laila.system.concurrency import wait_until
 from tests.lab.remote.proxy import Proxy
 from tests.lab.remote.servers import MariaDbServer, MongoDbServer, MySqlServer
@@ -27,18 +27,6 @@ from tests.support.ports import free_port
 
 pytestmark = pytest.mark.real
 LOGIN = {"host": "127.0.0.1", "user": "app", "password": "sesame", "database": "shop"}
-
-
-def observed(proxy: Proxy) -> list[ObservedCall]:
-    samples = proxy.call("samples")["samples"]
-    return [
-        ObservedCall(target="db", **{key: one[key] for key in one.keys() - {"number"}}) for one in samples
-    ]
-
-
-def committed(proxy: Proxy) -> list[tuple[str, int]]:
-    writes = [write for write in writes_in(observed(proxy)) if write.effect == CERTAIN]
-    return [(without_fingerprints(write.call.name), write.rows) for write in writes]
 
 
 # -- MySQL and MariaDB
@@ -78,7 +66,7 @@ def sql_client(
         connection.close()
 
 
-def test_sql_has_names_and_committed_rows(proxy: Proxy, sql_client: Any) -> None:
+def test_sql_has_names_and_counted_rows(proxy: Proxy, sql_client: Any) -> None:
     connection, cursor = sql_client
     cursor.execute("INSERT INTO `orders` (id, note) VALUES (%s, %s), (%s, %s)", (1, "it's from x", 2, "\\"))
     connection.cursor().execute("SAVEPOINT `s1`")
@@ -92,16 +80,18 @@ def test_sql_has_names_and_committed_rows(proxy: Proxy, sql_client: Any) -> None
     connection.commit()
     cursor.execute("UPDATE orders SET total = total + 1")
     connection.rollback()
-    calls = observed(proxy)
-    assert [(without_fingerprints(call.name), call.status, call.write) for call in calls[-6:]] == [
-        ("INSERT orders", "ERROR 23000", ADDITIVE),
-        ("INSERT orders", "INSERT 1", IDEMPOTENT),
+    calls = proxy.calls()
+    assert [(str(call), call.status, call.write) for call in calls[-6:]] == [
+        ("INSERT orders", "ERROR 23000", Write.STATEMENT),
+        ("INSERT orders", "INSERT 1", Write.STATEMENT),
         ("SELECT orders", "SELECT 2", ""),
         ("COMMIT", "COMMIT", ""),
-        ("UPDATE orders", "UPDATE 2", ADDITIVE),
+        ("UPDATE orders", "UPDATE 2", Write.STATEMENT),
         ("ROLLBACK", "ROLLBACK", ""),
     ]
-    assert [write.rows for write in writes_in(calls) if write.effect == CERTAIN] == [2, 1]
+    assert [call.rows for call in calls if call.write] == [2, 2, None, 1, 2]
+    assert [call.outcome for call in calls if not call.succeeded] == [Outcome.CONFLICT]
+    assert [call.verb for call in calls if call.control is Control.SAVEPOINT] == ["SAVEPOINT", "ROLLBACK TO"]
 
 
 @pytest.mark.parametrize(
@@ -120,7 +110,7 @@ def test_the_servers_state_agrees_with_its_error(
     if side == REQUEST:
         connection.commit()
     assert direct.execute("SELECT * FROM orders") == stored
-    assert len(committed(proxy)) == 2 * stored
+    assert [seen.outcome for seen in proxy.calls() if seen.hit] == [Outcome.UNAVAILABLE]
 
 
 def test_tls_and_compression_pass_unread(proxy: Proxy, sql_server: MariaDbServer, direct: Any) -> None:
@@ -131,10 +121,10 @@ def test_tls_and_compression_pass_unread(proxy: Proxy, sql_server: MariaDbServer
             cursor = connection.cursor()
             cursor.execute("SELECT REPEAT('x', 100000)")
             assert len(cursor.fetchone()[0]) == 100_000
-        last = observed(proxy)[-1]
+        last = proxy.calls()[-1]
         is_encrypted = isinstance(sql_server, MySqlServer) and not options
         assert (last.protocol, bool(last.name)) == (
-            "MySQL" if is_encrypted else "",
+            Protocol.UNKNOWN if options else Protocol.MYSQL if is_encrypted else Protocol.MARIADB,
             not (options or is_encrypted),
         )
 
@@ -169,16 +159,17 @@ def test_commands_are_named_like_statements(proxy: Proxy, orders: Any) -> None:
     orders.find_one_and_delete({"_id": 2})
     orders.find_one({"_id": 2})
     orders.find_one({"_id": "another"})
-    calls = observed(proxy)
-    assert [(without_fingerprints(call.name), call.status, call.write, call.rows) for call in calls[:-1]] == [
-        ("INSERT orders", "INSERT 2", ADDITIVE, 2),
-        ("INSERT orders", "ERROR DuplicateKey", ADDITIVE, 0),
-        ("UPDATE orders", "UPDATE 2", ADDITIVE, 2),
-        ("UPDATE orders", "UPDATE 1", TOUCH, 1),
-        ("DELETE orders", "DELETE 1", IDEMPOTENT, 1),
+    calls = proxy.calls()
+    assert [(str(call), call.status, call.write, call.rows) for call in calls[:-1]] == [
+        ("INSERT orders", "INSERT 2", Write.STATEMENT, 2),
+        ("INSERT orders", "ERROR DuplicateKey", Write.STATEMENT, 0),
+        ("UPDATE orders", "UPDATE 2", Write.STATEMENT, 2),
+        ("UPDATE orders", "UPDATE 1", Write.STATEMENT, 1),
+        ("DELETE orders", "DELETE 1", Write.STATEMENT, 1),
         ("FIND orders", "FIND 0", "", None),
     ]
     assert calls[-1].name == calls[-2].name
+    assert [call.outcome for call in calls if not call.succeeded] == [Outcome.CONFLICT]
 
 
 @pytest.mark.parametrize("fault", ["drop", "fail"])
@@ -187,7 +178,9 @@ def test_a_retryable_write_is_no_repetition(proxy: Proxy, orders: Any, fault: st
     proxy.arm(fault, side, call="INSERT*")
     orders.insert_one({"book": "Emma"})
     assert proxy.status()["hits"]
-    assert (committed(proxy), orders.count_documents({})) == ([("INSERT orders", 1)], 1)
+    first, retry = proxy.calls()
+    assert first.operation == retry.operation != 0
+    assert (retry.rows, orders.count_documents({})) == (1, 1)
 
 
 @pytest.mark.parametrize(("fault", "side"), [("drop", REQUEST), ("drop", REPLY), ("fail", REQUEST)])
@@ -203,8 +196,24 @@ def test_a_transaction_follows_its_session(
     with orders.database.client.start_session() as session:
         session.with_transaction(work)
     assert proxy.status()["hits"]
-    assert committed(proxy) == [("INSERT orders", 1), ("UPDATE orders", 1)]
+    *calls, commit = proxy.calls()
+    assert (commit.control, commit.outcome) == (Control.COMMIT, Outcome.OK)
+    assert [seen.verb for seen in calls if seen.write and seen.operation == commit.operation] == [
+        "INSERT",
+        "UPDATE",
+    ]
     assert [order["total"] for order in orders.find()] == [1]
+
+
+def test_a_gate_stops_each_write_and_names_the_collections(proxy: Proxy, orders: Any) -> None:
+    proxy.call("set_gate", mode=Gate.WRITES)
+    with ThreadPoolExecutor(1) as thread:
+        for stored, written in enumerate([(), ("orders",)]):
+            insertion = thread.submit(orders.insert_one, {})
+            assert GateStop(**proxy.call("wait_at_gate", seconds=30)) == GateStop(written)
+            assert orders.count_documents({}) == stored
+            proxy.call("admit")
+            insertion.result()
 
 
 # -- SMTP
@@ -248,10 +257,10 @@ def test_a_mail_is_a_call(proxy: Proxy, tmp_path: Path, side: str, delivered: in
                 client.sendmail("a@example.org", "b@example.org", text)
     server.close()
     assert mailbox == [text] * delivered
-    calls = observed(proxy)
+    calls = proxy.calls()
     assert [(call.name, call.status) for call in calls] == [
         ("MAIL", "250"),
         ("MAIL", "ERROR 451"),
         ("MAIL", "250"),
     ]
-    assert sum(write.effect == CERTAIN for write in writes_in(calls)) == delivered
+    assert [call.outcome for call in calls] == [Outcome.OK, Outcome.UNAVAILABLE, Outcome.OK]

@@ -14,6 +14,7 @@ from typing import Any
 import h2.events
 import pytest
 
+from laila.lab.remote.calls import Hit, Outcome
 from laila.lab.remote.interference import AFTER, BEFORE, COPY_ANSWERED, OVERLAP, READY
 from laila.lab.remote.protocols.base import REQUEST
 from laila.system.concurrency import wait_until
@@ -106,9 +107,9 @@ def test_both_reach_the_server_at_once_with_the_same_bytes(proxy: Proxy, web: An
     arm(proxy, order=OVERLAP)
     assert post(proxy.before(web.server_port), "/loans", body=bytes(300_000)) == [200]
     assert web.handled == [("/loans", "mine", bytes(300_000))] * 2
-    assert sorted(proxy.recorded("effect", "status")) == [
-        ("copy request", "200"),
-        ("duplicate request", "200"),
+    assert sorted((call.hit.action, call.status) for call in proxy.calls()) == [
+        ("copy", "200"),
+        ("duplicate", "200"),
     ]
 
 
@@ -164,3 +165,92 @@ def test_a_grpc_call_is_copied_to_a_channel_of_its_own(proxy: Proxy) -> None:
                 assert server.answer() == Peer(second, is_client=False).answer() == "Charge"
                 assert client.outcome() == ("0", "Charge")
     assert proxy.recorded("status") == ["OK"] * 3
+
+
+# -- kept requests
+
+
+def resend(proxy: Proxy, number: int) -> int | None:
+    return proxy.call("resend", number=number)["number"]
+
+
+def has_ended(proxy: Proxy, number: int | None, seconds: float = 30) -> bool:
+    return proxy.call("wait_for_reply", number=number, seconds=seconds)["ended"]
+
+
+def test_a_kept_request_is_sent_again_in_a_later_recording(proxy: Proxy, web: Any) -> None:
+    port, web.statuses = proxy.before(web.server_port), [201, 200, 409]
+    for source in ("api", None):
+        proxy.call("keep_requests", source=source)
+        post(port, "/loans", body=bytes(300_000))
+    kept, other = proxy.calls()
+    proxy.call("record")
+    assert resend(proxy, other.number) is None
+    web.barrier = threading.Barrier(2)
+    number = resend(proxy, kept.number)
+    assert not has_ended(proxy, number, 0)
+    web.barrier.wait(30)
+    assert has_ended(proxy, number)
+    (copy,) = proxy.calls()
+    assert (copy.number, copy.source, copy.digest) == (number, "api", kept.digest)
+    assert (copy.hit, copy.outcome) == (Hit("copy", REQUEST), Outcome.CONFLICT)
+    assert copy.number > other.number
+    assert copy.connection > other.connection
+    assert web.handled[2] == web.handled[0]
+
+
+def test_a_chunked_upload_that_expects_100_is_sent_again(proxy: Proxy) -> None:
+    head = b"PUT / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n"
+    turns = {head: b"HTTP/1.1 100 Continue\r\n\r\n", b"1\r\nx\r\n0\r\n\r\n": b"HTTP/1.1 204 OK\r\n\r\n"}
+    proxy.call("keep_requests", source="api")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        client = socket.create_connection(("127.0.0.1", proxy.before(listener.getsockname()[1])), 30)
+        with client, listener.accept()[0] as server:
+            for request, reply in turns.items():
+                client.sendall(request)
+                server.recv(1000)
+                server.sendall(reply)
+                client.recv(1000)
+        (original,) = proxy.calls()
+        number = resend(proxy, original.number)
+        with listener.accept()[0] as server:
+            assert server.recv(1000) == b"".join(turns)
+            server.sendall(b"".join(turns.values()))
+            assert has_ended(proxy, number)
+    assert has_ended(proxy, resend(proxy, original.number))  # the port is closed by now
+    assert [call.outcome for call in proxy.calls()] == [Outcome.OK, Outcome.NO_REPLY]
+
+
+def test_a_kept_grpc_call_is_sent_again(proxy: Proxy) -> None:
+    proxy.call("keep_requests", source="api")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        near = socket.create_connection(("127.0.0.1", proxy.before(listener.getsockname()[1])), 30)
+        with near, listener.accept()[0] as far:
+            client = Peer(near, is_client=True)
+            client.call("Charge")
+            Peer(far, is_client=False).answer()
+            client.outcome()
+        number = resend(proxy, proxy.calls()[0].number)
+        with listener.accept()[0] as far:
+            assert Peer(far, is_client=False).answer() == "Charge"
+            assert has_ended(proxy, number)
+    assert proxy.recorded("protocol", "subject", "outcome") == [("gRPC", "pay.Ledger/Charge", Outcome.OK)]
+
+
+def test_reads_and_oversized_requests_are_not_kept_in_place_of_writes(
+    proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("laila.lab.remote.kept_requests.MAX_KEPT", 2500)
+    monkeypatch.setattr("laila.lab.remote.protocols.base.MAX_COPY", 100)
+    proxy.call("keep_requests", source="api")
+    for line in (b"PUT /a", b"GET /a", b"PUT /b", b"PUT /" + b"c" * 100):
+        client, server = proxy.connect()
+        client.sendall(line + b" HTTP/1.0\r\n\r\n")
+        server.recv(1000)
+    numbers = [resend(proxy, call.number) for call in proxy.calls()]
+    assert [number is not None and has_ended(proxy, number) for number in numbers] == [
+        True,
+        False,
+        True,
+        False,
+    ]

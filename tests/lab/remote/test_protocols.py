@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import http.client
 import http.server
 import itertools
@@ -10,6 +11,7 @@ import ssl
 import struct
 import subprocess
 import threading
+import zlib
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
@@ -26,23 +28,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pamqp import body, commands, frame, header
 
-from laila.lab.campaign.wording import without_fingerprints
 from laila.lab.remote import protocols
-from laila.lab.remote.protocols.base import (
-    ADDITIVE,
-    EXPIRING,
-    IDEMPOTENT,
-    REMOVAL,
-    REPLY,
-    REQUEST,
-    SCRIPT,
-    SUBMISSION,
-    Call,
-    UnreadableError,
-    is_named,
-)
+from laila.lab.remote.calls import Control, Outcome, Protocol, Write
+from laila.lab.remote.protocols import redis_commands
+from laila.lab.remote.protocols.base import REPLY, REQUEST, OpenCall, UnreadableError, is_named
 from laila.lab.remote.protocols.redis import command_name
-from laila.lab.remote.protocols.sql import excerpt, statement_name, write_of
+from laila.lab.remote.protocols.sql import describe
 from tests.lab.remote.proxy import Peer, Proxy
 from tests.locks.servers import PostgresServer, RedisServer, running
 from tests.support.effort import amount
@@ -110,6 +101,36 @@ def test_a_response_that_ends_with_its_connection_has_fields(proxy: Proxy) -> No
     assert list(*proxy.recorded("fields")) == ["likes"]
 
 
+CONFLICT = {"data": [0] * 3000, "errors": [{"extensions": {"code": "CONFLICT"}}]}
+
+
+@pytest.mark.parametrize(("coding", "window"), [(b"gzip", 31), (b"deflate", 15), (b"deflate", -15)])
+@pytest.mark.parametrize(
+    ("document", "outcome"),
+    [
+        (CONFLICT, Outcome.CONFLICT),
+        ([{"result": 1}, {"error": {"code": -1}}], Outcome.REJECTED),
+        ({"status": "failed", "errors": [], "job": {"error": "late"}}, Outcome.OK),
+    ],
+)
+def test_an_error_is_found_at_the_top_of_a_compressed_reply(
+    proxy: Proxy, coding: bytes, window: int, document: Any, outcome: Outcome
+) -> None:
+    proxy.call("record", everything=True)
+    client, server = proxy.connect()
+    client.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nAccept-Encoding: br, gzip, deflate, zstd\r\n\r\n")
+    assert server.recv(1000).endswith(b"Accept-Encoding: gzip, deflate\r\n\r\n")
+    chunks = b"".join(
+        b"1\r\n%c\r\n" % byte for byte in zlib.compress(json.dumps(document).encode(), wbits=window)
+    )
+    head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nContent-Encoding: %b\r\n\r\n" % coding
+    server.sendall(head + chunks + b"0\r\n\r\n")
+    server.close()
+    while client.recv(1000):
+        pass
+    assert proxy.recorded("outcome", "error_in_body") == [(outcome, outcome is not Outcome.OK)]
+
+
 def test_a_post_with_an_idempotency_key_may_be_repeated(proxy: Proxy, web: Any) -> None:
     with closing(
         http.client.HTTPConnection("127.0.0.1", proxy.before(web.server_port), timeout=30)
@@ -117,7 +138,7 @@ def test_a_post_with_an_idempotency_key_may_be_repeated(proxy: Proxy, web: Any) 
         for headers in ({}, {"Idempotency-Key": "k"}):
             client.request("POST", "/charge", b"x", headers)
             client.getresponse().read()
-    assert proxy.recorded("write") == [SUBMISSION, IDEMPOTENT]
+    assert proxy.recorded("write") == [Write.SUBMISSION, Write.KEYED]
 
 
 @pytest.mark.parametrize(
@@ -155,7 +176,7 @@ def test_a_post_is_named_by_its_operation(
     ) as client:
         client.request("POST", "/", iter([data[:1], data[1:]]), headers | {"Content-Length": str(len(data))})
         client.getresponse().read()
-    assert proxy.recorded("name", "write") == [(f"POST / {name}".strip(), SUBMISSION if writes else "")]
+    assert proxy.recorded("name", "write") == [(f"POST / {name}".strip(), Write.SUBMISSION if writes else "")]
 
 
 @pytest.mark.real
@@ -222,6 +243,24 @@ def test_only_the_reply_of_a_grpc_call_counts_as_one(proxy: Proxy) -> None:
     assert proxy.status()["evidence"].startswith("pay.Ledger/Charge from api to db: it was delivered")
 
 
+def test_a_compressed_reply_is_read_in_http2(proxy: Proxy) -> None:
+    proxy.call("record", everything=True)
+    client, server = peers(proxy)
+    headers = {":method": "POST", ":scheme": "http", ":authority": "db", ":path": "/"}
+    for stream in (1, 3):
+        client.h2.send_headers(stream, [*headers.items(), ("accept-encoding", "gzip, br")], end_stream=True)
+        client.flush()
+        (request,) = (event for event in server.until(h2.events.StreamEnded) if hasattr(event, "headers"))
+        assert dict(request.headers) == headers | {"accept-encoding": "gzip"}
+        server.h2.send_headers(stream, [(":status", "200"), ("content-encoding", "gzip")])
+        server.h2.send_data(
+            stream, gzip.compress(json.dumps(CONFLICT).encode()), end_stream=True, pad_length=5
+        )
+        server.flush()
+        client.until(h2.events.StreamEnded)
+    assert proxy.recorded("outcome", "lengths") == [(Outcome.CONFLICT, {"data": 3000, "errors": 1})] * 2
+
+
 # -- PostgreSQL
 
 
@@ -252,11 +291,15 @@ def test_prepared_statements_and_their_commits_are_told_apart(
     for table in "abab":
         database.execute(f"insert into {table} values (%s)", [7])  # noqa: S608
         database.commit()
-    a, b = (statement_name(f"insert into {table} values (1)") for table in "ab")  # noqa: S608
+    a, b = (describe(f"insert into {table} values (1)").name for table in "ab")  # noqa: S608
     assert proxy.recorded("name", "context", "write", "uncommitted") == [
         call
         for insert in (a, b, a, b)
-        for call in (("BEGIN", "", "", True), (insert, "", ADDITIVE, True), ("COMMIT", insert, "", False))
+        for call in (
+            ("BEGIN", "", "", True),
+            (insert, "", Write.STATEMENT, True),
+            ("COMMIT", insert, "", False),
+        )
     ]
 
 
@@ -291,44 +334,71 @@ def test_a_commit_that_took_effect_can_only_end_in_a_shutdown(
     assert rows(postgres) == [1]
 
 
-@pytest.mark.parametrize(
-    ("statement", "write"),
-    [
-        ('UPDATE "a" SET "n" = COALESCE("n", 0) + 1', ADDITIVE),
-        ('UPDATE "public"."a" SET "n" = ("public"."a"."n" + $1)', ADDITIVE),
-        ("UPDATE a SET title = $1, version = version + 1", IDEMPOTENT),
-        ("INSERT INTO a VALUES (1, 1) ON CONFLICT (k) DO UPDATE SET n = a.n + 1", ADDITIVE),
-        ("INSERT INTO a VALUES (1, 1) ON CONFLICT (k) DO UPDATE SET n = excluded.n + 1", IDEMPOTENT),
-        ("INSERT INTO a VALUES ('it is on conflict')", ADDITIVE),
-        pytest.param(
-            "INSERT INTO a VALUES ('x') ON CONFLICT DO NOTHING".replace("x", "x" * 50_000),
-            IDEMPOTENT,
-            id="long",
-        ),
-        ("WITH r AS (INSERT INTO a VALUES (1) RETURNING *) SELECT * FROM r", ADDITIVE),
-        ("WITH r AS (INSERT INTO a SELECT 1 WHERE false RETURNING *) SELECT * FROM r", SCRIPT),
-        ("SELECT lend($1)", SCRIPT),
-        ("SELECT * FROM shop.lend($1)", SCRIPT),
-        ("CALL lend(1)", SCRIPT),
-        ("SELECT max(n) FROM a", ""),
-        ("SELECT pg_advisory_xact_lock(1)", ""),
-        ("SELECT n FROM a FOR UPDATE", ""),
-    ],
-)
-def test_what_a_second_statement_would_do(statement: str, write: str) -> None:
-    assert write_of(excerpt(statement.encode())) == write
+@pytest.mark.real
+def test_a_commit_is_known_by_its_writes(proxy: Proxy, database: psycopg.Connection) -> None:
+    for statements in (
+        ["insert into a values (1)"],
+        ["insert into a values (1)", "select * from b"],
+        ["select 1/0"],
+    ):
+        with suppress(psycopg.DataError):
+            for statement in statements:
+                database.execute(statement)
+        database.commit()
+    warm, cold, failed = (call for call in proxy.calls() if call.verb == "COMMIT")
+    assert warm.context == cold.context != failed.context
+    assert (cold.control, failed.control) == (Control.COMMIT, Control.ROLLBACK)
+
+
+@pytest.mark.real
+def test_statements_after_a_flush_are_calls_of_their_own(proxy: Proxy, database: psycopg.Connection) -> None:
+    database.autocommit = True
+    with database.pipeline():
+        database.execute("select count(*) from a").fetchall()
+        database.execute("insert into a values (1), (2) returning n").fetchall()
+        database.execute("update a set n = 3 where n = 1")
+    assert [(str(call), call.rows, call.uncommitted, call.succeeded) for call in proxy.calls()] == [
+        ("SELECT a", None, True, True),
+        ("INSERT a", 2, True, True),
+        ("UPDATE a", 1, False, True),
+    ]
+
+
+@pytest.mark.parametrize("split", range(1, 10))
+def test_any_startup_message_is_recognized(proxy: Proxy, split: int) -> None:
+    client, server = proxy.connect()
+    parameters = b"\0\x03\0\x02TimeZone\0UTC\0user\0app\0\0"
+    startup = struct.pack(">I", len(parameters) + 4) + parameters
+    parts = (startup[:split], startup[split:]) if split < 9 else (startup,)
+    for data in (*parts, b"Q\0\0\0\x0bCOMMIT\0"):
+        client.sendall(data)
+        assert server.recv(100) == data
+    assert proxy.recorded("protocol", "name") == [(Protocol.POSTGRES, "COMMIT")]
 
 
 @pytest.mark.parametrize(
-    ("statement", "name"),
+    ("sql", "label", "tables", "writes"),
     [
-        ("WITH r AS (INSERT INTO a VALUES (1) RETURNING *) SELECT * FROM r", "INSERT a"),
-        ("START TRANSACTION; INSERT INTO a VALUES (1); COMMIT", "INSERT a"),
-        ("WITH r AS (DELETE FROM a) INSERT INTO a VALUES (1)", "WITH a"),
+        ("INSERT INTO b2b_orders(n) VALUES ('from x')", "INSERT b2b_orders", "b2b_orders", True),
+        ('UPDATE ONLY "shop"."Log_2031" SET a = 1, b = 2 FROM c', "UPDATE Log_2031", "Log_2031 c", True),
+        ("INSERT INTO a SELECT * FROM b ON DUPLICATE KEY UPDATE x = 1, y = 2", "INSERT a", "a b", True),
+        ("DELETE FROM a USING b WHERE x IS DISTINCT FROM y", "DELETE a", "a b", True),
+        ("WITH r AS (INSERT INTO a VALUES (1) RETURNING *) SELECT * FROM r", "INSERT a", "a", True),
+        ("START TRANSACTION; INSERT INTO a VALUES (1); COMMIT", "INSERT a", "a", True),
+        ("WITH r AS (DELETE FROM a) INSERT INTO b VALUES (1)", "WITH a", "a b", True),
+        ("COPY a (n) FROM STDIN", "COPY a", "a", True),
+        ("CALL lend(1)", "CALL lend", "", True),
+        ("SELECT * FROM shop.lend($1)", "SELECT lend", "", False),
+        ("/* from x */ SELECT EXTRACT(YEAR FROM created) FROM Orders", "SELECT orders", "orders", False),
+        ("SELECT count(*) FROM (SELECT x, y FROM posts) p", "SELECT posts", "posts", False),
+        ("SELECT (SELECT 1 FROM a) FROM b x JOIN c USING (k), d ORDER BY e, f", "SELECT b", "a b c d", False),
+        ("SELECT (replace(x, 'a', 'b')) FROM a FOR UPDATE OF a", "SELECT a", "a", False),
+        ("CREATE TABLE IF NOT EXISTS a (n int REFERENCES a ON DELETE CASCADE)", "CREATE a", "a", False),
     ],
 )
-def test_a_statement_is_named_by_its_only_write(statement: str, name: str) -> None:
-    assert without_fingerprints(statement_name(statement)) == name
+def test_a_statement_has_its_tables(sql: str, label: str, tables: str, writes: bool) -> None:
+    found = describe(sql)
+    assert (f"{found.verb} {found.subject}", " ".join(found.tables), found.writes) == (label, tables, writes)
 
 
 def test_a_statement_is_named_without_its_literals() -> None:
@@ -336,9 +406,9 @@ def test_a_statement_is_named_without_its_literals() -> None:
         "SELECT * FROM t WHERE k IN (1, 2) AND p = 'sesame' -- x",
         "select * from t where k in ($1) and p = $2",
     )
-    assert len(set(map(statement_name, statements))) == 1
-    assert statement_name(statements[0]).startswith("SELECT t ")
-    assert statement_name("select a from t") != statement_name("select b from t")
+    assert len(set(map(describe, statements))) == 1
+    assert describe(statements[0]).name.startswith("SELECT t ")
+    assert describe("select a from t").name != describe("select b from t").name
 
 
 # -- Redis
@@ -370,7 +440,14 @@ def test_writes_are_told_apart_by_what_a_second_one_would_do(proxy: Proxy, cache
     commands = cache.pipeline(False).set("a", "x").set("b", "ex", ex=60).incr("a").get("a").delete("a")
     commands.execute(raise_on_error=False)
     cache.pipeline().set("job", 1).lpush("queue", 1).execute()
-    assert proxy.recorded("write") == [IDEMPOTENT, EXPIRING, ADDITIVE, "", REMOVAL, SUBMISSION]
+    assert proxy.recorded("write") == [
+        Write.IDEMPOTENT,
+        Write.EXPIRING,
+        Write.ADDITIVE,
+        "",
+        Write.REMOVAL,
+        Write.SUBMISSION,
+    ]
 
 
 @pytest.mark.real
@@ -401,6 +478,45 @@ def test_a_subscription_is_forwarded(cache: redis.Redis) -> None:
         assert subscription.get_message(timeout=30)["data"] == b"hello"
 
 
+@pytest.mark.real
+def test_the_table_of_commands_agrees_with_the_server(redis_server: RedisServer) -> None:
+    with redis.Redis.from_url(redis_server.url, protocol=2) as client:
+        flags = {name.upper(): command["flags"] for name, command in client.command().items()}
+    assert {name for name in redis_commands.KNOWN if "write" in flags[name]} == redis_commands.WRITING
+
+
+@pytest.mark.real
+def test_rare_writes_count_and_deliveries_do_not(proxy: Proxy, cache: redis.Redis) -> None:
+    cache.pipeline(False).getset("a", 1).rename("a", "b").expire("b", 60).rpoplpush("q", "r").sort(
+        "q"
+    ).execute()
+    writes = [(call.write, call.subject) for call in proxy.calls() if call.write]
+    assert writes == [(Write.IDEMPOTENT, "a"), (Write.IDEMPOTENT, "a"), (Write.EXPIRING, "b")]
+
+
+@pytest.mark.real
+def test_the_server_is_asked_about_unknown_commands(
+    proxy: Proxy, cache: redis.Redis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for table in ("KNOWN", "WRITING"):
+        monkeypatch.setattr(f"laila.lab.remote.protocols.redis.{table}", {"MULTI"})
+    proxy.call("record", everything=True)
+    for old in (None, b"1"):
+        assert cache.pipeline(False).getset("a", 1).strlen("a").execute() == [old, 1]
+    assert proxy.recorded("write") == [Write.IDEMPOTENT, Write.NONE] * 2
+
+
+@pytest.mark.real
+def test_an_aborted_exec_is_a_conflict(proxy: Proxy, cache: redis.Redis) -> None:
+    with cache.pipeline() as transaction:
+        transaction.watch("a")
+        cache.set("a", 1)
+        transaction.multi()
+        with pytest.raises(redis.WatchError):
+            transaction.incr("a").execute()
+    assert [call.outcome for call in proxy.calls() if call.verb == "MULTI"] == [Outcome.CONFLICT]
+
+
 def test_scripts_are_told_apart_by_their_hashes_and_actions() -> None:
     calls = [
         [b"EVALSHA", sha * 40, b"1", b"app", action] for sha in (b"a", b"b") for action in (b"fetch", b"ack")
@@ -416,21 +532,21 @@ class Wire:
 
     def __init__(self, failing: str = "", side: str = "") -> None:
         self.sent = {REQUEST: b"", REPLY: b""}
-        self.calls: list[Call] = []
+        self.calls: list[OpenCall] = []
         self._failing, self._side = failing, side
 
-    def began(self, call: Call) -> None:
+    def began(self, call: OpenCall) -> None:
         self.calls.append(call)
         call.fails_at = self._side if call.name == self._failing else ""
 
-    def forward(self, side: str, data: bytes, call: Call | None) -> None:
+    def forward(self, side: str, data: bytes, call: OpenCall | None) -> None:
         self.sent[side] += data
 
-    def ended(self, call: Call) -> None: ...
+    def ended(self, call: OpenCall) -> None: ...
 
 
 def amqp(*frames: Any) -> bytes:
-    return b"".join(frame.marshal(one, 1) for one in frames)
+    return b"".join(frame.marshal(part, 1) for part in frames)
 
 
 def publish(queue: str) -> bytes:
@@ -495,7 +611,9 @@ def test_bytes_pass_unchanged_however_they_are_split(name: str, size: int) -> No
         for at in range(0, len(data), size):
             reader.feed(side, data[at : at + size])
     assert tuple(wire.sent.values()) == CONVERSATIONS[name]
-    assert [(without_fingerprints(call.name), call.done) for call in wire.calls] == [(name, True)]
+    assert [(is_named(call.name, f"{name}*"), call.done, call.outcome) for call in wire.calls] == [
+        (True, True, Outcome.OK)
+    ]
 
 
 @settings(max_examples=amount(150, 20_000))
@@ -560,7 +678,7 @@ def test_a_dialogue_passes_unchanged_however_it_is_split_or_damaged(
                 fed[side] += data[start : start + size]
                 reader.feed(side, data[start : start + size])
     assert {side: wire.sent[side] + reader.unread[side] for side in fed} == fed
-    assert is_damaged or [(reader.name, call.done) for call in wire.calls] == [(name, True)]
+    assert is_damaged or [(reader.protocol, call.done) for call in wire.calls] == [(name, True)]
 
 
 def test_a_connection_goes_on_after_a_malformed_message(proxy: Proxy) -> None:

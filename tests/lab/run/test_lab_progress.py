@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import io
+import threading
+from contextlib import closing
 
 import pytest
 
@@ -32,6 +34,25 @@ def test_lines_say_each_step_once_when_it_ends() -> None:
     assert [line.split()[0] for line in lines] == ["ok", "failed", "a"]
     assert lines[0].endswith("first step: 6 of 6")
     assert lines[1].endswith("second step: it broke")
+
+
+def test_a_silent_step_gets_a_line_with_its_status(monkeypatch: pytest.MonkeyPatch) -> None:
+    written = threading.Event()
+
+    class Log(io.StringIO):
+        def write(self, text: str) -> int:
+            length = super().write(text)
+            if "first step: half way" in text:
+                written.set()
+            return length
+
+    monkeypatch.setattr("laila.lab.run.progress.LONGEST_SILENCE", 0.05)
+    with closing(LineProgress(stream := Log())) as shown:
+        shown.plan({"one": "first step"})
+        shown.begin("one")
+        shown.set_status("half way")
+        assert written.wait(60)
+    assert stream.getvalue().startswith("working")
 
 
 def test_a_terminal_gets_a_table(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -29,9 +29,9 @@ _NEW_CERTIFICATE = (
 def _search_until_found() -> None:
     has_time = Campaign._has_time
 
-    def is_searching(campaign: Campaign, context: Any) -> bool:
-        return has_time(campaign, context) and not any(
-            failure.schedule for failure in campaign.failures.unexpected
+    def is_searching(campaign: Campaign, *arguments: Any) -> bool:
+        return has_time(campaign, *arguments) and not any(
+            failure.attempt.schedule for failure in campaign.failures.unexpected
         )
 
     mock.patch.object(Campaign, "_has_time", is_searching).start()

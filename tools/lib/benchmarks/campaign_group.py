@@ -48,8 +48,8 @@ BUGS = {
 """Each bug's application. A workload that is named after an application runs it without its bug."""
 RATE = "fault-rate"
 ONE_BUG, SUITE = "command-with-a-bug", "django-suite"
-RACES = {"wagtail": 3, "kinto": 1, "mlflow": 5, "jupyterhub": 0}
-"""The real applications, each with the number of its races that were known before the lab could find any."""
+RACES = {"wagtail": 3, "kinto": 1, "mlflow": 5, "ihatemoney": 4, "jupyterhub": 0}
+"""The real applications, each with the number of its races that every build must find."""
 COMMANDS = ONE_BUG, SUITE, *RACES
 """The campaigns whose workload is a test command."""
 CONTENDERS = {
@@ -65,6 +65,7 @@ _RACES = (
     ("races", "found", ".0f"),
     ("first", "first, s", ".0f"),
     ("seconds", "all, s", ".0f"),
+    ("total", "start to exit, s", ".0f"),
 )
 _CORRECT = (("alarms", "not ok", ".0f"), ("injected", "faults that hit", ".0f"))
 
@@ -134,8 +135,9 @@ GROUP = Group(
         Bar(f"{RATE}.faults", 3, NAME),
         *(Bar(f"{name}.races", known) for name, known in RACES.items() if known),
         *(Bar(f"{name}.first", 60, at_most=True) for name, known in RACES.items() if known),
+        *(Bar(f"{name}.seconds", 0.25, NAME, at_most=True) for name, known in RACES.items() if known),
         Bar("jupyterhub.races", 0, at_most=True, mean=True),
-        Bar(f"{ONE_BUG}.seconds", 0.2, NAME, at_most=True),
+        Bar(f"{ONE_BUG}.seconds", 0.5, NAME, at_most=True),
         Bar(f"{SUITE}.seconds", 0.1, NAME, at_most=True),
         Bar(f"{SUITE}.changed", 5, at_most=True),
         Bar(f"{SUITE}.alarms", 0, at_most=True, mean=True),

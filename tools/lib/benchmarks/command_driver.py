@@ -66,18 +66,26 @@ def suite(out: str) -> dict[str, float]:
 
 
 def races(application: str, out: str) -> dict[str, float]:
-    """Its topology excludes every other kind of fault, so that the campaign ends with its last race."""
+    """A campaign whose topology excludes every other kind of fault does this in older builds too."""
     excluded = ", ".join(f'{kind} = "not a race"' for kind in KINDS if kind != "duplicate")
     examples, topology = CHECKOUT / "docs/examples/applications", Path(out, "races.toml")
     topology.write_text(f'compose = "{examples}/compose.yaml"\nexcluded_faults = {{{excluded}}}\n')
     argv = [examples / "run", application, "campaign", "--out", out, "--shrink", "0", "--json"]
-    done = subprocess.run(argv, env=os.environ | {"TOPOLOGY": str(topology)}, stdout=subprocess.PIPE)
+    variables = {"TOPOLOGY": str(topology), "LAILA": f"{sys.executable} -Pm laila.cli.main"}
+    started = time.monotonic()
+    done = subprocess.run(argv, env=os.environ | variables, stdout=subprocess.PIPE)
+    total = time.monotonic() - started
     result = json.loads(done.stdout)
     figures = result["summary"]["details"]["campaign"]
-    search = next(step for step in result["steps"] if step["key"] == "search")
-    began = figures["seconds"] - search["seconds"]
+    seconds = sum(step["seconds"] for step in result["steps"] if step["key"] in ("races", "search"))
+    began = figures["seconds"] - seconds
     found = [failure["found_after"] - began for failure in figures["failures"]]
-    return {"races": len(found), "seconds": search["seconds"], **({"first": min(found)} if found else {})}
+    return {
+        "races": len(found),
+        "seconds": seconds,
+        "total": total,
+        **({"first": min(found)} if found else {}),
+    }
 
 
 if __name__ == "__main__":

@@ -14,8 +14,6 @@ from dataclasses import replace
 
 from laila.lab.campaign.attempt import Attempt
 from laila.lab.campaign.candidates import GRACE, Candidate, Candidates
-from laila.lab.campaign.command import races
-from laila.lab.campaign.command.race_candidates import race_candidates
 from laila.lab.campaign.command.suite import (
     AFTER_WRITE,
     COMMITTING,
@@ -75,10 +73,10 @@ class CommandCandidates(Candidates):
             <= (dependencies | workers if kind == "pause" else involved) - set(self._hosts)
         ]
         return [
-            *(race_candidates(self._suite) if self._allows(races.KIND) else ()),
             *itertools.chain(*map(self._quick, writes)),
             *self._in_the_background(writes),
             *itertools.chain(*map(self._quick, reads)),
+            *self._during_a_request(writes),
             *on_nodes,
             *self._slow(writes),
             *self._down_at_start(),
@@ -87,10 +85,7 @@ class CommandCandidates(Candidates):
 
     def _quick(self, site: Site) -> Iterator[Candidate]:
         kinds: Sequence[str] = _QUICK[site.part]
-        is_statement = (
-            site.call.rows is not None or site.call.uncommitted or bool(site.call.context and site.call.name)
-        )
-        if site.part == COMMITTING and not is_statement:
+        if site.part == COMMITTING and not site.call.protocol.has_rows:
             kinds = kinds[:2] if site.is_own else (*kinds, "fail-reply")
         for kind in kinds:
             # An application in the test's own process retries after an error of its database, too.
@@ -109,7 +104,7 @@ class CommandCandidates(Candidates):
         """Timeouts and reconnections are set for a whole database, but for each call to another service."""
         seen = set[object]()
         for site in sorted(writes, key=lambda site: (str(site.point), site.within)):
-            key = site.point if " /" in site.call.name and not site.is_own else site.point.link
+            key = site.point if site.call.protocol.is_web and not site.is_own else site.point.link
             if site.part in (COMMITTING, UNREAD) and key not in seen:
                 seen.add(key)
                 # A test's own timeouts say nothing about the system.
@@ -133,12 +128,30 @@ class CommandCandidates(Candidates):
                     for stop in self._stops(site, "kill-on-reply", node):
                         yield replace(stop, aim=replace(stop.aim, tests=tuple(common)))
 
+    def _during_a_request(self, writes: Sequence[Site]) -> Iterator[Candidate]:
+        """Send each service SIGTERM at one of its writes. It should finish that request, and then exit."""
+        awaited = [
+            site
+            for site in writes
+            if site.is_awaited and not site.is_own and self._can_stop(site.point.source)
+        ]
+        by_service = {
+            site.point.source: site
+            for site in sorted(awaited, key=lambda site: (str(site.point), site.within))
+        }
+        for node, site in by_service.items() if {"kill-on-request", "restart"} <= set(self._kinds) else ():
+            yield self._termination(site, "kill-on-request", node)
+
     def _stops(self, site: Site, kind: str, node: str, **options: str) -> Iterator[Candidate]:
         point = site.point
         yield Candidate((point.fault(kind, node=node, **options),), f"{kind} of {node}", str(point), site.aim)
         if "restart" in self._kinds:
-            spec = point.fault(kind, node=node, grace=GRACE, **options)
-            yield Candidate((spec,), f"{kind} of {node} by SIGTERM", str(point), site.aim)
+            yield self._termination(site, kind, node, **options)
+
+    @staticmethod
+    def _termination(site: Site, kind: str, node: str, **options: str) -> Candidate:
+        spec = site.point.fault(kind, node=node, grace=GRACE, **options)
+        return Candidate((spec,), f"{kind} of {node} by SIGTERM", str(site.point), site.aim)
 
     def _can_stop(self, name: str) -> bool:
         return name not in self._hosts and super()._can_stop(name)
@@ -148,14 +161,12 @@ class CommandCandidates(Candidates):
         return ("drop-request", "drop-reply") if point.writes else ()
 
     def second_faults(self, first: Candidate, attempt: Attempt) -> list[Candidate]:
-        if races.duplicate_in(attempt.schedule):
-            return []
         aimed = replace(first, turn=attempt.schedule[0], aim=attempt.outcome.aim)
         return [*self._with_late_read(aimed, attempt), *super().second_faults(aimed, attempt)]
 
     def _on_retry(self, first: Candidate, attempt: Attempt) -> Candidate | None:
         """Drop a write until its client gives up. Only then does the code behind a driver's retry see an error."""
-        (spec,), hit = first.turn, next((call for call in attempt.calls if call.effect), None)
+        (spec,), hit = first.turn, next((call for call in attempt.calls if call.hit), None)
         if spec.kind != "drop-request" or "count" in spec.options or not (hit and (hit.write or hit.context)):
             return super()._on_retry(first, attempt)
         usual, now = (
@@ -177,8 +188,9 @@ class CommandCandidates(Candidates):
 
     def _with_late_read(self, first: Candidate, attempt: Attempt) -> list[Candidate]:
         """Return a fault again that has repeated a write, with the test's reads held back until after the copy."""
-        suspicion, own = attempt.outcome.suspicion, attempt.outcome.own
-        if suspicion is None or not suspicion.writes or len(first.turn) > 1:
+        own = attempt.outcome.recording.own
+        suspicion = next((finding for finding in attempt.outcome.suspicions if finding.writes), None)
+        if suspicion is None or len(first.turn) > 1:
             return []
         original, copy = suspicion.writes[0], suspicion.writes[-1]
         seen_by = next(
@@ -192,4 +204,4 @@ class CommandCandidates(Candidates):
         nth = sum(map(point.selects, earlier)) - len(polls) + 1
         delay = round(1000 * (max(0.0, copy.start - polls[-1].start) + _LATE_READ_MARGIN))
         late = point.fault("delay-request", ms=str(delay), **({"nth": str(nth)} if nth > 1 else {}))
-        return [Candidate((*first.turn, late), "a late read", suspicion.subject, Aim(first.aim.tests))]
+        return [Candidate((*first.turn, late), "a late read", str(suspicion.key), Aim(first.aim.tests))]

@@ -20,6 +20,7 @@ from laila.lab.drivers.clients import LocalPrograms, ProgramClients
 from laila.lab.drivers.compose import attached
 from laila.lab.drivers.compose.commands import CommandAccess
 from laila.lab.drivers.compose.health import READY_TIMEOUT
+from laila.lab.drivers.compose.inspection import Inspection
 from laila.lab.drivers.compose.lifecycle import OwnedServices
 from laila.lab.drivers.compose.nodes import compose_files, peer_address
 from laila.lab.drivers.compose.project import ComposeProject, read_services
@@ -89,6 +90,7 @@ class ComposeDriver(Driver):
         else:
             self._capabilities[SdkOutput] = self._project.sdk_volume
             self._capabilities[CommandAccess] = CommandAccess(self._project, self._engine)
+            self._capabilities[Inspection] = Inspection(self._nodes)
 
     # -- the run
 

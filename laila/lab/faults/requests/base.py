@@ -18,7 +18,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import ALIVE, Driver, require_state, unsupported_reason
 from laila.lab.drivers.capabilities import Links, Relays
 from laila.lab.drivers.interception import Interception
-from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, Option, named
+from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, Miss, Option, named
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.remote.interference import LONGEST_WAIT, Action
 from laila.system.concurrency import wait_until
@@ -26,9 +26,6 @@ from laila.system.concurrency import wait_until
 HIT_TIMEOUT = 10.0
 """Seconds that a fault without `timeout` waits for its request."""
 POLL_INTERVAL = 0.02
-MISSED = "it hit no request"
-UNCOPYABLE, NOTHING_TO_HOLD = "the request cannot be copied", "it had no call to hold"
-"""Why a fault that has hit its request may still have no effect."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +38,8 @@ class RuleStatus:
     hits: Mapping[str, int] = field(default_factory=dict)
     busy: bool = False
     stage: str = ""
+    client_timeout: int = 0
+    has_sent_copy: bool = False
     evidence: str = ""
 
     @property
@@ -135,8 +134,9 @@ class RequestFault(Fault):
         if answer := self._call("status"):
             status = RuleStatus(**answer)
             hits = Counter(status.hits) + Counter(self._earlier.hits)
+            first = self._earlier if self._earlier.total else status
             self._status = dataclasses.replace(
-                status, hits=hits, evidence=self._earlier.evidence or status.evidence
+                status, hits=hits, evidence=first.evidence, has_sent_copy=first.has_sent_copy
             )
         if self._status.total < (self.count or 1):
             self.context.keep_pace()
@@ -181,7 +181,10 @@ class RequestFault(Fault):
             self._poll, timeout, interval=POLL_INTERVAL, done=lambda polled: polled.total >= wanted
         )
         if not status.total:
-            raise FaultHadNoEffect(f"{self.spec}: {MISSED} within {timeout:g} s: {self._why_missed(status)}")
+            raise FaultHadNoEffect(
+                f"{self.spec}: it hit no request within {timeout:g} s: {self._why_missed(status)}",
+                Miss.NO_TRAFFIC,
+            )
         return status
 
     def _why_missed(self, status: RuleStatus) -> str:

@@ -11,21 +11,19 @@ from typing import Any, ClassVar
 
 from laila.errors import BadConfig, LailaError
 from laila.lab.drivers.base import ALIVE, Driver
-from laila.lab.faults.base import FaultContext, FaultHadNoEffect, Option
-from laila.lab.faults.probes import exit_message
-from laila.lab.faults.process_faults import NodeProcesses, restart_exited
+from laila.lab.faults.base import FaultContext, FaultHadNoEffect, Miss, Option
+from laila.lab.faults.probes import KILLED, exit_message
+from laila.lab.faults.process_faults import IGNORED, NodeProcesses, main_program, restart_exited
 from laila.lab.faults.requests.base import (
-    NOTHING_TO_HOLD,
     POLL_INTERVAL,
-    UNCOPYABLE,
     RequestFault,
     RuleStatus,
 )
 from laila.lab.faults.schedule import FaultSpec
+from laila.lab.remote.calls import Termination
 from laila.lab.remote.interference import (
     COPY_ANSWERED,
     LONGEST_WAIT,
-    NOT_COPIED,
     ORDERS,
     ORIGINAL_ANSWERED,
     OVERLAP,
@@ -101,6 +99,9 @@ class DelayReply(RequestFault, kind="delay-reply"):
 
     def _action(self) -> Action:
         return Action("delay", REPLY, self.ms / 1000)
+
+    def measurements(self) -> Mapping[str, float]:
+        return {"client_timeout_ms": self._status.client_timeout}
 
 
 class SlowClose(RequestFault, kind="slow-close"):
@@ -223,11 +224,14 @@ class Duplicate(RequestFault, kind="duplicate"):
             self._conductor.join()
         if self._error is not None:
             raise self._error
-        if NOT_COPIED in proof:
+        if not self._status.has_sent_copy:
             limits = "it must be complete without a reply, and below 4 MiB, or 64 KiB in HTTP/2"
-            raise FaultHadNoEffect(f"{self.spec}: {UNCOPYABLE}: {limits}")
+            raise FaultHadNoEffect(f"{self.spec}: {Miss.UNCOPYABLE}: {limits}", Miss.UNCOPYABLE)
         if self.hold and not self._held:
-            raise FaultHadNoEffect(f"{self.spec}: {NOTHING_TO_HOLD}: {self.at} got no {self.hold} meanwhile")
+            raise FaultHadNoEffect(
+                f"{self.spec}: {Miss.NOTHING_TO_HOLD}: {self.at} got no {self.hold} meanwhile",
+                Miss.NOTHING_TO_HOLD,
+            )
         return "; ".join(filter(None, (proof, self._held)))
 
     def heal(self) -> None:
@@ -255,6 +259,8 @@ class _KillOnMessage(RequestFault):
         self._victim = self.node or self.server
         self.driver.topology.check_nodes(str(spec), [self._victim])
         self.nodes = (self._victim,)
+        self.termination: Termination | None = None
+        """The SIGTERM that it has sent, once the node has exited."""
         self._processes = NodeProcesses(self)
         self._healing = threading.Event()
         self._killer = threading.Thread(target=self._kill_on_hit, name=f"kill {self._victim}", daemon=True)
@@ -285,11 +291,14 @@ class _KillOnMessage(RequestFault):
             self._error = error
 
     def _terminate(self) -> None:
+        program = main_program(self.driver, self._victim)
         with ThreadPoolExecutor(1) as thread:
             stopping = thread.submit(self.driver.stop, self._victim, self.grace)
             wait([stopping], _SIGNAL_HEAD_START)
-            self._call("disarm")
-            stopping.result()
+            try:
+                self._call("disarm")
+            finally:
+                self.termination = Termination(self._victim, program, was_ignored=stopping.result() in KILLED)
         self.context.close_clients(self._victim)
 
     def prove_again(self, masked: Mapping[str, str]) -> str:
@@ -297,6 +306,13 @@ class _KillOnMessage(RequestFault):
         self._killer.join()
         if self._error is not None:
             raise self._error
+        if self.termination is not None and self.termination.was_ignored:
+            raise FaultHadNoEffect(
+                f"{self.spec}: {self._victim} {IGNORED} {self.grace:g} s of SIGTERM and was killed; its main process "
+                f"(PID 1 in a container) is {self.termination.program}; make that handle the signal or pass it on, "
+                "or give it more time with grace=SECONDS",
+                Miss.IGNORED_SIGTERM,
+            )
         # The driver has seen the exit. Since then, another fault's healing may have started the node again.
         outcome = exit_message(self.driver, self._victim) or self._processes.prove_replaced(self._victim)
         return f"it hit {status.evidence} during the kill; {outcome}"

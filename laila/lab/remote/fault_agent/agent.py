@@ -20,17 +20,18 @@ from laila.lab.remote.fault_agent.fields import checked
 from laila.lab.remote.fault_agent.mounts import in_mounts, mounts_at, mounts_of
 from laila.lab.remote.fault_agent.packet_queue import HOLD, QueueProcess
 from laila.lab.remote.fault_agent.probes import Probes, tcp_sockets
+from laila.lab.remote.fault_agent.streams import Streams, dial, unix_listeners
 from laila.lab.remote.fault_agent.system import (
     AgentError,
 )
 from laila.lab.remote.fault_agent.tables import Tables
 from laila.lab.remote.proc import start_time
-from laila.system.json_lines import LineServer
+from laila.system.json_lines import LineServer, write_stdout
 
 WORKERS = 24
-OPERATIONS = (  # noqa: SIM905  a list would have 17 lines
+OPERATIONS = (  # noqa: SIM905  a list would have 20 lines
     "hello filter hold counters clear left connections sink probe burst hang_up mounts cover remount uncover "
-    "relay lease detach"
+    "relay lease detach listeners tunnel"
 ).split()
 """Methods of `Agent` that can be requested. Their parameters are the fields of the requests."""
 
@@ -52,6 +53,13 @@ class Agent(Probes):
         self._stopping = False
         self._interceptor: Any = None
         self._starting_relay = threading.Lock()
+        self._writing = threading.Lock()
+        self.streams = Streams(lambda line: self.write(line + b"\n"))
+
+    def write(self, data: bytes) -> None:
+        """Write to the output, which answers and the tunnel's frames share."""
+        with self._writing:
+            write_stdout(data)
 
     def execute(self, request: dict[str, Any]) -> Any:
         """Run an operation, and return its result. Raises AgentError."""
@@ -88,6 +96,19 @@ class Agent(Probes):
         self.lease(0.0)
         self.detached, self.ends = True, time.monotonic() + seconds
         return {"seconds": seconds}
+
+    # -- the tunnel
+
+    def listeners(self) -> dict[str, Any]:
+        """List the host and port of each socket that `tunnel` can reach. A Unix socket has its path and port 0."""
+        paths = unix_listeners() if self.pid else []
+        return {"listeners": [row[:2] for row in tcp_sockets(listening=True)] + [[path, 0] for path in paths]}
+
+    def tunnel(self, connection: int, host: str, port: int = 0) -> dict[str, Any]:
+        """Connect to a listener, and carry its bytes as the stream with the number `connection`."""
+        self.streams.add(connection, dial(self.pid, host, port))
+        self.streams.start(connection)
+        return {}
 
     # -- the network
 
@@ -267,10 +288,12 @@ def serve(agent: Agent) -> None:
     def submit(reply: Callable[[Any], None], request: Any) -> None:
         if isinstance(request, dict) and request.get("op") in ("lease", "detach"):
             reply(request)  # in this thread, so that the loop uses the new deadline
+        elif isinstance(request, dict) and request.keys() == {"stream", "data"}:
+            agent.streams.deliver(request)  # in this thread, so that the frames stay in order
         else:
             pool.submit(reply, request)
 
-    server = LineServer(agent.execute, describe, submit=submit)
+    server = LineServer(agent.execute, describe, send=agent.write, submit=submit)
     wake, waker = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.set_wakeup_fd(waker)
     for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):

@@ -16,7 +16,7 @@ LIBRARIES = ("h11", "hpack", "pamqp", "bson")
 _OPENINGS = {
     "http2": re.compile(rb"PRI \* HTTP/2\.0\r\n"),
     "http1": re.compile(rb"[A-Z]{3,12} [!-~]+ HTTP/1\.[01]\r\n"),
-    "postgres": re.compile(rb"\0\0..\0\x03\0[\0\x02][a-z_]", re.DOTALL),
+    "postgres": re.compile(rb"\0\0..\0\x03..[A-Za-z_\x80-\xff]", re.DOTALL),
     "redis": re.compile(rb"\*\d+\r\n\$\d+\r\n"),
     "amqp": re.compile(rb"AMQP\0\0\x09\x01"),
     "mongodb": re.compile(rb"...\0....\0\0\0\0[\xd4\xdd]\x07\0\0", re.DOTALL),
@@ -30,6 +30,14 @@ _PREAMBLE = re.compile(rb"\0\0\0.\x04\xd2\x16[\x2e-\x30]", re.DOTALL)
 def is_preamble(data: bytes) -> bool:
     """Whether the first bytes of a client neither carry work nor show which protocol follows."""
     return bool(_PREAMBLE.match(data))
+
+
+def is_undecided(data: bytes) -> bool:
+    """Whether the first bytes of a client may be an incomplete opening of PostgreSQL."""
+    examples = (_OPENINGS["postgres"], b"\0\0\0\x10\0\x03\0\0u"), (_PREAMBLE, b"\0\0\0\x08\x04\xd2\x16\x2f")
+    return any(
+        len(data) < len(whole) and opening.match(data + whole[len(data) :]) for opening, whole in examples
+    )
 
 
 def reader_for(data: bytes, observer: Observer) -> Reader:

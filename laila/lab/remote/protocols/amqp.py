@@ -13,7 +13,16 @@ from typing import Any
 
 from pamqp import commands, frame
 
-from .base import REPLY, REQUEST, SUBMISSION, Call, Observer, Reader, UnreadableError, template
+from ..calls import Outcome, Protocol, Write
+from .base import (
+    REPLY,
+    REQUEST,
+    Observer,
+    OpenCall,
+    Reader,
+    UnreadableError,
+    template,
+)
 
 _PREFACE = 8
 _HEADER = struct.Struct(">BHI")
@@ -27,23 +36,30 @@ _NOWHERE = commands.Basic.Publish(routing_key="laila-lab.refused")
 class _Channel:
     published: int | None = None
     """The number of messages since confirms were turned on."""
-    unconfirmed: dict[int, Call] = field(default_factory=dict)
-    awaited: tuple[Call, list[str]] | None = None
+    unconfirmed: dict[int, OpenCall] = field(default_factory=dict)
+    awaited: tuple[OpenCall, list[str]] | None = None
     """A synchronous method, and the names of its replies."""
-    content: dict[str, Call | None] = field(default_factory=dict)
+    content: dict[str, OpenCall | None] = field(default_factory=dict)
     left: dict[str, int] = field(default_factory=dict)
     """By side, the call whose message is being sent, and the bytes that remain of its body."""
 
 
-def _name_of(method: Any) -> str:
+def _call_of(method: Any) -> OpenCall:
     subject = (
         getattr(method, "queue", "") or getattr(method, "routing_key", "") or getattr(method, "exchange", "")
     )
-    return f"{method.name.lower()} {template('*' if subject.startswith('amq.gen') else subject)}".strip()
+    subject = template("*" if subject.startswith("amq.gen") else subject)
+    return OpenCall(
+        f"{method.name.lower()} {subject}".strip(),
+        verb=method.name.upper(),
+        subject=subject,
+        write=Write.SUBMISSION if method.name == "Basic.Publish" else Write.NONE,
+        pushed=method.name == "Basic.Deliver",
+    )
 
 
 class Amqp(Reader):
-    name = "AMQP"
+    protocol = Protocol.AMQP
 
     def __init__(self, observer: Observer) -> None:
         super().__init__(observer)
@@ -79,7 +95,7 @@ class Amqp(Reader):
             channel.left[side] = announced if kind == _CONTENT_HEADER else channel.left[side] - size
             self._pass(side, length, call := channel.content[side])
             if not channel.left[side] and call not in channel.unconfirmed.values():
-                self._end(call)
+                self._complete(call)
         else:
             self._pass(side, length)
         return True
@@ -93,11 +109,11 @@ class Amqp(Reader):
         if method.name.startswith(_SETUP):
             self._pass(REQUEST, length)
             return
-        call = Call(_name_of(method), write=SUBMISSION if method.name == "Basic.Publish" else "")
+        call = _call_of(method)
         if method.name == "Basic.Publish" and channel.published is not None:
             channel.published += 1
             channel.unconfirmed[channel.published], call.failable = call, (REQUEST, REPLY)
-        self._observer.began(call)
+        self._announce(call)
         if call.fails_at == REQUEST:
             self._replace(REQUEST, length, frame.marshal(_NOWHERE, number), call)
         else:
@@ -107,7 +123,7 @@ class Amqp(Reader):
         elif method.valid_responses and not getattr(method, "nowait", False):
             channel.awaited = call, method.valid_responses
         else:
-            self._end(call)
+            self._complete(call)
 
     def _server_method(self, number: int, method: Any, length: int) -> None:
         channel, call = self._channels[number], None
@@ -115,15 +131,22 @@ class Amqp(Reader):
             self._confirm(number, method, length)
             return
         if method.name == "Basic.Deliver":
-            self._observer.began(call := Call(_name_of(method), pushed=True))
+            self._announce(call := _call_of(method))
         elif channel.awaited is not None and method.name in (*channel.awaited[1], "Channel.Close"):
             call, channel.awaited = channel.awaited[0], None
             call.status, call.empty = method.name.lower(), method.name == "Basic.GetEmpty"
+            call.outcome = Outcome.REJECTED if method.name == "Channel.Close" else Outcome.OK
         self._pass(REPLY, length, call)
         if method.name in _WITH_CONTENT:
             channel.content[REPLY] = call
         else:
-            self._end(call)
+            self._complete(call)
+
+    def _complete(self, call: OpenCall | None) -> None:
+        """End a call that has its reply, or needs none."""
+        if call is not None and call.outcome is Outcome.NO_REPLY:
+            call.outcome = Outcome.OK
+        self._end(call)
 
     def _confirm(self, number: int, method: Any, length: int) -> None:
         """One confirmation may stand for several messages. It is split if any of them is to fail."""
@@ -138,7 +161,7 @@ class Amqp(Reader):
                 kind = commands.Basic.Nack if call.fails_at else type(method)
                 self._observer.forward(REPLY, frame.marshal(kind(tag), number), call)
         for call in calls.values():
-            call.refused = method.name == "Basic.Nack"
+            call.outcome = Outcome.UNAVAILABLE if call.fails_at or method.name == "Basic.Nack" else Outcome.OK
             self._end(call, "basic.nack" if call.fails_at else method.name.lower())
 
 

@@ -12,33 +12,23 @@ from __future__ import annotations
 import abc
 import functools
 import re
+import typing
 import zlib
-from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import Protocol
+
+from ..calls import Control, Outcome, Protocol, Write
 
 REQUEST, REPLY = "request", "reply"
 """The two directions of a connection: from the side that has dialed, and towards it."""
-CANCELLED = "cancelled"
-"""The status of a call that its client has given up."""
-WRITES = "additive", "submission", "idempotent", "removal", "script", "expiring", "touch"
-ADDITIVE, SUBMISSION, IDEMPOTENT, REMOVAL, SCRIPT, EXPIRING, TOUCH = WRITES
-"""The kinds of write, by what a second one would do. An additive one certainly adds something again, like an INSERT.
-A submission may be recognized as a copy by its receiver, like a POST. A script may not write at all. A touch only
-notes when something was last used.
-"""
-SAVEPOINT, RELEASE, ROLLBACK_TO = "SAVEPOINT", "RELEASE", "ROLLBACK TO"
-"""The names of the calls that concern a savepoint."""
-MAIL = "MAIL"
-"""The name of the call that hands a mail to a server."""
 MAX_MESSAGE = 16 << 20
 """The most bytes that a reader holds back while it waits for the end of a message."""
 MAX_BODY = 256 << 10
+MAX_COPY = 4 << 20
 _MAX_NAME = 100
-_LAST_USE = re.compile(r"(?i)last_?(login|seen|sign_?in|access|activ|used|visit|request)")
-_BESIDE_LAST_USE = re.compile(r"(?i)last.*|.*(_at|_count|_ip)|_?(updated|modified).*")
+_GENERATED = re.compile(r"(?i)(?<![^\W_])(?=[a-f]*\d)[\da-f]{6,}(?![^\W_])|\d{3,}")
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+_EMAIL = re.compile(r"(?<![\w.+-])[\w.+-]+(?:@|%40)[\w-]+(?:\.[\w-]+)+")
 _BASE64URL = re.compile(r"[\w-]{20,}")
 _IDENTIFIER = re.compile(r"(?<![^\W_])(?!v\d{1,2}(?![^\W_]))(?:[^\W_]*\d[^\W_]*|[^\W_]{32,})")
 
@@ -48,28 +38,19 @@ class UnreadableError(Exception):
 
 
 @dataclass(eq=False)
-class Call:
-    """A request that carries work, and its reply. Handshakes, logins and heartbeats are not calls.
+class OpenCall:
+    """A call while a reader fills it in. Handshakes, logins and heartbeats are not calls.
+
+    `calls.Call` describes the attributes that are recorded.
 
     Attributes:
-        name: The route, method, statement or script, without its arguments. Empty if the protocol is unknown.
         text: What a pattern may match besides the bytes of the request, such as decompressed headers.
-        context: What came before it on its connection, if that decides what it does, as for a COMMIT.
-        failable: The sides at which the protocol can answer with an error: instead of the request, or of the reply.
-        fails_at: The side at which it does. Only `Observer.began` may set it.
+        fails_at: The side at which it is answered with an error. Only `Observer.began` may set it.
         error_status: The status of that error, where the protocol has a choice.
-        status: The outcome, as the client sees it.
-        pushed: Whether the server sends it without a request.
-        empty: Whether the reply has no data, as when a queue is polled in vain.
-        write: One of WRITES, or empty for a read.
-        refused: Whether the reply is an error.
-        uncommitted: Whether a transaction is still open after the reply.
-        rows: The rows that it has written, as its server has counted them; None in a protocol without rows.
-        savepoint: A checksum of the savepoint that it names.
-        operation: A checksum that the attempts of one write share, or the calls of one transaction, if the server
-            recognizes them on any connection.
-        copyable: Whether it can be sent again on a new connection.
-        copy: If `Observer.began` sets it, the reader adds the bytes that do so.
+        may_write_elsewhere: Whether it may write to other tables than its subject.
+        is_inspected: If `Observer.began` sets it, the reader may alter the request in order to understand the call:
+            it asks for a compression that it can read, or for the flags of a command.
+        copy: If `Observer.began` sets it, the reader adds the bytes that send it again on a new connection.
         is_sent: Whether its request is complete.
         leaves_it_idle: Whether its connection stays open after it, with no state and no other call.
         body: If `Observer.began` sets it, the reader adds the beginning of the reply's content.
@@ -84,44 +65,60 @@ class Call:
     status: str = ""
     pushed: bool = False
     empty: bool = False
-    write: str = ""
-    refused: bool = False
+    number: int = 0
+    protocol: Protocol = Protocol.UNKNOWN
+    verb: str = ""
+    subject: str = ""
+    tables: tuple[str, ...] = ()
+    has_subquery: bool = False
+    write: Write = Write.NONE
+    may_write_elsewhere: bool = False
+    control: Control = Control.NONE
+    outcome: Outcome = Outcome.NO_REPLY
+    error_in_body: bool = False
     uncommitted: bool = False
     rows: int | None = None
-    savepoint: int = 0
     operation: int = 0
     copyable: bool = False
     copy: bytearray | None = None
     is_sent: bool = False
     leaves_it_idle: bool = False
     body: bytearray | None = None
+    is_compressed: bool = False
+    is_inspected: bool = False
     done: bool = False
+
+    def add_to_copy(self, data: bytes) -> None:
+        if self.copy is not None:
+            self.copy += data
+            if len(self.copy) > MAX_COPY:
+                self.copy = None
 
     def add_to_body(self, data: bytes) -> None:
         if self.body is not None:
             self.body += data[: MAX_BODY - len(self.body)]
 
 
-class Observer(Protocol):
+class Observer(typing.Protocol):
     """Receives the output of a reader."""
 
-    def began(self, call: Call) -> None:
+    def began(self, call: OpenCall) -> None:
         """Note a call, before any of its bytes."""
 
-    def forward(self, side: str, data: bytes, call: Call | None) -> None:
+    def forward(self, side: str, data: bytes, call: OpenCall | None) -> None:
         """Send bytes on in this direction. No bytes at all end it."""
 
-    def ended(self, call: Call) -> None:
+    def ended(self, call: OpenCall) -> None:
         """Note that a call is done, after all of its bytes."""
 
 
 class Reader(abc.ABC):
-    """Forwards every byte unchanged and in order, unless a call is to fail.
+    """Forwards every byte unchanged and in order, unless a call is to fail or is inspected.
 
     Bytes leave `unread` only when they are forwarded or replaced, so another reader can take over after any error.
     """
 
-    name: str
+    protocol: Protocol
     expects_tls = False
     """Whether the two ends have just agreed to continue with TLS."""
 
@@ -138,9 +135,12 @@ class Reader(abc.ABC):
             while unread and read(unread):
                 pass
         except Exception as error:  # the libraries raise many kinds, and no input may end a connection
-            raise UnreadableError(f"{self.name}: {error!r}") from error
+            raise UnreadableError(f"{self.protocol}: {error!r}") from error
         if len(unread) > MAX_MESSAGE:
-            raise UnreadableError(f"{self.name}: a message is larger than {MAX_MESSAGE} bytes")
+            raise UnreadableError(f"{self.protocol}: a message is larger than {MAX_MESSAGE} bytes")
+
+    def server_closed(self) -> None:  # noqa: B027  only in HTTP can that end a reply
+        """Note that the server sends nothing more."""
 
     def plain_part(self, data: bytes) -> int:
         """Return how many of the client's next bytes come before a TLS handshake that may follow without a pause."""
@@ -154,15 +154,19 @@ class Reader(abc.ABC):
     def _read_reply(self, unread: bytearray) -> bool:
         """Handle the first message from the server. Return False if it is incomplete."""
 
-    def _pass(self, side: str, length: int, call: Call | None = None) -> None:
+    def _pass(self, side: str, length: int, call: OpenCall | None = None) -> None:
         self._replace(side, length, bytes(self.unread[side][:length]), call)
 
-    def _replace(self, side: str, length: int, data: bytes = b"", call: Call | None = None) -> None:
+    def _replace(self, side: str, length: int, data: bytes = b"", call: OpenCall | None = None) -> None:
         del self.unread[side][:length]
         if data:
             self._observer.forward(side, data, call)
 
-    def _end(self, call: Call | None, status: str = "") -> None:
+    def _announce(self, call: OpenCall) -> None:
+        call.protocol = call.protocol or self.protocol
+        self._observer.began(call)
+
+    def _end(self, call: OpenCall | None, status: str = "") -> None:
         if call is not None and not call.done:
             call.status, call.done = status or call.status, True
             self._observer.ended(call)
@@ -176,16 +180,20 @@ def template(text: str) -> str:
         '/v1/orders/*/items/a-*'
         >>> template("/rooms/GeDFlEOVn-cTQxwPaLmB_dk/state")
         '/rooms/*/state'
+        >>> template("/users/ann@example.com")
+        '/users/*'
     """
-    masked = _IDENTIFIER.sub("*", _BASE64URL.sub(_masked, _UUID.sub("*", text[: 4 * _MAX_NAME])))
+    masked = _IDENTIFIER.sub(
+        "*", _BASE64URL.sub(_masked, _UUID.sub("*", _EMAIL.sub("*", text[: 4 * _MAX_NAME])))
+    )
     return re.sub(r"[^ -~]+", "?", re.sub(r"\*(?:[-_.]?\*)+", "*", masked))[:_MAX_NAME]
 
 
 def _masked(match: re.Match[str]) -> str:
     """A random token has many letters of either case, and its parts between - and _ may lack a digit."""
     word = match[0]
-    is_mixed = 6 * min(sum(map(str.isupper, word)), sum(map(str.islower, word))) >= len(word)
-    return "*" if is_mixed and not word.isalpha() else word
+    rarer_case = min(sum(map(str.isupper, word)), sum(map(str.islower, word))) / len(word)
+    return "*" if rarer_case >= (1 / 3 if word.isalpha() else 1 / 6) else word
 
 
 def fingerprint(text: str) -> str:
@@ -194,22 +202,14 @@ def fingerprint(text: str) -> str:
     return f"0{digits[1:]}" if digits.isalpha() else digits
 
 
-def route(method: bytes, target: bytes) -> str:
-    """Name an HTTP request. Its query and its host are left out, because either may hold a credential."""
-    path = re.sub(rb"^\w+://[^/]*|[?#;].*", b"", target)
-    return f"{method.decode('latin-1')} {template(path.decode('latin-1'))}"
+def table_template(table: str) -> str:
+    """Replace the generated part of a table's name with `*`, so that a call has the same name in each run.
 
-
-def http_write(method: bytes, headers: Iterable[tuple[bytes, bytes]]) -> str:
-    """Return the kind of write of an HTTP request (RFC 9110, 9.2). The names of its headers are in lower case."""
-    if method in (b"POST", b"PATCH"):
-        return IDEMPOTENT if any(b"idempoten" in name for name, _ in headers) else SUBMISSION
-    return IDEMPOTENT if method in (b"PUT", b"DELETE") else ""
-
-
-def is_last_use(columns: Collection[str]) -> bool:
-    """Whether an update of these columns only notes when something was last used."""
-    return any(map(_LAST_USE.match, columns)) and all(map(_BESIDE_LAST_USE.fullmatch, columns))
+    Example:
+        >>> table_template("oauth2_token"), table_template("test_9f3a61c0.events_2031")
+        ('oauth2_token', 'test_*.events_*')
+    """
+    return re.sub(r"[^ -~]+", "?", _GENERATED.sub("*", _UUID.sub("*", table[:_MAX_NAME])))
 
 
 def as_pattern(name: str) -> str:

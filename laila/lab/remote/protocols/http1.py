@@ -8,22 +8,19 @@ from http import HTTPStatus
 
 import h11
 
-from .base import REPLY, REQUEST, Call, Observer, Reader, UnreadableError, http_write, route
-from .operations import operation_of
+from ..calls import Outcome, Protocol
+from . import web
+from .base import (
+    REPLY,
+    REQUEST,
+    Observer,
+    OpenCall,
+    Reader,
+    UnreadableError,
+)
 
 _MAX_HEAD = 1 << 20
-_NO_DATA = (204, 304, 404)
-_ERROR_IN_BODY = re.compile(
-    rb"""(?x) "errors?"\s*:\s*(?:\[\s*[{"]|\{\s*"|"[^"]|true) | "(?:ok|success)"\s*:\s*false
-    | "status"\s*:\s*"(?:error|fail)"""
-)
-"""How GraphQL, JSON-RPC and their like report an error with the status 200."""
-_CONFLICT_IN_BODY = re.compile(
-    rb"""(?ix) "\w*(?:code|status|type|reason|classification)" \s*:\s*
-    "? (?: 409\b | \w*(?:conflict|aborted|stale|concurren) )"""
-)
-_CONDITIONS = (b"if-match", b"if-unmodified-since")
-_SEARCHED = 2048
+_ACCEPT_ENCODING = re.compile(rb"(?im)^(accept-encoding:[ \t]*)([^\r\n]*)")
 _SMALL_DOCUMENT = re.compile(
     rb"""(?isx) POST\  (?=.*\ncontent-type:[^\n]*(?:json|graphql|urlencoded))
     (?!.*\n(?:expect|transfer-encoding):) .*\ncontent-length:\s*(\d{1,5})\r"""
@@ -77,14 +74,19 @@ def _lacks_document(unread: bytearray) -> bool:
     return head is not None and len(unread) < end + 4 + int(head[1])
 
 
+def _with_readable_codings(request: bytes) -> bytes:
+    head, gap, body = request.partition(b"\r\n\r\n")
+    return _ACCEPT_ENCODING.sub(lambda header: header[1] + web.readable_codings(header[2]), head) + gap + body
+
+
 class Http1(Reader):
-    name = "HTTP"
+    protocol = Protocol.HTTP
 
     def __init__(self, observer: Observer) -> None:
         super().__init__(observer)
         self._request = _Message(h11.SERVER)
-        self._call: Call | None = None
-        self._awaited: deque[tuple[Call, _Message]] = deque()
+        self._call: OpenCall | None = None
+        self._awaited: deque[tuple[OpenCall, _Message]] = deque()
 
     def _read_request(self, unread: bytearray) -> bool:
         request = self._request
@@ -92,34 +94,33 @@ class Http1(Reader):
             return False
         if not (length := request.read(unread)) or not isinstance(request.head, h11.Request):
             return False
-        call = self._call = self._call or self._begin(request.head, bytes(unread[:length]))
-        if call.copy is not None:
-            call.copy += unread[:length]
+        data = bytes(unread[:length])
+        if (call := self._call) is None:
+            call = self._call = self._begin(request.head, data)
+            if call.is_inspected:
+                data = _with_readable_codings(data)
+        call.add_to_copy(data)
         call.is_sent = request.complete
         if call.fails_at == REQUEST:
             self._replace(REQUEST, length)
         else:
-            self._pass(REQUEST, length, call)
+            self._replace(REQUEST, length, data, call)
         if request.complete:
             self._request, self._call = _Message(h11.SERVER), None
         if request.complete and call.fails_at == REQUEST:
             self._fail(call, closes=request.closes)
         return True
 
-    def _begin(self, head: h11.Request, text: bytes) -> Call:
+    def _begin(self, head: h11.Request, text: bytes) -> OpenCall:
         if head.method == b"CONNECT":
             raise UnreadableError("a tunnel")
         # An answer must neither overtake another one, nor wait for a body that the client holds back.
         waits = self._awaited or self._request.header(b"expect")
-        call = Call(route(head.method, head.target), text, failable=(REPLY,) if waits else (REQUEST, REPLY))
-        call.write, call.copyable = http_write(head.method, head.headers), not self._awaited
-        if head.method == b"POST":
-            operation, reads = operation_of(dict(head.headers), bytes(self._request.content))
-            call.name, call.write = f"{call.name} {operation}".rstrip(), "" if reads else call.write
-        if call.write and any(name in _CONDITIONS for name, _ in head.headers):
-            call.name += " if unchanged"  # it promises more than the same request without a condition
+        call = web.call_of(head.method, head.target, dict(head.headers), bytes(self._request.content))
+        call.text, call.copyable = text, not self._awaited
+        call.failable = (REPLY,) if waits else (REQUEST, REPLY)
         call.leaves_it_idle = not self._request.closes
-        self._observer.began(call)
+        self._announce(call)
         if call.fails_at != REQUEST:
             response = _Message(h11.CLIENT)
             response.parser.send(h11.Request(method=head.method, target="/", headers=[("Host", "")]))
@@ -139,28 +140,36 @@ class Http1(Reader):
                 delimited = response.header(b"content-length") or response.header(b"transfer-encoding")
                 self._fail(call, closes=response.closes or not (delimited or response.complete))
         else:
-            code = response.head.status_code
-            call.status = call.status or str(code)
-            call.empty, call.refused = code in _NO_DATA, code >= HTTPStatus.BAD_REQUEST
+            web.note_status(call, response.head.status_code)
+            call.is_compressed = response.header(b"content-encoding") not in (b"", b"identity")
             call.add_to_body(bytes(response.content))
-            if code == HTTPStatus.OK and _ERROR_IN_BODY.search(unread, 0, min(length, _SEARCHED)):
-                is_conflict = _CONFLICT_IN_BODY.search(unread, 0, min(length, _SEARCHED))
-                call.status = f"{code} with {'error 409' if is_conflict else 'an error'}"
             self._pass(REPLY, length, call)
         if response.complete:
             call.leaves_it_idle &= not (response.closes or self._call or len(self._awaited) > 1)
+            web.note_body(call)
             self._end(self._awaited.popleft()[0])
         return True
 
-    def _fail(self, call: Call, *, closes: bool) -> None:
+    def server_closed(self) -> None:
+        if not self._awaited or self._awaited[0][1].head is None:
+            return
+        call, response = self._awaited.popleft()
+        call.leaves_it_idle = False
+        web.note_body(call)
+        if response.header(b"content-length"):  # the client sees that a part is missing
+            call.outcome = Outcome.NO_REPLY
+        self._end(call)
+
+    def _fail(self, call: OpenCall, *, closes: bool) -> None:
         status = HTTPStatus(call.error_status)
         lines = [f"HTTP/1.1 {status.value} {status.phrase}", "Content-Type: text/plain"]
         lines.append(f"Content-Length: {len(status.phrase)}")
         if closes:
             lines.append("Connection: close")
-        body = "" if call.name.startswith("HEAD ") else status.phrase
+        body = "" if call.verb == "HEAD" else status.phrase
+        web.note_status(call, status.value)
         self._observer.forward(REPLY, "\r\n".join([*lines, "", body]).encode(), call)
-        self._end(call, str(status.value))
+        self._end(call)
         for side in (REPLY, REQUEST) if closes else ():
             self._observer.forward(side, b"", None)
 

@@ -12,19 +12,18 @@ from typing import NamedTuple
 
 import hpack
 
+from ..calls import Outcome, Protocol, Write
+from . import web
 from .base import (
-    CANCELLED,
     MAX_MESSAGE,
     REPLY,
     REQUEST,
-    Call,
     Observer,
+    OpenCall,
     Reader,
     UnreadableError,
-    http_write,
-    route,
 )
-from .operations import is_read, operation_of
+from .operations import is_read
 
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _HEADER = struct.Struct(">BHBBI")
@@ -34,7 +33,25 @@ _NO_ERROR, _CANCEL = 0, 8
 _MAX_PAYLOAD, _INITIAL_WINDOW = 16384, 65535
 _EMPTY_TABLE = b"\x20"
 _HEALTH_CHECKS = (b"/grpc.health.", b"/grpc.reflection.")
-_GRPC_STATUS = {b"0": "OK", b"1": "CANCELLED", b"4": "DEADLINE_EXCEEDED", b"14": "UNAVAILABLE"}
+_GRPC_STATUS = {
+    b"0": ("OK", Outcome.OK),
+    b"1": ("CANCELLED", Outcome.CANCELLED),
+    b"2": ("UNKNOWN", Outcome.SERVER_ERROR),
+    b"3": ("INVALID_ARGUMENT", Outcome.REJECTED),
+    b"4": ("DEADLINE_EXCEEDED", Outcome.SERVER_ERROR),
+    b"5": ("NOT_FOUND", Outcome.REJECTED),
+    b"6": ("ALREADY_EXISTS", Outcome.CONFLICT),
+    b"7": ("PERMISSION_DENIED", Outcome.REJECTED),
+    b"8": ("RESOURCE_EXHAUSTED", Outcome.THROTTLED),
+    b"9": ("FAILED_PRECONDITION", Outcome.PRECONDITION_FAILED),
+    b"10": ("ABORTED", Outcome.CONFLICT),
+    b"11": ("OUT_OF_RANGE", Outcome.REJECTED),
+    b"12": ("UNIMPLEMENTED", Outcome.REJECTED),
+    b"13": ("INTERNAL", Outcome.SERVER_ERROR),
+    b"14": ("UNAVAILABLE", Outcome.UNAVAILABLE),
+    b"15": ("DATA_LOSS", Outcome.SERVER_ERROR),
+    b"16": ("UNAUTHENTICATED", Outcome.REJECTED),
+}
 _OPPOSITE = {REQUEST: REPLY, REPLY: REQUEST}
 Headers = list[tuple[bytes, bytes]]
 
@@ -48,6 +65,11 @@ class _Frame(NamedTuple):
     payload: bytes
     length: int
     """Its bytes on the wire."""
+
+    @property
+    def data(self) -> bytes:
+        """The payload without its padding."""
+        return self.payload[1 : len(self.payload) - self.payload[0]] if self.flags & _PADDED else self.payload
 
 
 def _frame_at(unread: bytearray, at: int) -> _Frame | None:
@@ -64,9 +86,7 @@ def _next_frame(unread: bytearray) -> _Frame | None:
     first = last = _frame_at(unread, 0)
     if first is None or last is None or first.kind != _HEADERS:
         return first
-    block, length = first.payload, first.length
-    if first.flags & _PADDED:
-        block = block[1 : len(block) - block[0]]
+    block, length = first.data, first.length
     if first.flags & _PRIORITY:
         block = block[5:]
     while not last.flags & _END_HEADERS:
@@ -100,7 +120,7 @@ def _opening() -> bytes:
     return _PREFACE + settings + _pack(_WINDOW_UPDATE, 0, 0, window.to_bytes(4, "big"))
 
 
-def _add_to_copy(call: Call, frame: _Frame, headers: Headers) -> None:
+def _add_to_copy(call: OpenCall, frame: _Frame, headers: Headers) -> None:
     """The copy is sent before its server's settings are known, so it keeps to the default sizes."""
     if call.copy is None:
         return
@@ -108,9 +128,7 @@ def _add_to_copy(call: Call, frame: _Frame, headers: Headers) -> None:
     if frame.kind == _HEADERS:
         call.copy += (b"" if call.copy else _opening()) + _pack_headers(1, headers, ends)
         return
-    data = (
-        frame.payload[1 : len(frame.payload) - frame.payload[0]] if frame.flags & _PADDED else frame.payload
-    )
+    data = frame.data
     for at in range(0, max(1, len(data)), _MAX_PAYLOAD):
         call.copy += _pack(
             _DATA, ends if at + _MAX_PAYLOAD >= len(data) else 0, 1, data[at : at + _MAX_PAYLOAD]
@@ -119,8 +137,38 @@ def _add_to_copy(call: Call, frame: _Frame, headers: Headers) -> None:
         call.copy = None
 
 
+def _call_of(fields: dict[bytes, bytes]) -> OpenCall:
+    path = fields.get(b":path", b"")
+    if not fields.get(b"content-type", b"").startswith(b"application/grpc"):
+        return web.call_of(fields[b":method"], path, fields, b"")
+    method = path[1:].decode("ascii")
+    write = Write.NONE if is_read(method) else web.kind_of_write("POST", fields)
+    return OpenCall(method, subject=method, protocol=Protocol.GRPC, write=write)
+
+
+def _note_headers(call: OpenCall, fields: dict[bytes, bytes]) -> None:
+    if code := fields.get(b"grpc-status"):
+        call.status, call.outcome = _GRPC_STATUS.get(code, _GRPC_STATUS[b"2"])
+    elif code := fields.get(b":status"):
+        is_early = code.startswith(b"1") or (call.protocol is Protocol.GRPC and code == b"200")
+        if not is_early:
+            web.note_status(call, int(code))
+        call.is_compressed = fields.get(b"content-encoding", b"identity") != b"identity"
+
+
+def _note_reply(call: OpenCall, frame: _Frame, fields: dict[bytes, bytes]) -> None:
+    if frame.kind == _HEADERS:
+        _note_headers(call, fields)
+    elif frame.kind == _RST_STREAM:
+        call.status, call.outcome = "reset", Outcome.NO_REPLY
+    elif frame.kind == _DATA:
+        call.add_to_body(frame.data)
+        if not call.status:  # a stream of gRPC has its own status only at its end
+            web.note_status(call, 200)
+
+
 class Http2(Reader):
-    name = "HTTP/2"
+    protocol = Protocol.HTTP
 
     def __init__(self, observer: Observer) -> None:
         super().__init__(observer)
@@ -131,8 +179,7 @@ class Http2(Reader):
         self._before_settings: list[bytes] | None = []
         """Frames for the client that wait for the server's first one, which must be SETTINGS."""
         self._rewritten: set[str] = set()
-        self._calls: dict[int, Call] = {}
-        self._grpc: set[int] = set()
+        self._calls: dict[int, OpenCall] = {}
         self._failed: set[int] = set()
         self._last_stream = 0
 
@@ -149,28 +196,35 @@ class Http2(Reader):
             self._begin(frame, headers)
         if (call := self._calls.get(frame.stream)) is not None and frame.kind in (_DATA, _HEADERS):
             call.is_sent = bool(frame.flags & _END_STREAM)
+            if call.is_inspected:
+                headers = self._with_readable_codings(headers)
             _add_to_copy(call, frame, headers)
         self._handle(REQUEST, frame, headers, call)
-        if frame.kind == _RST_STREAM:
-            self._close(frame.stream, CANCELLED)
+        if frame.kind == _RST_STREAM and call is not None:
+            call.status, call.outcome = "cancelled", Outcome.CANCELLED
+            self._close(frame.stream)
         return True
+
+    def _with_readable_codings(self, headers: Headers) -> Headers:
+        changed = [
+            (name, web.readable_codings(value) if name == b"accept-encoding" else value)
+            for name, value in headers
+        ]
+        if changed != headers:
+            self._rewritten.add(REQUEST)
+        return changed
 
     def _begin(self, frame: _Frame, headers: Headers) -> None:
         self._last_stream, fields = frame.stream, dict(headers)
-        path, is_grpc = (
-            fields.get(b":path", b""),
-            fields.get(b"content-type", b"").startswith(b"application/grpc"),
-        )
-        if path.startswith(_HEALTH_CHECKS):
+        if fields.get(b":path", b"").startswith(_HEALTH_CHECKS):
             return
-        name = path[1:].decode("ascii") if is_grpc else route(fields[b":method"], path)
-        text = b"\r\n".join(map(b": ".join, headers))
-        operation, reads = ("", is_read(name)) if is_grpc else operation_of(fields, b"")
-        call = Call(f"{name} {operation}".rstrip(), text, failable=(REQUEST, REPLY), copyable=True)
-        self._calls[frame.stream], call.write = call, "" if reads else http_write(fields[b":method"], headers)
-        if is_grpc:
-            self._grpc.add(frame.stream)
-        self._observer.began(call)
+        call = self._calls[frame.stream] = _call_of(fields)
+        call.text, call.failable, call.copyable = (
+            b"\r\n".join(map(b": ".join, headers)),
+            (REQUEST, REPLY),
+            True,
+        )
+        self._announce(call)
         if call.fails_at == REQUEST:
             self._fail(frame.stream, call)
 
@@ -180,25 +234,22 @@ class Http2(Reader):
         headers, call = self._decode(REPLY, frame), self._calls.get(frame.stream)
         fields, ends = dict(headers), frame.kind in (_DATA, _HEADERS) and frame.flags & _END_STREAM
         # A gRPC server may send its first headers before it has handled the call.
-        is_early = frame.stream in self._grpc or fields.get(b":status", b"").startswith(b"1")
+        is_grpc = call is not None and call.protocol is Protocol.GRPC
+        is_early = is_grpc or fields.get(b":status", b"").startswith(b"1")
         is_answer = frame.kind == _DATA or ends or (frame.kind == _HEADERS and not is_early)
         if call is not None and call.fails_at == REPLY and is_answer:
             self._observer.forward(
                 REQUEST, _pack(_RST_STREAM, 0, frame.stream, _CANCEL.to_bytes(4, "big")), None
             )
             self._fail(frame.stream, call)
-        elif call is not None and (code := fields.get(b"grpc-status")):
-            call.status, call.refused = _GRPC_STATUS.get(code, f"status {code.decode()}"), code != b"0"
-        elif call is not None and (code := fields.get(b":status")):
-            call.status, call.refused = code.decode(), code >= b"400"
-        if call is not None and frame.kind == _DATA:
-            call.add_to_body(frame.payload)
+        elif call is not None:
+            _note_reply(call, frame, fields)
         if call is not None and call.fails_at == REPLY and frame.kind == _HEADERS:
             self._leave_out(REPLY, frame)
         else:
             self._handle(REPLY, frame, headers, call if is_answer else None)
         if ends or frame.kind == _RST_STREAM:
-            self._close(frame.stream, "" if ends else "reset")
+            self._close(frame.stream)
         waiting, self._before_settings = self._before_settings, None
         for data in waiting or ():
             self._observer.forward(REPLY, data, None)
@@ -210,7 +261,7 @@ class Http2(Reader):
         decoded = self._decoders[side].decode(frame.payload, raw=True) if frame.kind == _HEADERS else ()
         return [(bytes(name), bytes(value)) for name, value in decoded]
 
-    def _handle(self, side: str, frame: _Frame, headers: Headers, call: Call | None) -> None:
+    def _handle(self, side: str, frame: _Frame, headers: Headers, call: OpenCall | None) -> None:
         call = call if frame.kind in (_DATA, _HEADERS) else None
         if frame.stream in self._failed:
             self._leave_out(side, frame)
@@ -228,19 +279,18 @@ class Http2(Reader):
         elif frame.kind == _DATA and frame.payload:
             self._inject(_OPPOSITE[side], _pack(_WINDOW_UPDATE, 0, 0, len(frame.payload).to_bytes(4, "big")))
 
-    def _fail(self, stream: int, call: Call) -> None:
-        headers, status = [(b":status", b"%d" % call.error_status)], str(call.error_status)
-        if stream in self._grpc:
-            code, status = (
-                (b"8", "RESOURCE_EXHAUSTED") if call.error_status == 429 else (b"14", "UNAVAILABLE")
-            )
+    def _fail(self, stream: int, call: OpenCall) -> None:
+        headers = [(b":status", b"%d" % call.error_status)]
+        if call.protocol is Protocol.GRPC:
+            code = b"8" if call.error_status == 429 else b"14"
             headers = [(b":status", b"200"), (b"content-type", b"application/grpc"), (b"grpc-status", code)]
         self._rewritten.add(REPLY)
         self._failed.add(stream)
         # The reset tells a client that is still sending to stop (RFC 9113, 8.1).
         stop = _pack(_RST_STREAM, 0, stream, _NO_ERROR.to_bytes(4, "big"))
         self._inject(REPLY, _pack_headers(stream, headers, _END_STREAM) + stop)
-        self._close(stream, status)
+        _note_headers(call, dict(headers))
+        self._close(stream)
 
     def _inject(self, side: str, data: bytes) -> None:
         if side == REPLY and self._before_settings is not None:
@@ -248,9 +298,10 @@ class Http2(Reader):
         else:
             self._observer.forward(side, data, None)
 
-    def _close(self, stream: int, status: str) -> None:
-        self._grpc.discard(stream)
-        self._end(self._calls.pop(stream, None), status)
+    def _close(self, stream: int) -> None:
+        if (call := self._calls.pop(stream, None)) is not None:
+            web.note_body(call)
+            self._end(call)
 
 
 READER = Http2

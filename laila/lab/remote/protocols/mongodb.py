@@ -1,6 +1,6 @@
 """MongoDB's wire protocol. A call is a command, named like the statement of SQL that does the same.
 
-A transaction and a retryable write belong to a session, and may continue on another connection. `Call.operation`
+A transaction and a retryable write belong to a session, and may continue on another connection. `OpenCall.operation`
 connects their calls. For a write conflict, the server gets an abortTransaction in place of the client's command.
 
 Source: the OP_MSG, retryable writes and transactions specifications of MongoDB's drivers.
@@ -15,19 +15,16 @@ from typing import Any
 
 import bson
 
+from ..calls import Control, Outcome, Protocol, Write
 from .base import (
-    ADDITIVE,
-    IDEMPOTENT,
     REPLY,
     REQUEST,
-    SCRIPT,
-    TOUCH,
-    Call,
     Observer,
+    OpenCall,
     Reader,
     UnreadableError,
     fingerprint,
-    is_last_use,
+    table_template,
     template,
 )
 
@@ -42,10 +39,26 @@ _CODEC: Any = bson.CodecOptions(
 _HOUSEKEEPING = frozenset({
     "hello", "ismaster", "ping", "buildinfo", "saslstart", "saslcontinue", "authenticate", "endsessions", "killcursors",
 })  # fmt: skip
-_ENDINGS = {"committransaction": "COMMIT", "aborttransaction": "ROLLBACK"}
+_ENDINGS = {"committransaction": Control.COMMIT, "aborttransaction": Control.ROLLBACK}
+_SCHEMA_CHANGES = (
+    "create",
+    "createindexes",
+    "collmod",
+    "drop",
+    "dropdatabase",
+    "dropindexes",
+    "renamecollection",
+)
 _READS = ("find", "aggregate", "count", "distinct")
 _WRITES = ("insert", "update", "delete", "findandmodify")
 _DUPLICATE_KEY = 11000
+_TRANSIENT = (6, 7, 24, 50, 89, 91, 112, 189, 251, 262, 9001, 10107, 11600, 11601, 11602, 13435, 13436)
+"""The codes of network errors, time limits, write conflicts, shutdowns and changes of the primary."""
+_OUTCOMES = {
+    1: Outcome.SERVER_ERROR,
+    _DUPLICATE_KEY: Outcome.CONFLICT,
+    **dict.fromkeys(_TRANSIENT, Outcome.UNAVAILABLE),
+}
 _CONFLICT = {"code": 112, "codeName": "WriteConflict", "errorLabels": ["TransientTransactionError"]}
 _TIME_LIMIT = {"code": 262, "codeName": "ExceededTimeLimit"}
 """Drivers may retry after this error, and unlike others it does not make them look for a new primary."""
@@ -80,52 +93,46 @@ def _shape(value: Any) -> Any:
     return []
 
 
-def _write_of(update: Any) -> str:
-    if not isinstance(update, Mapping):
-        return IDEMPOTENT
-    if is_last_use([name for operator in ("$set", "$currentDate") for name in update.get(operator, ())]):
-        return TOUCH
-    return ADDITIVE if update.keys() & {"$inc", "$push", "$mul"} else IDEMPOTENT
+def _fingerprint(kind: str, command: Document) -> str:
+    """The fields that an update sets vary with its data, so only its operators count."""
+    statement = command[f"{kind}s"][0] if kind in ("update", "delete") else command
+    query = [_shape(statement[part]) for part in ("q", "query", "filter", "pipeline") if part in statement]
+    change = statement.get("u", statement.get("update"))
+    operators = [key for key in change if key[:1] == "$"] if isinstance(change, Mapping) else []
+    return fingerprint(str([kind, query, operators]))
 
 
-def _call(command: Document) -> Call | None:
+def _call(command: Document) -> OpenCall | None:
     (name, collection), *_ = command.items()
     if (kind := name.lower()) in _HOUSEKEEPING:
         return None
-    if kind in _ENDINGS:
-        return Call(
-            _ENDINGS[kind], context="a transaction", failable=(REQUEST, REPLY) if "commit" in kind else ()
+    if control := _ENDINGS.get(kind):
+        failable = (REQUEST, REPLY) if control is Control.COMMIT else ()
+        return OpenCall(
+            control.name, verb=control.name, control=control, context="a transaction", failable=failable
         )
-    verb, write, statement = kind.upper(), "", command
-    if kind in ("update", "delete"):
-        statement = command[f"{kind}s"][0]
-    if kind == "insert":
-        write = ADDITIVE
-    elif kind == "delete" or command.get("remove"):
-        verb, write = "DELETE", IDEMPOTENT
-    elif kind in _WRITES:
-        verb, write = "UPDATE", _write_of(statement.get("u", statement.get("update")))
-    elif kind == "bulkwrite" or any(
+    verb, subject = kind.upper(), collection if isinstance(collection, str) else ""
+    if kind == "findandmodify":
+        verb = "DELETE" if command.get("remove") else "UPDATE"
+    words = verb, table_template(subject), _fingerprint(kind, command) if kind in (*_READS, *_WRITES) else ""
+    call = OpenCall(
+        " ".join(filter(None, words)), verb=verb, subject=subject, tables=(subject,) if subject else ()
+    )
+    call.control = Control.SCHEMA if kind in _SCHEMA_CHANGES else Control.NONE
+    call.may_write_elsewhere = kind in ("bulkwrite", "mapreduce") or any(
         "$out" in stage or "$merge" in stage for stage in command.get("pipeline", ())
-    ):
-        write = SCRIPT
-    words = [verb, template(collection) if isinstance(collection, str) else ""]
-    if kind in (*_READS, *_WRITES):
-        # The fields that an update sets vary with its data, so only its operators count.
-        query = [
-            _shape(statement[part]) for part in ("q", "query", "filter", "pipeline") if part in statement
-        ]
-        change = statement.get("u", statement.get("update"))
-        operators = [key for key in change if key[:1] == "$"] if isinstance(change, Mapping) else []
-        words.append(fingerprint(str([kind, query, operators])))
-    failable: tuple[str, ...] = (REQUEST,) if write or kind in _READS else ()
-    if write and "autocommit" not in command:  # in a transaction, a write that has got an error has no effect
-        failable += (REPLY,)
-    return Call(" ".join(filter(None, words)), write=write, failable=failable)
+    )
+    if kind in _WRITES or call.may_write_elsewhere:
+        call.write = Write.STATEMENT
+        # In a transaction, a write that has got an error has no effect.
+        call.failable = (REQUEST,) if "autocommit" in command else (REQUEST, REPLY)
+    elif kind in _READS:
+        call.failable = (REQUEST,)
+    return call
 
 
-def _note(call: Call, command: Document, reply: Document) -> None:
-    verb = call.name.partition(" ")[0]
+def _note(call: OpenCall, command: Document, reply: Document) -> None:
+    verb, call.outcome = call.verb, Outcome.OK
     count = None
     if (cursor := reply.get("cursor")) and not call.write:
         count = len(cursor.get("firstBatch", cursor.get("nextBatch", ())))
@@ -134,7 +141,7 @@ def _note(call: Call, command: Document, reply: Document) -> None:
     elif "n" in (counts := reply.get("lastErrorObject", reply)):
         count = int(counts["n"])
     call.status, call.empty = verb if count is None else f"{verb} {count}", count == 0
-    if call.write and call.write != SCRIPT:
+    if call.write and not call.may_write_elsewhere:
         call.rows = count
     error = reply if not reply.get("ok") else next(iter(reply.get("writeErrors", ())), None)
     if error is not None and not call.rows:  # otherwise a part of a batch was written
@@ -143,17 +150,18 @@ def _note(call: Call, command: Document, reply: Document) -> None:
             if error.get("code") == _DUPLICATE_KEY
             else error.get("codeName", error.get("code"))
         )
-        call.status, call.refused, call.empty = f"ERROR {name}", True, False
+        call.status, call.empty = f"ERROR {name}", False
+        call.outcome = _OUTCOMES.get(error.get("code", 0), Outcome.REJECTED)
     # Any error aborts a transaction.
     call.uncommitted = "autocommit" in command and not call.context and error is None
 
 
 class MongoDb(Reader):
-    name = "MongoDB"
+    protocol = Protocol.MONGODB
 
     def __init__(self, observer: Observer) -> None:
         super().__init__(observer)
-        self._awaited: dict[int, tuple[Call, Document]] = {}
+        self._awaited: dict[int, tuple[OpenCall, Document]] = {}
 
     @staticmethod
     def _next(unread: bytearray) -> tuple[int, int, int, bytes] | None:
@@ -184,9 +192,9 @@ class MongoDb(Reader):
         if "txnNumber" in command:
             call.operation = zlib.crc32(bson.encode({key: command[key] for key in ("lsid", "txnNumber")}))
         if flags & _MORE_TO_COME:  # nothing answers it
-            call.failable = ()
+            call.failable, call.outcome = (), Outcome.OK
         call.text = body
-        self._observer.began(call)
+        self._announce(call)
         if call.fails_at == REQUEST:
             self._replace(REQUEST, length, _encode(id, 0, self._substitute(command)))
         else:
@@ -218,7 +226,7 @@ class MongoDb(Reader):
         _note(call, command, reply)
         if call.fails_at:
             error = self._error(call, command)
-            call.status = f"ERROR {error['codeName']}"
+            call.status, call.outcome = f"ERROR {error['codeName']}", Outcome.UNAVAILABLE
             self._replace(REPLY, length, _encode(id, response_to, error), call)
         else:
             self._pass(REPLY, length, call)
@@ -226,7 +234,7 @@ class MongoDb(Reader):
         return True
 
     @staticmethod
-    def _error(call: Call, command: Document) -> Document:
+    def _error(call: OpenCall, command: Document) -> Document:
         error: Document = _CONFLICT if "autocommit" in command and call.fails_at == REQUEST else _TIME_LIMIT
         if error is _TIME_LIMIT and call.operation and ("autocommit" not in command or call.context):
             error = error | {"errorLabels": ["RetryableWriteError"]}

@@ -13,8 +13,16 @@ from collections import deque
 from collections.abc import Generator
 from dataclasses import dataclass
 
+from ..calls import Outcome, Protocol, Write
 from . import sql
-from .base import REPLY, REQUEST, SCRIPT, Call, Observer, Reader, UnreadableError
+from .base import (
+    REPLY,
+    REQUEST,
+    Observer,
+    OpenCall,
+    Reader,
+    UnreadableError,
+)
 
 _HEADER, _MAX_PAYLOAD = 4, 0xFFFFFF
 _OK, _EOF, _ERROR = b"\x00", b"\xfe", b"\xff"
@@ -31,6 +39,8 @@ _WITH_ONE_PACKET = (2, 9, 12, 14, 26, 27, 31)
 _LAST_PREPARED = b"\xff" * 4
 _SSL_REQUEST = _HEADER + 32
 _DEADLOCK = 1213
+_TRANSIENT = (1020, 1205, 1290, 1317, 1927)
+"""Errors whose SQLSTATE does not say so: a changed record, a lock timeout, a read-only server, and kills."""
 _DIALECT = re.compile(
     r"""(?sx) '(?:[^'\\]|\\.|'')*' | "(?:[^"\\]|\\.|"")*" | `([^`]*)` | \b0x\w+ | \#[^\n]*"""
 )
@@ -76,11 +86,11 @@ class _Command:
     """A command that waits for its reply."""
 
     parser: Parser
-    call: Call | None = None
+    call: OpenCall | None = None
 
 
 class MySql(Reader):
-    name = "MySQL"
+    protocol = Protocol.MYSQL
 
     def __init__(self, observer: Observer) -> None:
         super().__init__(observer)
@@ -96,7 +106,7 @@ class MySql(Reader):
         is_request = not self._capabilities and data.startswith(b"\x20\0\0\x01")
         return _SSL_REQUEST if is_request and not self.unread[REQUEST] else len(data)
 
-    def _await(self, parser: Parser, call: Call | None = None) -> None:
+    def _await(self, parser: Parser, call: OpenCall | None = None) -> None:
         next(parser)
         self._commands.append(_Command(parser, call))
 
@@ -127,7 +137,7 @@ class MySql(Reader):
             if self._capabilities & (_COMPRESS | _ZSTD | _OPTIONAL_METADATA):
                 raise UnreadableError("compression, or results without metadata")
 
-    def _command(self, payload: bytes) -> Call | None:
+    def _command(self, payload: bytes) -> OpenCall | None:
         kind, statement = payload[0], payload[1:]
         if kind == _QUERY:
             if self._capabilities & _ATTRIBUTES and statement[0]:
@@ -143,7 +153,7 @@ class MySql(Reader):
         elif kind == _CLOSE:
             self._statements.pop(payload[1:5], None)
         elif kind == _FETCH:
-            self._await(self._rows(Call("")))
+            self._await(self._rows(OpenCall("")))
         elif kind == _CHANGE_USER:
             self._is_logging_in = True
             self._await(self._login())
@@ -153,10 +163,13 @@ class MySql(Reader):
             raise UnreadableError("replication, or another rare command")
         return None
 
-    def _begin(self, statement: bytes) -> Call:
+    def _begin(self, statement: bytes) -> OpenCall:
         text = _standard(statement)
-        call = self._session.call([sql.statement_name(text) or "QUERY"], [text], statement)
-        self._observer.began(call)
+        described = sql.describe(text, folds_case=False)
+        call = self._session.call(
+            [described if described.name else sql.Statement("QUERY", "QUERY")], statement
+        )
+        self._announce(call)
         self._await(self._results(call, is_upsert=sql.is_upsert(text)), call)
         return call
 
@@ -181,10 +194,10 @@ class MySql(Reader):
         elif not is_last:
             self._replace(REPLY, length)
         elif call.fails_at == REQUEST:
-            call.status, call.refused = "ERROR 40001", True
+            call.status, call.outcome = "ERROR 40001", Outcome.UNAVAILABLE
             self._replace(REPLY, length, _CONFLICT, call)
         else:
-            call.status = "FATAL 08S01"
+            call.status, call.outcome = "FATAL 08S01", Outcome.UNAVAILABLE
             self._replace(REPLY, len(unread), _SHUTDOWN, call)
             for side in (REPLY, REQUEST):
                 self._observer.forward(side, b"", None)
@@ -198,7 +211,7 @@ class MySql(Reader):
         version, _, rest = (yield)[1:].partition(b"\0")
         self._offered = int.from_bytes(rest[13:15] + rest[18:20] + rest[27:31], "little")
         if b"MariaDB" in version:
-            self.name = "MariaDB"
+            self.protocol = Protocol.MARIADB
         yield from self._login()
 
     def _login(self) -> Parser:
@@ -217,32 +230,35 @@ class MySql(Reader):
             for count in (int.from_bytes(first[at : at + 2], "little") for at in (5, 7)):
                 yield from self._skip(count + bool(count and not self._capabilities & _DEPRECATE_EOF))
 
-    def _results(self, call: Call, *, is_upsert: bool) -> Parser:
+    def _results(self, call: OpenCall, *, is_upsert: bool) -> Parser:
         while True:
             if (first := (yield))[:1] == _ERROR:
                 self._note_error(call, first)
             elif first[:1] == _OK:
                 count = self._note_status(first)
+                if count and call.verb == "EXECUTE":
+                    call.write = Write.STATEMENT
                 self._note_count(call, min(count, 1) if is_upsert else count)  # a replaced row counts twice
             elif first[:1] == b"\xfb":
                 raise UnreadableError("a local file")
             else:
                 yield from self._result_set(call, first)
             call.uncommitted = bool(self._status & _IN_TRANSACTION)
-            if call.refused or not self._status & _MORE_RESULTS:
+            if call.outcome is not Outcome.OK or not self._status & _MORE_RESULTS:
                 return
 
-    def _result_set(self, call: Call, first: bytes) -> Parser:
+    def _result_set(self, call: OpenCall, first: bytes) -> Parser:
         columns, end = _integer(first, 0)
         if not self._capabilities & _CACHE_METADATA or first[end]:
             yield from self._skip(columns)
         if not self._capabilities & _DEPRECATE_EOF:
             self._note_status((yield))
             if self._status & _HAS_CURSOR:
+                call.outcome = Outcome.OK
                 return
         yield from self._rows(call)
 
-    def _rows(self, call: Call) -> Parser:
+    def _rows(self, call: OpenCall) -> Parser:
         count = 0
         while (payload := (yield))[:1] not in (_EOF, _ERROR):
             count += 1
@@ -261,20 +277,21 @@ class MySql(Reader):
         self._status = int.from_bytes(payload[at : at + 2], "little")
         return affected
 
-    @staticmethod
-    def _note_count(call: Call, count: int) -> None:
+    def _note_count(self, call: OpenCall, count: int) -> None:
         """The status is written like PostgreSQL's command tag."""
-        call.status = verb = call.name.partition(" ")[0]
-        if call.write == SCRIPT:
+        call.status, call.outcome = call.verb, Outcome.OK
+        if call.verb in ("CALL", "DO"):
             return  # it may count rows that were selected
-        if call.write or verb == "SELECT":
-            call.status, call.empty = f"{verb} {count}", not count
+        if call.write or call.verb == "SELECT":
+            call.status, call.empty = f"{call.verb} {count}", not count
         if call.write:
-            call.rows = (call.rows or 0) + count
+            self._session.count(call, count)
 
-    def _note_error(self, call: Call, payload: bytes) -> None:
-        call.status, call.refused = f"ERROR {payload[4:9].decode('ascii')}", True
-        if int.from_bytes(payload[1:3], "little") == _DEADLOCK:
+    def _note_error(self, call: OpenCall, payload: bytes) -> None:
+        code, state = int.from_bytes(payload[1:3], "little"), payload[4:9].decode("ascii")
+        call.status = f"ERROR {state}"
+        call.outcome = Outcome.UNAVAILABLE if code in _TRANSIENT else sql.outcome_of(state)
+        if code == _DEADLOCK:
             self._status = 0
 
 

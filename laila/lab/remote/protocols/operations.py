@@ -52,7 +52,7 @@ def operation_of(headers: Mapping[bytes, bytes], body: bytes) -> tuple[str, bool
         content = {"query": body.decode()} if is_plain and not body.startswith(b'{"') else json.loads(body)
     except (ValueError, RecursionError):
         return "", False
-    operations = [_named(one) for one in (content if isinstance(content, list) else [content])[:100]]
+    operations = [_named(request) for request in (content if isinstance(content, list) else [content])[:100]]
     # A batch is named by its first write.
     name, reads = min(operations, key=lambda operation: operation[1], default=("", False))
     return template(name), reads

@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import time
 
-from .base import REPLY, REQUEST, Call, Observer, Reader
+from ..calls import Outcome, Protocol
+from .base import (
+    REPLY,
+    REQUEST,
+    Observer,
+    OpenCall,
+    Reader,
+)
 
 REQUEST_GAP = 0.2
 """Seconds of silence that end a request without a reply. Nagle's algorithm pauses for 0.04 s within one."""
@@ -15,12 +22,12 @@ HEAD = 160
 class Raw(Reader):
     """A call's text is the beginning of its request, and its context that of the previous request."""
 
-    name = ""
+    protocol = Protocol.UNKNOWN
 
     def __init__(self, observer: Observer, *, encrypted: bool = False) -> None:
         super().__init__(observer)
         self.encrypted = encrypted
-        self._call: Call | None = None
+        self._call: OpenCall | None = None
         self._open_until = 0.0
 
     @property
@@ -31,15 +38,15 @@ class Raw(Reader):
         if self.between_requests:
             context = self._call.text.decode("latin-1") if self._call else ""
             self._end(self._call)
-            self._call = Call("", b"" if self.encrypted else bytes(unread[:HEAD]), context)
-            self._observer.began(self._call)
+            self._call = OpenCall("", b"" if self.encrypted else bytes(unread[:HEAD]), context)
+            self._announce(self._call)
         self._open_until = time.monotonic() + REQUEST_GAP
         self._pass(REQUEST, len(unread), self._call)
         return True
 
     def _read_reply(self, unread: bytearray) -> bool:
         if self._call is not None and self._open_until:
-            self._call.empty = unread.isspace()
+            self._call.outcome, self._call.empty = Outcome.OK, unread.isspace()
         self._open_until = 0.0
         self._pass(REPLY, len(unread), self._call)
         return True

@@ -2,6 +2,9 @@
 
 A command that is to fail is replaced by one without effect, so that the replies of a pipeline keep their order. Redis
 has no error that comes after a command has taken effect.
+
+The server's own flags say which commands write. If `redis_commands` lacks an inspected command, as it does those of
+modules, the reader first sends COMMAND INFO on the client's connection, which is logged in, and keeps the reply.
 """
 
 from __future__ import annotations
@@ -9,23 +12,19 @@ from __future__ import annotations
 import hashlib
 import re
 from collections import deque
+from dataclasses import dataclass
 
+from ..calls import Outcome, Protocol, Write
 from .base import (
-    ADDITIVE,
-    EXPIRING,
-    IDEMPOTENT,
-    REMOVAL,
     REPLY,
     REQUEST,
-    SCRIPT,
-    SUBMISSION,
-    WRITES,
-    Call,
     Observer,
+    OpenCall,
     Reader,
     UnreadableError,
     template,
 )
+from .redis_commands import KNOWN, READ_ONLY, WRITING
 
 _SETUP = {
     "AUTH",
@@ -43,19 +42,35 @@ _SETUP = {
 _UNPAIRED = {"SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE", "MONITOR", "SYNC", "PSYNC", "REPLCONF"}
 """After these, replies no longer correspond to commands."""
 _WITHOUT_KEY = {"ACL", "CONFIG", "ECHO", "FUNCTION", "MIGRATE", "SCRIPT", "XREAD", "XREADGROUP"}
-_READS = re.compile(
-    r"[HM]?GET(ALL|RANGE|BIT)?|[HSZ]?SCAN|[HLX]LEN|[SZ]CARD|[LXZ](REV)?RANGE\w*|H?EXISTS|S\w*MEMBERS?|P?TTL|XREAD"
-    r"|Z(SCORE|COUNT|RANK)|H(MGET|KEYS|VALS)|LINDEX|STRLEN|TYPE|KEYS|TIME|\w+_RO"
-)
-_WRITES = {
-    ADDITIVE: re.compile(r"[HZ]?(IN|DE)CR\w*|APPEND"),
-    SUBMISSION: re.compile(r"[LR]PUSH|XADD"),
-    IDEMPOTENT: re.compile(r"H?M?SET(NX)?|[SZ]ADD|HDEL|[SZL]REM"),
-    REMOVAL: re.compile(r"DEL|UNLINK"),
-    SCRIPT: re.compile(r"EVAL(SHA)?|FCALL"),
-    EXPIRING: re.compile(r"P?SETEX"),
+_KINDS = {
+    Write.ADDITIVE: re.compile(r"[HZ]?(IN|DE)CR\w*|APPEND|LINSERT"),
+    Write.SUBMISSION: re.compile(r"[LR]PUSHX?|XADD"),
+    Write.REMOVAL: re.compile(r"(GET)?DEL|UNLINK"),
+    Write.EXPIRING: re.compile(r"[HP]?[GS]ETEX|H?P?EXPIRE(AT)?"),
+    Write.NONE: re.compile(r"B?[LRSZ]M?POP\w*|B?LMOVE|X(ACK\w*|DEL\w*|READGROUP|(AUTO)?CLAIM)"),
 }
 """Taking a message from a queue and acknowledging it are no writes: they are a part of its delivery."""
+_PRECEDENCE = (
+    Write.ADDITIVE,
+    Write.SUBMISSION,
+    Write.IDEMPOTENT,
+    Write.REMOVAL,
+    Write.SCRIPT,
+    Write.EXPIRING,
+    Write.NONE,
+)
+"""A transaction has the first of these kinds that any of its commands has."""
+_WRITING_OPTIONS = {
+    **{verb: {b"STORE", b"STOREDIST"} for verb in ("SORT", "GEORADIUS", "GEORADIUSBYMEMBER")},
+    "BITFIELD": {b"SET", b"INCRBY"},
+}
+"""These commands have the flag `write`, but only read without one of these options."""
+_OUTCOMES = {
+    **dict.fromkeys(
+        (b"LOADING", b"READONLY", b"BUSY", b"TRYAGAIN", b"CLUSTERDOWN", b"MASTERDOWN"), Outcome.UNAVAILABLE
+    ),
+    **dict.fromkeys((b"OOM", b"MISCONF"), Outcome.SERVER_ERROR),
+}
 _NOT_FAILABLE = {"WATCH", "UNWATCH", "DISCARD", "PUBLISH", *_WITHOUT_KEY} - {"XREAD", "XREADGROUP"}
 _READONLY = b"READONLY You can't write against a read only replica.\r\n"
 _LOADING = b"-LOADING Redis is loading the dataset in memory\r\n"
@@ -107,30 +122,67 @@ def command_name(words: list[bytes]) -> str:
         action = [
             word.decode() for word in words[3 + int(words[2]) :][:1] if re.fullmatch(rb"[a-z_]{3,20}", word)
         ]
-        key = [template(words[3].decode("latin-1"))] if int(words[2]) else []
-        return " ".join([verb, script, *key, *action])
-    return (
-        verb if verb in _WITHOUT_KEY or len(words) < 2 else f"{verb} {template(words[1].decode('latin-1'))}"
+        return " ".join(filter(None, [verb, script, _key_of(verb, words), *action]))
+    return f"{verb} {_key_of(verb, words)}".rstrip()
+
+
+def _key_of(verb: str, words: list[bytes]) -> str:
+    if verb.startswith(("EVAL", "FCALL")):
+        return template(words[3].decode("latin-1")) if int(words[2]) else ""
+    return "" if verb in _WITHOUT_KEY or len(words) < 2 else template(words[1].decode("latin-1"))
+
+
+def _kind_of_write(verb: str, words: list[bytes]) -> Write:
+    """Return the kind of a command that has the flag `write`."""
+    options = [word[:10].upper() for word in words[2:]]
+    if verb == "SET" and {b"EX", b"PX", b"EXAT", b"PXAT"}.intersection(options[1:]):
+        return Write.EXPIRING
+    if verb in _WRITING_OPTIONS and _WRITING_OPTIONS[verb].isdisjoint(options):
+        return Write.NONE
+    return next((kind for kind, verbs in _KINDS.items() if verbs.fullmatch(verb)), Write.IDEMPOTENT)
+
+
+def _transaction(commands: list[OpenCall]) -> OpenCall:
+    verbs = list(dict.fromkeys(command.verb for command in commands))
+    main = min(commands, key=lambda command: _PRECEDENCE.index(command.write), default=OpenCall(""))
+    expires = any(command.write is Write.EXPIRING and command.subject == main.subject for command in commands)
+    return OpenCall(
+        " ".join(["MULTI", *(command.name for command in commands[:1]), *verbs[1:6]]),
+        verb="MULTI",
+        subject=main.subject,
+        failable=() if READ_ONLY.issuperset(verbs) else (REQUEST,),
+        write=Write.EXPIRING if expires and main.write is not Write.SUBMISSION else main.write,
     )
 
 
-def _write_of(words: list[bytes]) -> str:
-    verb = words[0].decode("ascii").upper()
-    if verb == "SET" and {word[:5].upper() for word in words[3:]} & {b"EX", b"PX", b"EXAT", b"PXAT"}:
-        return EXPIRING
-    return next((write for write, verbs in _WRITES.items() if verbs.fullmatch(verb)), "")
+def _note(call: OpenCall, reply: bytearray, items: list[bytes]) -> None:
+    call.empty = all(item in _NOTHING for item in items)
+    if reply[:1] in b"-!":
+        error = items[0].partition(b" ")[0]
+        call.status, call.outcome = template(error.decode("latin-1")), _OUTCOMES.get(error, Outcome.REJECTED)
+    elif call.verb == "MULTI" and reply.startswith((b"*-1", b"_")):  # a watched key has changed
+        call.status, call.outcome = "aborted", Outcome.CONFLICT
+    else:
+        call.status, call.outcome = "nothing" if call.empty else "ok", Outcome.OK
+
+
+@dataclass(frozen=True, slots=True)
+class _Question:
+    """The reader's own COMMAND INFO about a call."""
+
+    call: OpenCall
 
 
 class Redis(Reader):
-    name = "Redis"
+    protocol = Protocol.REDIS
 
     def __init__(self, observer: Observer) -> None:
         super().__init__(observer)
         self._requests, self._replies = _Parser(), _Parser()
-        self._awaited: deque[Call | None] = deque()
-        self._queued: list[str] | None = None
-        self._queued_writes: set[str] = set()
-        """The commands of the open transaction, and their kinds of write."""
+        self._awaited: deque[OpenCall | _Question | None] = deque()
+        self._queued: list[OpenCall] | None = None
+        """The commands of the open transaction."""
+        self._learned: dict[str, Write] = {}
 
     def _read_request(self, unread: bytearray) -> bool:
         """The commands of a transaction that arrive together are one message, so that a fault hits all of them."""
@@ -146,40 +198,48 @@ class Redis(Reader):
             self._awaited.append(call)
         if call is not None:
             call.text = bytes(unread[:end])
-            self._observer.began(call)
+            self._announce(call)
+            if call.is_inspected and call.verb not in KNOWN and call.verb not in self._learned:
+                self._ask_about(call)
         if call is not None and call.fails_at:
-            substitute = _DISCARD if call.name.startswith("MULTI") else _PING
+            substitute = _DISCARD if call.verb == "MULTI" else _PING
             self._replace(REQUEST, end, bytes(unread[:start]) + substitute)
         else:
             self._pass(REQUEST, end, call)
         return bool(end)
 
-    def _call_of(self, words: list[bytes]) -> Call | None:
+    def _call_of(self, words: list[bytes]) -> OpenCall | None:
         verb, queued = words[0].decode("ascii").upper(), self._queued
         if verb in _UNPAIRED or (verb == "CLIENT" and words[1].upper() == b"REPLY"):
             raise UnreadableError(verb)
         if verb in ("MULTI", "EXEC", "DISCARD"):
             self._queued = [] if verb == "MULTI" else None
         if queued is not None and verb == "EXEC":
-            verbs = list(dict.fromkeys(name.partition(" ")[0] for name in queued))
-            writes = not all(map(_READS.fullmatch, verbs))
-            write = next((write for write in WRITES if write in self._queued_writes), "")
-            if write != SUBMISSION and write and {"EXPIRE", "PEXPIRE"} & set(verbs):
-                write = EXPIRING
-            return Call(
-                " ".join(["MULTI", *queued[:1], *verbs[1:6]]),
-                failable=(REQUEST,) if writes else (),
-                write=write,
-            )
-        if verb == "MULTI":
-            self._queued_writes.clear()
-        if queued is not None and verb not in _SETUP:
-            queued.append(command_name(words))
-            self._queued_writes.add(_write_of(words))
-        if queued is not None or verb in _SETUP:
+            return _transaction(queued)
+        if verb in _SETUP:
             return None
-        failable = () if verb in _NOT_FAILABLE else (REQUEST,)
-        return Call(command_name(words), failable=failable, write=_write_of(words))
+        call = OpenCall(command_name(words), verb=verb, subject=_key_of(verb, words))
+        call.failable = () if verb in _NOT_FAILABLE else (REQUEST,)
+        if verb in WRITING:
+            call.write = _kind_of_write(verb, words)
+        elif verb in ("EVAL", "EVALSHA", "FCALL") or verb not in KNOWN:
+            call.write = self._learned.get(verb, Write.SCRIPT)
+        if queued is None:
+            return call
+        queued.append(call)
+        return None
+
+    def _ask_about(self, call: OpenCall) -> None:
+        self._awaited.insert(len(self._awaited) - 1, _Question(call))
+        question = f"*3\r\n$7\r\nCOMMAND\r\n$4\r\nINFO\r\n${len(call.verb)}\r\n{call.verb}\r\n"
+        self._observer.forward(REQUEST, question.encode(), None)
+
+    def _learn(self, call: OpenCall, description: list[bytes]) -> None:
+        if b"write" in description:
+            call.write = _kind_of_write(call.verb, [])
+        elif b"readonly" in description:
+            call.write = Write.NONE
+        self._learned[call.verb] = call.write
 
     def _read_reply(self, unread: bytearray) -> bool:
         if (parsed := self._replies.parse(unread, 0)) is None:
@@ -188,19 +248,24 @@ class Redis(Reader):
         call = None if unread[:1] == b">" else self._awaited.popleft()
         if call is None:
             self._pass(REPLY, length)
+        elif isinstance(call, _Question):
+            self._learn(call.call, items)
+            self._replace(REPLY, length)
         elif call.fails_at:
-            verb = call.name.partition(" ")[0]
             error = (
-                _EXECABORT if verb == "MULTI" else _LOADING if _READS.fullmatch(verb) else b"-" + _READONLY
+                _EXECABORT
+                if call.verb == "MULTI"
+                else _LOADING
+                if call.verb in READ_ONLY
+                else b"-" + _READONLY
             )
+            call.outcome = Outcome.UNAVAILABLE
             self._replace(REPLY, length, error, call)
             self._end(call, error[1:].split()[0].decode())
         else:
-            call.empty = all(item in _NOTHING for item in items)
-            error = items[0].partition(b" ")[0] if unread[:1] in b"-!" else b""
-            call.refused = bool(error)
+            _note(call, unread, items)
             self._pass(REPLY, length, call)
-            self._end(call, template(error.decode("latin-1")) or ("nothing" if call.empty else "ok"))
+            self._end(call)
         return True
 
 

@@ -8,21 +8,30 @@ from __future__ import annotations
 import re
 from collections import deque
 
-from .base import ADDITIVE, MAIL, REPLY, REQUEST, Call, Observer, Reader, UnreadableError
+from ..calls import Outcome, Protocol, Write
+from .base import (
+    REPLY,
+    REQUEST,
+    Observer,
+    OpenCall,
+    Reader,
+    UnreadableError,
+)
 
 _REPLY = re.compile(rb"(?:\d{3}-[^\n]*\n)*(\d{3})(?: [^\n]*)?\r?\n")
 _END_OF_MAIL = b"\r\n.\r\n"
+_OUTCOMES = {"2": Outcome.OK, "4": Outcome.UNAVAILABLE}
 _TRY_LATER = b"451 4.3.0 Local error in processing\r\n"
 
 
 class Smtp(Reader):
-    name = "SMTP"
+    protocol = Protocol.SMTP
 
     def __init__(self, observer: Observer) -> None:
         super().__init__(observer)
-        self._awaited: deque[tuple[bytes, Call | None]] = deque()
+        self._awaited: deque[tuple[bytes, OpenCall | None]] = deque()
         """The commands that have no reply yet. A client may send several at once (RFC 2920)."""
-        self._mail: Call | None = None
+        self._mail: OpenCall | None = None
         self._latest = b""
         """The last bytes of the mail that is being sent, since its end may be split."""
 
@@ -36,7 +45,9 @@ class Smtp(Reader):
         if command.startswith(b"BDAT "):
             raise UnreadableError("a mail in chunks")
         if command == b"DATA":
-            self._observer.began(call := Call(MAIL, failable=(REQUEST, REPLY), write=ADDITIVE))
+            self._announce(
+                call := OpenCall("MAIL", verb="MAIL", failable=(REQUEST, REPLY), write=Write.ADDITIVE)
+            )
         self._awaited.append((command, call))
         if call is not None and call.fails_at == REQUEST:
             self._replace(REQUEST, length, b"RSET\r\n")
@@ -44,7 +55,7 @@ class Smtp(Reader):
             self._pass(REQUEST, length, call)
         return True
 
-    def _read_mail(self, unread: bytearray, call: Call) -> bool:
+    def _read_mail(self, unread: bytearray, call: OpenCall) -> bool:
         text, length = self._latest + unread, len(unread)
         if (end := text.find(_END_OF_MAIL)) >= 0:
             length, self._mail = end + len(_END_OF_MAIL) - len(self._latest), None
@@ -64,12 +75,12 @@ class Smtp(Reader):
             self._mail, self._latest, call = call, b"\r\n", None
         self.expects_tls = command == b"STARTTLS" and code == "220"
         if call is not None and call.fails_at:
-            call.status = "ERROR 451"
+            call.status, call.outcome = "ERROR 451", Outcome.UNAVAILABLE
             self._replace(REPLY, reply.end(), _TRY_LATER, call)
         else:
             if call is not None:
-                call.refused = not code.startswith("2")
-                call.status = f"ERROR {code}" if call.refused else code
+                call.outcome = _OUTCOMES.get(code[0], Outcome.REJECTED)
+                call.status = code if call.outcome is Outcome.OK else f"ERROR {code}"
             self._pass(REPLY, reply.end(), call)
         self._end(call)
         return True

@@ -7,58 +7,62 @@ from __future__ import annotations
 
 import functools
 import re
-import zlib
 from collections.abc import Sequence
+from dataclasses import dataclass
 
-from .base import (
-    ADDITIVE,
-    IDEMPOTENT,
-    RELEASE,
-    REPLY,
-    REQUEST,
-    ROLLBACK_TO,
-    SAVEPOINT,
-    SCRIPT,
-    TOUCH,
-    Call,
-    fingerprint,
-    is_last_use,
-    template,
-)
+from ..calls import Control, Outcome, Write
+from .base import REPLY, REQUEST, OpenCall, fingerprint, table_template
+from .tables import QUOTED_TEXT, Scan
 
 _MAX_STATEMENT = 20_000
 """How many bytes are read at either end of a statement."""
-BEGINS, COMMITS, ROLLBACKS = ("BEGIN", "START"), ("COMMIT", "END"), ("ROLLBACK", "ABORT")
-_LITERAL = re.compile(
-    r"""(?sx) --[^\n]* | /\*.*?(?:\*/|\Z) | \b[eE]'(?:[^'\\]|\\.|'')*(?:'|\Z) | '(?:[^']|'')*(?:'|\Z)
-    | \$(?P<tag>[A-Za-z_]*)\$.*?\$(?P=tag)\$
-    | \$\d+ | (?<![A-Za-z\d])\d+(?:\.\d+)? | \d{3,}"""
-)
-"""An excerpt may end inside one."""
+_CONTROLS = {
+    **dict.fromkeys(("BEGIN", "START"), Control.BEGIN),
+    **dict.fromkeys(("COMMIT", "END"), Control.COMMIT),
+    **dict.fromkeys(("ROLLBACK", "ABORT"), Control.ROLLBACK),
+    **dict.fromkeys(("SAVEPOINT", "RELEASE"), Control.SAVEPOINT),
+    **dict.fromkeys(("CREATE", "ALTER", "DROP", "RENAME", "TRUNCATE"), Control.SCHEMA),
+}
+_PROCEDURAL = frozenset({"CALL", "DO"})
+_ON_ROWS = ("SELECT", "INSERT", "UPDATE", "DELETE", "MERGE", "REPLACE", "WITH", "CALL")
+_OUTCOMES = {
+    "23": Outcome.CONFLICT,
+    **dict.fromkeys(("08", "40", "53", "57", "55P03", "25006"), Outcome.UNAVAILABLE),
+    **dict.fromkeys(("58", "XX"), Outcome.SERVER_ERROR),
+}
+"""By SQLSTATE, or by its class."""
+_LITERAL = re.compile(rf"(?sx) {QUOTED_TEXT} | \$\d+ | (?<![A-Za-z\d])\d+(?:\.\d+)? | \d{{3,}}")
 _LIST = re.compile(r"[(\[][?,\s-]*[)\]](?:\s*,\s*\([?,\s-]*\))*")
-_OBJECT = re.compile(
-    r"""(?ix) \b(?:into|update|from|table) \s+ (?:only\ |ignore\ |if\ (?:not\ )?exists\ )? ([\w."]+)
-    | \b(?:select|call) \s+ ([\w.]+) \("""
-)
-_INNER_WRITE = re.compile(r"[();] ?(insert|update|delete) ")
-_CAN_CONFLICT = re.compile(r"(SELECT|INSERT|UPDATE|DELETE|MERGE|REPLACE|WITH|CALL) (?!pg_)\S+ \w{4}")
-"""The names of statements that may touch a table. Others, such as `SELECT 1`, cannot conflict with anything."""
+_TABLE_CHANGE = re.compile(r"(?i)\b(?:create|alter|drop)\s+table\b")
 _SAVEPOINT = re.compile(
     r"""(?ix) \s* (?: (savepoint) | (release) (?:\s+savepoint)? | rollback (?:\s+\w+)?? \s+ to (?:\s+savepoint)? )
     \s+ "?([^\s";]+)"? \s* (?: ;? \s* $ | ; \s* release \s )"""
 )
-_ASSIGNMENTS = re.compile(r"(?is)\bset\b(.*?)(?:\b(?:where|from|returning)\b|$)")
 _UPSERT = re.compile(r"(?i)\son\s+(?:conflict|duplicate\s+key)\b|^insert ignore ")
-_INCREMENT = re.compile(
-    r"""(?x) \b (?! \w*(?:version|revision)\b ) (\w+) \ ?=\ ? \(* (?:(?:coalesce|ifnull)\ ?\()?
-    (?!excluded\.) (?:\w+\.)* \1 (?:,\ ?\?\))? \ ?[+-]"""
-)
-"""A column that grows or shrinks, as Django, Rails and Prisma write it. A version may skip a number without harm."""
-_FUNCTION = re.compile(r"(?:call|select \* from|select(?!.* from )) ([\w.]+) ?\(")
-_BUILT_IN = re.compile(
-    r"(?:pg_|current_|json|to_|array_|generate_|last|next|curr|convert)[\w.]*|\w+_lock|set_config|set_?val|version"
-    r"|now|database|schema|user|found_rows|exists|count|coalesce|cast|unnest|sleep"
-)
+
+
+@dataclass(frozen=True, slots=True)
+class Statement:
+    """What the text of a query shows; see `calls.Call`. An empty query has no name.
+
+    Attributes:
+        can_conflict: Whether it may touch a table. No server reports a conflict for `SELECT 1`.
+        is_procedural: Whether it runs code that may write to any table.
+    """
+
+    name: str
+    verb: str = ""
+    subject: str = ""
+    tables: tuple[str, ...] = ()
+    control: Control = Control.NONE
+    writes: bool = False
+    selects: bool = False
+    can_conflict: bool = False
+    is_procedural: bool = False
+
+
+def outcome_of(sqlstate: str) -> Outcome:
+    return _OUTCOMES.get(sqlstate) or _OUTCOMES.get(sqlstate[:2], Outcome.REJECTED)
 
 
 def excerpt(statement: bytes) -> str:
@@ -79,25 +83,49 @@ def is_upsert(sql: str) -> bool:
 
 
 @functools.lru_cache(256)
-def statement_name(sql: str) -> str:
-    """Name a statement by its verb, its table and a fingerprint of its text without literals.
+def describe(sql: str, *, folds_case: bool = True) -> Statement:
+    """Describe a query. Its name has its verb, its table and a fingerprint of its text without literals.
 
     Example:
-        >>> statement_name("insert into users values (7, 'a')") == statement_name("INSERT INTO users VALUES ($1, $2)")
+        >>> describe("insert into users values (7, 'a')") == describe("INSERT INTO users VALUES ($1, $2)")
         True
     """
-    if savepoint := _SAVEPOINT.match(sql):
-        return SAVEPOINT if savepoint[1] else RELEASE if savepoint[2] else ROLLBACK_TO
     plain = _without_literals(sql)
-    verb = next(iter(re.findall(r"[a-z]+", plain)), "").upper()
-    if not verb or (verb in (*BEGINS, *COMMITS, *ROLLBACKS) and not re.search(r";| to | prepared ", plain)):
-        return verb
-    writes = list(_INNER_WRITE.finditer(plain)) if verb in ("WITH", *BEGINS) else []
-    if len(writes) == 1:  # of several, the reply does not say which it has counted
-        verb = writes[0][1].upper()
-    match = _OBJECT.search(plain, writes[0].start() if writes else 0)
-    subject = template((match[1] or match[2]).replace('"', "")) if match else ""
-    return " ".join(filter(None, (verb, subject, fingerprint(plain))))
+    if savepoint := _SAVEPOINT.match(plain):
+        verb = "SAVEPOINT" if savepoint[1] else "RELEASE" if savepoint[2] else "ROLLBACK TO"
+        return Statement(verb, verb, control=Control.SAVEPOINT)
+    scan = Scan(sql, folds_case=folds_case)
+    if not scan.verbs:
+        return Statement("")
+    verb, control = scan.verbs[0], _joint_control([_CONTROLS.get(verb, Control.NONE) for verb in scan.verbs])
+    if "DO" in scan.verbs and _TABLE_CHANGE.search(sql):  # a migration with a condition
+        control = Control.SCHEMA
+    if control not in (Control.NONE, Control.SCHEMA) and not re.search(r";| prepared ", plain):
+        return Statement(verb, verb, control=control)
+    if len(scan.writes) == 1 and not control:  # of several, the reply does not say which it has counted
+        verb = scan.writes[0][0]
+    label, is_procedural = table_template(".".join(scan.main).lower()), not _PROCEDURAL.isdisjoint(scan.verbs)
+    return Statement(
+        name=" ".join(filter(None, (verb, label, fingerprint(plain)))),
+        verb=verb,
+        subject=scan.main[-1] if scan.main else "",
+        tables=tuple(dict.fromkeys(table.parts[-1] for table in scan.tables)),
+        control=control,
+        writes=bool(scan.writes) or is_procedural or verb == "LOAD",
+        selects=bool(re.search(r"\bselect\b", plain)),
+        can_conflict=verb in _ON_ROWS and bool(label) and not label.startswith("pg_"),
+        is_procedural=is_procedural,
+    )
+
+
+def _joint_control(controls: Sequence[Control]) -> Control:
+    """Return the role of statements that are sent together."""
+    if Control.SCHEMA in controls:
+        return Control.SCHEMA
+    if controls[0] in (Control.COMMIT, Control.ROLLBACK):
+        return controls[0]
+    roles = Control.NONE, Control.COMMIT, Control.BEGIN
+    return next((role for role in roles if role in controls), controls[0])
 
 
 @functools.lru_cache(256)
@@ -106,57 +134,45 @@ def _without_literals(sql: str) -> str:
     return " ".join(_LIST.sub("()", plain).lower().split()).rstrip(" ;")
 
 
-@functools.lru_cache(256)
-def write_of(sql: str) -> str:
-    """Return the kind of write of a statement. Whether it writes, and how many rows, is left to the server's reply.
-
-    Example:
-        >>> write_of("UPDATE accounts SET charged = charged + 10"), write_of("UPDATE users SET last_login = now()")
-        ('additive', 'touch')
-    """
-    plain = _without_literals(sql).replace('"', "")
-    if (function := _FUNCTION.match(plain)) and ";" not in plain:
-        return "" if _BUILT_IN.fullmatch(function[1]) else SCRIPT
-    verbs = set(re.findall(r"(?:^|[;()]) ?(insert|update|delete|merge|replace) ", plain))
-    if plain.startswith("with") and verbs and not re.search(r"\) ?(insert|update|delete|merge) ", plain):
-        # Its reply counts the rows that it has selected, so only an INSERT without conditions is certain.
-        is_certain = verbs == {"insert"} and " where " not in plain and not _UPSERT.search(plain)
-        return ADDITIVE if is_certain else SCRIPT
-    if "insert" in verbs and "delete" not in verbs:  # replacing rows may be repeated
-        clause = _UPSERT.search(plain)
-        return IDEMPOTENT if clause and not _INCREMENT.search(plain, clause.end()) else ADDITIVE
-    if verbs == {"update"} and (assignments := _ASSIGNMENTS.search(plain)):
-        if is_last_use(re.findall(r"(\w+) ?=", assignments[1])):
-            return TOUCH
-        if _INCREMENT.search(assignments[1]):
-            return ADDITIVE
-    return IDEMPOTENT if verbs else ""
-
-
 class Session:
     """Makes the calls of one connection."""
 
     def __init__(self) -> None:
-        self._transaction: list[str] = []
+        self._transaction: dict[str, Statement] = {}
+        self._counted: set[str] = set()
 
-    def call(self, names: Sequence[str], statements: Sequence[str], text: bytes) -> Call:
-        """Return the call for statements that are sent together, given their names. `text` is `Call.text`."""
-        names = list(dict.fromkeys(names))
-        names = [name for name in names if name not in BEGINS] or names
-        call, writes = Call("; ".join(names[:3]), text), set(map(write_of, statements))
-        call.write = next((write for write in (ADDITIVE, IDEMPOTENT, SCRIPT, TOUCH) if write in writes), "")
-        if savepoint := next(filter(None, map(_SAVEPOINT.match, statements)), None):
-            call.savepoint = zlib.crc32(savepoint[3].lower().encode())
-        if names[0] in (*COMMITS, *ROLLBACKS) and self._transaction:
-            call.context = self._transaction[-1]
-            if len(self._transaction) > 1:
-                call.context += f" in {fingerprint(str(sorted(self._transaction)))}"
-        for name in names:
-            if name not in (*BEGINS, SAVEPOINT, RELEASE, ROLLBACK_TO, *self._transaction):
-                self._transaction.append(name)
-        if any(map(_CAN_CONFLICT.match, self._transaction if names[0] in COMMITS else names[:1])):
+    def call(self, statements: Sequence[Statement], text: bytes) -> OpenCall:
+        """Return the call for statements that are sent together. `text` is `OpenCall.text`."""
+        parts = [part for part in statements if part.control is not Control.BEGIN] or statements
+        first, names = parts[0], list(dict.fromkeys(part.name for part in parts))
+        main = next((part for part in parts if part.writes), first)
+        call = OpenCall("; ".join(names[:3]), text, verb=main.verb, subject=main.subject)
+        call.tables = tuple(dict.fromkeys(table for part in parts for table in part.tables))
+        call.control = _joint_control([part.control for part in parts])
+        if main.writes:
+            call.write, call.has_subquery = Write.STATEMENT, any(part.selects for part in parts)
+            call.may_write_elsewhere = len(call.tables) > 1 or any(part.is_procedural for part in parts)
+        if first.control in (Control.COMMIT, Control.ROLLBACK):
+            call.context = self._context()
+        self._transaction |= {
+            part.name: part for part in parts if part.control in (Control.NONE, Control.SCHEMA)
+        }
+        at_stake = list(self._transaction.values()) if first.control is Control.COMMIT else [first]
+        if any(statement.can_conflict for statement in at_stake):
             call.failable = REQUEST, REPLY
         return call
 
+    def _context(self) -> str:
+        """A transaction is known by its writes, because its reads vary with the state of caches."""
+        writes = [name for name, part in self._transaction.items() if part.writes or name in self._counted]
+        names = writes or list(self._transaction)
+        return f"{names[-1]} in {fingerprint(str(sorted(names)))}" if len(names) > 1 else "".join(names)
+
+    def count(self, call: OpenCall, rows: int) -> None:
+        """Note that the server has counted written rows. That also shows the write of an EXECUTE."""
+        call.write, call.rows = Write.STATEMENT, (call.rows or 0) + rows
+        self._counted.add(call.name)
+
     def end_transaction(self) -> None:
         self._transaction.clear()
+        self._counted.clear()

@@ -25,6 +25,10 @@
     $("failures").append(el("details", {class: "card failure"}, title, text, el("pre", {}, campaign.not_masked.join("\n"))));
   }
 
+  // The sentence of an ok verdict has these already.
+  if (campaign.remarks?.length && result.verdict !== "ok")
+    $("failures").append(el("div", {class: "card"}, ...campaign.remarks.map((remark) => el("p", {}, remark))));
+
   function explain(failure) {
     const {broken = [], healthy = [], faults = [], lanes: order = [], titles = TITLES} = failure.diagram,
       calls = [...broken, ...healthy],
@@ -44,8 +48,10 @@
       ["Note", failure.remark],
       ["Also with", failure.other_schedules.length && el("pre", {}, failure.other_schedules.join("\n"))],
       ["Repeat", el("code", {}, failure.command)],
-      ["Decide", !failure.rule && el("code", {}, `--accept '${failure.subject}'  or  --strict '${failure.subject}'`)],
-      ["Trial", el("a", {href: failure.report}, "its own report")],
+      ["Decide", !failure.rule && el("code", {}, `--accept '${failure.key}'  or  --strict '${failure.key}'`)],
+      ["Accept", failure.rule && failure.key && el("code", {}, `--accept '${failure.key}'`)],
+      ["Recording", failure.recording && el("a", {href: failure.recording}, failure.recording)],
+      ["Trial", failure.report && el("a", {href: failure.report}, "its own report")],
     ].filter(([, content]) => content);
     return [
       el("p", {}, failure.violation),

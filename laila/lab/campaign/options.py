@@ -1,0 +1,56 @@
+"""The options of a campaign."""
+
+from __future__ import annotations
+
+import math
+import re
+from dataclasses import dataclass
+
+from laila.errors import BadConfig
+
+SHRINK_SECONDS = 120.0
+"""The default time for shrinking."""
+
+
+@dataclass(frozen=True, slots=True)
+class CampaignOptions:
+    """How long a campaign runs, and how its work is divided. A trial that has begun is always finished.
+
+    Args:
+        seconds: The time for the search. Random faults get any of it that the systematic ones leave. By default the
+            search ends with the last systematic fault.
+        shrink: The seconds for shrinking all failures.
+        allow_incomplete: Whether a campaign may pass although it has not tried every systematic fault.
+        shard: `K/N`, to try only the Kth of N parts of the systematic faults.
+        copies: How many copies of the system run trials at once. With None, that depends on the machine.
+        only_changed: Whether to skip the faults that have passed in the last complete campaign.
+        only_races: Whether to try a command's races, and no faults.
+
+    Raises:
+        BadConfig: An option is out of range.
+    """
+
+    seconds: float = math.inf
+    shrink: float = SHRINK_SECONDS
+    allow_incomplete: bool = False
+    shard: str = "1/1"
+    copies: int | None = 1
+    only_changed: bool = False
+    only_races: bool = False
+
+    def __post_init__(self) -> None:
+        if not self.seconds > 0:
+            raise BadConfig(
+                f"the time of a campaign must be a positive number of seconds, not {self.seconds:g}"
+            )
+        if not 0 <= self.shrink < math.inf:
+            raise BadConfig(f"the time for shrinking must be 0 or more seconds, not {self.shrink:g}")
+        if not re.fullmatch(r"[1-9]\d{0,3}/[1-9]\d{0,3}", self.shard) or self.part[0] > self.part[1]:
+            raise BadConfig(f"write a shard as K/N with K from 1 to N, such as 2/4, not {self.shard!r}")
+        if self.copies is not None and not 1 <= self.copies <= 32:
+            raise BadConfig(f"a campaign runs on 1 to 32 copies of the system, not {self.copies}")
+
+    @property
+    def part(self) -> tuple[int, int]:
+        number, count = map(int, self.shard.split("/"))
+        return number, count

@@ -1,0 +1,1 @@
+"""The comparisons of a trial with other runs: `faults` with runs without faults, `races` with sequential ones."""

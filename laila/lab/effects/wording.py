@@ -1,0 +1,71 @@
+"""The clauses with which findings describe effects and rows."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+from laila.lab.effects.rows import Operation, Value, show
+from laila.lab.effects.state import Aspect, Measure, Step
+from laila.lab.effects.writes import Target
+from laila.system.display.formatting import quantity
+
+_LOSSES = {
+    Operation.INSERT: "its row in {} was not stored",
+    Operation.UPDATE: "its update of {} was not stored",
+    Operation.DELETE: "its row in {} was not deleted",
+    None: "{} never took effect in {}",
+}
+_REPETITIONS = {
+    Operation.INSERT: "its row in {} was stored twice",
+    Operation.UPDATE: "its update of {} was applied twice",
+    Operation.DELETE: "too many rows of {} were deleted",
+    None: "{} reached {} twice",
+}
+
+
+def loss(target: Target) -> str:
+    return _LOSSES[target.operation].format(target.subject, target.node)
+
+
+def repetition(target: Target) -> str:
+    return _REPETITIONS[target.operation].format(target.subject, target.node)
+
+
+def amount(target: Target, count: int) -> str:
+    return quantity(count, "row" if target.operation else "call")
+
+
+def difference(measure: Measure, actual: Any, expected: Any, reference: str = "sequentially") -> str:
+    """Describe how a measure of a trial differs from that of the run which `reference` names.
+
+    Example:
+        >>> difference(Measure(Aspect.VALUES, "db", "lines", "quantity"), {1: -1, 2: 1}, {1: -1, 3: 1})
+        '`quantity` is 2, and sequentially it is 3'
+    """
+    subject, column = measure.subject, f"`{measure.column}`"
+    if measure.aspect is Aspect.ROWS:
+        surplus = (actual or 0) - (expected or 0)
+        return f"{subject} has {quantity(abs(surplus), 'row')} too {'many' if surplus > 0 else 'few'}"
+    if measure.aspect is Aspect.CALLS:
+        return f"{subject} takes effect {quantity(actual or 0, 'time')} instead of {expected or 0}"
+    if measure.aspect is Aspect.DUPLICATES:
+        return f"two rows get the same {column}"
+    if measure.aspect is Aspect.STEP:
+        steps = actual or Step(), expected or Step()
+        if any(step.masked for step in steps):
+            return f"{column} changes by another amount than {reference}"
+        return f"{column} changes by {steps[0].total:+g}, and {reference} by {steps[1].total:+g}"
+    gains = Counter[Value](actual or {})
+    gains.subtract(expected or {})
+    found, wanted = (_listed(values) for values in (+gains, -gains))
+    if not (found or wanted):
+        return f"{column} has another value than {reference}"
+    if not found:
+        return f"{column} is not {wanted}, as it is {reference}"
+    return f"{column} is {found}, and {reference} it is {wanted or 'not'}"
+
+
+def _listed(values: Counter[Value]) -> str:
+    texts = sorted(map(show, values.elements()))[:3]
+    return (" and ".join(texts) or "missing") if all(texts) else ""
