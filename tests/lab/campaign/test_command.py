@@ -13,12 +13,14 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from laila.cli.main import main
 from laila.errors import BadConfig
 from laila.lab.campaign.coverage import Coverage
+from laila.lab.command.recorder import Recorder
 from laila.lab.drivers import run_registry
 from laila.lab.drivers.compose.file import detach_resources
 from laila.lab.faults.schedule import format_schedule
@@ -413,4 +415,6 @@ def test_a_row_that_comes_during_a_later_trial_is_not_lost(
     monkeypatch.setenv("API_PORT", str(free_port()))
     monkeypatch.setattr(Coverage, "skips", lambda _, candidate: candidate.kind != "drop-request")
     command = [sys.executable, "../happy_paths.py", "orders"]
-    assert main(["lab", "campaign", "compose.yaml", "--out", str(tmp_path), "--", *command]) == 0
+    with mock.patch.object(Recorder, "expect", autospec=True, side_effect=Recorder.expect) as expect:
+        assert main(["lab", "campaign", "compose.yaml", "--out", str(tmp_path), "--", *command]) == 0
+    expect.assert_called()  # otherwise the first trial has waited by itself

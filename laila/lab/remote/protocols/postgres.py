@@ -94,6 +94,8 @@ class Postgres(Reader):
         self._statements: dict[bytes, tuple[sql.Statement, bytes]] = {}
         self._portals: dict[bytes, tuple[sql.Statement, bytes]] = {}
         """The description and the text of each statement."""
+        self._last_bind = b""
+        """Its parameters belong to the next call, even if a Flush comes between the two, as from pg8000."""
         self._session = sql.Session()
 
     def _read_request(self, unread: bytearray) -> bool:
@@ -120,6 +122,8 @@ class Postgres(Reader):
         cycle.closed_by = last if last in b"SQF" else b""
         if executed and (not cycle.batches or cycle.batches[-1].is_flushed):
             self._begin(cycle, executed, bytes(unread[:length]))
+        if executed:
+            self._last_bind = b""
         call = None
         if cycle.batches:
             batch = cycle.batches[-1]
@@ -141,6 +145,7 @@ class Postgres(Reader):
         if kind == b"P":
             self._statements[first] = sql.describe(sql.excerpt(second)), second
         elif kind == b"B":  # SQL's PREPARE creates statements too
+            self._last_bind = body
             self._portals[first] = self._statements.get(second) or (
                 sql.Statement(f"EXECUTE {template(second.decode())}", "EXECUTE"),
                 b"",
@@ -154,7 +159,7 @@ class Postgres(Reader):
         return []
 
     def _begin(self, cycle: _Cycle, executed: list[tuple[sql.Statement, bytes]], data: bytes) -> None:
-        texts = list(dict.fromkeys(text for _, text in executed))
+        texts = [*dict.fromkeys(text for _, text in executed), self._last_bind]
         searched = b" ".join([*(text for text in texts if text not in data), data])
         call = self._session.call([statement for statement, _ in executed], searched)
         if cycle.batches or not cycle.closed_by:  # only a whole cycle can be replaced
