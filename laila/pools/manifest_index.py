@@ -35,6 +35,7 @@ import os
 import threading
 import time
 import weakref
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import compress
@@ -513,12 +514,15 @@ def _release(pool: Pool, list_keys: Collection[str], items: set[str], kept_ids: 
             items, copies = _released(pool, items)
             copies = [copy for copy in copies if _name(copy) not in kept_ids]
             inner = _unnamed(item for item in items if selects(item, DIGEST)) - set(map(_name, list_keys))
-            inner &= set(map(_name, lists))  # an unnamed manifest goes with the one that it was in
+            # An unnamed manifest goes with the one that it was in. With a second list it is being memorized again.
+            inner &= {name for name, count in Counter(map(_name, lists)).items() if count == 1}
             list_keys = {*list_keys, *(key for key in lists if _name(key) in inner), *_pointers(inner)}
             others = _Held(held for key, held in lists.items() if key not in list_keys)
             _delete_originals(pool, [key for key in copies if key not in others], others, renew)
             _delete_batches(pool, [item for item in items if item not in others], _is_dependent, renew)
-    pool.delete_many(list(list_keys))
+            pool.delete_many(list(list_keys))  # under the lock, or a new pointer could go too
+    else:
+        pool.delete_many(list(list_keys))
 
 
 def _is_dependent(_: str, record: Encoded) -> bool:

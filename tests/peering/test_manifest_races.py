@@ -110,3 +110,20 @@ def test_an_inner_manifest_that_is_memorized_before_the_lock_is_taken_stays(
         monkeypatch.setattr(manifest_index, "random_id", random_ids().__next__)
         policy.memorize(laila.manifest({"w": laila.constant(2)}, nickname="latest"), pool=pool).wait()
         assert policy.exists([inner.global_id, inner["w"]], pool=pool).data == [True, True]
+
+
+def test_an_inner_manifest_whose_memorize_is_halfway_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+    def overtaken(records: Any, **options: Any) -> None:
+        if inner.global_id in records:  # its list has been written by now
+            monkeypatch.undo()
+            other.memorize(laila.manifest({"w": laila.constant(2)}, nickname="latest"), pool=pool).wait()
+        write(records, **options)
+
+    pool, inner = MemoryPool(), laila.manifest({"w": laila.constant(1)})
+    write = pool.backend.write
+    with laila.Policy() as policy, laila.Policy() as other:
+        policy.memorize(laila.manifest({"inner": inner}, nickname="latest"), pool=pool).wait()
+        monkeypatch.setattr(pool.backend, "write", overtaken)
+        policy.memorize(inner, pool=pool).wait()
+        assert pool.backend.write is not overtaken
+        assert policy.exists([inner.global_id, inner["w"]], pool=pool).data == [True, True]
