@@ -6,6 +6,7 @@ A command's function returns its exit code, or None for 0.
 from __future__ import annotations
 
 import argparse
+import shlex
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
@@ -19,6 +20,20 @@ Command = Callable[["argparse._SubParsersAction[Parser]"], None]
 """Adds a command to the commands of a parser."""
 
 _TYPES = {"N": int, "SECONDS": float}
+_TEST_PROGRAMS = (
+    "pytest",
+    "python",
+    "python3",
+    "uv",
+    "poetry",
+    "tox",
+    "npm",
+    "npx",
+    "yarn",
+    "pnpm",
+    "make",
+    "docker",
+)
 
 
 class UsageError(BadConfig):
@@ -40,14 +55,26 @@ class Parser(argparse.ArgumentParser):
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         """With `trailing_command`, keep the words after `--` from the optional arguments before it."""
-        if self.get_default("trailing") is None or "--" not in args:
+        if self.get_default("trailing") is None:
             return super().parse_known_args(args, namespace)
+        if "--" not in args:
+            parsed, unknown = super().parse_known_args(args, namespace)
+            self._require_separator(args, parsed.topology, unknown)
+            return parsed, unknown
         end = args.index("--")
         parsed, unknown = super().parse_known_args(args[:end], namespace)
         if not (words := tuple(args[end + 1 :])):
             self.error("a command must follow --")
         parsed.trailing = words
         return parsed, unknown
+
+    def _require_separator(self, args: list[str], topology: str | None, unknown: list[str]) -> None:
+        is_command = topology in _TEST_PROGRAMS or (topology or "").endswith((".py", ".sh"))
+        first = topology if is_command else next(iter(unknown), "-")
+        if first and not first.startswith("-"):
+            start = args.index(first)
+            fixed = shlex.join([*args[:start], "--", *args[start:]])
+            raise UsageError(f"put -- before the command that runs your tests: {self.prog} {fixed}")
 
     def error(self, message: str) -> NoReturn:
         raise UsageError(f"{message}; see `{self.prog} --help`")
@@ -72,6 +99,17 @@ def option(usage: str, text: str, **overrides: Any) -> Option:
     else:
         settings = {"action": "store_true"}
     return lambda parser: parser.add_argument(*flags, help=text or None, **(settings | overrides))
+
+
+def section(title: str, *options: Option) -> Option:
+    """List these options under a heading of their own in `--help`."""
+
+    def add(parser: argparse.ArgumentParser) -> None:
+        heading: Any = parser.add_argument_group(title)
+        for add_option in options:
+            add_option(heading)
+
+    return add
 
 
 def command(

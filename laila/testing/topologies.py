@@ -47,6 +47,12 @@ def load(name_or_file: str, nodes: int | None = None, *, context: str = "") -> T
     if not paths[0].is_file():
         paths = [Path(file) for file in name_or_file.split(":")]
     path = paths[0]
+    if missing := [one for one in paths if one.suffix in SUFFIXES and not one.exists()]:
+        nearby = sorted(map(str, missing[0].parent.glob("*compose*.y*ml")))
+        raise BadConfig(
+            f"{missing[0]} does not exist"
+            + (f"; did you mean {nearby[0]}?" if nearby else "; check the path")
+        )
     if not all(one.suffix in SUFFIXES and one.is_file() for one in paths):
         raise BadConfig(
             f"unknown topology {name_or_file!r}; there are {', '.join(own.SHIPPED)}, or give a .toml or a compose file"

@@ -13,13 +13,13 @@ import sys
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 
-from laila.cli.command import Command, Option, Run, command, group, option, trailing_command
+from laila.cli.command import Command, Option, Run, command, group, option, section, trailing_command
 from laila.errors import LailaError
 from laila.system.display import terminal
 
 COMMANDS: Mapping[str, tuple[str, str]] = {
     "check": ("check.check", "start a topology, inject faults under load, and check the results"),
-    "campaign": ("check.campaign", "search for the faults that violate a rule, and shrink them"),
+    "campaign": ("check.campaign", "search for races, and then for the faults that break your system"),
     "races": ("check.races", "run your tests once, and find the races of their writing requests"),
     "up": ("check.up", "start a persistent lab"),
     "status": ("persistent.status", "show the nodes of a persistent lab and their peers"),
@@ -47,7 +47,7 @@ EXAMPLES: Mapping[str, str] = {
   laila lab check replicated --faults kill,partition --time 60
                                                   alternate two faults for a minute
   laila lab check mine.toml --keep                check your own topology and keep its nodes running
-  laila lab races compose.yaml -- pytest          find the races in your application
+  laila lab races -- pytest                       find the races in your application
   laila lab campaign compose.yaml -- pytest       search for the faults that break your application
   laila lab recheck lab-runs/RUN                  check a saved history again
   laila lab judge history.edn --as cas            check a Jepsen or Porcupine history
@@ -85,19 +85,24 @@ exit codes: 0 ok, 1 a check failed, 2 unknown or error
   laila lab campaign app.toml --shard 2/4 --workloads test_shop.py:Shop --out build/lab --json
   laila lab campaign replicated --driver process --time 60 --workloads register
 
-A command after -- is the workload. Its `docker compose` reaches the lab's services, as do the published ports.
+After -- comes the command that runs your tests. The lab first races their requests, as `laila lab races` does,
+and then drops, delays and repeats the calls between your services. The command's `docker compose` reaches the
+lab's services, as do the published ports.
 Schedules that fail are saved in OUT/failing-schedules, and the next campaign tries them first.
 An incomplete campaign leaves its progress in OUT/campaign-progress, and the next one continues it.
 
 exit codes: 0 ok, 1 a rule was violated, 2 incomplete, unknown or error
 """,
     "races": """\
-  laila lab races compose.yaml -- pytest tests/integration
-  laila lab races compose.yaml -- npx playwright test
-  laila lab races compose.yaml --request 'POST /orders/*' --values -- sh smoke.sh
+  laila lab races -- pytest
+  laila lab races -- python manage.py test
+  laila lab races --changed --known known-findings.txt -- npm test
+  laila lab races compose.yaml -- docker compose run --rm app pytest
+  laila lab races compose.yaml --request 'POST /orders/*' --values -- npx playwright test
 
-The command runs once. Afterwards, the lab undoes its rows, overlaps each of its writing requests with a copy,
-and compares the rows and the replies with those of the same two requests sent sequentially.
+The lab sends each writing request of your tests twice at once, and compares the rows and the responses with
+those of the same two requests sent sequentially. It does so in a temporary database, or with a compose file
+in containers of its own, so your data stays untouched.
 
 exit codes: 0 ok, 1 a race was found, 2 incomplete, unknown or error
 """,
@@ -158,16 +163,15 @@ _NODES = (
     option("--image NAME", "container image of the nodes (default: laila-node:dev)"),
 )
 _OUT = option("--out DIR=lab-runs", "parent directory for the run's report and logs (default: lab-runs)")
-_TRIAL = (
+_WORKLOADS = (
     option(
         "--workloads NAMES",
         "comma-separated workloads, each as NAME[:OPTION=VALUE] or FILE.py:CLASS (default: all that the topology "
         "supports)",
     ),
     option("--clients N", "number of clients per workload and node (default: 1, or what your workload sets)"),
-    _OUT,
-    option("--seed N", "random seed, to reproduce an earlier run (default: random)"),
 )
+_SEED = option("--seed N", "random seed, to reproduce an earlier run (default: random)")
 _JUDGE = (
     option("--strict KEY", "treat the suspicion with this key as a violation", action="append"),
     option("--values", "show and save the values of a command's rows, which may include secrets"),
@@ -175,12 +179,17 @@ _JUDGE = (
 _SEARCH = (
     option("--time SECONDS", "how long to search (default: until everything has been tried)"),
     option("--allow-incomplete", "pass although the time has ended before everything was tried"),
-    option("--changed", "try only a command's calls that are new or changed since the last complete search"),
+    option("--changed", "try only the requests and calls that have changed since the last complete search"),
     option("--shard K/N", "try only the Kth of N parts, for one of N jobs in CI"),
+)
+_FINDINGS = section(
+    "findings",
+    option("--known FILE", "accept the findings in this file, and fail only on new ones"),
     option(
         "--accept KEY", "accept the finding with this key, or those whose titles contain it", action="append"
     ),
     *_JUDGE,
+    _OUT,
 )
 OPTIONS: Mapping[str, Sequence[Option]] = {
     "check": [
@@ -202,7 +211,9 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
             "how long clients keep working after the last fault; all nodes must then be running (default: 5)",
         ),
         option("--time SECONDS", "minimum duration of the trial; the faults repeat until it has passed"),
-        *_TRIAL,
+        *_WORKLOADS,
+        _OUT,
+        _SEED,
         option("--test ID", "the test of a command to run (default: one that reaches the faults)"),
         *_JUDGE,
         option("--keep", "keep the nodes running afterwards; remove them with `laila lab down`"),
@@ -210,33 +221,45 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
     ],
     "campaign": [
         _TOPOLOGY,
-        *_NODES,
-        *_SEARCH,
-        option(
-            "--copies N",
-            "run trials on this many copies of the system (default: two for each core and one more, up to 8)",
+        section("how much to search", *_SEARCH),
+        _FINDINGS,
+        section(
+            "faults",
+            option(
+                "--settle SECONDS",
+                "how late a test command's write may be (default: 30), or how long clients keep working after "
+                "each fault (default: 0)",
+            ),
+            option("--shrink SECONDS", "how long to shrink and replay the failing schedules (default: 120)"),
+            _SEED,
         ),
-        option(
-            "--settle SECONDS",
-            "how long clients keep working after each fault (default: 0), or how late a "
-            "command's write may be (default: 30)",
+        section(
+            "workloads, if there is no test command",
+            *_WORKLOADS,
+            option(
+                "--copies N",
+                "run trials on this many copies of the system (default: two for each core and one more, up to 8)",
+            ),
         ),
-        option("--shrink SECONDS", "how long to shrink and replay the failing schedules (default: 120)"),
-        *_TRIAL,
+        section("nodes, if there is no compose file", *_NODES),
         trailing_command,
     ],
     "races": [
         option(
-            "[TOPOLOGY]=compose.yaml",
-            "a compose file (default: compose.yaml), or a .toml file that names one",
+            "[TOPOLOGY]",
+            "a compose file, or a .toml file that names one; leave it out if the tests run without containers",
         ),
-        option(
-            "--request NAME",
-            "race only the requests with this name, such as 'POST /orders/*'",
-            action="append",
+        section(
+            "how much to search",
+            option(
+                "--request NAME",
+                "race only the requests with this name, such as 'POST /orders/*'",
+                action="append",
+            ),
+            option("--test ID", "race only the requests of this test"),
+            *_SEARCH,
         ),
-        *_SEARCH,
-        _OUT,
+        _FINDINGS,
         trailing_command,
     ],
     "up": [_TOPOLOGY, *_NODES],

@@ -18,12 +18,14 @@ from laila.lab import drivers
 from laila.lab.campaign.command.check import check_command
 from laila.lab.campaign.command.harness import CommandHarness, prepare_for_command
 from laila.lab.campaign.command.learning import Learning
-from laila.lab.campaign.options import SHRINK_SECONDS, CampaignOptions
+from laila.lab.campaign.in_process.standalone import StandaloneSearch
+from laila.lab.campaign.options import SHRINK_SECONDS, CampaignOptions, Scope
 from laila.lab.campaign.report import findings
 from laila.lab.campaign.search import Campaign, prepare_for_campaign
+from laila.lab.command.docker_shim import ComposeCall
 from laila.lab.drivers import Choice
 from laila.lab.faults.schedule import LONGEST
-from laila.lab.report import causes, job_summary, run_folder
+from laila.lab.report import causes, job_summary, known_findings, pull_request, run_folder
 from laila.lab.report.result import RunResult
 from laila.lab.run import progress
 from laila.lab.run.lab import LabController
@@ -38,7 +40,7 @@ from laila.testing import topologies
 REPEATED = (
     "volume", "context", "confirm_namespace", "nodes", "image", "faults", "duration", "settle", "time",
     "workloads", "clients", "shrink", "allow_incomplete", "shard", "copies", "changed", "test", "accept", "strict",
-    "request", "values",
+    "request", "values", "known",
 )  # fmt: skip
 """The options that the command to reproduce a check must repeat, besides topology, driver and seed."""
 _FOR_COMMANDS = ("changed", "test", "strict", "values")
@@ -97,18 +99,32 @@ def check(options: argparse.Namespace) -> int:
 
 def races(options: argparse.Namespace) -> int:
     if not options.trailing:
+        raise BadConfig("name the command that runs your tests after --, as in `laila lab races -- pytest`")
+    options = argparse.Namespace(**_NOT_FOR_RACES, **vars(options))
+    if options.topology:
+        return _search(options, "races")
+    if ComposeCall.of(options.trailing):
         raise BadConfig(
-            "name the command that runs your tests after --, as in `laila lab races compose.yaml -- pytest`"
+            f"name the compose file too, as in `laila lab races compose.yaml -- {shlex.join(options.trailing)}`"
         )
-    return _search(argparse.Namespace(**_NOT_FOR_RACES, **vars(options)), "races")
+    command, known = _user_command(options) or (), _accepted(options)
+    campaign_options, scope = _campaign_options(options, "races"), _scope(options, options.strict or ())
+    run_options = RunOptions(directory=options.out, command=_command(options, "races", "", 0))
+    title = f"laila lab races: {shlex.join(command)}"
+    with (
+        closing(progress.for_stream(sys.stderr if options.json else sys.stdout, title)) as display,
+        interruptible(),
+    ):
+        result = StandaloneSearch(command, campaign_options, run_options, scope, known, display).run()
+    return _report(options, "races", result, findings(result))
 
 
 def campaign(options: argparse.Namespace) -> int:
-    return _search(argparse.Namespace(request=None, **vars(options)), "campaign")
+    return _search(argparse.Namespace(request=None, test=None, **vars(options)), "campaign")
 
 
-def _search(options: argparse.Namespace, name: str) -> int:
-    campaign_options = CampaignOptions(
+def _campaign_options(options: argparse.Namespace, name: str) -> CampaignOptions:
+    return CampaignOptions(
         math.inf if options.time is None else options.time,
         SHRINK_SECONDS if options.shrink is None else options.shrink,
         options.allow_incomplete,
@@ -117,6 +133,19 @@ def _search(options: argparse.Namespace, name: str) -> int:
         options.changed,
         only_races=name == "races",
     )
+
+
+def _scope(options: argparse.Namespace, strict: Sequence[str]) -> Scope:
+    return Scope(options.request or (), options.test or "", tuple(strict), options.values)
+
+
+def _accepted(options: argparse.Namespace) -> dict[str, str]:
+    file, keys = getattr(options, "known", None), getattr(options, "accept", None) or ()
+    return (known_findings.read(file) if file else {}) | dict.fromkeys(keys, "accepted with --accept")
+
+
+def _search(options: argparse.Namespace, name: str) -> int:
+    campaign_options = _campaign_options(options, name)
     topology, command = load_topology(options), _user_command(options)
     plan = Plan(_workloads(options), clients=options.clients, settle=options.settle, trial=command is None)
     choice = choose_driver(options, topology)
@@ -140,8 +169,7 @@ def _search(options: argparse.Namespace, name: str) -> int:
                 campaign_options,
                 command,
                 options.topology,
-                requests=options.request or (),
-                shows_values=options.values,
+                _scope(options, topology.strict),
             )
         result = Campaign(lab, plan, campaign_options, harness).run()
     return _report(options, name, result, findings(result))
@@ -149,7 +177,8 @@ def _search(options: argparse.Namespace, name: str) -> int:
 
 def _report(options: argparse.Namespace, command: str, result: RunResult, more: Sequence[str] = ()) -> int:
     """Print the verdict and further lines, and return the exit code."""
-    job_summary.write(result, f"laila lab {command} {options.topology}")
+    job_summary.write(result, f"laila lab {command} {options.topology or ''}".rstrip())
+    pull_request.annotate(result)
     text = "".join(f"\n{line}" for line in result.promise_lines)
     text += f"\n{result.verdict.value.upper()}: {result.sentence}{result.errors}"
     if result.causes and command == "check":  # the findings of a search say the same
@@ -196,10 +225,12 @@ def load_topology(options: argparse.Namespace) -> Topology:
         if not (isinstance(source, KubernetesSpec) and source.borrowed):
             raise BadConfig("--confirm-namespace applies only to a topology with `attach` in [kubernetes]")
         source = replace(source, confirmed=options.confirm_namespace)
-    accepted = dict.fromkeys(getattr(options, "accept", None) or (), "accepted with --accept")
     strict = (*topology.strict, *(getattr(options, "strict", None) or ()))
     return replace(
-        topology, source=source, known_failures={**topology.known_failures, **accepted}, strict=strict
+        topology,
+        source=source,
+        known_failures={**topology.known_failures, **_accepted(options)},
+        strict=strict,
     )
 
 
@@ -281,7 +312,7 @@ def _workloads(options: argparse.Namespace) -> tuple[str, ...]:
 
 def _command(options: argparse.Namespace, command: str, driver: str, seed: int) -> str:
     """Return the command that reproduces the run."""
-    argv = ["laila", "lab", command, options.topology]
+    argv = ["laila", "lab", command, *filter(None, [options.topology])]
     argv += [] if command == "races" else ["--driver", driver]
     for name in REPEATED:
         value, flag = getattr(options, name, None), f"--{name.replace('_', '-')}"

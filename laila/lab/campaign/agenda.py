@@ -10,7 +10,8 @@ import json
 import re
 import zlib
 from collections import Counter, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 from laila.errors import BadConfig, LabError
@@ -39,6 +40,7 @@ class Agenda:
         unchanged: The number of candidates that the last complete campaign has tried.
         planned: All candidates so far, by name.
         inherited: The number of those that earlier campaigns have tried.
+        may_grow: Whether races may still be admitted, so that the campaign is not complete when nothing is left.
     """
 
     def __init__(
@@ -59,21 +61,38 @@ class Agenda:
         self._tried: set[str] = set()
         self._passed: set[str] = set()
         self._discovered: list[Candidate] = []
+        self.may_grow = False
 
     def begin(self, systematic: Iterable[Candidate]) -> None:
         """Plan this shard's part of the single faults, and what earlier campaigns have left. Raises LabError."""
         patterns = self.patterns
         self.load()
         self.patterns = self.patterns if patterns is None else patterns
-        number, count = self._shard
-        own = [
-            candidate for candidate in systematic if zlib.crc32(str(candidate).encode()) % count == number - 1
-        ]
-        self._plan(own, self._singles)
+        self._plan(filter(self._is_own, systematic), self._singles)
         self._plan(self._discovered, self._suggested)
         self.inherited, self.unchanged = len(self._tried), len(self._tried & self._passed_before)
         if not self.left:
             self._save()
+
+    @contextmanager
+    def growing(self) -> Iterator[None]:
+        """Allow `admit`. If the block ends early, the campaign stays incomplete."""
+        self.may_grow = True
+        yield
+        self.may_grow = False
+        self._save()
+
+    def admit(self, race: Candidate) -> bool:
+        """Plan a race that a running test has just shown, and return whether it is open."""
+        if self._is_own(race) and str(race) not in self.planned:
+            self._plan([race], self._singles)
+            self.inherited += str(race) in self._tried
+            self.unchanged += str(race) in self._passed_before
+        return self.is_open(race)
+
+    def _is_own(self, candidate: Candidate) -> bool:
+        number, count = self._shard
+        return zlib.crc32(str(candidate).encode()) % count == number - 1
 
     @property
     def has_tried_any(self) -> bool:
@@ -83,6 +102,10 @@ class Agenda:
     def is_open(self, candidate: Candidate) -> bool:
         """Whether a candidate belongs to this shard, and has not been tried."""
         return str(candidate) in self.planned and str(candidate) not in self._tried
+
+    @property
+    def is_shard(self) -> bool:
+        return self._shard[1] > 1
 
     @property
     def has_record(self) -> bool:
@@ -133,7 +156,7 @@ class Agenda:
             for candidate in self._discovered
         ]
         path, content = self.path, {"passed": sorted(self._passed), "discovered": discovered}
-        if not self.left:
+        if not (self.left or self.may_grow):
             path, content = (
                 self._record,
                 {"passed": sorted((self._passed | self._passed_before) & self.planned.keys())},

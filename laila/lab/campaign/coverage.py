@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 from laila.lab.campaign.agenda import Agenda
 from laila.lab.campaign.attempt import Attempt, rule_name
@@ -32,6 +33,10 @@ class Coverage:
     """When its latest trial ended, in seconds since then."""
     races: int = 0
     """The number of race experiments that were completed."""
+    routes: Mapping[str, Any] = field(default_factory=dict)
+    """For an application in the process of its tests, `Routes.details`."""
+    searching_since: float = 0.0
+    """When the first trial began, in seconds into the campaign."""
     left_out: dict[str, str] = field(default_factory=dict)
     trials: int = 0
     operations: int = 0
@@ -100,7 +105,8 @@ class Coverage:
         """Return the reasons why a campaign without a violation is not ok, apart from being incomplete."""
         problems = [f"{schedule} had no verdict: {reason}" for schedule, reason in self.undecided.items()]
         problems += [f"{name}: {reason}" for name, reason in self._conditions.items() if reason]
-        if self.faults or self.races or self.agenda.inherited:
+        is_for_other_shards = self.agenda.is_shard and self.routes.get("skipped") and not self.agenda.planned
+        if self.faults or self.races or self.agenda.inherited or is_for_other_shards:
             return problems
         return [*problems, "no fault hit the system" if self.trials else "nothing could be tried"]
 
@@ -116,6 +122,18 @@ class Coverage:
         return _grouped((f"{kind} ({why})", place) for (kind, place), why in gaps.items())
 
     def sentence(self) -> str:
+        if not self.routes:
+            return self._sentence_on_agenda()
+        raced, pairs, untried, unwritten, skipped = (
+            len(self.routes[group]) for group in ("raced", "pairs", "not_tried", "never_written", "skipped")
+        )
+        text = f"{quantity(raced, 'route')} raced" + (f" (and {quantity(pairs, 'pair')})" if pairs else "")
+        text += f", {untried} not tried, {unwritten} never written by any test"
+        text += f", {skipped} skipped" if skipped else ""
+        has_more = self.trials or self.agenda.left or self.agenda.inherited
+        return f"{text}; {self._sentence_on_agenda()}" if has_more else text
+
+    def _sentence_on_agenda(self) -> str:
         agenda = self.agenda
         tried = len(agenda.planned) - len(agenda.left)
         earlier = agenda.inherited - agenda.unchanged
@@ -125,7 +143,13 @@ class Coverage:
         ):
             remarks.append(f"{missed} without effect")
         kinds = {candidate.is_race for candidate in agenda.planned.values()}
-        what = "races" if kinds == {True} else "races and faults" if True in kinds else "systematic faults"
+        what = (
+            "races"
+            if kinds == {True} or (self.routes and not kinds)
+            else "races and faults"
+            if True in kinds
+            else "systematic faults"
+        )
         scope = f"{len(agenda.planned)} {what}"
         if agenda.unchanged:
             tried, scope = (

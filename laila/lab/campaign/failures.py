@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 
@@ -72,7 +72,7 @@ class Failure:
         return any(finding.key[:3] == self.finding.key[:3] for finding in attempt.outcome.proven)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RaceFailure:
     """The finding of a race experiment, which has replayed it already.
 
@@ -80,6 +80,7 @@ class RaceFailure:
         test: The test that has sent its request, if that is known.
         command: The command that tries it again.
         file: Its saved recordings, relative to the campaign's directory.
+        other_requests: Those that have the same cause, and `other_keys` those of further functions with it.
     """
 
     result: Result
@@ -88,19 +89,22 @@ class RaceFailure:
     file: str
     found_after: float
     accepted: str = ""
+    other_requests: Sequence[str] = ()
+    other_keys: Sequence[Key] = ()
+    remedy: str = ""
 
 
 class Failures:
-    """Collects failed trials. Those that match the `known_failures` of the topology are accepted.
+    """Collects failed trials. Those that match a pattern in `known` are accepted, for the reason that it gives.
 
     Attributes:
         races: The violations and the suspicions of race experiments.
         not_masked: The schedules that have reached a command as an error, and done nothing worse.
     """
 
-    def __init__(self, topology: Topology) -> None:
-        self._known = topology.known_failures
-        self._owners = _owners(topology)
+    def __init__(self, known: Mapping[str, str], topology: Topology | None = None) -> None:
+        self._known = known
+        self._owners = _owners(topology) if topology else {}
         self._by_cause: dict[tuple[str, str, str], Failure] = {}
         self._matched: set[str] = set()
         self._suspected: dict[Key, Failure] = {}

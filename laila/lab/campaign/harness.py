@@ -10,14 +10,19 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
+from laila.errors import LabError
 from laila.lab.campaign.agenda import Agenda
 from laila.lab.campaign.attempt import Attempt
 from laila.lab.campaign.candidates import Candidate, Candidates
 from laila.lab.campaign.copies import Copies
 from laila.lab.campaign.coverage import Coverage
-from laila.lab.campaign.failures import Failures
+from laila.lab.campaign.failures import Failures, RaceFailure
 from laila.lab.campaign.options import CampaignOptions
+from laila.lab.effects.case import SavedCase
+from laila.lab.effects.judge import judge, verdicts
+from laila.lab.races.experiment import Result
 from laila.lab.remote.calls import Call
+from laila.lab.report import recordings
 from laila.lab.run.steps import Step
 
 
@@ -54,8 +59,35 @@ class Ledger:
     agenda: Agenda
     coverage: Coverage
     failures: Failures
-    meanwhile: Callable[[], bool]
+    meanwhile: Callable[[], bool] = lambda: False
     limit: TimeLimit = field(default_factory=TimeLimit)
+
+    def add_race(self, result: Result, test: str, command: str) -> RaceFailure:
+        """Record the finding of a race experiment, and save its case."""
+        finding, saved = result.finding, SavedCase(result.case, verdicts(judge(result.case).findings))
+        file = recordings.save(self.directory, "race", saved).relative_to(self.directory)
+        accepted = self.failures.acceptance(finding, finding.title)
+        failure = RaceFailure(result, test, command, str(file), self.coverage.seconds, accepted)
+        self.failures.races[finding.key] = failure
+        return failure
+
+    def require_coverage(self) -> str:
+        """Say what was covered. Raises LabError if that is too little for a campaign without findings to pass."""
+        sentence, left = self.coverage.sentence(), len(self.agenda.left)
+        if left:
+            tried = len(self.agenda.planned) - left - self.agenda.inherited
+            if tried > 1:  # the first may have started a test runner
+                rest = left * (self.coverage.seconds - self.coverage.searching_since) / tried
+                sentence += f"; the rest would take about {math.ceil(rest / 60)} min"
+            sentence = f"incomplete: {sentence}. The next campaign continues from here"
+        if self.failures.unexpected or self.failures.unexpected_races:
+            return sentence
+        problems = self.coverage.problems()[:3]
+        if left and not self.options.allow_incomplete:
+            problems.insert(0, f"{sentence}; to pass without the rest, allow an incomplete campaign")
+        if problems:
+            raise LabError("; ".join(problems))
+        return sentence
 
 
 @dataclass(frozen=True, slots=True)

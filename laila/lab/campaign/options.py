@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import math
 import re
+import shlex
+from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 from laila.errors import BadConfig
+from laila.lab.remote.protocols.base import fingerprint, is_named
 
 SHRINK_SECONDS = 120.0
 """The default time for shrinking."""
@@ -54,3 +58,36 @@ class CampaignOptions:
     def part(self) -> tuple[int, int]:
         number, count = map(int, self.shard.split("/"))
         return number, count
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """The options that only a campaign with a test command has.
+
+    Attributes:
+        requests: If any are given, only the races among requests with these names are tried.
+        test: If given, only the requests of this test are raced.
+        strict: The keys of the suspicions that count as violations.
+        shows_values: Whether findings and saved recordings have the values of rows.
+    """
+
+    requests: Sequence[str] = ()
+    test: str = ""
+    strict: tuple[str, ...] = ()
+    shows_values: bool = False
+
+    def selects(self, request: str, test: str | None) -> bool:
+        is_wanted = not self.requests or any(is_named(request, name) for name in self.requests)
+        return is_wanted and self.test in ("", test)
+
+    def names(self, system: str, argv: Sequence[str]) -> tuple[str, Sequence[str]]:
+        """Return `Harness.names`. Neither has a directory, because another job in CI may have other ones."""
+        words = (Path(word).name if word.startswith("/") else word for word in argv)
+        return "-".join(filter(None, (system, self.test and fingerprint(self.test), *self.requests))), [
+            " ".join(words)
+        ]
+
+    def command_line(self, action: str, source: str, argv: Sequence[str], options: Sequence[str]) -> str:
+        """Return the command that repeats a finding. `source` is the file of the topology, if there is one."""
+        strict = [word for key in self.strict for word in ("--strict", key)]
+        return shlex.join(["laila", "lab", action, *filter(None, [source]), *options, *strict, "--", *argv])

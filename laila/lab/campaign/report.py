@@ -2,29 +2,29 @@
 
 from __future__ import annotations
 
+import linecache
 import os
 import shlex
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 from laila.lab.campaign import diagram, wording
-from laila.lab.campaign.attempt import command_rule
+from laila.lab.campaign.attempt import Attempt, command_rule
 from laila.lab.campaign.failures import Failure, RaceFailure
-from laila.lab.campaign.harness import Harness, Ledger, Observation
+from laila.lab.campaign.harness import Ledger, Observation
 from laila.lab.campaign.race_diagram import race_diagram
-from laila.lab.effects.findings import Symptom
+from laila.lab.effects.case import Case
+from laila.lab.effects.findings import Finding, Symptom
 from laila.lab.effects.handling import Handling
+from laila.lab.effects.wording import rows as describe_rows
 from laila.lab.faults.schedule import format_schedule
-from laila.lab.history.record import History
-from laila.lab.report import causes, recordings, render, run_folder
-from laila.lab.report.result import RunResult, RunVerdict, StepResult, Summary, Tile
-from laila.lab.run.lab import LabController
+from laila.lab.remote.calls import SourceLine
+from laila.lab.report import causes, known_findings, recordings, render, run_folder
+from laila.lab.report.result import DETAILS, RunResult, RunVerdict, StepResult, Summary, Tile
 from laila.system.display.formatting import quantity
 
-DETAILS = "campaign"
-"""The key of a campaign's figures in `Summary.details`."""
 _MAX_OUTPUT = 4000
 _WITHOUT_TRIAL: dict[str, Any] = {
     "schedule": "",
@@ -34,23 +34,41 @@ _WITHOUT_TRIAL: dict[str, Any] = {
     "report": "",
     "exits": "",
 }
+_WITHOUT_RACE: dict[str, Any] = {
+    "read": None,
+    "write": None,
+    "rows": "",
+    "remedy": "",
+    "other_requests": [],
+    "other_keys": [],
+}
+_LISTED, _MAX_LINE = 3, 100
 
 
 class CampaignReport:
-    """Writes the directory of a campaign."""
+    """Writes the directory of a campaign. `claim`, `remarks` and `replay_line` are those of its `Harness`."""
 
     def __init__(
-        self, lab: LabController, harness: Harness, ledger: Ledger, observation: Observation
+        self,
+        ledger: Ledger,
+        observation: Observation,
+        claim: str,
+        remarks: Sequence[str],
+        replay_line: Callable[[Attempt], str] = lambda _: "",
     ) -> None:
-        self._lab, self._harness, self._observation = lab, harness, observation
+        self._observation, self._claim, self._remarks, self._replay_line = (
+            observation,
+            claim,
+            remarks,
+            replay_line,
+        )
         self._directory, self._coverage, self._failures = ledger.directory, ledger.coverage, ledger.failures
         is_partial = ledger.options.only_races or ledger.options.part[1] > 1
         self._has_tried_all = not (is_partial or ledger.agenda.left)
 
-    def write(self, history: History, steps: Sequence[StepResult]) -> RunResult:
-        directory, failures = self._directory, self._failures
-        if failures.races or not failures.unexpected:
-            run_folder.save_logs(directory, self._lab.driver)
+    def write(self, result: RunResult) -> RunResult:
+        """Add the findings to the result of the campaign's own steps, and write all files."""
+        directory, failures, steps = self._directory, self._failures, list(result.steps)
         summary = self._summary(steps)
         steps = [*steps[:-1], replace(steps[-1], evidence=tuple(self._coverage.lines()))]
         has_failed = {"races": bool(failures.unexpected_races), "search": bool(failures.unexpected)}
@@ -61,11 +79,12 @@ class CampaignReport:
             steps = [*trial.steps, *(replace(step, began=trial.seconds) for step in steps)]
             result = replace(trial, steps=tuple(steps))
         else:
-            result = replace(self._lab.result_of(history, steps), faults=tuple(self._coverage.faults))
+            result = replace(result, steps=tuple(steps), faults=tuple(self._coverage.faults))
         if summary.finding:
             result = replace(result, command=summary.details[DETAILS]["failures"][0]["command"])
         result = replace(result, summary=summary, directory=directory)
         run_folder.write_json(directory / run_folder.RESULT, result.to_dict())
+        known_findings.write(directory, result.findings)
         render.publish(run_folder.read(directory))
         return result
 
@@ -85,12 +104,13 @@ class CampaignReport:
             "points": [str(point) for point in faults.points] if faults else [],
             "covered": coverage.covered(),
             "not_covered": coverage.not_covered(),
+            "routes": coverage.routes,
             "left_out": coverage.left_out,
             "failures": [failure for failure in described if failure["rule"]],
             "suspicions": [failure for failure in described if not failure["rule"]],
             "not_masked": list(failures.not_masked),
             "known_but_not_seen": failures.unmatched if self._has_tried_all else [],
-            "remarks": list(self._harness.remarks()),
+            "remarks": list(self._remarks),
         }
 
     def _summary(self, steps: Sequence[StepResult]) -> Summary:
@@ -110,7 +130,7 @@ class CampaignReport:
         verdict = (
             f"Only {quantity(accepted, 'known failure')} occurred" if accepted else "No rule was violated"
         )
-        sentences = f"{verdict}: {steps[-1].detail}.", self._harness.claim(), *details["remarks"]
+        sentences = f"{verdict}: {steps[-1].detail}.", self._claim, *details["remarks"]
         return Summary(" ".join(filter(None, sentences)), tiles, {DETAILS: details})
 
     def _describe_race(self, race: RaceFailure) -> dict[str, Any]:
@@ -133,11 +153,20 @@ class CampaignReport:
             "failed_replays": finding.repeats,
             "command": race.command,
             "recording": race.file,
+            "read": _source(finding.cause.read) if finding.cause else None,
+            "write": _source(finding.cause.write) if finding.cause else None,
+            "rows": _rows(trial, case, finding),
+            "remedy": race.remedy,
+            "other_requests": list(race.other_requests),
+            "other_keys": list(map(str, race.other_keys)),
             "diagram": race_diagram(case, finding),
             "logs": self._errors_during(trial) if finding.key.symptom is Symptom.ERROR else [],
         }
 
     def _errors_during(self, trial: Handling) -> list[dict[str, Any]]:
+        if failed := next((call for call in trial.requests if call.exception), None):
+            lines = [f"{failed.exception} at {' < '.join(map(str, failed.stack[:2])) or 'an unknown line'}"]
+            return [{"node": failed.target, "lines": lines, "has_errors": True}]
         start, end = min(call.start for call in trial.requests), max(call.end for call in trial.requests)
         nodes = sorted({call.target for call in trial.requests})
         return causes.errors_between(nodes, start, end, self._directory / "logs")
@@ -149,7 +178,7 @@ class CampaignReport:
             earlier = quantity(len(failure.earlier), "earlier fault")
             why = "no replay has failed" if failure.replays else "it was not replayed"
             remarks.append(f"{why}, so the cause may lie in {earlier} on the same nodes")
-        return {
+        return _WITHOUT_RACE | {
             "headline": failure.headline,
             "rule": failure.rule,
             "schedule": schedule,
@@ -164,7 +193,7 @@ class CampaignReport:
             "replays": len(failure.replays),
             "failed_replays": sum(failure.replays),
             "remark": "; ".join(dict.fromkeys(remarks)),
-            "command": self._harness.replay_line(attempt),
+            "command": self._replay_line(attempt),
             "report": os.path.relpath(result.directory / run_folder.REPORT, self._directory),
             "recording": next(
                 (os.path.relpath(file, self._directory) for file in recordings.files(result.directory)), ""
@@ -175,12 +204,44 @@ class CampaignReport:
         }
 
 
+def _source(line: SourceLine | None) -> dict[str, Any] | None:
+    """Return a line with its text, if its file is here too."""
+    return (
+        {**line._asdict(), "text": linecache.getline(line.file, line.line).strip()[:_MAX_LINE]}
+        if line
+        else None
+    )
+
+
+def _rows(trial: Handling, case: Case, finding: Finding) -> str:
+    """Describe the changes to the finding's table in the trial, and in a sequential run."""
+    table = finding.key.subject or (finding.cause.table if finding.cause else "")
+    references = (Handling(recording, case.setting) for recording in case.references)
+    sequential = next((run for run in references if run.order == trial.order), trial)
+    actual, usual = (
+        [change for change in run.changes if change.table == table] for run in (trial, sequential)
+    )
+    if not (actual or usual):
+        return describe_rows(trial.changes) if trial.changes else ""
+    if finding.key.symptom in (Symptom.ERROR, Symptom.IGNORED_KEY):
+        return describe_rows(actual)
+    return f"{describe_rows(actual)}; sequentially {describe_rows(usual)}"
+
+
 def findings(result: RunResult) -> list[str]:
     """Return what a campaign adds to its verdict: its failures, and what it has covered."""
     details, covered = result.summary.details[DETAILS], result.steps[-1]
     failures = details["failures"]
     lines = [line for failure in failures for line in _lines(failure)]
-    lines += [line for suspicion in details["suspicions"] for line in _lines(suspicion, "suspicion")]
+    # A suite of unit tests has many more requests than a smoke test, and its suspicions would bury the findings.
+    located = [suspicion for suspicion in details["suspicions"] if suspicion["write"]]
+    lines += [
+        line for each in details["suspicions"] if not each["write"] for line in _lines(each, "suspicion")
+    ]
+    if located:
+        lines.append(
+            f"{quantity(len(located), 'suspicion')}, which correct code may cause too: see the report"
+        )
     if schedules := details["not_masked"]:
         lines.append(
             f"not masked: {quantity(len(schedules), 'fault')} reached the command as an error (not a bug); "
@@ -191,6 +252,11 @@ def findings(result: RunResult) -> list[str]:
         lines.append(
             "if a killed node is a mock that keeps its state in memory, list it in the topology's keep_alive"
         )
+    reasons = details["routes"].get("reasons", {})
+    lines += [f"not tried: {_listed(names)}, because {reason}" for reason, names in reasons.items()]
+    if any(failure["key"] and not failure["accepted"] for failure in failures):
+        file = result.directory / known_findings.FILE
+        lines.append(f"to fail only on new findings, commit {file} and pass it with --known")
     if result.verdict is not RunVerdict.OK:  # otherwise its sentence has them
         lines += details["remarks"]
     if all(failure["accepted"] for failure in failures):
@@ -214,8 +280,27 @@ def _lines(failure: Mapping[str, Any], label: str = "found") -> list[str]:
         "log": "; ".join(filter(None, (log, failure["exits"]))),
         "result": "; ".join(filter(None, (*remarks, failure["remark"]))),
         "repeat": failure["command"],
-        "accept": f"--accept {key}" if failure["key"] else "",
+        "accept": " ".join(f"--accept {shlex.quote(each)}" for each in known_findings.keys_of(failure)),
     }
+    if failure["write"]:  # the source lines say more than the calls, which the report has
+        facts = {
+            "read": _shown(failure["read"]),
+            "write": _shown(failure["write"]),
+            "rows": failure["rows"],
+            "error": "".join(log["lines"][0] for log in failure["logs"]),
+            "test": failure["test"],
+            "also": _listed(failure["other_requests"]),
+            "fix": failure["remedy"],
+            **{name: facts[name] for name in ("result", "repeat", "accept")},
+        }
     if label == "suspicion":  # the report has the rest
         facts = {"fault": facts["fault"], "result": facts["result"], "decide": f"--accept or --strict {key}"}
     return [f"{label}: {failure['headline']}", *(f"  {name}: {text}" for name, text in facts.items() if text)]
+
+
+def _shown(source: Mapping[str, Any] | None) -> str:
+    return f"{source['file']}:{source['line']}  {source['text']}".rstrip() if source else ""
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(names[:_LISTED]) + (f" and {len(names) - _LISTED} more" if len(names) > _LISTED else "")

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 
-from laila.errors import BadConfig, LabError, LailaError
+from laila.errors import BadConfig, LailaError
 from laila.lab.campaign.agenda import Agenda, file_name
 from laila.lab.campaign.attempt import Attempt
 from laila.lab.campaign.candidates import Candidate, Candidates
@@ -95,15 +95,15 @@ class Campaign:
         self._agenda = Agenda(lab.options.directory, name, options.part, only_changed=options.only_changed)
         self._agenda.load()
         self._coverage = Coverage(self._agenda)
-        self.failures = Failures(lab.topology)
+        self.failures = Failures(lab.topology.known_failures, lab.topology)
         self._lock = threading.Lock()
         """Guards all of the above while copies work."""
         self._running = 0
         self._search_context: StepContext | None = None
         self._planned_for: Sequence[str] = ()
         self._observation = Observation("")
-        self._searching_since = self._reported = 0.0
-        """Seconds into the campaign of the first trial and of the latest line of progress."""
+        self._reported = 0.0
+        """Seconds into the campaign of the latest line of progress."""
 
     def run(self) -> RunResult:
         """Run the campaign, starting the nodes if necessary, and write its report. Then an interrupt is raised."""
@@ -128,8 +128,14 @@ class Campaign:
             self._coverage.started = history.started
             runner = StepRunner(context)
             runner.run(self._steps())
-        report = CampaignReport(lab, self._harness, self._ledger, self._observation)
-        result = report.write(history, runner.results)
+        if self.failures.races or not self.failures.unexpected:
+            run_folder.save_logs(directory, lab.driver)
+        harness, has_verdict = self._harness, all(step.state == "ok" for step in runner.results)
+        claim = harness.claim() if has_verdict else ""
+        report = CampaignReport(
+            self._ledger, self._observation, claim, harness.remarks(), harness.replay_line
+        )
+        result = report.write(lab.result_of(history, runner.results))
         if runner.interrupt is not None:
             raise runner.interrupt
         return result
@@ -143,7 +149,7 @@ class Campaign:
             Step("observe", "learn the calls without faults", self._observe, vital=True),
             *self._harness.steps(),
             *([] if self._options.only_races else faults),
-            Step("covered", "coverage", self._require_coverage),
+            Step("covered", "coverage", lambda _: self._ledger.require_coverage()),
         ]
 
     def _observe(self, context: StepContext) -> str:
@@ -157,7 +163,7 @@ class Campaign:
             )
         self._coverage.left_out = faults.left_out if faults else {}
         self._agenda.begin([*observation.races, *(faults.systematic if faults else ())])
-        self._searching_since = context.history.now()
+        self._coverage.searching_since = context.history.now()
         return observation.summary
 
     # -- searching
@@ -339,23 +345,6 @@ class Campaign:
         self.failures.doubt_unrepeated()
         self.failures.merge()
         return quantity(len(self.failures.unexpected), "cause")
-
-    def _require_coverage(self, context: StepContext) -> str:
-        sentence, left = self._coverage.sentence(), len(self._agenda.left)
-        if left:
-            tried = len(self._agenda.planned) - left - self._agenda.inherited
-            if tried > 1:  # the first may have started a test runner
-                rest = left * (self._coverage.seconds - self._searching_since) / tried
-                sentence += f"; the rest would take about {math.ceil(rest / 60)} min"
-            sentence = f"incomplete: {sentence}. The next campaign continues from here"
-        if self.failures.unexpected or self.failures.unexpected_races:
-            return sentence
-        problems = self._coverage.problems()[:3]
-        if left and not self._options.allow_incomplete:
-            problems.insert(0, f"{sentence}; to pass without the rest, allow an incomplete campaign")
-        if problems:
-            raise LabError("; ".join(problems))
-        return sentence
 
 
 def _saved_form(attempt: Attempt) -> str:

@@ -36,6 +36,7 @@ _HARMLESS = (
 _NOT_IN_FOREGROUND = frozenset({"-d", "--detach", "--wait", "--entrypoint"})
 _DEFAULT_FILES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
 _READY_WITHIN = 60.0
+RACE_DIRECTORY, RACE_SOCKET = "agents", "races"
 Options = list[tuple[str, "str | None"]]
 
 
@@ -207,6 +208,8 @@ class Shim:
             environment[name] = value if equals else os.environ.get(name, "")
         variables = hook_variables(environment, f"{inside}/hooks", f"{inside}/{self._session.name}")
         variables |= {name: os.environ.get(name, "") for name in ("LAILA_LAB_TEST", "LAILA_LAB_IN_ORDER")}
+        if "LAILA_LAB_RACES" in os.environ:
+            variables |= race_variables(f"{inside}/{RACE_DIRECTORY}", os.environ["LAILA_LAB_RACES_TEST"])
         return [f"{name}={value}" for name, value in variables.items()]
 
     @staticmethod
@@ -222,11 +225,21 @@ def hook_variables(environment: Mapping[str, str], hooks: str, session: str) -> 
     additions = {
         "PYTHONPATH": (":", hooks),
         "NODE_OPTIONS": (" ", f'--require "{hooks}/laila-lab-tests.cjs"'),
-        "GOFLAGS": (" ", f"-count=1 -exec={hooks}/go-test.sh"),
     }
+    if session:
+        additions["GOFLAGS"] = " ", f"-count=1 -exec={hooks}/go-test.sh"
     return {"LAILA_LAB_SESSION": session} | {
         name: separator.join(filter(None, (value, environment.get(name))))
         for name, (separator, value) in additions.items()
+    }
+
+
+def race_variables(directory: str, test: str) -> dict[str, str]:
+    """Return the variables that start the agents for races within a test's process. They may write to the directory."""
+    return {
+        "LAILA_LAB_RACES": f"{directory}/{RACE_SOCKET}",
+        "LAILA_LAB_RACES_TEST": test,
+        "LAILA_LAB_SESSION": "",
     }
 
 

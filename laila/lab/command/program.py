@@ -46,11 +46,12 @@ class Launcher:
     Attributes:
         pauses: Whether the command's runner stays alive, and pauses around each test.
         uses_containers: Whether it has run `docker compose run`.
+        has_application: Whether its tests have loaded a web application into their own process.
     """
 
     def __init__(self, lab: LabController, argv: Sequence[str]) -> None:
         self.lab, self.argv = lab, tuple(argv)
-        self.pauses = self.uses_containers = False
+        self.pauses = self.uses_containers = self.has_application = False
         self.runner_service: str | None = None
         """The service in which `docker compose exec` has started a known runner; empty if that runs elsewhere."""
         self._numbers = itertools.count(1)
@@ -67,8 +68,11 @@ class Launcher:
         nodes = [node for node in self.lab.topology.nodes if node.name in self.lab.interception.hosts]
         return {node.name for node in nodes if self.runner_service in (None, node.service or node.name)}
 
-    def start(self, test: str = "", *, in_order: bool = False) -> Session:
-        """Start the command, or only one of its tests; `in_order` after the earlier ones. Raises BadConfig."""
+    def start(self, test: str = "", *, in_order: bool = False, races: Path | None = None) -> Session:
+        """Start the command, or only one of its tests; `in_order` after the earlier ones. Raises BadConfig.
+
+        `races` is a short path to `race_directory`. With it, the runner gets the agents for races instead of the hooks.
+        """
         private = self._install()
         directory = self.access.directory / str(next(self._numbers))
         directory.mkdir()
@@ -88,10 +92,20 @@ class Launcher:
             "COMPOSE_PROJECT_NAME": self._settings["project"],
             "COMPOSE_FILE": self._settings["file"],
         }
+        if races:
+            environment |= docker_shim.race_variables(str(races), test) | {
+                "LAILA_LAB_RACES_ROOT": str(Path.cwd())
+            }
         argv = list(self.argv)
         if docker_shim.ComposeCall.of(argv):
             argv[0] = Path(argv[0]).name
         return Session(self, argv, environment, directory, private / f"output-{directory.name}")
+
+    def race_directory(self) -> Path:
+        """Return the directory that the agents for races share with the lab, also from within a service."""
+        (directory := self.access.directory / docker_shim.RACE_DIRECTORY).mkdir(exist_ok=True)
+        directory.chmod(0o777)
+        return directory
 
     def enter(self, service: str) -> None:
         """Read the calls within a service too, because the command is about to run a program there."""
@@ -108,12 +122,7 @@ class Launcher:
         if self._installed_for == self.lab.run_id:
             return private
         for hooks in (private / "hooks", self.access.directory / "hooks"):
-            shutil.copytree(_HOOKS, hooks, ignore=shutil.ignore_patterns("__*"), dirs_exist_ok=True)
-            (metadata := hooks / "laila_lab_tests-0.dist-info").mkdir(exist_ok=True)
-            for name, text in _PLUGIN.items():
-                (metadata / name).write_text(text, encoding="ascii")
-            for path in (hooks, *hooks.rglob("*")):
-                path.chmod(0o755)
+            install_hooks(hooks)
         self._settings = self.access.describe() | {"docker": shutil.which("docker")}
         (settings := private / "settings.json").write_text(json.dumps(self._settings), encoding="ascii")
         (private / "bin").mkdir(exist_ok=True)
@@ -244,6 +253,7 @@ class Session:
         for event in filter(None, map(parse_event, lines)):
             self.events.append(event)
             launcher.pauses |= bool(event.get("pauses"))
+            launcher.has_application |= event["kind"] == "application"
             if event["kind"] == "refused":
                 self._trespass = self._trespass or event["reason"]
             elif event["kind"] == "run":
@@ -253,6 +263,17 @@ class Session:
                 self._entered = event["service"]
             elif event["kind"] == "begin" and launcher.runner_service is None:
                 launcher.runner_service = self._entered
+
+
+def install_hooks(directory: Path) -> None:
+    """Copy the hooks for the test runners to a directory, in which any user can read them."""
+    shutil.copytree(_HOOKS, directory, ignore=shutil.ignore_patterns("__pycache__"), dirs_exist_ok=True)
+    (directory / "__init__.py").unlink()
+    (metadata := directory / "laila_lab_tests-0.dist-info").mkdir(exist_ok=True)
+    for name, text in _PLUGIN.items():
+        (metadata / name).write_text(text, encoding="ascii")
+    for path in (directory, *directory.rglob("*")):
+        path.chmod(0o755)
 
 
 def error_in(output: str) -> str:

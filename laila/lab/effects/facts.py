@@ -42,15 +42,25 @@ class TableUsage:
 
 def usage_in(recording: Recording) -> dict[str, TableUsage]:
     """Return the usage of each table that a request has inserted into."""
-    inserters: dict[str, set[Call]] = defaultdict(set)
-    written: dict[Call, set[str]] = defaultdict(set)
-    read = tables_read(recording, recording.calls)
+    writes: dict[Call, set[tuple[str, str]]] = defaultdict(set)
     for change, writer in recording.writers.items():
         if (root := recording.roots.get(writer, writer)) is not writer and change.is_substantial:
-            written[root].add(change.table)
-            if change.operation is Operation.INSERT:
-                inserters[change.table].add(root)
+            writes[root].add((change.table, change.operation))
     updated = {change.table for change in recording.changes if change.columns}
+    return usage_of(writes, tables_read(recording, recording.calls), updated)
+
+
+def usage_of(
+    writes: Mapping[Call, Collection[tuple[str, str]]], read: Collection[str], updated: Collection[str]
+) -> dict[str, TableUsage]:
+    """Like `usage_in`, given the tables and operations of each request, and all tables that are read or updated."""
+    inserters: dict[str, set[Call]] = defaultdict(set)
+    written: dict[Call, set[str]] = defaultdict(set)
+    for root, targets in writes.items():
+        for table, operation in targets:
+            written[root].add(table)
+            if operation == Operation.INSERT:
+                inserters[table].add(root)
     return {
         table: TableUsage(
             routes=len({root.name for root in roots}),

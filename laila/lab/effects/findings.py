@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from laila.lab.effects.recording import Order
-from laila.lab.remote.calls import Call
+from laila.lab.remote.calls import Call, SourceLine
 from laila.lab.remote.protocols.base import as_pattern
 
 
@@ -64,7 +64,8 @@ class Key(NamedTuple):
         race-more:POST_/orders/*:payments@db
 
     Attributes:
-        requests: The test's request, or two that overlap; none if the test writes by itself.
+        requests: The test's request, or two that overlap; none if the test writes by itself. If the source of a race
+            is known, the function that has its write takes their place, so that all its routes share one key.
         subject: The table, or the call that is the effect.
         node: The node that has the subject.
     """
@@ -93,6 +94,33 @@ class Doubt(NamedTuple):
 UNREPEATED = Doubt("unrepeated", "replays have not confirmed it")
 
 
+class Mistake(enum.Enum):
+    """The kinds of race, as far as they have different remedies."""
+
+    DUPLICATE_ROW = enum.auto()
+    UNHANDLED_CONFLICT = enum.auto()
+    LOST_UPDATE = enum.auto()
+    REVIVED_ROW = enum.auto()
+    DELETED_ROW = enum.auto()
+    STALE_DECISION = enum.auto()
+    DEADLOCK = enum.auto()
+
+
+class Cause(NamedTuple):
+    """The line that writes to a table, and the line whose read was out of date by then."""
+
+    mistake: Mistake
+    table: str
+    write: SourceLine
+    read: SourceLine | None
+
+    @property
+    def function(self) -> str:
+        """The module and the name of the function that writes. Unlike its line, they survive unrelated edits."""
+        module = self.write.file.rpartition(".")[0].replace("/", ".").lstrip(".")
+        return f"{module}.{self.write.function.replace('.<locals>', '')}" if self.write.function else ""
+
+
 @dataclass(frozen=True, slots=True)
 class Finding:
     """A violation, or with a `doubt` a suspicion.
@@ -104,6 +132,7 @@ class Finding:
         writes: The calls of a repeated write, up to the first that is one too many.
         ids: Checksums of the ids by which a lost row would be recognized if it came later.
         repeats: The number of replays of a race that have shown it again.
+        cause: Its place in the source, if the recording has source lines.
     """
 
     key: Key
@@ -114,6 +143,7 @@ class Finding:
     writes: Sequence[Call] = ()
     ids: frozenset[int] = frozenset()
     repeats: int = 0
+    cause: Cause | None = None
 
     @property
     def rule(self) -> Rule:

@@ -153,7 +153,13 @@ def _writer(change: RowChange, earlier: Sequence[Call]) -> Call | None:
         candidates = [call for call in earlier if (call.write and call.rows != 0) or not call.name]
     return max(
         candidates,
-        key=lambda call: (bool(call.end), bool(call.write), call.subject == change.table, call.start),
+        key=lambda call: (
+            bool(call.end),
+            bool(call.write),
+            call.subject == change.table,
+            not change.is_exact and call.verb == change.operation,
+            call.start,
+        ),
         default=None,
     )
 

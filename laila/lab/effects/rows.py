@@ -92,6 +92,7 @@ class RowChange:
         old: The previous values, and `new` the current ones. An update has only the columns that it has changed.
         steps: By how much an update has changed each number, each date in days, and the length of each string.
         expires: Whether the row has little more than a key, a value and a time in the future.
+        key: The values of its primary key.
     """
 
     node: str
@@ -105,6 +106,7 @@ class RowChange:
     steps: Mapping[str, Value] = field(default_factory=dict)
     is_exact: bool = True
     expires: bool = False
+    key: Mapping[str, Value] = field(default_factory=dict)
 
     @property
     def columns(self) -> frozenset[str]:
@@ -169,6 +171,7 @@ class Masker:
             old={name: self._mask(name, value) for name, value in before.items() if name not in same},
             new={name: self._mask(name, value) for name, value in after.items() if name not in same},
             steps={name: self._mask(name, step) for name, step in steps.items() if step},
+            key={name: self._mask(name, _decoded(current.get(name))) for name in key},
             is_exact=is_exact,
             expires=len(current) <= _MAX_CACHE_COLUMNS
             and any((self._as_time(value) or 0) > time + _MIN_LIFETIME for value in current.values()),

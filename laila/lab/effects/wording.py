@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from typing import Any
 
-from laila.lab.effects.rows import Operation, Value, show
+from laila.lab.effects.rows import Operation, RowChange, Value, show
 from laila.lab.effects.state import Aspect, Measure, Step
 from laila.lab.effects.writes import Target
 from laila.system.display.formatting import quantity
 
+_MAX_ROWS, _MAX_COLUMNS = 3, 4
 _LOSSES = {
     Operation.INSERT: "its row in {} was not stored",
     Operation.UPDATE: "its update of {} was not stored",
@@ -64,6 +66,23 @@ def difference(measure: Measure, actual: Any, expected: Any, reference: str = "s
     if not found:
         return f"{column} is not {wanted}, as it is {reference}"
     return f"{column} is {found}, and {reference} it is {wanted or 'not'}"
+
+
+def rows(changes: Sequence[RowChange]) -> str:
+    """List changed rows with the values that may be shown, as in `UPDATE lines (id=4, quantity=1→2)`."""
+    more = [f"and {len(changes) - _MAX_ROWS} more"] if len(changes) > _MAX_ROWS else []
+    return ", ".join([*map(_row, changes[:_MAX_ROWS]), *more]) or "no change"
+
+
+def _row(change: RowChange) -> str:
+    cells = {name: show(value) or "…" for name, value in change.key.items()}
+    for name in sorted(change.columns):
+        old, new = show(change.old.get(name)), show(change.new.get(name))
+        cells[name] = f"{old or '…'}→{new or '…'}" if old or new else "…"
+    if change.operation is Operation.INSERT:
+        cells |= {name: show(value) for name, value in change.new.items() if value and show(value)}
+    shown = ", ".join(f"{name}={text}" for name, text in list(cells.items())[:_MAX_COLUMNS])
+    return f"{change.operation} {change.table}" + (f" ({shown})" if shown else "")
 
 
 def _listed(values: Counter[Value]) -> str:

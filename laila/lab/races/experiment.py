@@ -27,6 +27,10 @@ class Unfaithful(Exception):
     """A stage cannot bring back the state in which a request was sent. The message is a clause that says why."""
 
 
+class ChangesNothing(Exception):
+    """A request has had no effect alone, or two requests have none on the same row."""
+
+
 @dataclass(frozen=True, slots=True)
 class Schedule:
     """How requests are sent: one after the other, or overlapping, perhaps with a hold for the first one."""

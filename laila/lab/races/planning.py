@@ -18,7 +18,7 @@ from laila.lab.remote.calls import Call, Protocol, Write
 
 AFTERMATH = 0.25
 """Seconds after its reply within which a request without effects may still begin to write."""
-_MAX_PARTNERS, _MAX_IN_SET_UP = 3, 2
+MAX_PARTNERS, _MAX_IN_SET_UP = 3, 2
 _MAX_ALIKE = 3
 """How many requests are raced that have the same route and the same effects, but make different calls."""
 _Row = tuple[str, str, int]
@@ -91,11 +91,13 @@ class Race:
     @property
     def needs_copy(self) -> bool:
         """Whether the later request of a pair changes a row that the earlier one has created."""
-        return bool(_created_rows(self.requests[0]) & _existing_rows(self.requests[-1]).keys())
+        return bool(_created_rows(self.requests[0]) & _existing_rows(self.requests[-1].changes).keys())
 
     def shares_a_row_with(self, changes: Iterable[RowChange]) -> bool:
         """Whether these changes update a row of the later request."""
-        return bool(_written_rows(changes, Operation.UPDATE) & _existing_rows(self.requests[-1]).keys())
+        return bool(
+            _written_rows(changes, Operation.UPDATE) & _existing_rows(self.requests[-1].changes).keys()
+        )
 
 
 class RacePlan:
@@ -188,7 +190,9 @@ class RacePlan:
             ):  # a set-up sends the same request for each test, beside varying other work
                 in_set_up[requests[0].name] += 1
             if in_set_up[requests[0].name] <= _MAX_IN_SET_UP:
-                yield Race(requests, version, _shared_table(*requests) if len(requests) > 1 else "")
+                yield Race(
+                    requests, version, shared_table(*map(_all_changes, requests)) if len(requests) > 1 else ""
+                )
 
 
 def version_of(names: Collection[str]) -> str:
@@ -218,10 +222,10 @@ def _may_cause(request: Call, effect: Effect) -> bool:
     return bool(request.write) or not effect.root.write
 
 
-def _existing_rows(request: Request) -> dict[_Row, RowChange]:
+def _existing_rows(changes: Iterable[RowChange]) -> dict[_Row, RowChange]:
     """Return the rows that a request changes and has not inserted itself, by their identity before it."""
     rows, own = {}, set()
-    for change in request.changes:
+    for change in changes:
         before = change.node, change.table, change.previous_row
         if change.operation is not Operation.INSERT and before not in own and not change.expires:
             rows[before] = change
@@ -235,25 +239,32 @@ def _written_rows(changes: Iterable[RowChange], operation: Operation) -> set[_Ro
 
 def _saved_rows(request: Request) -> set[_Row]:
     """Return the rows that a request updates. An ORM that saves an unchanged object can overwrite a newer one too."""
-    return _written_rows((effect.change for effect in request.effects if effect.change), Operation.UPDATE)
+    return _written_rows(_all_changes(request), Operation.UPDATE)
 
 
 def _created_rows(request: Request) -> set[_Row]:
-    return _written_rows(request.changes, Operation.INSERT) - _existing_rows(request).keys()
+    return _written_rows(request.changes, Operation.INSERT) - _existing_rows(request.changes).keys()
 
 
-def _shared_table(earlier: Request, later: Request) -> str:
-    saved, changed = _saved_rows(earlier), _written_rows(earlier.changes, Operation.UPDATE)
-    rows = _existing_rows(later)
-    return rows[max((row for row in rows if row in saved), key=changed.__contains__)].table
+def _all_changes(request: Request) -> list[RowChange]:
+    return [effect.change for effect in request.effects if effect.change]
+
+
+def shared_table(earlier: Sequence[RowChange], later: Sequence[RowChange]) -> str:
+    """Return the table of a row that one request updates and a later one changes; empty if there is none."""
+    saved = _written_rows(earlier, Operation.UPDATE)
+    changed = _written_rows((change for change in earlier if change.is_substantial), Operation.UPDATE)
+    rows = _existing_rows(change for change in later if change.is_substantial)
+    shared = [row for row in rows if row in saved]
+    return rows[max(shared, key=changed.__contains__)].table if shared else ""
 
 
 def _pairs(requests: Sequence[Request]) -> Iterator[tuple[Request, Request]]:
     """Pair each request with the latest earlier ones that have updated one of its rows."""
     updaters: dict[_Row, list[Request]] = defaultdict(list)
     for later in requests:
-        rows = _existing_rows(later).keys()
-        candidates = {earlier for row in rows for earlier in updaters[row][-_MAX_PARTNERS:]}
+        rows = _existing_rows(later.changes).keys()
+        candidates = {earlier for row in rows for earlier in updaters[row][-MAX_PARTNERS:]}
         partners = [
             earlier
             for earlier in sorted(candidates, key=lambda request: -request.call.start)
@@ -261,6 +272,6 @@ def _pairs(requests: Sequence[Request]) -> Iterator[tuple[Request, Request]]:
             and later.test is not None
             and earlier.test == later.test
         ]
-        yield from ((earlier, later) for earlier in partners[:_MAX_PARTNERS])
+        yield from ((earlier, later) for earlier in partners[:MAX_PARTNERS])
         for row in _saved_rows(later) if later.call.write else _written_rows(later.changes, Operation.UPDATE):
             updaters[row].append(later)

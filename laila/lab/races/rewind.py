@@ -27,7 +27,7 @@ from laila.lab.effects.state import state_after
 from laila.lab.effects.writes import Target, effects_of
 from laila.lab.faults.base import Miss
 from laila.lab.faults.requests.base import RuleStatus
-from laila.lab.races.experiment import ALONE, FORWARD, Impossible, Schedule, Unfaithful
+from laila.lab.races.experiment import ALONE, FORWARD, ChangesNothing, Impossible, Schedule, Unfaithful
 from laila.lab.races.holds import Hold
 from laila.lab.races.planning import AFTERMATH, Request, is_self_evident, written_targets
 from laila.lab.remote.calls import Call
@@ -43,10 +43,6 @@ _UNDO_ATTEMPTS = 4
 _RULE = "race hold"
 _Sent = tuple[str, int]
 """The node that has got a request, and its number there."""
-
-
-class ChangesNothing(Exception):
-    """A request has had no effect alone. The rows that changed during the test belong to other work."""
 
 
 class NeedsEarlierResult(Exception):

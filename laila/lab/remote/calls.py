@@ -10,6 +10,7 @@ import enum
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 _WORD = re.compile(r"(?<![\w-])[A-Za-z][A-Za-z_-]{2,23}(?![\w-])", re.ASCII)
 _IGNORED = re.compile(
@@ -41,6 +42,7 @@ class Protocol(enum.StrEnum):
     MYSQL = "MySQL"
     MARIADB = "MariaDB"
     MONGODB = "MongoDB"
+    SQLITE = "SQLite"
     REDIS = "Redis"
     AMQP = "AMQP"
     SMTP = "SMTP"
@@ -48,7 +50,13 @@ class Protocol(enum.StrEnum):
     @property
     def has_rows(self) -> bool:
         """Whether its server is a database whose effects are read as rows."""
-        return self in (Protocol.POSTGRES, Protocol.MYSQL, Protocol.MARIADB, Protocol.MONGODB)
+        return self in (
+            Protocol.POSTGRES,
+            Protocol.MYSQL,
+            Protocol.MARIADB,
+            Protocol.MONGODB,
+            Protocol.SQLITE,
+        )
 
     @property
     def is_web(self) -> bool:
@@ -119,6 +127,17 @@ class Hit:
     side: str
 
 
+class SourceLine(NamedTuple):
+    """A line of the application. Its file is relative to the project, and an anonymous function has no name."""
+
+    file: str
+    line: int
+    function: str
+
+    def __str__(self) -> str:
+        return f"{self.file}:{self.line}"
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class Call:
     """A request that carries work, and its reply. Times are in seconds since the epoch.
@@ -150,6 +169,8 @@ class Call:
         ids: Checksums of the ids in its request, and `reply_ids` of those in its reply.
         fields: Checksums of the values in its reply, by their paths; see `recording.fields_of`.
         lengths: The number of items of each list in its reply, by its path.
+        exception: The class of the exception with which a request has ended, if the lab was in its process.
+        stack: The application's lines that have raised that, or have sent a statement; the innermost first.
     """
 
     source: str
@@ -189,6 +210,8 @@ class Call:
     fields: Mapping[str, int] = field(default_factory=dict)
     lengths: Mapping[str, int] = field(default_factory=dict)
     hit: Hit | None = None
+    exception: str = ""
+    stack: tuple[SourceLine, ...] = ()
 
     @property
     def link(self) -> str:

@@ -18,6 +18,7 @@ from importlib import resources
 from typing import Any
 from xml.etree import ElementTree as xml
 
+from laila.lab.report import pull_request
 from laila.lab.report.evidence_page import page_data
 from laila.lab.report.result import RunResult
 from laila.lab.report.run_folder import JUNIT, REPORT, SavedRun
@@ -98,7 +99,7 @@ def _plain(data: Mapping[str, Any]) -> str:
 def junit(result: RunResult) -> bytes:
     """Return the contents of junit.xml, in UTF-8. Test names are stable across runs of the same steps.
 
-    There is one test case per step, one per judgement, and one for the verdict. The verdict needs its own case because
+    There is one test case per step, judgement and finding, and one for the verdict. That needs its own case because
     JUnit does not count a skipped step as a failure, but a run that skipped every step has proved nothing.
     """
     root = xml.Element("testsuites", {"name": "laila lab"})
@@ -151,6 +152,14 @@ def _cases(result: RunResult) -> Iterator[xml.Element]:
         group = ".".join(filter(None, (prefix, "judgements", judgement.get("workload"))))
         more: tuple[str, ...] = (f"{judged}, {judgement['violations']} violations",) if why else ()
         yield _case(group, name, judgement["verdict"], text, more, 0.0)
+    for finding in result.findings:
+        state = "skipped" if finding["accepted"] else "failed"
+        case = _case(
+            f"{prefix}.findings", finding["key"], state, finding["headline"], pull_request.facts(finding), 0.0
+        )
+        if write := finding["write"]:
+            case.attrib |= {"file": clean(write["file"]), "line": str(write["line"])}
+        yield case
     verdict = result.verdict.value
     more = (*result.errors.splitlines()[1:], result.command)
     yield _case(f"{prefix}.run", "verdict", verdict, result.sentence, more, result.seconds)

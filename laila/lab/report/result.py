@@ -21,6 +21,8 @@ from laila.system.display.formatting import quantity, table
 
 Record = Mapping[str, Any]
 """A JSON object."""
+DETAILS = "campaign"
+"""The key of a campaign's figures in `Summary.details`."""
 
 
 class RunVerdict(enum.Enum):
@@ -186,6 +188,12 @@ class RunResult:
         """The verdicts on the promises as the lines of a table."""
         rows = [[row["title"], row["verdict"].upper(), row["reason"]] for row in self.promise_verdicts]
         return table(rows[0], rows[1:]).splitlines() if rows else []
+
+    @property
+    def findings(self) -> Sequence[Record]:
+        """The violations of a campaign with a test command, also the accepted ones."""
+        failures = self.summary.details.get(DETAILS, {}).get("failures", ())
+        return [failure for failure in failures if failure.get("key")]
 
     @property
     def bad_steps(self) -> list[StepResult]:

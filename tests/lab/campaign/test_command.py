@@ -206,7 +206,7 @@ def test_a_race_outside_the_rows_is_found_by_running_the_test_again(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], bug: str
 ) -> None:
     monkeypatch.setenv("BUG", bug)
-    result = races(capsys, "--", sys.executable, "-Sc", RESERVATION)
+    result = races(capsys, "compose.yaml", "--", sys.executable, "-Sc", RESERVATION)
     assert (result["code"], [failure["key"] for failure in result["failures"]]) == (
         (1, [RACE]) if bug else (0, [])
     )
@@ -220,7 +220,7 @@ def test_a_race_outside_the_rows_is_found_by_running_the_test_again(
 @pytest.mark.thorough
 @pytest.mark.usefixtures("project")
 def test_the_verdict_names_a_request_that_cannot_be_copied(capsys: pytest.CaptureFixture[str]) -> None:
-    result = races(capsys, "--", sys.executable, "-Sc", PATIENT_UPLOAD)
+    result = races(capsys, "compose.yaml", "--", sys.executable, "-Sc", PATIENT_UPLOAD)
     assert result["code"] == 2
     assert "Not judged: the races of POST /sign/*, because the request cannot be" in " ".join(
         result["remarks"]

@@ -36,7 +36,7 @@ def test_replicas_share_one_failure(fault: str, driver: str, monkeypatch: pytest
         source, nodes = ComposeSpec(files=("compose.yaml",)), list(map(NodeSpec, OWNERS))
     else:
         source, nodes = None, [NodeSpec(name, workload=owner) for name, owner in OWNERS.items()]
-    failures = Failures(Mock(source=source, nodes=nodes, known_failures={}))
+    failures = Failures({}, Mock(source=source, nodes=nodes))
     for name in OWNERS:
         failures.add(
             Mock(schedule=schedule(fault.format(name)), violated=["once"], outcome=TrialOutcome(), calls=())
@@ -46,7 +46,7 @@ def test_replicas_share_one_failure(fault: str, driver: str, monkeypatch: pytest
 
 def test_replicas_share_one_lost_write() -> None:
     nodes = [NodeSpec(name, workload=owner) for name, owner in OWNERS.items()]
-    failures = Failures(Mock(nodes=nodes, known_failures={}))
+    failures = Failures({}, Mock(nodes=nodes))
     for name in OWNERS:
         failures.add(attempt_with(Key(Symptom.LOST, ("POST /orders",), "POST /charges", name)))
     assert [len(failure.schedules) for failure in failures] == [2, 1]
@@ -60,7 +60,7 @@ def test_accepting_a_key_accepts_no_other_finding() -> None:
         key._replace(symptom=Symptom.VALUE),
         key._replace(node="db2"),
     ]
-    failures = Failures(Mock(nodes=[], known_failures={str(key): "harmless"}))
+    failures = Failures({str(key): "harmless"})
     for found in (key, *others):
         failures.add(attempt_with(found))
     assert [failure.keys for failure in failures.unexpected] == [{other} for other in others]

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 import random
-import shlex
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
-from laila.errors import BadConfig
+from laila.errors import BadConfig, LabError
 from laila.lab.campaign.attempt import Attempt
 from laila.lab.campaign.command.candidates import CommandCandidates
 from laila.lab.campaign.command.learning import Learning
@@ -18,12 +19,14 @@ from laila.lab.campaign.command.race_search import RaceSearch
 from laila.lab.campaign.command.rerun import DUPLICATE
 from laila.lab.campaign.command.trials import CommandTrials
 from laila.lab.campaign.copies import Copies
-from laila.lab.campaign.harness import Ledger, Observation
-from laila.lab.campaign.options import CampaignOptions
-from laila.lab.command.docker_shim import ComposeCall
+from laila.lab.campaign.harness import Ledger, Observation, OutOfTime
+from laila.lab.campaign.in_process.search import InProcessSearch
+from laila.lab.campaign.options import CampaignOptions, Scope
+from laila.lab.command.docker_shim import RACE_DIRECTORY, RACE_SOCKET, ComposeCall
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose.commands import CommandAccess
 from laila.lab.faults.schedule import format_schedule
+from laila.lab.races.in_process.agents import private_directory
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, prepare_for_faults
 from laila.lab.run.steps import Step, StepContext
@@ -71,8 +74,6 @@ class CommandHarness:
         plan: It must have no trial.
         argv: The command.
         source: The file of the topology, for the lines that replay a finding.
-        requests: If any are given, only the races among requests with these names are tried.
-        shows_values: Whether findings and saved recordings have the values of rows.
 
     Raises:
         BadConfig: The options ask for several copies.
@@ -85,37 +86,30 @@ class CommandHarness:
         options: CampaignOptions,
         argv: Sequence[str],
         source: str,
-        *,
-        requests: Sequence[str] = (),
-        shows_values: bool = False,
+        scope: Scope | None = None,
     ) -> None:
         if (options.copies or 1) > 1:
             raise BadConfig(
                 "a command runs on one copy of the system, because only one can have its ports; use --shard"
             )
         self._lab, self._plan, self._options = lab, plan, options
-        self._argv, self._source, self._requests, self._shows_values = (
-            tuple(argv),
-            source,
-            requests,
-            shows_values,
-        )
+        self._argv, self._source = tuple(argv), source
+        self._scope = scope or Scope(strict=lab.topology.strict)
+        self._in_process: InProcessSearch | None = None
         self._races: RaceSearch | None = None
         self._is_observed = False
 
     @property
     def names(self) -> tuple[str, Sequence[str]]:
-        """Neither has a directory, because another job in CI may have other ones."""
-        words = (Path(word).name if word.startswith("/") else word for word in self._argv)
-        scope = ["races", *self._requests] if self._options.only_races else []
-        return "-".join([Path(self._source).stem, *scope]), [" ".join(words)]
+        system = Path(self._source).stem + ("-races" if self._options.only_races else "")
+        return self._scope.names(system, self._argv)
 
     def open(self, ledger: Ledger) -> Copies:
         lab, directory = self._lab, ledger.directory / "trials"
         self._ledger = ledger
         ledger.limit.deadline = math.inf  # the time is that of the search alone
         self._learning = Learning(
-            lab, self._argv, ledger.directory / "logs", ledger.limit, shows_values=self._shows_values
+            lab, self._argv, ledger.directory / "logs", ledger.limit, shows_values=self._scope.shows_values
         )
         options = replace(lab.options, directory=directory, name="trial", seed=lab.seed)
         self._trials = CommandTrials(self._learning, self._plan, options, ledger.meanwhile)
@@ -126,10 +120,11 @@ class CommandHarness:
         learning.learn(ledger.agenda.patterns, runs_twice=not only_races)
         suite, ledger.agenda.patterns = learning.suite, sorted(learning.setting.patterns)
         if DUPLICATE not in self._lab.topology.excluded_faults:
-            self._races = RaceSearch(self._trials, ledger, self._requests, self._race_line)
+            self._races = RaceSearch(self._trials, ledger, self._scope, self._race_line)
+            ledger.agenda.may_grow = learning.launcher.has_application
         faults = (
             None
-            if only_races
+            if only_races or not suite.points
             else CommandCandidates(self._lab.driver, suite, learning.launcher.test_hosts, rng)
         )
         self._is_observed, ledger.limit.deadline = True, time.monotonic() + self._options.seconds
@@ -138,7 +133,9 @@ class CommandHarness:
         ledger.limit.applies = lambda: ledger.agenda.has_tried_any or time.monotonic() > shortest
         tests = f" in {quantity(len(suite.windows), 'test')}" if suite.windows else ""
         links = ", ".join(dict.fromkeys(point.link for point in suite.points))
-        summary = f"{quantity(len(suite.points), 'point')}{tests}, on the links {links}"
+        summary = f"{quantity(len(suite.points), 'point')}{tests}" + (
+            f", on the links {links}" if links else ""
+        )
         return Observation(summary, faults, self._races.candidates if self._races else ())
 
     def steps(self) -> Sequence[Step]:
@@ -147,7 +144,38 @@ class CommandHarness:
     def _race(self, context: StepContext) -> str:
         summary = self._races.run(context) if self._races else f"the topology excludes {DUPLICATE}"
         self._learning.recorder.keeps_history = False
+        if self._races and self._learning.launcher.has_application:
+            search = InProcessSearch(
+                self._ledger, context.progress, self._scope, partial(self._line, "races")
+            )
+            self._race_in_process(search)
+            if search.has_requests:
+                self._in_process, summary = search, search.summary
+            if search.errors:
+                raise LabError("; ".join(search.errors))
+            if (
+                self._options.only_races
+                and not self._races.candidates
+                and (why := search.why_nothing_was_raced())
+            ):
+                raise LabError(why)
         return summary
+
+    def _race_in_process(self, search: InProcessSearch) -> None:
+        """Tests that fail on the data of their first run get new nodes."""
+        learning = self._learning
+        learning.runner.end_session()
+        for is_last in (False, True):
+            if is_last or learning.needs_new_nodes:
+                with suppress(OutOfTime):
+                    learning.renew()
+            with private_directory() as private:
+                (short := private / RACE_DIRECTORY).symlink_to(learning.launcher.race_directory())
+                with search.listening(short / RACE_SOCKET):
+                    run = learning.run_with_agents(short, self._scope.test)
+            if run.passed:
+                return
+        search.unjudged[f"some races, because in their run the command {run.outcome}"] = None
 
     def claim(self) -> str:
         if self._options.only_races:
@@ -161,9 +189,11 @@ class CommandHarness:
         lab, suite, races = self._lab, self._learning.suite, self._races
         nodes = {node.service or node.name for node in lab.topology.all_nodes}
         others = sorted(lab.driver.require(CommandAccess).running_services() - nodes)
+        uses_recordings = not (self._in_process and self._options.only_races) or (races and races.candidates)
         unjudged = [
             *(races.unjudged if races else ()),
-            *suite.unrecorded(),
+            *(self._in_process.unjudged if self._in_process else ()),
+            *(suite.unrecorded() if uses_recordings else ()),
             *([] if self._options.only_races else suite.without_faults()),
             *(f"the writes to {name}, because it is not a node" for name in others),
             *self._learning.unjudged,
@@ -175,6 +205,8 @@ class CommandHarness:
             if races
             else [f"Races were not tried, because the topology excludes {DUPLICATE}."]
         )
+        if self._in_process:
+            of_races = [*(of_races if races and races.candidates else ()), *self._in_process.remarks]
         return [*of_races, *self._learning.remarks(unjudged)]
 
     def replay_line(self, attempt: Attempt) -> str:
@@ -187,5 +219,4 @@ class CommandHarness:
         return self._line("races", [word for name in dict.fromkeys(requests) for word in ("--request", name)])
 
     def _line(self, command: str, options: Sequence[str]) -> str:
-        strict = [word for key in self._lab.topology.strict for word in ("--strict", key)]
-        return shlex.join(["laila", "lab", command, self._source, *options, *strict, "--", *self._argv])
+        return self._scope.command_line(command, self._source, self._argv, options)

@@ -6,6 +6,7 @@ new one, after the earlier tests, or on new nodes.
 
 from __future__ import annotations
 
+import math
 import shutil
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -19,7 +20,7 @@ from laila.lab.campaign import points
 from laila.lab.campaign.command.suite import Suite
 from laila.lab.campaign.harness import TimeLimit
 from laila.lab.campaign.outcome import Aim
-from laila.lab.command.program import Launcher
+from laila.lab.command.program import Launcher, Session
 from laila.lab.command.readiness import Readiness
 from laila.lab.command.recorder import Recorder
 from laila.lab.command.runner import TIMEOUT, Runner, Selection
@@ -176,13 +177,29 @@ class Learning:
                     f"the calls to {node} were not recorded: {why}" for node, why in recording.gaps.items()
                 )
             )
-        if not recording.own:
+        if not recording.own and not self.launcher.has_application:
             raise LabError(
                 "the command passes without calling any service. It must run in one, with `docker compose run` or "
                 "`exec`, or reach them at the ports that the compose file publishes. If the tests start containers of "
                 "their own, as with testcontainers, give those to Lab.adopt (docs/lab/testing.md)"
             )
         return recording
+
+    def run_with_agents(self, directory: Path, test: str) -> CommandRun:
+        """Run the command for the races within its process. That is not recorded, since the copies make calls too."""
+        self._lab.interception.begin(self._lab.topology.names)
+        self._is_new = False
+        with closing(self.launcher.start(test, races=directory)) as session:
+            try:
+                session.wait(math.inf)
+            finally:
+                self._save_output(session)
+            return session.result()
+
+    def _save_output(self, session: Session) -> None:
+        self._logs.mkdir(parents=True, exist_ok=True)
+        with session.output_file.open("rb") as output, (self._logs / "command.log").open("ab") as log:
+            shutil.copyfileobj(output, log)
 
     def _run_whole(self, title: str) -> Recording:
         with self.recorder.recording(), closing(self.launcher.start()) as session:
@@ -194,9 +211,7 @@ class Learning:
                     ),
                 )
             finally:
-                self._logs.mkdir(parents=True, exist_ok=True)
-                with session.output_file.open("rb") as output, (self._logs / "command.log").open("ab") as log:
-                    shutil.copyfileobj(output, log)
+                self._save_output(session)
             run = session.result()
             self.recorder.wait_until_quiet(QUIET if run.passed else 0.0)
             return self.recorder.result(run)

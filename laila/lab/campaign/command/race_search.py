@@ -11,55 +11,52 @@ from laila.errors import BadConfig, LabError
 from laila.lab.campaign.candidates import Candidate
 from laila.lab.campaign.command.rerun import DUPLICATE, RerunStage
 from laila.lab.campaign.command.trials import CommandTrials
-from laila.lab.campaign.failures import RaceFailure
 from laila.lab.campaign.harness import Ledger, OutOfTime
+from laila.lab.campaign.options import Scope
 from laila.lab.campaign.outcome import Aim
-from laila.lab.effects.case import SavedCase
-from laila.lab.effects.judge import judge, verdicts
 from laila.lab.faults.base import Miss
-from laila.lab.races.experiment import Experiment, Impossible, Result, Stage, Unfaithful
+from laila.lab.races.experiment import ChangesNothing, Experiment, Impossible, Result, Stage, Unfaithful
 from laila.lab.races.planning import Race, RacePlan
-from laila.lab.races.rewind import ChangesNothing, NeedsEarlierResult, Rewinder, RewindStage
+from laila.lab.races.rewind import NeedsEarlierResult, Rewinder, RewindStage
 from laila.lab.remote.protocols.base import as_pattern, is_named
-from laila.lab.report import recordings
 from laila.lab.run.steps import StepContext
 from laila.system.display.formatting import quantity
 
 _MAX_ROWS = 2000
 """A request that changes more takes seconds for each trial."""
-_NO_REQUESTS = (
-    "Races were not tried, because the tests send no writing request of HTTP or gRPC to a service; "
-    "an application that runs in their own process gets none."
-)
+_NO_REQUESTS = "Races were not tried, because the tests send no writing request of HTTP or gRPC to a service."
 
 
 class RaceSearch:
     """The races of a command that has run once.
 
     Args:
-        requests: If any are given, only the races among requests with these names are tried.
         replay_line: Returns the command that tries the races of some requests again.
 
     Attributes:
         unjudged: The races and the effects that could not be judged, each with the reason.
 
     Raises:
-        BadConfig: The command does not send one of the `requests`.
+        BadConfig: The command does not send one of the requests of the scope.
     """
 
     def __init__(
         self,
         trials: CommandTrials,
         ledger: Ledger,
-        requests: Sequence[str],
+        scope: Scope,
         replay_line: Callable[[Sequence[str]], str],
     ) -> None:
         self._trials, self._learning, self._ledger = trials, trials.learning, ledger
         self._replay_line, self._recording = replay_line, trials.learning.suite.runs[0]
         self._plan = RacePlan(self._recording, self._learning.setting)
+        races = [*self._plan.races, *self._plan.probes]
+        if not self._learning.launcher.has_application:  # otherwise that may get them
+            _require_known(races, scope)
         self._candidates = {
             race: Candidate((), "race", str(race), Aim(version=race.version))
-            for race in _selected([*self._plan.races, *self._plan.probes], requests)
+            for race in races
+            if all(scope.selects(request.name, request.test) for request in race.requests)
         }
         self._without_effect = dict.fromkeys(self._plan.without_effect)
         self._slow: dict[Race, str] = {}
@@ -69,7 +66,7 @@ class RaceSearch:
         self._untried: dict[str, dict[str, None]] = defaultdict(dict)
         """For each reason, the names of the races."""
         self._unjudged: dict[str, None] = {}
-        self._runs, self._is_selection = 0, bool(requests)
+        self._runs, self._is_selection = 0, bool(scope.requests)
 
     @property
     def candidates(self) -> list[Candidate]:
@@ -241,17 +238,7 @@ class RaceSearch:
 
     def _add(self, race: Race, result: Result) -> None:
         ledger, finding = self._ledger, result.finding
-        file = recordings.save(
-            ledger.directory, "race", SavedCase(result.case, verdicts(judge(result.case).findings))
-        )
-        ledger.failures.races[finding.key] = RaceFailure(
-            result,
-            race.requests[-1].test or "",
-            self._replay_line(finding.key.requests),
-            str(file.relative_to(ledger.directory)),
-            ledger.coverage.seconds,
-            ledger.failures.acceptance(finding, finding.title),
-        )
+        ledger.add_race(result, race.requests[-1].test or "", self._replay_line(finding.key.requests))
         if not finding.doubt:
             self._context.progress.print(f"after {ledger.coverage.seconds:.0f} s: {finding.title}")
 
@@ -259,11 +246,13 @@ class RaceSearch:
         self._ledger.agenda.finish(self._candidates[race], passed=race not in self._failed)
 
 
-def _selected(races: Sequence[Race], names: Sequence[str]) -> Sequence[Race]:
+def _require_known(races: Sequence[Race], scope: Scope) -> None:
     known = {request.name for race in races for request in race.requests}
-    if unknown := [name for name in names if not any(is_named(request, name) for request in known)]:
+    if unknown := [name for name in scope.requests if not any(is_named(request, name) for request in known)]:
         raise BadConfig(
             f"the command sends no writing request {unknown[0]}; it sends {', '.join(sorted(known)) or 'none'}"
         )
-    wanted = {request for request in known if not names or any(is_named(request, name) for name in names)}
-    return [race for race in races if all(request.name in wanted for request in race.requests)]
+    if scope.test and all(race.requests[-1].test != scope.test for race in races):
+        raise BadConfig(
+            f"the command has no test {scope.test} whose requests are raced; select them with --request"
+        )

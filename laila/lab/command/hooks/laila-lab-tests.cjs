@@ -7,6 +7,10 @@ const path = require("path");
 
 const SEPARATOR = " › ";
 const WHOLE_FILE = "*";
+const ISOLATED_OPTIONS = {
+  jest: ["--runInBand", "--forceExit", "--watchman=false", "--coverage=false", "--reporters=default"],
+  vitest: ["--no-file-parallelism", "--hookTimeout=60000", "--coverage.enabled=false", "--reporter=default"],
+};
 const session = process.env.LAILA_LAB_SESSION;
 const selected = process.env.LAILA_LAB_TEST || "";
 
@@ -54,20 +58,57 @@ function removeOptions(flags, withValue) {
   }
 }
 
-const [, runner] = /(?:^|[\\/])(jest|vitest)(?:\.m?js)?$/.exec(process.argv[1] || "") || [];
-if (session && runner && require("worker_threads").isMainThread) {
+// One test, or one file, reaches no threshold of coverage.
+function selectFile(file) {
+  removeOptions(/^--coverage(\.enabled)?$/, /^$/);
+  if (runner === "jest") {
+    process.argv.push("--coverage=false", `--testPathIgnorePatterns=^(?!${escaped(path.resolve(file))}$)`);
+  } else {
+    process.argv.push("--coverage.enabled=false", file);
+  }
+}
+
+// A server in a test's process means that the tests may call the application there, as with supertest.
+function reportApplication() {
+  const channels = require("diagnostics_channel");
+  channels.subscribe?.("http.server.request.start", function once(_, name) {
+    channels.unsubscribe(name, once);
+    fs.appendFileSync(path.join(session, "events"), JSON.stringify({kind: "application"}) + "\n");
+  });
+}
+
+function reportTests() {
   const [file, ...names] = selected.split(SEPARATOR);
   if (selected && !names.length) process.exit(0); // the test of another runner
   removeOptions(/^--watch(All)?$/, runner === "jest" ? /^(--maxWorkers|-w)$/ : /^$/);
   if (runner === "jest") process.argv.push("--runInBand", "--reporters=default", `--reporters=${__filename}`);
   else process.argv.push("--no-file-parallelism", "--reporter=default", `--reporter=${__filename}`);
   if (selected) {
-    removeOptions(/^--coverage(\.enabled)?$/, /^(--testNamePattern|-t)$/); // one test reaches no threshold of coverage
+    removeOptions(/^$/, /^(--testNamePattern|-t)$/);
     if (names[0] !== WHOLE_FILE) process.argv.push(`--testNamePattern=^ ?${names.map(escaped).join("(?: | > )")}$`);
-    if (runner === "jest") {
-      process.argv.push("--coverage=false", `--testPathIgnorePatterns=^(?!${escaped(path.resolve(file))}$)`);
-    } else {
-      process.argv.push("--coverage.enabled=false", file);
-    }
+    selectFile(file);
   }
+}
+
+// In the isolated run, a request waits for its races, so tests run one at a time, and get a minute each.
+function prepareRaces(isIsolated) {
+  const [file] = (process.env.LAILA_LAB_RACES_TEST || "").split(SEPARATOR);
+  removeOptions(/^--watch(All)?$/, /^$/);
+  if (isIsolated) {
+    removeOptions(
+      /^(--(coverage(\.enabled)?|bail|runInBand|forceExit|detectOpenHandles|watchman|(no-)?file-parallelism)|-i)$/,
+      /^(--(maxWorkers|testTimeout|hookTimeout|outputFile|reporters?)|-w)$/,
+    );
+    process.argv.push("--testTimeout=60000", "--bail=0", ...ISOLATED_OPTIONS[runner]);
+  }
+  if (file) selectFile(file);
+}
+
+const script = require("worker_threads").isMainThread ? process.argv[1] || "" : "";
+const [, runner] = /(?:^|[\\/])(jest|vitest)(?:\.m?js)?$/.exec(script) || [];
+if (session && runner) reportTests();
+if (session && (runner || process.env.VITEST)) reportApplication();
+if (process.env.LAILA_LAB_RACES) {
+  const isIsolated = require("./races/agent.cjs").install(Boolean(runner));
+  if (runner) prepareRaces(isIsolated);
 }

@@ -31,6 +31,10 @@ if TYPE_CHECKING:
 SESSION, SELECTED, IN_ORDER = "LAILA_LAB_SESSION", "LAILA_LAB_TEST", "LAILA_LAB_IN_ORDER"
 """The variables with the directory of the two files, the first test to run, and whether the earlier ones run too."""
 _PLUGINS = "PYTEST_PLUGINS"
+_PYTEST_PROGRAMS = ("pytest", "py.test", "exec(eval(sys.stdin.readline()))")
+"""The last one is a worker of xdist."""
+_APPLICATIONS = ("django.core.handlers.wsgi", "flask.app", "starlette.applications")
+"""If one of these is loaded, the tests may call an application in their own process."""
 _MAX_OUTPUT = 8000
 _POLL_INTERVALS = 0.001, 0.02
 
@@ -72,6 +76,8 @@ class _Lab:
             self.next_order()
 
     def end(self, test: str, error: str = "", output: str = "") -> None:
+        if not sys.modules.keys().isdisjoint(_APPLICATIONS):
+            self.report("application")
         self.report("end", test=test, error=error[:_MAX_OUTPUT], output=output[-_MAX_OUTPUT:])
         if self._is_paused:
             self.next_order()
@@ -113,7 +119,7 @@ def _close_broken_connections() -> None:
 
 def hook_into_pytest() -> None:
     """Have pytest load this module even if it loads no plugin by itself."""
-    if any(word.endswith(("pytest", "py.test")) for word in getattr(sys, "orig_argv", sys.argv)):
+    if any(word.endswith(_PYTEST_PROGRAMS) for word in getattr(sys, "orig_argv", sys.argv)):
         os.environ[_PLUGINS] = ",".join(filter(None, (os.environ.get(_PLUGINS), __name__)))
 
 
@@ -122,6 +128,8 @@ def pytest_configure(config: Any) -> None:
     plugins = os.environ.pop(_PLUGINS, "").split(",")
     if others := ",".join(name for name in plugins if name != __name__):
         os.environ[_PLUGINS] = others
+    if races := sys.modules.get("laila_lab_races.runners"):
+        config.pluginmanager.register(races.pytest_plugin())
     if lab := _connect():
         config.pluginmanager.register(_Pytest(lab))
         config.option.dist, config.option.tx = "no", []  # the calls of parallel tests cannot be told apart

@@ -14,9 +14,10 @@ from typing import NamedTuple
 
 from laila.lab.effects import wording
 from laila.lab.effects.case import Setting
+from laila.lab.effects.causes import cause_in
 from laila.lab.effects.conventions import doubt_about
 from laila.lab.effects.facts import Facts, Role, tables_read
-from laila.lab.effects.findings import Assessment, Doubt, Finding, Key, Symptom
+from laila.lab.effects.findings import Assessment, Cause, Doubt, Finding, Key, Symptom
 from laila.lab.effects.handling import NO_REPLY, Handling
 from laila.lab.effects.recording import Order, Recording
 from laila.lab.effects.rows import Operation, Value, is_number
@@ -41,6 +42,7 @@ class _Difference:
         clause: Describes it for a title, and `detail` for the evidence.
         is_cause: Whether it cannot be the consequence of another difference.
         may_be_random: Whether the recording shows no reason for it.
+        is_overwritten: Whether one update has replaced the result of another.
     """
 
     symptom: Symptom
@@ -51,6 +53,7 @@ class _Difference:
     detail: str = ""
     is_cause: bool = False
     may_be_random: bool = False
+    is_overwritten: bool = False
 
 
 class RaceCheck:
@@ -123,13 +126,25 @@ class RaceCheck:
         sequential = " or ".join(dict.fromkeys(map(_statuses, self._sequential)))
         answers = f"they were answered with {_statuses(self._trial)}, and sequentially with {sequential}"
         for cause in causes:
-            key = Key(cause.symptom, self._trial.names, cause.subject, cause.node)
+            key, source = self._identify(cause.symptom, cause.subject, cause.node, cause.is_overwritten)
             evidence = "; ".join(
                 filter(None, (cause.detail, *(others if cause is causes[0] else ()), answers))
             )
             yield Finding(
-                key, f"When {self._situation}, {cause.clause}", evidence, cause.doubt, needs_replay=True
+                key,
+                f"When {self._situation}, {cause.clause}",
+                evidence,
+                cause.doubt,
+                needs_replay=True,
+                cause=source,
             )
+
+    def _identify(
+        self, symptom: Symptom, subject: str, node: str, is_overwritten: bool = False
+    ) -> tuple[Key, Cause | None]:
+        cause = cause_in(self._trial, symptom, subject, is_overwritten=is_overwritten)
+        place = (cause.function,) if cause and cause.function else self._trial.names
+        return Key(symptom, place, subject, node), cause
 
     def _differences(self, reference: Handling) -> list[_Difference]:
         in_effects = list(self._in_effects(reference))
@@ -142,8 +157,9 @@ class RaceCheck:
         return self._is_stable(lambda run: run.state.get(measure))
 
     def _doubt(self, facts: Facts, subject: str, node: str) -> Doubt | None:
-        key = Key(facts.symptom, self._trial.names, subject, node)
-        return None if key.is_among(self._setting.strict) else doubt_about(facts)
+        strict = self._setting.strict
+        is_strict = strict and self._identify(facts.symptom, subject, node)[0].is_among(strict)
+        return None if is_strict else doubt_about(facts)
 
     # -- statuses
 
@@ -315,7 +331,9 @@ class RaceCheck:
         detail = f"{table} has a different value of {', '.join(list(columns)[:_MAX_COLUMNS])}"
         doubt = self._doubt(self._facts(Symptom.VALUE, measure, reference), table, measure.node)
         may_be_random = not (is_explained or (is_numeric and actual != expected))
-        return _Difference(Symptom.VALUE, clause, doubt, table, measure.node, detail, is_cause, may_be_random)
+        return _Difference(
+            Symptom.VALUE, clause, doubt, table, measure.node, detail, is_cause, may_be_random, is_overwritten
+        )
 
     def _has_equal_rows(self, table: str) -> bool:
         """Whether the very same statement has inserted twice. Rows under two new parents have different values."""

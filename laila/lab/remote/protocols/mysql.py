@@ -75,7 +75,7 @@ def _integer(data: bytes, at: int) -> tuple[int, int]:
     return data[at], at + 1
 
 
-def _standard(statement: bytes) -> str:
+def in_standard_sql(statement: bytes) -> str:
     """Return a statement with the quotes of standard SQL, and without the contents of its strings."""
     text = sql.excerpt(statement)
     return _DIALECT.sub(lambda part: " " if part[0][0] == "#" else f'"{part[1]}"' if part[1] else "''", text)
@@ -164,7 +164,7 @@ class MySql(Reader):
         return None
 
     def _begin(self, statement: bytes) -> OpenCall:
-        text = _standard(statement)
+        text = in_standard_sql(statement)
         described = sql.describe(text, folds_case=False)
         call = self._session.call(
             [described if described.name else sql.Statement("QUERY", "QUERY")], statement

@@ -29,13 +29,33 @@
   if (campaign.remarks?.length && result.verdict !== "ok")
     $("failures").append(el("div", {class: "card"}, ...campaign.remarks.map((remark) => el("p", {}, remark))));
 
+  if (campaign.routes?.raced) {
+    const {raced, pairs, reasons, never_written: unwritten, skipped} = campaign.routes,
+      untried = Object.entries(reasons).flatMap(([reason, names]) => names.map((name) => `${name}: ${reason}`)),
+      groups = {Raced: [...raced, ...pairs], "Not tried": untried, "Never written by any test": unwritten, Skipped: skipped};
+    for (const [title, lines] of Object.entries(groups).filter(([, lines]) => lines.length))
+      $("failures").append(
+        el("details", {class: "card failure routes"}, el("summary", {}, `${title}: ${lines.length}`), el("pre", {}, lines.join("\n"))),
+      );
+  }
+
+  function source(line) {
+    return line && el("pre", {}, `${line.file}:${line.line}  ${line.text}`);
+  }
+
   function explain(failure) {
     const {broken = [], healthy = [], faults = [], lanes: order = [], titles = TITLES} = failure.diagram,
+      keys = [failure.key, ...(failure.other_keys ?? [])],
       calls = [...broken, ...healthy],
       ends = calls.flatMap((call) => [call.source, call.target]),
       lanes = [...new Set([...order, ...ends, ...faults.flatMap((one) => one.nodes)])];
     const facts = [
       ["Accepted", failure.accepted],
+      ["Read", source(failure.read)],
+      ["Write", source(failure.write)],
+      ["Rows", failure.rows],
+      ["Usual fix", failure.remedy],
+      ["Same cause", failure.other_requests?.length && el("pre", {}, failure.other_requests.join("\n"))],
       ["Fault", failure.fault],
       ["Test", failure.test && el("code", {}, failure.test)],
       ["Its output", failure.output && el("pre", {}, failure.output)],
@@ -49,7 +69,7 @@
       ["Also with", failure.other_schedules.length && el("pre", {}, failure.other_schedules.join("\n"))],
       ["Repeat", el("code", {}, failure.command)],
       ["Decide", !failure.rule && el("code", {}, `--accept '${failure.key}'  or  --strict '${failure.key}'`)],
-      ["Accept", failure.rule && failure.key && el("code", {}, `--accept '${failure.key}'`)],
+      ["Accept", failure.rule && failure.key && el("code", {}, keys.map((key) => `--accept '${key}'`).join(" "))],
       ["Recording", failure.recording && el("a", {href: failure.recording}, failure.recording)],
       ["Trial", failure.report && el("a", {href: failure.report}, "its own report")],
     ].filter(([, content]) => content);

@@ -1,0 +1,205 @@
+"""SQLAlchemy from version 1.4 on, with any driver, and so also Flask-SQLAlchemy and SQLModel.
+
+A test often shares its session or its connection with the application, in order to roll everything back. In a copy,
+each request gets its own instead, which really commits.
+"""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from contextlib import suppress
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from .. import copies, link, tracing
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_dialects: weakref.WeakSet[Any] = weakref.WeakSet()
+_connections: weakref.WeakSet[Any] = weakref.WeakSet()
+_sessions: weakref.WeakSet[Any] = weakref.WeakSet()
+
+
+def hook_engines(module: Any) -> None:
+    tracing.wrap(module.Connection, "__init__", _create_connection)
+    copies.ON_ENTRY.append(_enter)
+
+
+def hook_sessions(module: Any) -> None:
+    tracing.wrap(module.Session, "__init__", _create_session)
+
+
+def _adopt(engine: Any) -> None:
+    """This waits for its first connection, because `create_engine` inspects the code of `Engine.__init__`."""
+    if engine.dialect not in _dialects:
+        _dialects.add(engine.dialect)
+        for name in ("do_execute", "do_executemany", "do_execute_no_params"):
+            tracing.wrap(engine.dialect, name, _execute)
+        for verb in ("COMMIT", "ROLLBACK"):
+            tracing.wrap(engine.dialect, f"do_{verb.lower()}", functools.partial(_end, verb))
+    if copies.has_shadow() and not isinstance(engine.pool, _WorkerPools):
+        _lead_to_shadow(engine)
+        engine.pool = _WorkerPools(engine.pool)
+
+
+def _create_connection(original: Callable[..., None], connection: Any, /, *args: Any, **kwargs: Any) -> None:
+    with link.reporting_errors("hook into an engine of SQLAlchemy"):
+        _adopt(args[0] if args else kwargs["engine"])
+    original(connection, *args, **kwargs)
+    _connections.add(connection)
+    if (
+        copies.has_shadow() and len(args) == 1 and not kwargs.get("connection")
+    ):  # otherwise it only borrows one
+        _after_request(connection.close)
+
+
+def _create_session(original: Callable[..., None], session: Any, /, *args: Any, **kwargs: Any) -> None:
+    original(session, *args, **kwargs)
+    session.laila_lab_arguments = args, kwargs
+    _sessions.add(session)
+    if copies.has_shadow():
+        _after_request(session.close)
+
+
+# -- statements
+
+
+def _execute(original: Callable[..., Any], cursor: Any, statement: str, *args: Any, **kwargs: Any) -> Any:
+    context: Any = kwargs.get("context", args[-1] if args else None)
+    if (trace := tracing.current()) is None or not hasattr(context, "root_connection"):
+        return original(cursor, statement, *args, **kwargs)
+    database, connection = (
+        _database_of(context.root_connection.engine),
+        _unpooled(context.root_connection.connection),
+    )
+    is_autocommit = any(getattr(connection, name, None) is True for name in ("autocommit", "autocommit_mode"))
+    recorded = tracing.Statement(statement, database.protocol, id(connection), uncommitted=not is_autocommit)
+    # SQLite's compiler leaves FOR UPDATE out of the text.
+    recorded.locks_rows = (
+        getattr(getattr(context.compiled, "statement", None), "_for_update_arg", None) is not None
+    )
+    with tracing.executing(trace, recorded, args[:1], cursor, database, tracing.executor_of(connection)):
+        return original(cursor, statement, *args, **kwargs)
+
+
+def _end(verb: str, original: Callable[[Any], None], connection: Any) -> None:
+    with tracing.ending(verb, _unpooled(connection)):
+        original(connection)
+
+
+def _unpooled(connection: Any) -> Any:
+    return getattr(connection, "dbapi_connection", connection)
+
+
+def _database_of(engine: Any) -> tracing.Database:
+    url, protocol = engine.url, tracing.PROTOCOLS.get(engine.name, engine.name)
+    connect = functools.partial(_connect_keeper, engine)
+    return tracing.Database(protocol, f"{url.host}:{url.port}", url.database or "", "SQLAlchemy", connect)
+
+
+# -- other databases
+
+
+def _connect_to(dialect: Any, database: str, /, *args: Any, **kwargs: Any) -> Any:
+    if dialect.name == "sqlite":
+        args, kwargs["check_same_thread"] = (database, *args[1:]), False
+    else:
+        default = "dbname" if dialect.driver.startswith("psycopg") else "database"
+        kwargs[next((key for key in ("dbname", "database", "db") if key in kwargs), default)] = database
+    return type(dialect).connect(dialect, *args, **kwargs)
+
+
+def _in_greenlet(function: Callable[..., Any], *args: Any) -> Any:
+    """Return an awaitable in which SQLAlchemy's synchronous API works with an asynchronous driver."""
+    return import_module("sqlalchemy.util").greenlet_spawn(function, *args)
+
+
+def _connect_keeper(engine: Any, name: str) -> tuple[tracing.Execute, Callable[[], None]]:
+    loop = copies.new_event_loop() if engine.dialect.is_async else None
+
+    def run(function: Callable[..., Any], *args: Any) -> Any:
+        return loop.run_until_complete(_in_greenlet(function, *args)) if loop else function(*args)
+
+    engine.dialect.connect = functools.partial(_connect_to, engine.dialect, name)
+    connection = run(engine.pool.recreate().connect)
+    run(connection.rollback)
+    run(engine.dialect.set_isolation_level, _unpooled(connection), "AUTOCOMMIT")
+    return functools.partial(run, tracing.executor_of(connection)), functools.partial(
+        run, connection.invalidate
+    )
+
+
+def _enter() -> None:
+    for session in list(_sessions):
+        copies.forward(session, functools.partial(_new_session, type(session), vars(session)))
+    for connection in list(_connections):
+        options = connection.get_execution_options()
+        copies.forward(connection, functools.partial(_new_connection, connection.engine, options))
+
+
+def _lead_to_shadow(engine: Any) -> None:
+    def connect(*args: Any, **kwargs: Any) -> Any:
+        with copies.connecting(_database_of(engine)) as shadow:
+            connection = _connect_to(engine.dialect, shadow, *args, **kwargs)
+        copies.require_shadow(tracing.executor_of(connection))
+        connection.rollback()
+        return connection
+
+    engine.dialect.connect = connect
+
+
+class _WorkerPools:
+    """A pool for each worker, because a pool may have a single connection, or belong to one event loop."""
+
+    def __init__(self, pool: Any) -> None:
+        self._original = pool
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(copies.worker().own(self, self._original.recreate, is_persistent=True), name)
+
+
+def _new_session(kind: Any, attributes: dict[str, Any]) -> Any:
+    """Return a session like the test's, but without its listeners and its replaced methods."""
+    session, (args, kwargs) = object.__new__(kind), attributes["laila_lab_arguments"]
+    import_module("sqlalchemy.orm").Session.__init__(session, *args, **kwargs)
+    for name, value in attributes.items():
+        if name in ("bind", "autoflush", "expire_on_commit") or not hasattr(session, name):
+            setattr(session, name, value)
+    session.info.update(attributes.get("info", {}))
+    _commit_after_request(session)
+    return session
+
+
+def _new_connection(engine: Any, options: Any) -> Any:
+    connection = engine.connect().execution_options(**options)
+    _commit_after_request(connection)
+    return connection
+
+
+def _commit_after_request(owner: Any) -> None:
+    """The dependency that the test has overridden may be the one that commits."""
+    worker = copies.worker()
+
+    def commit() -> None:
+        transaction = owner.get_transaction()
+        if transaction is not None and transaction.is_active:
+            transaction.commit()
+
+    worker.on_success.append(functools.partial(_run, commit))
+
+
+def _after_request(function: Callable[[], None]) -> None:
+    def run() -> None:
+        with suppress(Exception):  # the application or another cleanup may have closed it in its own way
+            _run(function)
+
+    copies.worker().cleanup.callback(run)
+
+
+def _run(function: Callable[[], None]) -> None:
+    if any(dialect.is_async for dialect in _dialects):
+        copies.worker().run(_in_greenlet(function))
+    else:
+        function()

@@ -1,0 +1,57 @@
+"""The in-memory caches with which tests replace Redis. They hold sessions, rate limits and locks.
+
+A fork is made after its request, so each trial resets them. Neither cache has a public way to list its entries.
+"""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from typing import TYPE_CHECKING, Any
+
+from . import tracing
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_simple_caches: weakref.WeakSet[Any] = weakref.WeakSet()
+_rate_limits: weakref.WeakSet[Any] = weakref.WeakSet()
+
+
+def hook_cachelib(module: Any) -> None:
+    """Flask-Caching and Flask-Session use it."""
+    _collect(module.SimpleCache, _simple_caches)
+
+
+def hook_limits(module: Any) -> None:
+    """Flask-Limiter and SlowApi use it."""
+    _collect(module.MemoryStorage, _rate_limits)
+
+
+def save() -> Callable[[], None]:
+    """Return a function that brings back the current entries, and resets the rate limiters."""
+
+    def restore() -> None:
+        for store in _stores():
+            store.clear()
+            store.update(saved.get(id(store), {}))
+        for storage in _rate_limits:
+            storage.reset()
+
+    saved = {id(store): store.copy() for store in _stores()}
+    return restore
+
+
+def _stores() -> list[Any]:
+    stores = [cache._cache for cache in _simple_caches]
+    if django := sys.modules.get("django.core.cache.backends.locmem"):
+        stores += [*django._caches.values(), *django._expire_info.values()]
+    return stores
+
+
+def _collect(kind: Any, instances: weakref.WeakSet[Any]) -> None:
+    def create(original: Callable[..., None], instance: Any, /, *args: Any, **kwargs: Any) -> None:
+        original(instance, *args, **kwargs)
+        instances.add(instance)
+
+    tracing.wrap(kind, "__init__", create)

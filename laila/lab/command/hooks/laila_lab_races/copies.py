@@ -1,0 +1,300 @@
+"""A fork of the test's process, in which two worker threads send copies of its requests.
+
+They are threads, and not two processes, because a lock in a local cache or in a fake Redis must work between them, as
+the real one does in production. They keep their connections from one trial to the next.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import functools
+import itertools
+import re
+import signal
+import sys
+import tempfile
+import threading
+import traceback
+import zlib
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from queue import SimpleQueue
+from threading import Event, Thread
+from typing import TYPE_CHECKING, Any
+
+from . import guard, keeper, link, processes, sources, tracing
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping
+
+ON_ENTRY: list[Callable[[], None]] = []
+"""The adapters' functions that lead their libraries to the shadow."""
+_STUCK = 120
+"""Seconds without a command after which the kernel ends a fork, even one whose interpreter is blocked."""
+_copy: _Copy | None = None
+_persistent_proxies: list[Callable[[], object]] = []
+
+
+class Worker(tracing.Trace):
+    """A thread that handles one request at a time.
+
+    Attributes:
+        cleanup: Runs at the end of the current request.
+        on_success: The functions to call before that, unless its response is an error.
+        status: The status of its response; 0 until it has one.
+    """
+
+    def __init__(self, forbidden: str) -> None:
+        super().__init__()
+        self.cleanup, self.status = ExitStack(), 0
+        self.on_success: list[Callable[[], object]] = []
+        self._forbidden = forbidden
+        self._requests: SimpleQueue[tracing.Request] = SimpleQueue()
+        self._has_stopped, self._may_go_on = Event(), Event()
+        self._state, self._pauses = "done", False
+        self._response: dict[str, Any] = {}
+        self._own: dict[object, Any] = {}
+        self._loop: Any = None
+        self._thread = Thread(target=self._work, daemon=True)
+        self._thread.start()
+
+    def own(self, key: object, create: Callable[[], Any], *, is_persistent: bool = False) -> Any:
+        """Return this worker's replacement for a shared object. By default it lasts for one request."""
+        if key not in self._own:
+            if not is_persistent:
+                self.cleanup.callback(self._own.pop, key, None)
+            self._own[key] = create()
+        return self._own[key]
+
+    def run(self, awaitable: Awaitable[Any]) -> Any:
+        self._loop = self._loop or new_event_loop()
+        return self._loop.run_until_complete(awaitable)
+
+    def note_exception(self, error: BaseException) -> None:
+        frames = list(traceback.walk_tb(error.__traceback__))[::-1]
+        if isinstance(error, RuntimeError) and frames and "/asyncio/" in frames[0][0].f_code.co_filename:
+            guard.note("it uses an object that belongs to another event loop")
+        self._response.update(exception=type(error).__name__, stack=sources.lines_in(frames))
+
+    def before(self, statement: tracing.Statement, parameters: Any) -> None:
+        if self._state == "done":
+            guard.refuse("a thread uses the database after the response")
+        if re.search(self._forbidden, statement.text):
+            guard.refuse("one of its statements would reach beyond the temporary database")
+        statement.stack = sources.lines_in(sources.current_frames())
+        with tracing.untraced():
+            statement.digest = zlib.crc32(ascii((statement.text, parameters)).encode())
+        is_effect = statement.writes or statement.protocol == tracing.SMTP
+        if self._pauses and (is_effect or statement.text.upper().startswith("COMMIT")):
+            self._may_go_on.clear()
+            self._stop("paused")
+            self._may_go_on.wait()
+
+    def count(self, statement: tracing.Statement, cursor: Any) -> None:
+        super().count(statement, cursor)
+        if statement.protocol == tracing.SQLITE and hasattr(cursor, "row_factory"):
+            cursor.row_factory = _RowCounter(statement, cursor)
+
+    def send(self, request: tracing.Request, pauses: bool) -> None:
+        self.statements, self.status, self._response = [], 0, {"start": tracing.now()}
+        self.on_success = []
+        self.resume(pauses)
+        self._requests.put(request)
+
+    def resume(self, pauses: bool) -> None:
+        self._state, self._pauses = "running", pauses
+        self._has_stopped.clear()
+        self._may_go_on.set()
+
+    def wait(self, seconds: float) -> dict[str, Any]:
+        if self._loop:  # the other worker may have released a lock of asyncio, which does not wake this loop
+            self._loop.call_soon_threadsafe(lambda: None)
+        state = self._state if self._has_stopped.wait(seconds) else "running"
+        waited = sum(
+            tracing.now() - last.start for last in self.statements[-1:] if last.start and not last.end
+        )
+        progress = {
+            "state": state,
+            "statements": len(self.statements),
+            "waited": waited,
+            "obstacles": guard.obstacles(),
+        }
+        if state != "running":
+            statements = list(map(vars, self.statements))
+            progress["response"] = {**self._response, "status": self.status, "statements": statements}
+        return progress
+
+    def stack(self) -> list[tuple[str, int, str]]:
+        return sources.lines_in(traceback.walk_stack(sys._current_frames()[self._thread.ident or 0]))
+
+    def _stop(self, state: str) -> None:
+        self._state = state
+        self._has_stopped.set()
+
+    def _work(self) -> None:
+        context = contextvars.Context()
+        context.run(tracing.CURRENT.set, self)
+        while True:
+            context.run(self._handle, self._requests.get())
+
+    def _handle(self, request: tracing.Request) -> None:
+        try:
+            with self.cleanup:
+                for prepare in _persistent_proxies:
+                    prepare()
+                self.status, body = request.send()
+                for finish in self.on_success if self.status < 400 else ():
+                    finish()
+            self._response["body"] = body[: tracing.MAX_BODY].decode("latin-1")
+        except BaseException as error:  # a test client passes on what a server would answer with 500
+            self.status = 500
+            self.note_exception(error)
+        self._response["end"] = tracing.now()
+        self._stop("done")
+
+
+class _RowCounter:
+    """A row factory for sqlite3, whose cursors do not say whether a query has found anything."""
+
+    def __init__(self, statement: tracing.Statement, cursor: Any) -> None:
+        factory = cursor.row_factory
+        self.inner: Any = factory.inner if isinstance(factory, _RowCounter) else factory
+        self._statement = statement
+        if cursor.description and not statement.writes:
+            statement.rows = 0
+
+    def __call__(self, cursor: Any, row: Any) -> Any:
+        self._statement.rows = (self._statement.rows or 0) + 1
+        return self.inner(cursor, row) if self.inner else row
+
+
+class _Copy:
+    """The commands of the lab; see `races.in_process.agents.Copy`."""
+
+    def __init__(self, database: tracing.Database, requests: Mapping[int, tracing.Request]) -> None:
+        self.database, self.shadow, self.name_query = database, "", ""
+        self._requests = requests
+        self._workers: list[Worker] = []
+
+    def start_keeper(self, shadow: str) -> None:
+        directory = tempfile.mkdtemp(prefix=shadow, dir=Path(link.ADDRESS).parent.resolve())
+        processes.spawn(functools.partial(keeper.serve, self.database, shadow, directory))
+
+    def enter(self, shadow: str, directory: str, name_query: str, forbidden: str) -> list[str]:
+        self.shadow, self.name_query = shadow, name_query
+        signal.alarm(_STUCK)
+        gaps = guard.install(directory, self.database.server)
+        self._workers = [Worker(forbidden), Worker(forbidden)]
+        tracing.wrap(Thread, "start", _start_with_trace)
+        for name in sys.modules.keys() & {"unittest.mock", "mock.mock"}:
+            tracing.wrap(sys.modules[name].CallableMixin, "__call__", _call_mock)
+        for enter in ON_ENTRY:
+            enter()
+        return gaps
+
+    def routes(self, request: int) -> list[tuple[str, str]]:
+        return list(self._requests[request].routes())
+
+    def reset(self, request: int) -> None:
+        self._requests[request].restore()
+
+    def send(self, worker: int, request: int, pauses: bool) -> None:
+        self._workers[worker].send(self._requests[request], pauses)
+
+    def resume(self, worker: int, pauses: bool) -> None:
+        self._workers[worker].resume(pauses)
+
+    def stack(self, worker: int) -> list[tuple[str, int, str]]:
+        return self._workers[worker].stack()
+
+    def wait(self, worker: int, seconds: float) -> dict[str, Any]:
+        signal.alarm(_STUCK)
+        return self._workers[worker].wait(seconds)
+
+
+def serve(lab: link.Link, database: tracing.Database, requests: Mapping[int, tracing.Request]) -> None:
+    global _copy
+    _copy = _Copy(database, requests)
+    tracing.forget_the_tests_requests()
+    lab.answer(tracing.now())
+    commands = "start_keeper", "enter", "routes", "reset", "send", "resume", "wait", "stack"
+    lab.serve({name: getattr(_copy, name) for name in commands})
+
+
+def is_copy() -> bool:
+    return _copy is not None
+
+
+def has_shadow() -> bool:
+    """Whether this process sends copies. A keeper is a fork too, but has none."""
+    return _copy is not None and bool(_copy.shadow)
+
+
+def worker() -> Worker:
+    trace = tracing.CURRENT.get() or getattr(threading.current_thread(), "laila_lab_trace", None)
+    if not isinstance(trace, Worker):
+        guard.refuse("a thread uses the database outside of any request")
+    return trace
+
+
+def new_event_loop() -> Any:
+    """Return a loop of the standard library, because the audit hook does not see the sockets of uvloop."""
+    import asyncio
+
+    asyncio.set_event_loop(loop := asyncio.SelectorEventLoop())
+    return loop
+
+
+@contextmanager
+def connecting(database: tracing.Database) -> Iterator[str]:
+    """Yield the name of a database's shadow. Only in this block may a copy open a connection."""
+    assert _copy is not None
+    if database != _copy.database:
+        guard.refuse(f"it also uses a second database ({Path(database.name).name or database.protocol})")
+    with guard.permitting(), tracing.untraced():
+        yield _copy.shadow
+
+
+def require_shadow(execute: tracing.Execute) -> None:
+    """Ask a new connection where it has arrived, because an option or a pooler may override the name."""
+    assert _copy is not None
+    if tracing.query(execute, [_copy.name_query]) != [[[_copy.shadow]]]:
+        guard.refuse("its connection settings do not let the lab choose the database")
+
+
+def forward(shared: Any, create: Callable[[], Any], *, is_persistent: bool = False) -> None:
+    """Turn an object that the test shares with the application into a proxy for each worker's own.
+
+    That is created on first use in each request; or if it is persistent, before the worker's first request.
+    """
+
+    def own() -> Any:
+        return worker().own(id(shared), create, is_persistent=is_persistent)
+
+    if is_persistent:
+        _persistent_proxies.append(own)
+    members = {
+        "__slots__": (),
+        "__getattribute__": lambda _, name: getattr(own(), name),
+        "__setattr__": lambda _, name, value: setattr(own(), name, value),
+    }
+    shared.__class__ = type(type(shared).__name__, (type(shared),), members)
+
+
+def _start_with_trace(start: Callable[[Thread], None], thread: Any) -> None:
+    thread.laila_lab_trace = tracing.current()
+    start(thread)
+
+
+def _call_mock(call: Callable[..., Any], mock: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """A mock that has run out of answers fails in every order, which would hide a race."""
+    answers = mock.side_effect
+    if hasattr(type(answers), "__next__") and not callable(answers):
+        try:
+            mock.side_effect = itertools.chain([next(answers)], iter(answers.__next__, object()))
+        except StopIteration:
+            guard.note(
+                "a mock has no answer left for a copy (use return_value instead of a list in side_effect)"
+            )
+    return call(mock, *args, **kwargs)

@@ -1,0 +1,123 @@
+"""Observes the test's own requests, and forks after those that the lab wants to race.
+
+Forking afterwards costs nothing for the many requests that are like an earlier one, and the fork inherits compiled
+templates and finished imports. The test's mocks and settings are still in effect at that moment.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import zlib
+from contextlib import closing, contextmanager
+from typing import TYPE_CHECKING, Any
+
+from . import caches, copies, link, processes, sources, tracing
+from .runners import RUNNER
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+_KEPT = 20
+"""The number of earlier writing requests that a fork can still send. The lab has the same limit."""
+_numbers = itertools.count()
+_earlier: dict[int, tracing.Request] = {}
+_reported: set[int] = set()
+
+
+class Observation(tracing.Trace):
+    """A request of the test. Its adapter sets `status`, and may set `route`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.status, self.route = 500, ""
+        self._test, self._obstacle = RUNNER.test, ""
+        self._files: set[str] = set()
+        self._database: tracing.Database | None = None
+        self._link: link.Link | None = None
+        self._is_finished = False
+
+    def before(self, statement: tracing.Statement, parameters: Any) -> None:
+        if self._is_finished:  # a task that the request has started
+            self.statements.clear()
+        elif statement.writes:
+            self._files |= sources.own_files()
+
+    def before_write(self, database: tracing.Database, execute: tracing.Execute) -> None:
+        """Only the connection that is about to write sees the rows that the test will roll back."""
+        if self._database or self._is_finished:
+            return
+        self._database = database
+        if len(tracing.IN_PROGRESS) > 1:
+            self._obstacle = "its test sends other requests at the same time"
+            return
+        described = {name: getattr(database, name) for name in ("protocol", "server", "name", "library")}
+        with link.reporting_errors("read the rows before a request"):
+            lab = link.Link("write", test=self._test, database=described)
+            try:
+                if lab.serve({"query": functools.partial(tracing.query, execute)}) and not self._is_finished:
+                    self._link = lab
+            finally:
+                if self._link is None:
+                    lab.close()
+
+    def finish(self, request: tracing.Request) -> None:
+        self._is_finished, self.route = True, self.route or request.route()
+        if self._link is None or self._database is None:
+            self._report_read(request)
+            return
+        with closing(self._link) as lab:
+            _earlier[number := next(_numbers)] = request
+            _earlier.pop(number - _KEPT, None)
+            lab.answer({**self._describe(request), "number": number})
+            if lab.serve({}) == "fork":
+                RUNNER.note_copy()
+                processes.spawn(
+                    functools.partial(copies.serve, lab, self._database, _earlier), lab.socket.fileno()
+                )
+
+    def _report_read(self, request: tracing.Request) -> None:
+        """The lab needs to hear of each route and each query only once."""
+        route = hash((request.method, self.route, self._obstacle))
+        self.statements = [each for each in self.statements if hash(each.text) not in _reported]
+        if self.statements or route not in _reported:
+            _reported.update([route], (hash(each.text) for each in self.statements))
+            link.tell("read", exchange=self._describe(request))
+
+    def _describe(self, request: tracing.Request) -> dict[str, Any]:
+        return {
+            "method": request.method,
+            "obstacle": self._obstacle,
+            "route": self.route,
+            "headers": request.headers,
+            "body": request.body[: tracing.MAX_BODY].decode("latin-1"),
+            "code": zlib.crc32(str(sorted(map(sources.checksum_of, self._files))).encode()),
+            "response": {"status": self.status, "statements": list(map(vars, self.statements))},
+        }
+
+
+def is_nested() -> bool:
+    """Whether an application is called by another one, or by a copy."""
+    trace = tracing.CURRENT.get()
+    return copies.is_copy() or trace in tracing.IN_PROGRESS
+
+
+@contextmanager
+def observing(describe: Callable[[], tracing.Request]) -> Iterator[Observation]:
+    """Observe the request that the application handles in this block."""
+    observation, request = Observation(), None
+    with link.reporting_errors("copy a request"):
+        request = describe()
+        request.restore = caches.save()
+    if request is None:
+        yield observation
+        return
+    token = tracing.CURRENT.set(observation)
+    tracing.IN_PROGRESS.append(observation)
+    try:
+        yield observation
+    finally:
+        tracing.IN_PROGRESS.remove(observation)
+        tracing.CURRENT.reset(token)
+        with link.reporting_errors("fork after a request"):
+            observation.finish(request)

@@ -1,0 +1,127 @@
+"""Finds the application's own lines on the stack."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import os
+import re
+import sys
+import traceback
+import zlib
+from io import FileIO  # tests replace `open`
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+    from types import FrameType
+
+_ROOT = os.environ.get("LAILA_LAB_RACES_ROOT") or str(Path.cwd())
+_AGENT, _STANDARD_LIBRARY = str(Path(__file__).parent), str(Path(os.__file__).parent)
+_INSTALLED = re.compile(r".*/(?:site|dist)-packages/")
+_TEST_FILE = re.compile(r"/(?:conftest|tests|test_\w*|\w*_tests?)\.py$")
+_FRAMEWORKS = re.compile(
+    r"(?:django/(?!contrib)|(?:rest_framework|asgiref|flask|flask_sqlalchemy|werkzeug|starlette|fastapi|anyio"
+    r"|sqlalchemy|sqlmodel|peewee|tortoise|databases|psycopg\w*|asyncpg|pymysql|sentry_sdk)\b)"
+)
+_MAX_LINES = 6
+
+
+def current_frames() -> Iterator[tuple[FrameType, int]]:
+    """Yield the stack from the inside out. SQLAlchemy runs the statements of a coroutine in a greenlet."""
+    yield from traceback.walk_stack(inspect.currentframe())
+    greenlet = sys.modules["greenlet"].getcurrent().parent if "greenlet" in sys.modules else None
+    while greenlet is not None and greenlet.gr_frame is not None:
+        yield from traceback.walk_stack(greenlet.gr_frame)
+        greenlet = greenlet.parent
+
+
+def lines_in(frames: Iterable[tuple[FrameType, int]]) -> list[tuple[str, int, str]]:
+    """Return the file, the line and the function of the project's frames; without any, those of installed packages.
+
+    A generic view runs no code of the project, so the line of its class stands in for it.
+    """
+    own: list[tuple[str, int, str]] = []
+    others: list[tuple[str, int, str]] = []
+    for frame, number in frames:
+        code = frame.f_code
+        file, function = code.co_filename, getattr(code, "co_qualname", code.co_name)
+        if code.co_name in ("_get_response", "dispatch_request") and _is_framework(file) and (own or others):
+            break  # only middleware follows
+        if _is_own(file):
+            own.append((_shown(file), number, function))
+        elif (view := _own_view(frame)) and view not in own:
+            own.append(view)
+        elif not _is_framework(file):
+            others.append((_shown(file), number, function))
+    return (own or others)[:_MAX_LINES]
+
+
+def own_files() -> set[str]:
+    return set(filter(_is_own, (frame.f_code.co_filename for frame, _ in current_frames())))
+
+
+@functools.lru_cache(None)
+def checksum_of(file: str) -> int:
+    try:
+        with FileIO(file) as content:
+            return zlib.crc32(content.readall())
+    except OSError:
+        return 0
+
+
+@functools.lru_cache(None)
+def _installed_name(file: str) -> str:
+    """Return the path of a file within the directory of installed packages; empty if it is in none."""
+    if installed := _INSTALLED.match(file):
+        return file[installed.end() :]
+    parents = (
+        entry for entry in map(str, sys.path) if entry not in ("", _ROOT) and file.startswith(entry + os.sep)
+    )
+    return next((os.path.relpath(file, entry) for entry in parents if _has_packages(entry)), "")
+
+
+@functools.lru_cache(None)
+def _has_packages(directory: str) -> bool:
+    """Whether something like `pip install --target` has filled it."""
+    return any(Path(directory).glob("*.dist-info"))
+
+
+@functools.lru_cache(None)
+def _is_own(file: str) -> bool:
+    return file.endswith(".py") and not (
+        _is_framework(file) or _installed_name(file) or _TEST_FILE.search(file)
+    )
+
+
+@functools.lru_cache(None)
+def _is_framework(file: str) -> bool:
+    if file.endswith(".pyx") or file.startswith(("<", _AGENT)):
+        return True
+    name = _installed_name(file)
+    return bool(_FRAMEWORKS.match(name)) if name else file.startswith(_STANDARD_LIBRARY)
+
+
+@functools.lru_cache(None)
+def _shown(file: str) -> str:
+    return _installed_name(file) or os.path.relpath(file, _ROOT)
+
+
+def _own_view(frame: FrameType) -> tuple[str, int, str] | None:
+    code = frame.f_code
+    if code.co_varnames[:1] != ("self",) or "/db/" in code.co_filename or "/sqlalchemy/" in code.co_filename:
+        return None
+    owner: Any = type(frame.f_locals.get("self"))
+    return _line_of_view(owner)
+
+
+@functools.lru_cache(None)
+def _line_of_view(owner: Any) -> tuple[str, int, str] | None:
+    file = getattr(sys.modules.get(owner.__module__), "__file__", None)
+    if not (file and _is_own(file) and (hasattr(owner, "as_view") or hasattr(owner, "changeform_view"))):
+        return None
+    with FileIO(file) as content:  # `inspect` would parse the whole module
+        source = content.readall().decode(errors="replace")
+    found = re.search(rf"(?m)^[ \t]*class {re.escape(owner.__name__)}\b", source)
+    return (_shown(file), source.count("\n", 0, found.start()) + 1, owner.__qualname__) if found else None

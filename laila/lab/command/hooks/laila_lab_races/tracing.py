@@ -1,0 +1,225 @@
+"""The types that adapters fill in, and the recording of one request's statements."""
+
+from __future__ import annotations
+
+import functools
+import re
+import threading
+from contextlib import closing, contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from time import CLOCK_MONOTONIC, clock_gettime
+from typing import TYPE_CHECKING, Any
+
+from .errors import sqlstate_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+    Execute = Callable[[str], Sequence[Sequence[Any]]]
+
+POSTGRES, MYSQL, SQLITE, SMTP = "PostgreSQL", "MySQL", "SQLite", "SMTP"
+PROTOCOLS = {"postgresql": POSTGRES, "mysql": MYSQL, "mariadb": MYSQL, "sqlite": SQLITE}
+"""By the names that Django and SQLAlchemy use."""
+MAX_BODY = 1 << 16
+_MAX_STATEMENT = 20_000
+_WRITE = re.compile(
+    r"""(?isx) (?: \s | --[^\n]*\n | /\*(?:(?!\*/).)*\*/ )*
+    (?: with\b .* [()] \s* )? (?:insert|update|delete|replace|merge|call) \s"""
+)
+
+
+def now() -> float:
+    """Read the one clock that neither freezegun nor time-machine replaces."""
+    return clock_gettime(CLOCK_MONOTONIC)
+
+
+def wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+    """Replace a function with a wrapper, whose first argument is the original."""
+    original = getattr(owner, name)
+    setattr(
+        owner, name, functools.wraps(original)(lambda *args, **kwargs: wrapper(original, *args, **kwargs))
+    )
+
+
+def wrap_async(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+    """Like `wrap`, but the result is still a coroutine function, which frameworks check."""
+    original = getattr(owner, name)
+
+    @functools.wraps(original)
+    async def call(*args: Any, **kwargs: Any) -> Any:
+        return await wrapper(original, *args, **kwargs)
+
+    setattr(owner, name, call)
+
+
+@dataclass(frozen=True)
+class Database:
+    """A database of the application.
+
+    Attributes:
+        library: The ORM or the driver through which the application uses it.
+        connect: Opens another database of its server in autocommit mode. Returns functions to execute and to close.
+    """
+
+    protocol: str
+    server: str
+    name: str
+    library: str = field(compare=False)
+    connect: Callable[[str], tuple[Execute, Callable[[], object]]] = field(compare=False)
+
+
+@dataclass
+class Request:
+    """A request, as it enters the application.
+
+    Attributes:
+        send: Sends a copy, and returns the status and the body of its response.
+        route: Returns its path with `*` for each parameter. It is called after the request.
+        routes: Lists the method and the route of everything that the application serves; "" stands for any method.
+        restore: Resets the in-memory caches to their state before the request.
+    """
+
+    method: str
+    headers: Mapping[str, str]
+    body: bytes
+    send: Callable[[], tuple[int, bytes]]
+    route: Callable[[], str]
+    routes: Callable[[], Iterable[tuple[str, str]]]
+    restore: Callable[[], None] = lambda: None
+
+
+@dataclass
+class Statement:
+    """See `races.in_process.messages.Statement`."""
+
+    text: str
+    protocol: str
+    connection: int = 0
+    uncommitted: bool = False
+    locks_rows: bool = False
+    start: float = 0.0
+    end: float = 0.0
+    rows: int | None = None
+    sqlstate: str = ""
+    digest: int = 0
+    stack: Sequence[tuple[str, int, str]] = ()
+
+    @property
+    def writes(self) -> bool:
+        return bool(_WRITE.match(self.text))
+
+
+class Trace:
+    """The statements of a request in progress, either the test's own or a copy."""
+
+    def __init__(self) -> None:
+        self.statements: list[Statement] = []
+
+    def before_write(self, database: Database, execute: Execute) -> None:
+        """Called with the connection that is about to write."""
+
+    def before(self, statement: Statement, parameters: Any) -> None:
+        """Called before each statement. It may block."""
+
+    def count(self, statement: Statement, cursor: Any) -> None:
+        """Note the rows that a statement has written or returned. SQLite knows them only after they are fetched."""
+        if cursor.rowcount >= 0 and not (statement.protocol == SQLITE and cursor.description):
+            statement.rows = cursor.rowcount
+
+    @contextmanager
+    def recording(self, statement: Statement, parameters: Any = None) -> Iterator[None]:
+        statement.text = statement.text[:_MAX_STATEMENT]
+        self.statements.append(statement)
+        self.before(statement, parameters)
+        statement.start = now()
+        try:
+            yield
+        except Exception as error:
+            statement.sqlstate = sqlstate_of(error)
+            raise
+        finally:
+            statement.end = now()
+
+
+CURRENT: ContextVar[Trace | None] = ContextVar("laila_lab_trace", default=None)
+IN_PROGRESS: list[Trace] = []
+"""The test's own requests. An executor does not pass on the context, so a single one gets all statements."""
+_SNAPSHOT = threading.RLock()
+"""Threads may share a connection, and the rollback after a snapshot must not undo another request's write."""
+_IS_LABS_OWN = ContextVar("laila_lab_query", default=False)
+
+
+def forget_the_tests_requests() -> None:
+    """Their threads do not exist in a fork."""
+    global _SNAPSHOT
+    _SNAPSHOT = threading.RLock()
+    IN_PROGRESS.clear()
+
+
+def current() -> Trace | None:
+    if _IS_LABS_OWN.get():
+        return None
+    trace = CURRENT.get() or getattr(threading.current_thread(), "laila_lab_trace", None)
+    in_progress = IN_PROGRESS.copy()
+    return trace or (in_progress[0] if len(in_progress) == 1 else None)
+
+
+@contextmanager
+def untraced() -> Iterator[None]:
+    token = _IS_LABS_OWN.set(True)
+    try:
+        yield
+    finally:
+        _IS_LABS_OWN.reset(token)
+
+
+@contextmanager
+def executing(
+    trace: Trace, statement: Statement, parameters: Any, cursor: Any, database: Database, execute: Execute
+) -> Iterator[None]:
+    """Record the statement that a DB-API cursor executes in this block."""
+    with _SNAPSHOT:
+        if statement.writes:
+            trace.before_write(database, execute)
+    with trace.recording(statement, parameters):
+        yield
+    trace.count(statement, cursor)
+
+
+@contextmanager
+def ending(verb: str, connection: object) -> Iterator[None]:
+    """Record a COMMIT or a ROLLBACK, if the current request has a transaction on this connection."""
+    trace = current()
+    earlier = reversed(trace.statements) if trace else iter(())
+    last = next((statement for statement in earlier if statement.connection == id(connection)), None)
+    if trace and last and last.uncommitted:
+        with trace.recording(Statement(verb, last.protocol, last.connection)):
+            yield
+    else:
+        yield
+
+
+def executor_of(connection: Any) -> Execute:
+    """Return a function that runs SQL on a driver's connection, where `assertNumQueries` does not count it."""
+
+    def execute(sql: str) -> Any:
+        with untraced(), closing(connection.cursor()) as cursor:
+            cursor.execute(sql)
+            return cursor.fetchall() if cursor.description else []
+
+    return execute
+
+
+def query(execute: Execute, statements: Sequence[str]) -> list[list[list[str | None]]]:
+    """Return the rows of each statement, as strings."""
+    return [
+        [list(map(_as_text, row.values() if isinstance(row, dict) else row)) for row in execute(statement)]
+        for statement in statements
+    ]
+
+
+def _as_text(value: Any) -> str | None:
+    if isinstance(value, (bytes, bytearray)):
+        return value.decode()
+    return None if value is None else str(value)

@@ -1,0 +1,67 @@
+// Notes which requests the tests send and which servers each one uses, and starts the isolated run afterwards.
+"use strict";
+
+const {AsyncLocalStorage} = require("async_hooks");
+const {spawnSync} = require("child_process");
+const {appendFileSync, existsSync, mkdtempSync, readFileSync} = require("fs");
+const http = require("http");
+const net = require("net");
+const path = require("path");
+const {addressOf, routeOf, withoutAgent, wrap} = require("./common.cjs");
+
+const DRIVER = /\/node_modules\/(pg|mongodb)\//;
+let directory = process.env.LAILA_LAB_RUN_DIRECTORY;
+
+function note(record) {
+  try {
+    appendFileSync(path.join(directory, "first-run"), JSON.stringify(record) + "\n");
+  } catch {
+    // The tests go on if the lab is gone.
+  }
+}
+
+exports.records = function () {
+  const file = path.join(directory, "first-run");
+  return existsSync(file) ? readFileSync(file, "utf8").trim().split("\n").map(JSON.parse) : [];
+};
+
+function observeRequests() {
+  const used = new AsyncLocalStorage();
+  const addresses = new WeakMap();
+  wrap(net.Socket.prototype, "connect", function (connect, args) {
+    if (!DRIVER.test(new Error().stack)) addresses.set(this, addressOf(args));
+    return connect(...args);
+  });
+  wrap(net.Socket.prototype, "write", function (write, args) {
+    if (addresses.has(this)) used.getStore()?.add(addresses.get(this));
+    return write(...args);
+  });
+  wrap(http.Server.prototype, "emit", (emit, args) => {
+    if (args[0] !== "request") return emit(...args);
+    const [, request, response] = args;
+    const {method, url} = request;
+    const servers = new Set();
+    wrap(request, "emit", (emitOnRequest, event) => used.run(servers, () => emitOnRequest(...event)));
+    response.once("finish", () => {
+      note({method, route: routeOf(request, url), status: response.statusCode, servers: [...servers]});
+    });
+    return used.run(servers, () => emit(...args));
+  });
+}
+
+// Returns the hook for the drivers.
+exports.install = function (isRunner) {
+  if (isRunner && !directory) {
+    directory = mkdtempSync(path.join(path.dirname(process.env.LAILA_LAB_RACES), "node-"));
+    process.env.LAILA_LAB_RUN_DIRECTORY = directory;
+    const command = [path.join(__dirname, "isolated-run.cjs"), ...process.execArgv, ...process.argv.slice(1)];
+    const options = {cwd: process.cwd(), stdio: "inherit", env: {...withoutAgent(), LAILA_LAB_RUN_DIRECTORY: directory}};
+    // This comes before a script such as `posttest` can stop the database server.
+    process.on("exit", () => {
+      options.env.LAILA_LAB_SECONDS = process.uptime();
+      spawnSync(process.execPath, command, options);
+    });
+  }
+  observeRequests();
+  return (driver) => note({driver});
+};

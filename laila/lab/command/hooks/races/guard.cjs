@@ -1,0 +1,151 @@
+// Keeps the isolated run from everything but its shadows, its own servers and its temporary directory.
+// This protects from accidents; it is not a sandbox for hostile code, and it cannot see into a native addon.
+"use strict";
+
+const {AsyncLocalStorage} = require("async_hooks");
+const childProcess = require("child_process");
+const dgram = require("dgram");
+const fs = require("fs");
+const net = require("net");
+const os = require("os");
+const path = require("path");
+const {fileURLToPath} = require("url");
+const {addressOf, wrap} = require("./common.cjs");
+
+const DIRECTORY = process.env.LAILA_LAB_RUN_DIRECTORY;
+const RUNNER_FILES = /\/node_modules\/\.(vite|vite-temp|vitest|cache)(\/|$)|\.timestamp-[\w-]+\.mjs$|\/jest_\w+(\/|$)/;
+const RUNNER_PROGRAMS = /\/(vitest|tinypool|jest-worker|mongodb-memory-server-core)\/|(^|\/)(esbuild|find|mongod[\w.-]*)$/;
+const ADDONS_WITH_IO = /query.engine|libpq|sqlite|rdkafka|oracledb|zeromq|zmq|grpc|level|lmdb|duckdb|odbc|couchbase/i;
+// For each function of fs, the positions of the paths that it changes.
+const FILE_CHANGES = {
+  ...Object.fromEntries(
+    "writeFile truncate mkdir mkdtemp rm rmdir unlink chmod chown lchown utimes".split(" ").map((name) => [name, [0]]),
+  ),
+  ...{copyFile: [1], cp: [1], symlink: [1], link: [0, 1], rename: [0, 1]},
+};
+const {O_APPEND, O_CREAT, O_RDWR, O_WRONLY} = fs.constants;
+const {nextTick} = process;
+const ownServers = new Set();
+const mongoServers = new Set();
+let isPermitted = false;
+
+// The request in progress, which has `obstacles`.
+const current = (exports.current = new AsyncLocalStorage());
+
+const refusal = (exports.refusal = function (reason) {
+  if (current.getStore()) current.getStore().obstacles.push(reason);
+  else fs.appendFileSync(path.join(DIRECTORY, "refused"), reason + "\n");
+  return Object.assign(new Error(`laila lab has stopped a copy of the tests, because ${reason}`), {code: "EACCES"});
+});
+
+// Allows the connections and the programs that a function starts synchronously.
+const permitting = (exports.permitting = function (start) {
+  const before = isPermitted;
+  isPermitted = true;
+  try {
+    return start();
+  } finally {
+    isPermitted = before;
+  }
+});
+
+const canonical = (exports.canonical = (address) => address.replace(/^(127\.0\.0\.1|0\.0\.0\.0|\[?::1?\]?):/, "localhost:"));
+
+// MongoDB's driver connects at any time, so its servers are open, and each message is checked instead.
+exports.allowMongoServer = (address) => mongoServers.add(canonical(address));
+
+function isForShadow(message) {
+  const text = message.toString("latin1");
+  const [, database = "admin"] = /\x02\$db\0.{4}([^\0]*)/s.exec(text) || [];
+  return /^(laila_shadow_|admin$)/.test(database) || /^.{26}(sasl|authenticate)/s.test(text);
+}
+
+function isOwn(address) {
+  return [...ownServers].some((server) => [server.address(), `localhost:${server.address()?.port}`].includes(address));
+}
+
+function guardSockets() {
+  wrap(net.Server.prototype, "listen", function (listen, args) {
+    ownServers.add(this.once("close", () => ownServers.delete(this)));
+    return listen(...args);
+  });
+  wrap(net.Socket.prototype, "connect", function (connect, args) {
+    const address = canonical(addressOf(args));
+    if (mongoServers.has(address)) {
+      wrap(this, "write", (write, data) =>
+        isForShadow(data[0]) ? write(...data) : !this.destroy(refusal("it uses a database that has no shadow")),
+      );
+    } else if (!isPermitted && !isOwn(address)) {
+      const error = refusal(`it connects to ${address}`);
+      this.connecting = true;
+      nextTick(() => this.destroy(error));
+      return this;
+    }
+    return connect(...args);
+  });
+  wrap(dgram.Socket.prototype, "send", (_, args) => fail(refusal("it sends a datagram"), args));
+}
+
+function fail(error, args) {
+  if (typeof args.at(-1) !== "function") throw error;
+  nextTick(args.at(-1), error);
+}
+
+function guardPrograms() {
+  function check(start, args, words) {
+    if (isPermitted || (!current.getStore() && words.some((word) => RUNNER_PROGRAMS.test(word)))) return start(...args);
+    throw refusal(`it starts the program ${path.basename(words[0].split(" ")[0])}`);
+  }
+
+  wrap(childProcess.ChildProcess.prototype, "spawn", (start, args) => {
+    const [{file, args: words}] = args;
+    return check(start, args, file === process.execPath ? words : [file]);
+  });
+  for (const name of ["spawnSync", "execSync", "execFileSync"]) {
+    wrap(childProcess, name, (start, args) => check(start, args, [args[0]]));
+  }
+  wrap(process, "dlopen", (open, args) => {
+    const addon = args[1].split("/node_modules/").at(-1);
+    if (ADDONS_WITH_IO.test(addon)) throw refusal(`it loads ${addon}, which the guard cannot see into`);
+    return open(...args);
+  });
+}
+
+// Returns the absolute path of a file that must not change, and otherwise "".
+function protectedPath(file) {
+  if (!(typeof file === "string" || Buffer.isBuffer(file) || file?.href)) return ""; // it is open already
+  const absolute = path.resolve(file.href ? fileURLToPath(file.href) : String(file));
+  return absolute.startsWith(DIRECTORY + path.sep) || absolute === os.devNull || RUNNER_FILES.test(absolute) ? "" : absolute;
+}
+
+// Returns an error unless a call may go on. A file that is only appended to is taken for a log, and is left out.
+function checkFiles(name, args) {
+  let positions = FILE_CHANGES[name];
+  if (name === "open" || name === "appendFile") {
+    const flags = name === "open" ? args[1] : "a";
+    const has = (letters, bits) => (typeof flags === "string" ? letters.test(flags) : flags & bits);
+    if (has(/a/, O_APPEND) && /\blogs?\b/.test(protectedPath(args[0]))) args[0] = os.devNull;
+    positions = has(/[wa+]/, O_WRONLY | O_RDWR | O_CREAT) ? [0] : [];
+  }
+  const file = positions.map((position) => protectedPath(args[position])).find(Boolean);
+  return file && !(name === "mkdir" && fs.existsSync(file)) && refusal(`it changes the file ${file}`);
+}
+
+function guardFiles() {
+  for (const name of [...Object.keys(FILE_CHANGES), "open", "appendFile"]) {
+    const guarded = (refuse) => (change, args) => {
+      const error = checkFiles(name, args);
+      return error ? refuse(error, args) : change(...args);
+    };
+    wrap(fs, name, guarded(fail));
+    wrap(fs, `${name}Sync`, guarded(fail));
+    wrap(fs.promises, name, guarded(Promise.reject.bind(Promise)));
+  }
+}
+
+exports.install = function () {
+  guardSockets();
+  guardPrograms();
+  guardFiles();
+  require("module").syncBuiltinESMExports();
+};

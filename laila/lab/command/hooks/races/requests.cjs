@@ -1,0 +1,244 @@
+// In the isolated run, delays the response to each request until the lab has raced it on the same server.
+"use strict";
+
+const {writeFileSync} = require("fs");
+const http = require("http");
+const path = require("path");
+const {inspect} = require("util");
+const {Link, now, routeOf, sleep, sqlstateOf, tell, unguardedSocket, wrap} = require("./common.cjs");
+const firstRun = require("./first-run.cjs");
+const {current} = require("./guard.cjs");
+const sources = require("./sources.cjs");
+
+const {ClientRequest} = http; // bound now, because nock replaces it
+const HEARTBEAT = path.join(process.env.LAILA_LAB_RUN_DIRECTORY, "heartbeat");
+const WORKER_HEADER = "x-laila-lab-worker";
+const [KEPT, MAX_BODY, MAX_STATEMENT] = [20, 1 << 16, 20000];
+// Seconds without a statement after which a request's work is taken to be done, and the longest wait for that.
+const [QUIET, LONGEST_AFTERMATH] = [0.005, 2];
+const earlier = new Map();
+const workers = [];
+const inProgress = new Set();
+let realm = globalThis;
+let count = 0;
+let usualRequests;
+
+// jest has a global object for each test file, which only the modules in it can reach.
+exports.noteRealm = (loadedFunction) => (realm = loadedFunction.constructor("return globalThis")());
+exports.currentTrace = () => (current.getStore()?.isFinished ? undefined : current.getStore());
+
+function currentTest() {
+  const {testPath, currentTestName} = realm.expect?.getState?.() || {};
+  const vitest = globalThis.__vitest_worker__;
+  const file = vitest?.filepath || testPath;
+  return file ? `${path.relative(process.cwd(), file)} › ${vitest?.current?.name || currentTestName || "*"}` : "";
+}
+
+// The statements of one request.
+class Trace {
+  constructor() {
+    Object.assign(this, {statements: [], obstacles: [], writingSites: [], pending: 0, isFinished: false});
+    this.start = now();
+    this.queue = Promise.resolve();
+  }
+
+  async record(statement, details, call) {
+    const sites = sources.ownSites();
+    this.pending++;
+    Object.assign(statement, {
+      text: statement.text.slice(0, MAX_STATEMENT),
+      protocol: details.database.protocol,
+      stack: sites.map(sources.lineOf),
+      digest: sources.checksumOf(inspect(details.parameters, {depth: 4})),
+    });
+    if (details.writes) this.writingSites.push(...sites);
+    // A statement that waits must not be overtaken by a later one.
+    this.queue = this.queue.then(() => {
+      this.statements.push(statement);
+      return this.before(statement, details);
+    });
+    await this.queue;
+    statement.start = now();
+    try {
+      const result = await current.run(undefined, call); // a driver's methods call each other
+      statement.rows = details.count(result);
+      return result;
+    } catch (error) {
+      statement.sqlstate = sqlstateOf(error);
+      throw error;
+    } finally {
+      statement.end = now();
+      this.pending--;
+    }
+  }
+
+  // Waits for the statements that the application does not await.
+  async finish() {
+    const deadline = now() + LONGEST_AFTERMATH;
+    for (let seen = 0; (this.pending || seen < this.statements.length) && now() < deadline; await sleep(QUIET)) {
+      seen = this.statements.length;
+    }
+    this.isFinished = true;
+  }
+}
+
+// A request of the test.
+class Observation extends Trace {
+  async before(statement, {writes, database, shadow}) {
+    if (!writes) return;
+    if (this.link) {
+      if (shadow !== this.shadow) this.obstacles.push(`it also uses a second database (${database.name})`);
+      return;
+    }
+    this.shadow = shadow;
+    this.link = new Link("write", {test: currentTest(), database, shadow});
+    await this.link.serve();
+  }
+
+  // A client that cannot connect here may only queue its commands, so the first run tells which servers are needed.
+  obstacleFor(method, route) {
+    usualRequests ??= firstRun.records();
+    const alike = usualRequests.filter((other) => other.method === method && other.route === route);
+    const [server] = alike.flatMap(({servers}) => servers);
+    return this.obstacles[0] || (server ? `it connects to ${server}` : "");
+  }
+
+  async report(server, request, route, status) {
+    await this.finish();
+    const exchange = {
+      method: request.method,
+      route,
+      headers: Object.fromEntries(Object.entries(request.headers).map(([name, value]) => [name, String(value)])),
+      body: Buffer.concat(request.chunks).toString("latin1", 0, MAX_BODY),
+      response: {status, statements: this.statements},
+      code: sources.checksumOfFiles(this.writingSites),
+      obstacle: this.obstacleFor(request.method, route),
+    };
+    if (!this.link) return tell("read", {exchange});
+    earlier.set((exchange.number = count++), request).delete(exchange.number - KEPT);
+    this.link.send({result: exchange});
+    if ((await this.link.serve()) !== "fork") return;
+    this.link.send({result: now()});
+    await this.link.serve(commandsFor(server));
+  }
+}
+
+// A copy of a request; see `races.in_process.agents.Copy`.
+class Worker extends Trace {
+  async before(statement, {writes}) {
+    if (!this.pauses || !(writes || /^commit/i.test(statement.text))) return;
+    await new Promise((resolve) => {
+      this.goOn = resolve;
+      this.stop("paused");
+    });
+  }
+
+  resume(pauses) {
+    if (this.state === "done") return;
+    Object.assign(this, {pauses, state: "running"});
+    this.stopped = new Promise((resolve) => (this.stop = (state) => resolve((this.state = state))));
+    this.goOn?.();
+  }
+
+  async send(server, {method, url, headers, chunks}, number) {
+    const place = server.address();
+    const address = typeof place === "string" ? {path: place} : {host: place?.address, port: place?.port};
+    const options = {method, path: url, headers: {...headers, connection: "close", [WORKER_HEADER]: number}};
+    try {
+      const response = await new Promise((resolve, reject) => {
+        const request = new ClientRequest({...options, createConnection: () => unguardedSocket(address)}, resolve);
+        request.on("error", reject).end(Buffer.concat(chunks));
+      });
+      this.body = Buffer.concat(await response.toArray()).toString("latin1", 0, MAX_BODY);
+      this.status = response.statusCode;
+    } catch {
+      this.status = 500;
+    }
+    await this.finish();
+    this.end = now();
+    this.stop("done");
+  }
+
+  async wait(seconds) {
+    await Promise.race([this.stopped, sleep(seconds)]);
+    const {state, statements, obstacles, status = 0, start, end, body, exception} = this;
+    const last = statements.at(-1);
+    const waited = last?.start && !last.end ? now() - last.start : 0;
+    const response = state === "running" ? undefined : {status, statements, start, end, body, exception};
+    return {state, statements: statements.length, waited, obstacles, response};
+  }
+}
+
+function commandsFor(server) {
+  return {
+    enter: () => [],
+    routes() {
+      throw new Error("the lab cannot list the routes of an application in Node");
+    },
+    reset: () => writeFileSync(HEARTBEAT, "trial"),
+    send({worker, request, pauses}) {
+      workers[worker] = new Worker();
+      workers[worker].resume(pauses);
+      workers[worker].send(server, earlier.get(request), worker);
+    },
+    resume: ({worker, pauses}) => workers[worker].resume(pauses),
+    wait: ({worker, seconds}) => workers[worker].wait(seconds),
+    stack: ({worker}) => workers[worker].statements.at(-1)?.stack || [],
+    async settle() {
+      for (const worker of workers) worker.resume(false);
+      await Promise.all(workers.map((worker) => worker.wait(LONGEST_AFTERMATH)));
+      for (const worker of workers) worker.response?.destroy();
+    },
+  };
+}
+
+function observe(server, request, response) {
+  const observation = new Observation();
+  const saved = {method: request.method, url: request.url, headers: {...request.headers}, chunks: []};
+  inProgress.add(observation);
+  response.once("close", () => inProgress.delete(observation));
+  if (inProgress.size > 1) {
+    for (const each of inProgress) each.obstacles.push("its test sends other requests at the same time");
+  }
+  writeFileSync(HEARTBEAT, "request");
+  wrap(request, "push", (push, args) => {
+    if (args[0]) saved.chunks.push(args[0]);
+    return push(...args);
+  });
+  let reported;
+  wrap(response, "end", (end, args) => {
+    const report = () => observation.report(server, saved, routeOf(request, saved.url), response.statusCode);
+    if (!response.headersSent) response.writeHead(response.statusCode); // later middleware checks that
+    reported ??= current.run(undefined, report).catch((error) => tell("problem", {text: `the agent raised ${error}`}));
+    reported.then(() => {
+      inProgress.delete(observation);
+      end(...args);
+    });
+    return response;
+  });
+  return observation;
+}
+
+// An application in Express 4 never answers if its asynchronous handler throws, and the runner would end the test.
+function answerUncaughtErrors() {
+  wrap(process, "emit", (emit, args) => {
+    const worker = current.getStore();
+    if (!(worker instanceof Worker && ["unhandledRejection", "uncaughtException"].includes(args[0]))) return emit(...args);
+    worker.exception = `an unhandled ${args[1]?.constructor?.name}`;
+    if (!worker.response.headersSent) worker.response.destroy();
+    return true;
+  });
+}
+
+exports.install = function () {
+  sources.followWhile(exports.currentTrace);
+  answerUncaughtErrors();
+  wrap(http.Server.prototype, "emit", function (emit, args) {
+    if (args[0] !== "request") return emit(...args);
+    const [, request, response] = args;
+    const trace = workers[request.headers[WORKER_HEADER]] || observe(this, request, response);
+    trace.response = response;
+    wrap(request, "emit", (emitOnRequest, event) => current.run(trace, () => emitOnRequest(...event)));
+    return current.run(trace, () => emit(...args));
+  });
+};

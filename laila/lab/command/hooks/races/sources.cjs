@@ -1,0 +1,62 @@
+// Finds the application's line behind a statement.
+//
+// By the time a driver is called, a query builder has lost the caller's stack. So each promise, timer and tick of a
+// request remembers the application's frames that have created it, or else inherits those of its own creator.
+"use strict";
+
+const {createHook, executionAsyncResource} = require("async_hooks");
+const {createHash} = require("crypto");
+const {existsSync, readFileSync} = require("fs");
+const path = require("path");
+
+const ROOT = process.env.LAILA_LAB_RACES_ROOT || process.cwd();
+const [DEPTH, MAX_LINES] = [40, 4];
+const origins = new WeakMap();
+
+function fileOf(site) {
+  return (site.getFileName() || "").replace(/^file:\/\//, "");
+}
+
+function isOwn(site) {
+  const file = fileOf(site);
+  return path.isAbsolute(file) && !site.isAsync() && !file.includes("/node_modules/") && !file.startsWith(__dirname);
+}
+
+function stack() {
+  const {prepareStackTrace, stackTraceLimit} = Error;
+  Object.assign(Error, {prepareStackTrace: (_, sites) => sites, stackTraceLimit: DEPTH});
+  try {
+    return new Error().stack;
+  } finally {
+    Object.assign(Error, {prepareStackTrace, stackTraceLimit});
+  }
+}
+
+// A hook of Mongoose runs between the application's call and its statement.
+function isMongooseHook(sites, at) {
+  return [sites[at - 1], sites[at + 1]].some((site) => site && fileOf(site).includes("/node_modules/kareem/"));
+}
+
+// Returns the application's frames that have led to the current code.
+exports.ownSites = function () {
+  const own = stack().filter((site, at, sites) => isOwn(site) && !isMongooseHook(sites, at));
+  return own.length ? own.slice(0, MAX_LINES) : origins.get(executionAsyncResource()) || [];
+};
+
+exports.followWhile = function (isWanted) {
+  createHook({init: (id, type, trigger, resource) => isWanted() && origins.set(resource, exports.ownSites())}).enable();
+};
+
+// Returns the file, the line and the function. Only the runner's formatter of stacks knows its source maps.
+exports.lineOf = function (site) {
+  const formatted = String(Error.prepareStackTrace?.(new Error(), [site]));
+  const [, file = fileOf(site), line = site.getLineNumber()] = /[ (](?:file:\/\/)?(\/.*):(\d+):\d+\)?$/.exec(formatted) || [];
+  return [path.relative(ROOT, file), Number(line), site.getFunctionName() || ""];
+};
+
+exports.checksumOf = (text) => createHash("sha1").update(text).digest().readUInt32BE();
+
+exports.checksumOfFiles = function (sites) {
+  const files = [...new Set(sites.map(fileOf))].filter(existsSync).sort();
+  return exports.checksumOf(files.map((file) => readFileSync(file, "utf8")).join());
+};

@@ -1,0 +1,133 @@
+"""The cause of a race in the application's source: a read, and the write that relied on it.
+
+Only a recording from within the application's process has source lines.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Sequence
+
+from laila.lab.effects.findings import Cause, Mistake, Symptom
+from laila.lab.effects.handling import Handling
+from laila.lab.effects.rows import Operation, is_number
+from laila.lab.remote.calls import Call, Control, Outcome, SourceLine
+
+_PLUMBING = re.compile(
+    r"_*a?(?:save|save_base|delete|commit|flush|execute|exec|query|send|run|wrapper|inner)_*"
+)
+"""Functions through which all of an application's writes may pass. The mistake is then in their caller."""
+
+
+def cause_in(
+    trial: Handling, symptom: Symptom, subject: str, *, is_overwritten: bool = False
+) -> Cause | None:
+    """Return the cause of a difference in a table or a kind of call; without a subject, that of an error."""
+    if not any(call.stack for call in trial.calls) or not (write := _write_behind(trial, symptom, subject)):
+        return None
+    read = _read_before(trial, write)
+    if not (stack := write.stack or (read.stack if read else ())):
+        return None
+    read_stack = read.stack if read else ()
+    # A line that sends both statements is a helper, unless the two calls differ nowhere, as in `get_or_create`.
+    shared = next(
+        (at for at, lines in enumerate(zip(stack, read_stack, strict=False)) if len(set(lines)) > 1), 0
+    )
+    stack, read_stack = stack[shared:], read_stack[shared:]
+    line = _telling_line(stack, set(map(_function_of, read_stack)))
+    read_line = _telling_line(read_stack, {_function_of(line)}) if read_stack else None
+    is_lost = is_overwritten and write.verb == Operation.UPDATE
+    mistake = Mistake.LOST_UPDATE if is_lost else _mistake(trial, symptom, write, read)
+    return Cause(mistake, write.subject, line, read_line)
+
+
+def _function_of(line: SourceLine) -> tuple[str, str]:
+    return line.file, line.function
+
+
+def _telling_line(stack: Sequence[SourceLine], partners: Collection[tuple[str, str]]) -> SourceLine:
+    """Return the innermost line that does more than pass a call on. The class of a generic view is the last resort."""
+    for line in stack:
+        name = line.function.rpartition(".")[2]
+        if name[:1].isupper():
+            break
+        if _function_of(line) in partners or not _PLUMBING.fullmatch(name):
+            return line
+    return stack[0]
+
+
+def _calls_of(trial: Handling, request: Call | None) -> list[Call]:
+    return [call for call in trial.calls if trial.recording.roots.get(call) is request]
+
+
+def _write_behind(trial: Handling, symptom: Symptom, subject: str) -> Call | None:
+    """The held request's write is the one that comes too late. Among several, prefer one that changed a row."""
+    first, writers = trial.requests[0], set(trial.recording.writers.values())
+    loser = next(
+        (request for request in trial.requests if symptom is Symptom.ERROR and request.has_error), first
+    )
+    own = _calls_of(trial, loser)
+
+    def rank(call: Call) -> tuple[bool, ...]:
+        return (
+            subject in (call.subject, call.name),
+            symptom is Symptom.ERROR and call.has_error,
+            symptom is Symptom.MORE and call.verb == Operation.INSERT,
+            call in own,
+            call.start > trial.requests[-1].start,
+            symptom is Symptom.ERROR and call.rows == 0,
+            call in writers,
+        )
+
+    return max((call for call in trial.calls if call.write), key=rank, default=None)
+
+
+def _read_before(trial: Handling, write: Call) -> Call | None:
+    """Return the read whose result the other request has made stale."""
+    own = _calls_of(trial, trial.recording.roots.get(write))
+    changed = {change.table for change in trial.changes}
+    held = next((call for call in own if call.hit and call.start <= write.start), write)
+    reads = [
+        call
+        for call in own
+        if call.start < write.start
+        and not call.write
+        and call.control is Control.NONE
+        and changed.intersection(call.tables)
+    ]
+    shared = {call.digest for call in trial.calls if call not in own} if len(trial.names) == 1 else set()
+    inserts = write.verb == Operation.INSERT and not trial.has_revived(write.subject)
+
+    def rank(call: Call) -> tuple[float, ...]:
+        is_same_table = write.subject in call.tables
+        return (
+            call.start < held.start,
+            is_same_table,
+            call.digest in shared,  # not a check for a random name
+            call.empty == (inserts and is_same_table),
+            call.subject == write.subject,
+            call.start,
+        )
+
+    return max(reads, key=rank, default=None)
+
+
+def _mistake(trial: Handling, symptom: Symptom, write: Call, read: Call | None) -> Mistake:
+    outcomes = {call.outcome for call in trial.calls if call.has_error}
+    deletes = any(change.operation is Operation.DELETE for change in trial.changes)
+    if symptom is Symptom.ERROR:
+        if Outcome.UNAVAILABLE in outcomes:
+            return Mistake.DEADLOCK
+        is_taken = any(change.table == write.subject and change.new for change in trial.changes)
+        counts = write.verb == Operation.UPDATE and any(
+            change.table == write.subject and any(is_number(change.new[name]) for name in change.steps)
+            for change in trial.changes
+        )
+        if Outcome.CONFLICT in outcomes and (is_taken or not deletes) and not counts:
+            return Mistake.UNHANDLED_CONFLICT
+        return Mistake.DELETED_ROW if deletes else Mistake.STALE_DECISION
+    if trial.has_revived(write.subject):
+        return Mistake.REVIVED_ROW
+    is_checked = read is not None and write.subject in read.tables and (read.empty or not deletes)
+    is_duplicate = symptom is Symptom.MORE and write.verb == Operation.INSERT and is_checked
+    return Mistake.DUPLICATE_ROW if is_duplicate else Mistake.STALE_DECISION
