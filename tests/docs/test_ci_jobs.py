@@ -15,6 +15,7 @@ from tests.support.inner_pytest import run_pytest
 pytestmark = pytest.mark.real
 
 SCHEMAS = {
+    "Races": ["vendor.github-workflows"],
     "Your own tests": ["vendor.github-workflows"],
     "GitHub Actions": ["vendor.github-workflows"],
     "GitLab": ["vendor.gitlab-ci", "--regex-variant=nonunicode"],

@@ -71,7 +71,7 @@ def _write_behind(trial: Handling, symptom: Symptom, subject: str) -> Call | Non
     def rank(call: Call) -> tuple[bool, ...]:
         return (
             subject in (call.subject, call.name),
-            symptom is Symptom.ERROR and call.has_error,
+            call.has_error == (symptom is Symptom.ERROR),
             symptom is Symptom.MORE and call.verb == Operation.INSERT,
             call in own,
             call.start > trial.requests[-1].start,
