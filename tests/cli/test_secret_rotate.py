@@ -181,6 +181,7 @@ def test_the_old_secret_is_not_saved_in_a_file_that_is_rewritten(files: list[Pat
     assert list(map(read_secrets, files)) == [[OLD]] * 2
 
 
+@pytest.mark.real
 def test_a_tool_that_echoes_the_secret_does_not_reveal_it() -> None:
     with pytest.raises(Unreachable, match=r"^bad \[secret\]$"):
         run_tool("sh", "-c", "cat >&2; exit 1", stdin=f"bad {OLD}", hide=[OLD])

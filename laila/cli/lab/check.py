@@ -11,6 +11,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
+from importlib.util import find_spec
 
 from laila.cli.lab.output import print_result
 from laila.errors import BadConfig
@@ -33,7 +34,7 @@ from laila.lab.run.plan import Plan, RunOptions, plan_check
 from laila.lab.run.signals import interruptible
 from laila.lab.run.system import system_of
 from laila.lab.topology import ComposeSpec, KubernetesSpec, Topology
-from laila.selfcheck.topologies import shared_volume
+from laila.selfcheck.topologies import SHIPPED, shared_volume
 from laila.system.display.formatting import quantity
 from laila.testing import topologies
 
@@ -57,6 +58,8 @@ def check(options: argparse.Namespace) -> int:
     if command and not (trial and trial.schedule()):
         raise BadConfig("a check of a command needs --faults; to search for faults, use `laila lab campaign`")
     choice = choose_driver(options, topology)
+    if choice.name == "process" and options.topology in SHIPPED and not (trial or find_spec("numpy")):
+        raise BadConfig("this check also sends arrays, so its nodes need numpy: run `pip install numpy`")
     topology, plan = (
         (prepare_for_command(topology, command, trial), trial or Plan())
         if command

@@ -68,7 +68,7 @@ class Agenda:
         patterns = self.patterns
         self.load()
         self.patterns = self.patterns if patterns is None else patterns
-        self._plan(filter(self._is_own, systematic), self._singles)
+        self._plan((candidate for candidate in systematic if self._is_own(str(candidate))), self._singles)
         self._plan(self._discovered, self._suggested)
         self.inherited, self.unchanged = len(self._tried), len(self._tried & self._passed_before)
         if not self.left:
@@ -84,15 +84,16 @@ class Agenda:
 
     def admit(self, race: Candidate) -> bool:
         """Plan a race that a running test has just shown, and return whether it is open."""
-        if self._is_own(race) and str(race) not in self.planned:
+        # Its version depends on the test that comes first, which may be another one in each shard.
+        if self._is_own(race.place) and str(race) not in self.planned:
             self._plan([race], self._singles)
             self.inherited += str(race) in self._tried
             self.unchanged += str(race) in self._passed_before
         return self.is_open(race)
 
-    def _is_own(self, candidate: Candidate) -> bool:
+    def _is_own(self, name: str) -> bool:
         number, count = self._shard
-        return zlib.crc32(str(candidate).encode()) % count == number - 1
+        return zlib.crc32(name.encode()) % count == number - 1
 
     @property
     def has_tried_any(self) -> bool:

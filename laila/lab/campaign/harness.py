@@ -84,7 +84,9 @@ class Ledger:
             return sentence
         problems = self.coverage.problems()[:3]
         if left and not self.options.allow_incomplete:
-            problems.insert(0, f"{sentence}; to pass without the rest, allow an incomplete campaign")
+            problems.insert(
+                0, f"{sentence}; to pass without the rest, allow an incomplete campaign (--allow-incomplete)"
+            )
         if problems:
             raise LabError("; ".join(problems))
         return sentence

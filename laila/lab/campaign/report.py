@@ -254,6 +254,8 @@ def findings(result: RunResult) -> list[str]:
         )
     reasons = details["routes"].get("reasons", {})
     lines += [f"not tried: {_listed(names)}, because {reason}" for reason, names in reasons.items()]
+    if idle := details["routes"].get("without_write"):
+        lines.append(f"no write seen: {_listed(idle)}, although the request has succeeded in a test")
     if any(failure["key"] and not failure["accepted"] for failure in failures):
         file = result.directory / known_findings.FILE
         lines.append(f"to fail only on new findings, commit {file} and pass it with --known")

@@ -17,6 +17,11 @@ _PLUMBING = re.compile(
     r"_*a?(?:save|save_base|delete|commit|flush|execute|exec|query|send|run|wrapper|inner)_*"
 )
 """Functions through which all of an application's writes may pass. The mistake is then in their caller."""
+_HELPER = re.compile(
+    r"(?:^|_)(?:save|commit|flush|persist|execute|send|mail|email|notify)(?:_|$)"
+    r"|(?:^|_)(?:add|create|insert|update|store|write|put|remove|get|load|find|fetch)$"
+)
+"""Functions that are probably like that, if their caller has both the read and the write."""
 
 
 def cause_in(
@@ -38,7 +43,7 @@ def cause_in(
     read_line = _telling_line(read_stack, {_function_of(line)}) if read_stack else None
     is_lost = is_overwritten and write.verb == Operation.UPDATE
     mistake = Mistake.LOST_UPDATE if is_lost else _mistake(trial, symptom, write, read)
-    return Cause(mistake, write.subject, line, read_line)
+    return Cause(mistake, write.subject, line, read_line, trial.name(trial.recording.roots[write]))
 
 
 def _function_of(line: SourceLine) -> tuple[str, str]:
@@ -47,13 +52,20 @@ def _function_of(line: SourceLine) -> tuple[str, str]:
 
 def _telling_line(stack: Sequence[SourceLine], partners: Collection[tuple[str, str]]) -> SourceLine:
     """Return the innermost line that does more than pass a call on. The class of a generic view is the last resort."""
+    has_partner = any(
+        _function_of(line) in partners and not _PLUMBING.fullmatch(_name_of(line)) for line in stack
+    )
     for line in stack:
-        name = line.function.rpartition(".")[2]
-        if name[:1].isupper():
+        if (name := _name_of(line))[:1].isupper():
             break
-        if _function_of(line) in partners or not _PLUMBING.fullmatch(name):
+        is_helper = has_partner and (_HELPER.search(name) or "mail" in line.file.rpartition("/")[2])
+        if _function_of(line) in partners or not (is_helper or _PLUMBING.fullmatch(name)):
             return line
     return stack[0]
+
+
+def _name_of(line: SourceLine) -> str:
+    return line.function.rpartition(".")[2]
 
 
 def _calls_of(trial: Handling, request: Call | None) -> list[Call]:
@@ -61,11 +73,15 @@ def _calls_of(trial: Handling, request: Call | None) -> list[Call]:
 
 
 def _write_behind(trial: Handling, symptom: Symptom, subject: str) -> Call | None:
-    """The held request's write is the one that comes too late. Among several, prefer one that changed a row."""
-    first, writers = trial.requests[0], set(trial.recording.writers.values())
-    loser = next(
-        (request for request in trial.requests if symptom is Symptom.ERROR and request.has_error), first
+    """Return a write of the request that has failed, or else of the one that has written last."""
+    writers = set(trial.recording.writers.values())
+    last = max(
+        (call for call in trial.calls if call.write and call.subject == subject),
+        key=lambda call: call.end,
+        default=None,
     )
+    failed = (request for request in trial.requests if symptom is Symptom.ERROR and request.has_error)
+    loser = next(failed, trial.recording.roots[last] if last else trial.requests[0])
     own = _calls_of(trial, loser)
 
     def rank(call: Call) -> tuple[bool, ...]:
@@ -106,6 +122,7 @@ def _read_before(trial: Handling, write: Call) -> Call | None:
             call.digest in shared,  # not a check for a random name
             call.empty == (inserts and is_same_table),
             call.subject == write.subject,
+            call.stack != write.stack,  # an ORM may read a row again as it saves it
             call.start,
         )
 

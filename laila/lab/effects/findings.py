@@ -113,12 +113,15 @@ class Cause(NamedTuple):
     table: str
     write: SourceLine
     read: SourceLine | None
+    request: str
 
     @property
-    def function(self) -> str:
-        """The module and the name of the function that writes. Unlike its line, they survive unrelated edits."""
+    def place(self) -> str:
+        """The function that writes, or for an anonymous one its request. Unlike a line, it survives unrelated edits."""
+        if not self.write.function:
+            return self.request
         module = self.write.file.rpartition(".")[0].replace("/", ".").lstrip(".")
-        return f"{module}.{self.write.function.replace('.<locals>', '')}" if self.write.function else ""
+        return f"{module}.{self.write.function.replace('.<locals>', '')}"
 
 
 @dataclass(frozen=True, slots=True)

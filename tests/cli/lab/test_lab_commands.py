@@ -21,7 +21,7 @@ import pytest
 
 from laila.cli import lab as cli
 from laila.cli.lab import check, doctor
-from laila.cli.main import Parser
+from laila.cli.main import Parser, main
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers, faults
 from laila.lab.drivers import run_registry
@@ -611,3 +611,21 @@ def test_these_are_all_commands() -> None:
 def test_the_command_of_client_programs_is_hidden() -> None:
     assert not re.search(r"^ +client\b", every_command()["lab"].format_help(), re.MULTILINE)
     assert re.search(r"^ +doctor\b", every_command()["lab"].format_help(), re.MULTILINE)
+
+
+@pytest.mark.parametrize(
+    ("line", "hint"),
+    [
+        ("races pytest -x", "put -- before the command that runs your tests: laila lab races -- pytest -x"),
+        ("campaign compose.yaml ./check all", "laila lab campaign compose.yaml -- ./check all"),
+        ("campaign nope.yaml -- true", "nope.yaml does not exist; did you mean compose.yaml?"),
+        ("races -- docker compose run app", "laila lab races compose.yaml -- docker compose run app"),
+        ("races --known nope.txt -- true", "cannot read nope.txt"),
+        ("races --known compose.yaml -- true", "line 1: 'services:' is not the key of a finding"),
+    ],
+)
+def test_a_slip_in_the_command_line_gets_a_hint(line, hint, tmp_path, monkeypatch, capsys) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "compose.yaml").write_text("services:\n")
+    assert main(["lab", *line.split()]) == 2
+    assert hint in " ".join(capsys.readouterr().err.split())

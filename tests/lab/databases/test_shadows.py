@@ -169,3 +169,9 @@ def test_a_shadow(server, tmp_path):
     with pytest.raises(LabError, match="notes has more than 20,000 rows"):
         reader.snapshot(in_test)
     assert in_test(["SELECT count(*) FROM teams"]) == [[("2",)]], "its transaction goes on"
+
+    if protocol == "MySQL":
+        in_test(["DELETE FROM notes", "SET autocommit = 0"])
+        reader.snapshot(in_test)
+        query(connect("shop"), ["INSERT INTO notes VALUES ()"])
+        assert in_test(["SELECT count(*) FROM notes"]) == [[("1",)]], "it has not begun a transaction"

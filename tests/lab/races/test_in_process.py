@@ -156,10 +156,10 @@ def test_django_races_name_their_lines_and_their_remedies_fix_them(use, races, m
     assert (result["reasons"], result["found"].keys(), result["code"]) == ({}, RACES_OF_DJANGO.keys(), 1)
     assert all(word in result["found"][key]["remedy"] for key, word in RACES_OF_DJANGO.items())
     _, badge, point, _, revival = map(result["found"].get, RACES_OF_DJANGO)
-    assert point["read"]["text"] == "member = Member.objects.get(id=id)"
+    assert point["read"]["text"] == "member = await Member.objects.aget(id=id)"
     assert (point["write"]["file"], point["write"]["text"]) == (
         "club/views.py",
-        'member.save(update_fields=["points"])',
+        'await member.asave(update_fields=["points"])',
     )
     assert point["test"] == "club.tests.Club.test_score"
     assert "points=1→2" in point["rows"]
@@ -227,6 +227,23 @@ def test_a_driver_without_an_orm(use, races, driver):
     assert (result["reasons"], result["found"].keys()) == ({}, {LOST_POINT})
 
 
+def test_pools_helpers_branches_and_overrides(use, races):
+    use("postgresql")
+    result = races("--", *UNITTEST, "styles_tests")
+    assert result["reasons"].keys() == {"POST /pipeline", "POST /unknown"}
+    functions = {finding["write"]["function"] for finding in result["failures"]}
+    assert functions == {"branches", "job", "with_async_pool", "own_points"}
+    assert {"POST /step1", "POST /step2", "POST /once"} < set(result["routes"]["raced"])
+
+
+def test_a_request_that_never_commits_is_not_tried(use, races):
+    use("sqlite3")
+    edit(
+        "plain.py", "connection.commit()", "'UPDATE' in sql and connection.rollback() or connection.commit()"
+    )
+    assert "commits nothing" in races("--", *PLAIN, tests_pass=False)["reasons"]["POST /points"]
+
+
 def test_a_pool_of_asyncpg(use, races):
     use("postgresql")
     assert races("--", *UNITTEST, "asyncpg_tests")["found"].keys() == {
@@ -277,6 +294,7 @@ def test_supertest(use, races, node_modules, counters, monkeypatch, runner, sche
     }
     point = result["found"]["race-value:stores.score:members@db"]
     assert "points + 1" in point["write"]["text"].replace("}", "")
+    assert point["test"] == "club.test.js \u203a points"
     assert point["read"]["text"].startswith("find:")
     assert result["reasons"] == {
         "POST /file/*": f"it changes the file {Path('file').resolve()}",
@@ -347,9 +365,17 @@ def test_requests_of_several_threads_on_one_connection_keep_their_writes(use, ra
     races("--", *UNITTEST, "threads_tests")
 
 
-def test_a_statement_that_names_the_tests_database_is_not_sent(use, races):
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("UPDATE members", "UPDATE NAME.members"),
+        ("def score():", "def score():\n    connection.select_db('NAME')"),
+        ("def score():", "def score():\n    connection.query('USE NAME')"),
+    ],
+)
+def test_a_statement_that_names_the_tests_database_is_not_sent(use, races, old, new):
     database = use("pymysql")
-    edit("plain.py", "UPDATE members", f"UPDATE {database.name}.members")
+    edit("plain.py", old, new.replace("NAME", database.name))
     result = races("--", *PLAIN)
     assert (result["code"], result["routes"]["not_tried"]) == (2, ["POST /points"])
     assert database.execute("SELECT points FROM members", database=database.name) == [1]
@@ -477,5 +503,9 @@ def test_changed_skips_a_request_until_its_code_changes(use, races, monkeypatch)
     assert [raced(), raced()] == [(0, 1), (0, 0)]
     edit("plain.py", 'return ""', 'return "done"')
     assert raced() == (0, 1)
+    edit("plain.py", '"SELECT points FROM members"', 'os.getenv("READ", "SELECT points FROM members")')
+    assert raced() == (0, 1)
+    monkeypatch.setenv("READ", "SELECT max(points) FROM members")
+    assert raced() == (0, 1), "a read may have lost its lock"
     monkeypatch.delenv("FIXED")
     assert [raced(), raced()] == [(1, 1), (1, 1)]

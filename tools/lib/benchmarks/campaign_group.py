@@ -50,7 +50,9 @@ RATE = "fault-rate"
 ONE_BUG, SUITE = "command-with-a-bug", "django-suite"
 RACES = {"wagtail": 3, "kinto": 1, "mlflow": 5, "ihatemoney": 4, "jupyterhub": 0}
 """The real applications, each with the number of its races that every build must find."""
-COMMANDS = ONE_BUG, SUITE, *RACES
+UNIT_TESTS = "spirit"
+"""A forum, whose package on PyPI includes its unit tests."""
+COMMANDS = ONE_BUG, SUITE, UNIT_TESTS, *RACES
 """The campaigns whose workload is a test command."""
 CONTENDERS = {
     "laila": Facts("campaign_driver", "campaign", "laila", environment="lab", checkout=True),
@@ -86,6 +88,11 @@ TABLES = {
     RATE: _table("all systematic faults of the shop", RATE, (("faults", "per minute", ".1f"),)),
     **{name: _table(f"the races of {name}", name, _RACES) for name in RACES},
     ONE_BUG: _table("a small application with one bug", ONE_BUG, (_TO_EXIT, ("findings", "findings", ".0f"))),
+    UNIT_TESTS: _table(
+        "the races of Spirit's own unit tests",
+        UNIT_TESTS,
+        (*_RACES[:2], _TO_EXIT, ("alone", "suite alone, s", ".0f"), ("overhead", "races / suite", ".1f")),
+    ),
     SUITE: _table(
         "a Django project with 60 tests",
         SUITE,
@@ -108,8 +115,8 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
         variables = {"BUG": work if work in BUGS else "", "TLS_DIRECTORY": str(out)}
         if application in _PAYMENTS:
             variables["TRANSPORT"] = application
-        if work == SUITE:
-            ensure("django", lambda text: None, checkout=False)
+        if work in (SUITE, UNIT_TESTS):
+            ensure("django" if work == SUITE else work, lambda text: None, checkout=False)
         try:
             if work in COMMANDS:
                 return plan.measure(CONTENDERS[name], "command_driver", work, out)
@@ -136,6 +143,9 @@ GROUP = Group(
         *(Bar(f"{name}.races", known) for name, known in RACES.items() if known),
         *(Bar(f"{name}.first", 60, at_most=True) for name, known in RACES.items() if known),
         *(Bar(f"{name}.seconds", 0.25, NAME, at_most=True) for name, known in RACES.items() if known),
+        Bar(f"{UNIT_TESTS}.overhead", 4, at_most=True),
+        Bar(f"{UNIT_TESTS}.first", 60, at_most=True),
+        Bar(f"{UNIT_TESTS}.races", 10),
         Bar("jupyterhub.races", 0, at_most=True, mean=True),
         Bar(f"{ONE_BUG}.seconds", 0.5, NAME, at_most=True),
         Bar(f"{SUITE}.seconds", 0.1, NAME, at_most=True),

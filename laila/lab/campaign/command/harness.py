@@ -144,21 +144,19 @@ class CommandHarness:
     def _race(self, context: StepContext) -> str:
         summary = self._races.run(context) if self._races else f"the topology excludes {DUPLICATE}"
         self._learning.recorder.keeps_history = False
-        if self._races and self._learning.launcher.has_application:
-            search = InProcessSearch(
-                self._ledger, context.progress, self._scope, partial(self._line, "races")
-            )
-            self._race_in_process(search)
-            if search.has_requests:
-                self._in_process, summary = search, search.summary
-            if search.errors:
-                raise LabError("; ".join(search.errors))
-            if (
-                self._options.only_races
-                and not self._races.candidates
-                and (why := search.why_nothing_was_raced())
-            ):
-                raise LabError(why)
+        if not (self._races and self._learning.launcher.has_application):
+            return summary
+        search = InProcessSearch(self._ledger, context.progress, self._scope, partial(self._line, "races"))
+        self._race_in_process(search)
+        if search.has_requests:
+            self._in_process, summary = search, search.summary
+        problem = "; ".join(search.errors) or (
+            "" if self._races.candidates else search.why_nothing_was_raced()
+        )
+        if problem and self._options.only_races:
+            raise LabError(problem)
+        if problem:  # the faults can still be tried
+            search.unjudged[f"the races within the tests' process, because {problem}"] = None
         return summary
 
     def _race_in_process(self, search: InProcessSearch) -> None:

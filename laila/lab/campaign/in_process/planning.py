@@ -24,7 +24,7 @@ _KEPT = 19
 
 @dataclass(eq=False)
 class Kind:
-    """Requests, or pairs, with the same route, the same status and the same writes.
+    """Requests, or pairs, with the same route, the same status, and the same writes from the same lines.
 
     Attributes:
         attempts: For each of them that has been taken, an event that is set when it has been tried.
@@ -92,7 +92,8 @@ class Planner:
         key = tuple(map(_signature, requests))
         if key not in self._kinds:
             code = [str(request.exchange.code) for request in requests]
-            version = version_of([str(key), *code, str(snapshots[0].schema.checksum)])
+            names = {call.name for request in requests for call in request.statements}
+            version = version_of([str(key), *code, *names, str(snapshots[0].schema.checksum)])
             name = " with ".join(request.call.name for request in requests)
             self._kinds[key] = Kind(Candidate((), "race", name, Aim(version=version)))
         return Race(self._kinds[key], requests, snapshots)
@@ -101,11 +102,12 @@ class Planner:
 def _signature(request: TestRequest) -> tuple[str, ...]:
     """A write by a GET is a side effect, such as a row that is created on first use, and any route may have it."""
     call, written = request.call, {write.subject for write in request.writes}
-    names = {write.name for write in request.writes}
     if not call.write:
-        return tuple(sorted(names))
-    checks = {other.name for other in request.statements if other.empty and other.subject in written}
-    return call.name, call.status, call.write, *sorted(names | checks)
+        return tuple(sorted({f"{write.name} {write.stack[:1]}" for write in request.writes}))
+    writes = {f"{write.name} {write.stack}" for write in request.writes}
+    before = request.statements[: request.statements.index(request.writes[-1])]
+    checks = {f"{read.subject} {read.empty} {read.stack[:1]}" for read in before if read.subject in written}
+    return call.name, call.status, call.write, *sorted(writes | checks)
 
 
 def _may_share_a_row(earlier: TestRequest, later: TestRequest) -> bool:

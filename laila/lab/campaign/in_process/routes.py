@@ -6,9 +6,10 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any
 
-from laila.lab.remote.calls import Call
+from laila.lab.races.in_process.calls import TestRequest, route_name
 from laila.lab.remote.protocols import web
-from laila.lab.remote.protocols.base import template
+
+_NO_STATEMENT = "it sent no statement through a database library that the lab knows"
 
 
 class Routes:
@@ -26,14 +27,18 @@ class Routes:
         self._served: set[tuple[str, str]] = set()
         self._requested: dict[str, tuple[str, str]] = {}
         self._ask_for_writes: set[str] = set()
+        self._use_database: set[str] = set()
 
-    def note_request(self, call: Call, route: str) -> None:
-        self._requested[call.name] = call.verb, template(route)
+    def note_request(self, request: TestRequest) -> None:
+        call = request.call
+        self._requested[call.name] = call.verb, route_name(request.exchange.route)
         if call.write and call.succeeded:
             self._ask_for_writes.add(call.name)
+        if request.statements:
+            self._use_database.add(call.name)
 
     def note_served(self, routes: Iterable[tuple[str, str]]) -> None:
-        self._served.update((method, template(route)) for method, route in routes)
+        self._served.update((method, route_name(route)) for method, route in routes)
 
     def note_untried(self, kind: str, name: str, reason: str) -> None:
         self._untried.setdefault(kind, (name, reason))
@@ -47,21 +52,22 @@ class Routes:
         return sorted(self._requested)
 
     def is_served(self, route: str) -> bool:
-        return template(route) in (other for _, other in self._served)
+        return route_name(route) in (other for _, other in self._served)
 
     def details(self) -> dict[str, Any]:
         """A route that is raced in one of its forms counts as raced, but the reason against another is listed."""
-        reasons = defaultdict(set)
-        for name, reason in dict(reversed(self._untried.values())).items():
-            reasons[reason].add(name)
-        single = self._requested.keys()
-        untried = {name for name, _ in self._untried.values()} - self.raced
+        unseen = dict.fromkeys(self._ask_for_writes - self._use_database, _NO_STATEMENT)
+        first_reasons, reasons = unseen | dict(reversed(self._untried.values())), defaultdict(set)
+        for name, reason in first_reasons.items():
+            reasons[reason].add(f"one form of {name}" if name in self.raced else name)
+        single, untried = self._requested.keys(), first_reasons.keys() - self.raced
         return {
             "raced": sorted(self.raced & single),
             "pairs": sorted(self.raced - single),
             "not_tried": sorted(untried & single),
             "skipped": sorted((self.skipped - self.raced - untried) & single),
             "never_written": self._never_written((self.raced | untried | self.skipped) & single),
+            "without_write": sorted(self._ask_for_writes - self.raced - untried - self.skipped),
             "reasons": {reason: sorted(names) for reason, names in sorted(reasons.items())},
         }
 

@@ -32,12 +32,12 @@ from laila.lab.races.experiment import (
 )
 from laila.lab.races.in_process import messages
 from laila.lab.races.in_process.agents import AgentGone, Copy, Link, listening
-from laila.lab.races.in_process.calls import TestRequest
+from laila.lab.races.in_process.calls import TestRequest, route_name
 from laila.lab.races.in_process.shadows import NoShadow, Shadows
 from laila.lab.races.in_process.stage import CopyStage, Hanging, Unusable
 from laila.lab.races.planning import shared_table
 from laila.lab.remote.calls import Outcome, Protocol
-from laila.lab.remote.protocols.base import is_named, template
+from laila.lab.remote.protocols.base import is_named
 from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.signals import uninterruptible
 from laila.system.display.formatting import quantity
@@ -125,11 +125,13 @@ class InProcessSearch:
         unknown = [name for name in scope.requests if not any(is_named(other, name) for other in requested)]
         if scope.test and not requested:
             return f"the command has no test {scope.test} that sends a request"
+        if not requested and self.unjudged:
+            return f"the lab did not see {next(iter(self.unjudged))}"
         if not requested:
             return (
                 "the tests sent no request to an application in their own process. The lab sees Django, Flask, "
                 "FastAPI, Starlette and supertest, unless a wrapper such as tox drops its environment variables. "
-                "If the tests call a running service, name its compose file before the --"
+                "A running service must be in a compose file, which is named before the --"
             )
         if unknown:
             return f"the tests send no request {unknown[0]}; they send {', '.join(requested)}"
@@ -189,18 +191,18 @@ class InProcessSearch:
     def _note(self, request: TestRequest) -> None:
         with self._changed:
             self._planner.note(request)
-            self._routes.note_request(request.call, request.exchange.route)
+            self._routes.note_request(request)
             self._has_statements |= bool(request.statements)
             if request.call.succeeded:
-                self._succeeded.add((request.exchange.method, template(request.exchange.route)))
+                self._succeeded.add((request.exchange.method, route_name(request.exchange.route)))
             if (obstacle := request.exchange.obstacle) and request.call.write:
                 self._routes.note_untried(request.call.name + obstacle, request.call.name, obstacle)
 
     def _expect(self, request: TestRequest) -> None:
         call, exchange = request.call, request.exchange
         with self._changed:
-            if (exchange.method, template(exchange.route)) not in self._succeeded:
-                self._routes.note_request(call, exchange.route)
+            if (exchange.method, route_name(exchange.route)) not in self._succeeded:
+                self._routes.note_request(request)
                 self._has_statements = True  # they may have been in the run that is not observed
                 if call.write and self._scope.selects(call.name, self._scope.test):
                     self._routes.note_untried(call.name, call.name, exchange.obstacle)

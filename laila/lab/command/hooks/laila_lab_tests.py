@@ -177,7 +177,7 @@ def hook_into_unittest() -> None:
     def run(runner: Any, suite: Any) -> Any:
         if (lab := _connect()) is None:
             return run_suite(runner, suite)
-        tests = list(_flattened(suite))
+        tests = list(tests_in(suite))
         if lab.serve({test.id(): test for test in tests}, functools.partial(_run_alone, lab)):
             return unittest.TestResult()
         return run_suite(runner, unittest.TestSuite([_reporting(lab, test) for test in tests]))
@@ -185,10 +185,10 @@ def hook_into_unittest() -> None:
     unittest.TextTestRunner.run = run  # type: ignore[method-assign,assignment]
 
 
-def _flattened(suite: Any) -> Iterator[Any]:
+def tests_in(suite: Any) -> Iterator[Any]:
     if isinstance(suite, unittest.BaseTestSuite):
         for part in suite:
-            yield from _flattened(part)
+            yield from tests_in(part)
     else:
         yield suite
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 from laila.errors import LabError
 from laila.lab.databases.shadows.base import (
@@ -13,6 +14,7 @@ from laila.lab.databases.shadows.base import (
     ColumnType,
     Dialect,
     Query,
+    QueryError,
     Row,
     Rows,
     Schema,
@@ -78,6 +80,19 @@ class MySql(Dialect):
                 for at in range(0, len(values), _ROWS_PER_INSERT)
             ]
         return [*statements, "COMMIT", *(on for _, on in schema.triggers)]
+
+    @contextmanager
+    def _reading(self, query: Query) -> Iterator[None]:
+        """Without autocommit, reading would begin a transaction, and hide later commits of others from the test."""
+        try:
+            query(["SET TRANSACTION READ WRITE"])
+            end = ["ROLLBACK"]
+        except QueryError:  # one is in progress already
+            end = []
+        try:
+            yield
+        finally:
+            query(end)
 
     def _version(self, query: Query) -> object:
         return query(["SHOW GLOBAL STATUS WHERE Variable_name REGEXP '^Com_(create|alter|drop|rename)_'"])

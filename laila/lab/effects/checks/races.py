@@ -143,7 +143,7 @@ class RaceCheck:
         self, symptom: Symptom, subject: str, node: str, is_overwritten: bool = False
     ) -> tuple[Key, Cause | None]:
         cause = cause_in(self._trial, symptom, subject, is_overwritten=is_overwritten)
-        place = (cause.function,) if cause and cause.function else self._trial.names
+        place = (cause.place,) if cause else self._trial.names
         return Key(symptom, place, subject, node), cause
 
     def _differences(self, reference: Handling) -> list[_Difference]:
@@ -232,6 +232,8 @@ class RaceCheck:
             call for call in errors if call.name != request.name and (call.name, call.outcome) not in usual
         ]
         failed = min(errors, key=lambda call: call.end, default=None)
+        if request.stack:  # an earlier error may have been handled, as in `get_or_create`
+            failed = next((call for call in errors if call.stack[:1] == request.stack[:1]), failed)
         doubt = doubt_about(Facts(Symptom.ERROR, self._trial.recording, reply=request, failed_call=failed))
         clause = f"one request is answered with {request.status or NO_REPLY}"
         if failed is None:

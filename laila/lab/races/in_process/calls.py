@@ -14,13 +14,18 @@ from typing import Any
 from laila.lab.races.in_process.messages import Exchange, Response, Statement
 from laila.lab.remote.calls import Call, Control, Outcome, Protocol, Write
 from laila.lab.remote.protocols import mysql, sql, web
-from laila.lab.remote.protocols.base import OpenCall, fingerprint
+from laila.lab.remote.protocols.base import OpenCall, fingerprint, template
 from laila.lab.remote.recording import fields_of, lengths_of
 
 TEST, APPLICATION, DATABASE, MAIL = NODES = "test", "app", "db", "mail"
 _SHARED_FIELDS = {field.name for field in dataclasses.fields(OpenCall)} & set(Call.__slots__)
 _MONGODB_WRITES = ("INSERT", "UPDATE", "DELETE", "BULKWRITE")
 _PLACEHOLDER = re.compile(r"%(?:\(\w+\))?s")
+_TEMPORARY_FUNCTION = re.compile(
+    r"(?s)^CREATE OR REPLACE FUNCTION pg_temp\..*? BEGIN (INSERT .*?) RETURNING .*"
+)
+"""Sequelize's `findOrCreate` sends its INSERT like this."""
+_NUMBERED_WORD = re.compile(r"[a-z_.-]{1,24}\d{1,2}[a-z_.-]{0,24}")
 _CONFLICT_CLAUSE = re.compile(r"(?i)^\s*(insert|update)\s+or\s+\w+")
 
 
@@ -48,9 +53,15 @@ def effective_writes(calls: Sequence[Call]) -> list[Call]:
     return [call for call in calls if call.write is Write.STATEMENT and call.succeeded and call.rows != 0]
 
 
+def route_name(route: str) -> str:
+    """The agent has replaced the parameters that it knows, so a part such as `step2` is no id."""
+    return "/".join(part if _NUMBERED_WORD.fullmatch(part) else template(part) for part in route.split("/"))
+
+
 def request_call(exchange: Exchange, response: Response, epoch: float = 0.0) -> Call:
     headers = {_bytes(name): _bytes(value) for name, value in exchange.headers.items()}
     call = web.call_of(_bytes(exchange.method), _bytes(exchange.route), headers, _bytes(exchange.body))
+    call.name = call.name.replace(template(exchange.route), route_name(exchange.route), 1)
     call.body = bytearray(_bytes(response.body))
     web.note_status(call, response.status)
     web.note_body(call)
@@ -104,7 +115,7 @@ def _statement_call(statement: Statement, session: sql.Session, epoch: float) ->
 
 @functools.lru_cache(4096)
 def _describe(text: str, protocol: Protocol) -> sql.Statement:
-    text = _PLACEHOLDER.sub("?", text)
+    text = _PLACEHOLDER.sub("?", _TEMPORARY_FUNCTION.sub(r"\1", text))
     if protocol is Protocol.MYSQL:
         text = mysql.in_standard_sql(text.encode(errors="replace"))
     elif protocol is Protocol.SQLITE:

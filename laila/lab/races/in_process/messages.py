@@ -62,7 +62,7 @@ class Exchange(Struct, frozen=True):
 
     Attributes:
         number: Identifies it in a copy of its process.
-        code: A checksum of the source files that have made its writes.
+        code: A checksum of the source files that have sent its statements.
         obstacle: Why it cannot be copied, if the agent knows that already.
     """
 

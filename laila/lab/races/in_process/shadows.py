@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
@@ -15,6 +16,9 @@ from laila.lab.races.in_process.agents import Copy, KeeperLink, Link
 from laila.lab.races.in_process.messages import Database, KeeperStarted
 
 _START_TIMEOUT = 30.0
+_MAX_FAILURES = 5
+"""How often a kind of shadow is attempted. Another request may connect in another way."""
+_NOT_CREATED = "no temporary database could be created"
 _Kind = tuple[str, str, int]
 """A protocol, a server, and the checksum of a schema. The workers of xdist share their shadows."""
 
@@ -35,7 +39,7 @@ class Shadows:
         self._open: dict[str, Shadow] = {}
         self._idle: dict[Shadow, _Kind] = {}
         self._starting: dict[str, Future[KeeperLink]] = {}
-        self._impossible: dict[_Kind, str] = {}
+        self._failures = Counter[_Kind]()
         self.errors: dict[str, None] = {}
 
     def __getitem__(self, name: str) -> Shadow:
@@ -94,8 +98,8 @@ class Shadows:
             return shadow
 
     def _create(self, copy: Copy, kind: _Kind, schema: Schema) -> Shadow:
-        if kind in self._impossible:
-            raise NoShadow(self._impossible[kind])
+        if self._failures[kind] >= _MAX_FAILURES:
+            raise NoShadow(_NOT_CREATED)
         started = self._starting[name := new_name()] = Future()
         copy.start_keeper(name)
         try:
@@ -104,8 +108,8 @@ class Shadows:
                 shadow.create(schema)
         except TimeoutError as error:
             raise NoShadow("the process for its shadow database did not start") from error
-        except NoShadow as error:
-            self._impossible[kind] = str(error)
+        except NoShadow:
+            self._failures[kind] += 1
             raise
         return shadow
 
@@ -117,7 +121,7 @@ class Shadows:
         except LabError as error:
             self.errors[f"the lab needs a temporary database, but {error}"] = None
             self.remove(shadow)
-            raise NoShadow("no temporary database could be created") from error
+            raise NoShadow(_NOT_CREATED) from error
 
     def remove(self, shadow: Shadow) -> None:
         if self._open.pop(shadow.name, None):

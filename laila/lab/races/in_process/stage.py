@@ -14,7 +14,13 @@ from laila.lab.faults.base import Miss
 from laila.lab.races.experiment import ALONE, FORWARD, TWICE, ChangesNothing, Impossible, Schedule, Unfaithful
 from laila.lab.races.holds import Hold
 from laila.lab.races.in_process.agents import Copy
-from laila.lab.races.in_process.calls import DATABASE, TestRequest, request_call, statement_calls
+from laila.lab.races.in_process.calls import (
+    DATABASE,
+    TestRequest,
+    effective_writes,
+    request_call,
+    statement_calls,
+)
 from laila.lab.races.in_process.messages import Progress, Response
 from laila.lab.remote.calls import Call, Hit, Outcome, Protocol, Write
 from laila.lab.remote.protocols.base import REQUEST
@@ -81,7 +87,7 @@ class CopyStage:
             self.blind_spot = LOCKED
             raise Impossible(LOCKED)
         if not schedule.overlaps and schedule.order[0] == 0:
-            self._require_faithful(schedule, responses)
+            self._require_faithful(schedule, responses, recording)
         return recording
 
     def _in_turn(self, requests: Sequence[TestRequest], hold: Hold | None) -> list[Response]:
@@ -191,7 +197,9 @@ class CopyStage:
             sending=Sending(schedule.order, tuple(indexes.values()), end, schedule.overlaps),
         )
 
-    def _require_faithful(self, schedule: Schedule, responses: Sequence[Response]) -> None:
+    def _require_faithful(
+        self, schedule: Schedule, responses: Sequence[Response], recording: Recording
+    ) -> None:
         for request, response in zip(
             self._requests, responses[: 2 if schedule.order == FORWARD else 1], strict=False
         ):
@@ -199,10 +207,13 @@ class CopyStage:
                 raise Unfaithful(f"its copy is answered with {_outcome_of(response)} instead of {usual}")
         if len(self._requests) > 1:
             return
-        written = {call.subject for call in statement_calls(responses[0]) if call.write}
+        written = {call.subject for call in effective_writes(statement_calls(responses[0]))}
         if missing := [call.subject for call in self._requests[0].writes if call.subject not in written]:
             raise Unfaithful(f"its copy does not write to {missing[0]}")
         if schedule.order == ALONE and not self._changes:
+            is_committed = any(map(recording.is_committed, effective_writes(recording.calls)))
+            if self._requests[0].call.succeeded and not is_committed:
+                raise Unfaithful("its copy commits nothing; the tests may have disabled commits")
             raise ChangesNothing
         if schedule.order == TWICE and responses[1].status >= 500:
             self.blind_spot = (

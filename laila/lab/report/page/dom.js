@@ -32,8 +32,9 @@ function evidenceList(lines) {
 
 $("facts").textContent = [
   `laila lab, ${result.topology}`,
-  `${plural(result.nodes.length, "node")} as ${{docker: "containers", compose: "containers", ssh: "machines", kubernetes: "pods"}[result.driver] || "processes"}`,
+  result.nodes.length &&
+    `${plural(result.nodes.length, "node")} as ${{docker: "containers", compose: "containers", ssh: "machines", kubernetes: "pods"}[result.driver] || "processes"}`,
   formatSeconds(result.seconds),
   data.when,
-  `seed ${result.seed}`,
-].join("  ·  ");
+  result.nodes.length && `seed ${result.seed}`,
+].filter(Boolean).join("  ·  ");

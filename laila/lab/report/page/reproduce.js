@@ -2,7 +2,8 @@
 "use strict";
 
 (function () {
-  $("command").textContent = result.command + "\n# the seed reproduces the operations, but not their interleaving";
+  const remark = result.nodes.length ? "\n# the seed reproduces the operations, but not their interleaving" : "";
+  $("command").textContent = result.command + remark;
   const copy = makeButton("Copy", {"aria-label": "copy the command"}, async () => {
     let done = true;
     try {

@@ -4,7 +4,7 @@ import os
 
 from django.contrib import auth
 from django.contrib.auth.models import User
-from django.db import transaction
+from django.db import IntegrityError, transaction
 from django.db.models import Avg, F
 from django.http import JsonResponse
 from django.shortcuts import get_object_or_404
@@ -43,7 +43,10 @@ def register(request):
     name = request.POST.get("name")
     require(name, 400)
     require(not User.objects.filter(username=name).exists(), 409)
-    return {"id": User.objects.create_user(name, password=request.POST.get("password")).id}
+    try:
+        return {"id": User.objects.create_user(name, password=request.POST.get("password")).id}
+    except IntegrityError as error:
+        raise Refused(409) from error
 
 
 @route("login", public=True)
@@ -140,8 +143,10 @@ def pay(request, id):
 
 
 @route("books/<int:id>/reserve")
+@transaction.atomic
 def reserve(request, id):
-    reservation, is_new = get_object_or_404(Book, id=id).reservation_set.get_or_create(member=request.user)
+    found = get_object_or_404(Book.objects.select_for_update(), id=id)
+    reservation, is_new = found.reservation_set.get_or_create(member=request.user)
     require(is_new, 409)
     return {"id": reservation.id}
 

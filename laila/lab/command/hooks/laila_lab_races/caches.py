@@ -1,10 +1,11 @@
 """The in-memory caches with which tests replace Redis. They hold sessions, rate limits and locks.
 
-A fork is made after its request, so each trial resets them. Neither cache has a public way to list its entries.
+A fork is made after its request, so each trial resets them. The caches have no public way to list their entries.
 """
 
 from __future__ import annotations
 
+import copy
 import sys
 import weakref
 from typing import TYPE_CHECKING, Any
@@ -15,12 +16,17 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 _simple_caches: weakref.WeakSet[Any] = weakref.WeakSet()
+_fake_servers: weakref.WeakSet[Any] = weakref.WeakSet()
 _rate_limits: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def hook_cachelib(module: Any) -> None:
     """Flask-Caching and Flask-Session use it."""
     _collect(module.SimpleCache, _simple_caches)
+
+
+def hook_fakeredis(module: Any) -> None:
+    _collect(module.FakeServer, _fake_servers)
 
 
 def hook_limits(module: Any) -> None:
@@ -35,11 +41,19 @@ def save() -> Callable[[], None]:
         for store in _stores():
             store.clear()
             store.update(saved.get(id(store), {}))
+        for database in _fake_databases():
+            database.clear()
+            database.update(copy.deepcopy(saved[id(database)]) if id(database) in saved else {})
         for storage in _rate_limits:
             storage.reset()
 
     saved = {id(store): store.copy() for store in _stores()}
+    saved.update({id(database): copy.deepcopy(dict(database)) for database in _fake_databases()})
     return restore
+
+
+def _fake_databases() -> list[Any]:
+    return [database._dict for server in _fake_servers for database in server.dbs.values()]
 
 
 def _stores() -> list[Any]:

@@ -17,6 +17,7 @@ import threading
 import traceback
 import zlib
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from queue import SimpleQueue
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
 
 ON_ENTRY: list[Callable[[], None]] = []
 """The adapters' functions that lead their libraries to the shadow."""
+_MYSQL_DRIVERS = {"pymysql.connections", "MySQLdb.connections", "aiomysql.connection"}
+_LEAVES_SHADOW = "one of its statements would reach beyond the temporary database"
 _STUCK = 120
 """Seconds without a command after which the kernel ends a fork, even one whose interpreter is blocked."""
 _copy: _Copy | None = None
@@ -45,11 +48,10 @@ class Worker(tracing.Trace):
         status: The status of its response; 0 until it has one.
     """
 
-    def __init__(self, forbidden: str) -> None:
+    def __init__(self) -> None:
         super().__init__()
         self.cleanup, self.status = ExitStack(), 0
         self.on_success: list[Callable[[], object]] = []
-        self._forbidden = forbidden
         self._requests: SimpleQueue[tracing.Request] = SimpleQueue()
         self._has_stopped, self._may_go_on = Event(), Event()
         self._state, self._pauses = "done", False
@@ -77,11 +79,14 @@ class Worker(tracing.Trace):
             guard.note("it uses an object that belongs to another event loop")
         self._response.update(exception=type(error).__name__, stack=sources.lines_in(frames))
 
+    def before_write(self, database: tracing.Database, execute: tracing.Execute) -> None:
+        if database.protocol == tracing.MYSQL:  # its connections can change their database at any time
+            require_shadow(execute)
+
     def before(self, statement: tracing.Statement, parameters: Any) -> None:
         if self._state == "done":
             guard.refuse("a thread uses the database after the response")
-        if re.search(self._forbidden, statement.text):
-            guard.refuse("one of its statements would reach beyond the temporary database")
+        _require_allowed(statement.text)
         statement.stack = sources.lines_in(sources.current_frames())
         with tracing.untraced():
             statement.digest = zlib.crc32(ascii((statement.text, parameters)).encode())
@@ -173,7 +178,7 @@ class _Copy:
     """The commands of the lab; see `races.in_process.agents.Copy`."""
 
     def __init__(self, database: tracing.Database, requests: Mapping[int, tracing.Request]) -> None:
-        self.database, self.shadow, self.name_query = database, "", ""
+        self.database, self.shadow, self.name_query, self.forbidden = database, "", "", ""
         self._requests = requests
         self._workers: list[Worker] = []
 
@@ -182,13 +187,19 @@ class _Copy:
         processes.spawn(functools.partial(keeper.serve, self.database, shadow, directory))
 
     def enter(self, shadow: str, directory: str, name_query: str, forbidden: str) -> list[str]:
-        self.shadow, self.name_query = shadow, name_query
+        self.shadow, self.name_query, self.forbidden = shadow, name_query, forbidden
         signal.alarm(_STUCK)
         gaps = guard.install(directory, self.database.server)
-        self._workers = [Worker(forbidden), Worker(forbidden)]
+        self._workers = [Worker(), Worker()]
         tracing.wrap(Thread, "start", _start_with_trace)
+        tracing.wrap(ThreadPoolExecutor, "submit", _submit)
         for name in sys.modules.keys() & {"unittest.mock", "mock.mock"}:
             tracing.wrap(sys.modules[name].CallableMixin, "__call__", _call_mock)
+        for name in sys.modules.keys() & _MYSQL_DRIVERS:
+            tracing.wrap(sys.modules[name].Connection, "query", _query_mysql)
+            tracing.wrap(
+                sys.modules[name].Connection, "select_db", lambda *_, **__: guard.refuse(_LEAVES_SHADOW)
+            )
         for enter in ON_ENTRY:
             enter()
         return gaps
@@ -282,9 +293,34 @@ def forward(shared: Any, create: Callable[[], Any], *, is_persistent: bool = Fal
     shared.__class__ = type(type(shared).__name__, (type(shared),), members)
 
 
+def _require_allowed(sql: str) -> None:
+    assert _copy is not None
+    if re.search(_copy.forbidden, sql):
+        guard.refuse(_LEAVES_SHADOW)
+
+
+def _query_mysql(query: Callable[..., Any], connection: Any, sql: Any, *args: Any, **kwargs: Any) -> Any:
+    """This also sees the statements that bypass an ORM, as in a listener that sends USE."""
+    _require_allowed(sql if isinstance(sql, str) else bytes(sql).decode(errors="replace"))
+    return query(connection, sql, *args, **kwargs)
+
+
 def _start_with_trace(start: Callable[[Thread], None], thread: Any) -> None:
     thread.laila_lab_trace = tracing.current()
     start(thread)
+
+
+def _submit(submit: Callable[..., Any], pool: Any, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """An inherited pool would wait for its threads, which a fork does not have."""
+    trace = tracing.current()
+
+    def run() -> Any:
+        vars(threading.current_thread())["laila_lab_trace"] = trace
+        return function(*args, **kwargs)
+
+    if not all(thread.is_alive() for thread in list(pool._threads)):
+        pool = vars(pool).setdefault("laila_lab_pool", ThreadPoolExecutor(pool._max_workers))
+    return submit(pool, run)
 
 
 def _call_mock(call: Callable[..., Any], mock: Any, /, *args: Any, **kwargs: Any) -> Any:

@@ -66,7 +66,8 @@ class Gate:
 
     @contextmanager
     def open_for_this_thread(self) -> Iterator[None]:
-        self._threads[slot := self._free.pop()] = get_native_id()
+        slot = self._free.pop()
+        self._threads[slot] = get_native_id()
         try:
             yield
         finally:

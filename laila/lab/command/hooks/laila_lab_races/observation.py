@@ -32,7 +32,6 @@ class Observation(tracing.Trace):
         super().__init__()
         self.status, self.route = 500, ""
         self._test, self._obstacle = RUNNER.test, ""
-        self._files: set[str] = set()
         self._database: tracing.Database | None = None
         self._link: link.Link | None = None
         self._is_finished = False
@@ -40,8 +39,8 @@ class Observation(tracing.Trace):
     def before(self, statement: tracing.Statement, parameters: Any) -> None:
         if self._is_finished:  # a task that the request has started
             self.statements.clear()
-        elif statement.writes:
-            self._files |= sources.own_files()
+        else:
+            statement.stack = sources.own_lines()
 
     def before_write(self, database: tracing.Database, execute: tracing.Execute) -> None:
         """Only the connection that is about to write sees the rows that the test will roll back."""
@@ -67,7 +66,8 @@ class Observation(tracing.Trace):
             self._report_read(request)
             return
         with closing(self._link) as lab:
-            _earlier[number := next(_numbers)] = request
+            number = next(_numbers)
+            _earlier[number] = request
             _earlier.pop(number - _KEPT, None)
             lab.answer({**self._describe(request), "number": number})
             if lab.serve({}) == "fork":
@@ -78,20 +78,22 @@ class Observation(tracing.Trace):
 
     def _report_read(self, request: tracing.Request) -> None:
         """The lab needs to hear of each route and each query only once."""
-        route = hash((request.method, self.route, self._obstacle))
-        self.statements = [each for each in self.statements if hash(each.text) not in _reported]
-        if self.statements or route not in _reported:
+        route = hash((request.method, self.route, self.status, self._obstacle, bool(self.statements)))
+        new = [each for each in self.statements if hash(each.text) not in _reported]
+        if new or route not in _reported:
+            self.statements = new or self.statements[:1]
             _reported.update([route], (hash(each.text) for each in self.statements))
             link.tell("read", exchange=self._describe(request))
 
     def _describe(self, request: tracing.Request) -> dict[str, Any]:
+        files = {file for statement in self.statements for file, _, _ in statement.stack}
         return {
             "method": request.method,
             "obstacle": self._obstacle,
             "route": self.route,
             "headers": request.headers,
             "body": request.body[: tracing.MAX_BODY].decode("latin-1"),
-            "code": zlib.crc32(str(sorted(map(sources.checksum_of, self._files))).encode()),
+            "code": zlib.crc32(str(sorted(map(sources.checksum_of, files))).encode()),
             "response": {"status": self.status, "statements": list(map(vars, self.statements))},
         }
 

@@ -12,6 +12,8 @@ import os
 import unittest
 from typing import TYPE_CHECKING, Any
 
+from laila_lab_tests import tests_in  # type: ignore[import-not-found]
+
 from . import link
 
 if TYPE_CHECKING:
@@ -67,14 +69,6 @@ def hook_into_unittest() -> None:
     unittest.TestResult.startTest = start  # type: ignore[method-assign,assignment]
     unittest.TextTestRunner.run = run  # type: ignore[method-assign,assignment]
     atexit.register(RUNNER.finish)
-
-
-def tests_in(suite: Any) -> Iterator[Any]:
-    if isinstance(suite, unittest.BaseTestSuite):
-        for part in suite:
-            yield from tests_in(part)
-    else:
-        yield suite
 
 
 def _id_of(test: Any) -> str:

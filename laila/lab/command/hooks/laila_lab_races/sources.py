@@ -9,12 +9,15 @@ import re
 import sys
 import traceback
 import zlib
+from contextvars import ContextVar
 from io import FileIO  # tests replace `open`
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from .tracing import wrap_async
+
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
     from types import FrameType
 
 _ROOT = os.environ.get("LAILA_LAB_RACES_ROOT") or str(Path.cwd())
@@ -25,12 +28,19 @@ _FRAMEWORKS = re.compile(
     r"(?:django/(?!contrib)|(?:rest_framework|asgiref|flask|flask_sqlalchemy|werkzeug|starlette|fastapi|anyio"
     r"|sqlalchemy|sqlmodel|peewee|tortoise|databases|psycopg\w*|asyncpg|pymysql|sentry_sdk)\b)"
 )
-_MAX_LINES = 6
+_DISPATCHERS = "_get_response", "_get_response_async", "dispatch_request"
+_ENTRIES = {f"{_AGENT}/adapters/{name}.py" for name in ("asgi", "wsgi", "django_web")}
+_MAX_LINES = 8
+_awaiting_frames: ContextVar[tuple[tuple[FrameType, int], ...]] = ContextVar("laila_lab_frames", default=())
 
 
 def current_frames() -> Iterator[tuple[FrameType, int]]:
     """Yield the stack from the inside out. SQLAlchemy runs the statements of a coroutine in a greenlet."""
-    yield from traceback.walk_stack(inspect.currentframe())
+    for frame, number in traceback.walk_stack(inspect.currentframe()):
+        if frame.f_code.co_name == "thread_handler" and _awaiting_frames.get():
+            yield from _awaiting_frames.get()
+            return
+        yield frame, number
     greenlet = sys.modules["greenlet"].getcurrent().parent if "greenlet" in sys.modules else None
     while greenlet is not None and greenlet.gr_frame is not None:
         yield from traceback.walk_stack(greenlet.gr_frame)
@@ -47,7 +57,7 @@ def lines_in(frames: Iterable[tuple[FrameType, int]]) -> list[tuple[str, int, st
     for frame, number in frames:
         code = frame.f_code
         file, function = code.co_filename, getattr(code, "co_qualname", code.co_name)
-        if code.co_name in ("_get_response", "dispatch_request") and _is_framework(file) and (own or others):
+        if code.co_name in _DISPATCHERS and _is_framework(file) and (own or others):
             break  # only middleware follows
         if _is_own(file):
             own.append((_shown(file), number, function))
@@ -58,14 +68,34 @@ def lines_in(frames: Iterable[tuple[FrameType, int]]) -> list[tuple[str, int, st
     return (own or others)[:_MAX_LINES]
 
 
-def own_files() -> set[str]:
-    return set(filter(_is_own, (frame.f_code.co_filename for frame, _ in current_frames())))
+def own_lines() -> list[tuple[str, int, str]]:
+    """Return the project's lines in the current request. This is much quicker than `lines_in`."""
+    lines = []
+    for frame, number in current_frames():
+        if (file := frame.f_code.co_filename) in _ENTRIES:
+            break
+        if _is_own(file) or _is_test(file):
+            lines.append((_shown(file), number, ""))
+    return lines
+
+
+def hook_asgiref(module: Any) -> None:
+    """An async view of Django sends its statements from another thread."""
+
+    async def call(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        token = _awaiting_frames.set(tuple(current_frames()))
+        try:
+            return await original(*args, **kwargs)
+        finally:
+            _awaiting_frames.reset(token)
+
+    wrap_async(module.SyncToAsync, "__call__", call)
 
 
 @functools.lru_cache(None)
 def checksum_of(file: str) -> int:
     try:
-        with FileIO(file) as content:
+        with FileIO(Path(_ROOT, file)) as content:
             return zlib.crc32(content.readall())
     except OSError:
         return 0
@@ -89,10 +119,13 @@ def _has_packages(directory: str) -> bool:
 
 
 @functools.lru_cache(None)
+def _is_test(file: str) -> bool:
+    return bool(_TEST_FILE.search(file))
+
+
+@functools.lru_cache(None)
 def _is_own(file: str) -> bool:
-    return file.endswith(".py") and not (
-        _is_framework(file) or _installed_name(file) or _TEST_FILE.search(file)
-    )
+    return file.endswith(".py") and not (_is_framework(file) or _installed_name(file) or _is_test(file))
 
 
 @functools.lru_cache(None)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import functools
 import re
+import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -182,7 +184,7 @@ def executing(
     with _SNAPSHOT:
         if statement.writes:
             trace.before_write(database, execute)
-    with trace.recording(statement, parameters):
+    with trace.recording(statement, parameters), untraced():  # an inner layer must not record it again
         yield
     trace.count(statement, cursor)
 
@@ -204,19 +206,50 @@ def executor_of(connection: Any) -> Execute:
     """Return a function that runs SQL on a driver's connection, where `assertNumQueries` does not count it."""
 
     def execute(sql: str) -> Any:
-        with untraced(), closing(connection.cursor()) as cursor:
+        with untraced(), closing(tuple_cursor_of(connection)) as cursor:
             cursor.execute(sql)
             return cursor.fetchall() if cursor.description else []
 
     return execute
 
 
+def tuple_cursor_of(connection: Any) -> Any:
+    """Return a cursor that ignores the application's own type of row."""
+    drivers = {kind.__module__.partition(".")[0] for kind in type(connection).__mro__}
+    if "psycopg" in drivers:
+        if getattr(connection.pgconn, "pipeline_status", 0):
+            raise RuntimeError("its connection is in pipeline mode")
+        return connection.cursor(row_factory=sys.modules["psycopg.rows"].tuple_row)
+    if "psycopg2" in drivers:
+        return connection.cursor(cursor_factory=sys.modules["psycopg2.extensions"].cursor)
+    if "pymysql" in drivers:
+        return connection.cursor(sys.modules["pymysql.cursors"].Cursor)
+    cursor = connection.cursor()
+    if "sqlite3" in drivers:
+        cursor.row_factory = None
+    return cursor
+
+
+async def with_executor(fetch: Callable[[str], Any], function: Callable[[Execute], None]) -> None:
+    """Call a blocking function in a thread, while this loop runs its queries with an asynchronous `fetch`."""
+    asyncio = sys.modules["asyncio"]
+    loop = asyncio.get_running_loop()
+
+    async def fetch_untraced(sql: str) -> Any:
+        with untraced():
+            return await fetch(sql)
+
+    pool = ThreadPoolExecutor(1)
+    work = pool.submit(
+        function, lambda sql: asyncio.run_coroutine_threadsafe(fetch_untraced(sql), loop).result()
+    )
+    pool.shutdown(wait=False)
+    await asyncio.wrap_future(work)
+
+
 def query(execute: Execute, statements: Sequence[str]) -> list[list[list[str | None]]]:
     """Return the rows of each statement, as strings."""
-    return [
-        [list(map(_as_text, row.values() if isinstance(row, dict) else row)) for row in execute(statement)]
-        for statement in statements
-    ]
+    return [[list(map(_as_text, row)) for row in execute(statement)] for statement in statements]
 
 
 def _as_text(value: Any) -> str | None:

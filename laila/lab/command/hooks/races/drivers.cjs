@@ -7,7 +7,7 @@ const guard = require("./guard.cjs");
 const requests = require("./requests.cjs");
 const shadows = require("./shadows.cjs");
 
-const SQL_WRITE = /(?:^|[();]|\*\/|\n)\s*(?:insert|update|delete|merge|call)\s/i;
+const SQL_WRITE = /(?:^|[();]|\*\/|\n|\bbegin\s)\s*(?:insert|update|delete|merge|call)\s/i;
 const DATABASE_CHANGE = /^\s*(create|drop)\s+database\s+(?:if\s+exists\s+)?"?([\w-]+)"?(?:.*\btemplate[\s=]+"?([\w-]+))?/is;
 const DATABASE_SETTING = /^\s*alter\s+database\s+"?([\w-]+)"?\s+(set\s[^;]*)[\s;]*$/i;
 const SERVER_CHANGE = /(?:^|;)\s*(?:create|alter|drop)\s+(?:database|role|user|group|system|tablespace)\b|pg_(?:terminate|cancel)_backend/i;
@@ -169,6 +169,6 @@ function countOf(result) {
 }
 
 exports.hook = function (name, exported, driver) {
-  requests.noteRealm(exported.Client || exported.MongoClient);
+  requests.noteRealm(exported.Client?.prototype.query || exported.MongoClient.prototype.db);
   (name === "pg" ? hookPostgres : hookMongo)(exported, driver);
 };

@@ -37,7 +37,7 @@ function currentTest() {
 // The statements of one request.
 class Trace {
   constructor() {
-    Object.assign(this, {statements: [], obstacles: [], writingSites: [], pending: 0, isFinished: false});
+    Object.assign(this, {statements: [], obstacles: [], sites: [], pending: 0, isFinished: false});
     this.start = now();
     this.queue = Promise.resolve();
   }
@@ -51,7 +51,7 @@ class Trace {
       stack: sites.map(sources.lineOf),
       digest: sources.checksumOf(inspect(details.parameters, {depth: 4})),
     });
-    if (details.writes) this.writingSites.push(...sites);
+    this.sites.push(...sites);
     // A statement that waits must not be overtaken by a later one.
     this.queue = this.queue.then(() => {
       this.statements.push(statement);
@@ -75,7 +75,7 @@ class Trace {
   // Waits for the statements that the application does not await.
   async finish() {
     const deadline = now() + LONGEST_AFTERMATH;
-    for (let seen = 0; (this.pending || seen < this.statements.length) && now() < deadline; await sleep(QUIET)) {
+    for (let seen = -1; (this.pending || seen < this.statements.length) && now() < deadline; await sleep(QUIET)) {
       seen = this.statements.length;
     }
     this.isFinished = true;
@@ -111,7 +111,7 @@ class Observation extends Trace {
       headers: Object.fromEntries(Object.entries(request.headers).map(([name, value]) => [name, String(value)])),
       body: Buffer.concat(request.chunks).toString("latin1", 0, MAX_BODY),
       response: {status, statements: this.statements},
-      code: sources.checksumOfFiles(this.writingSites),
+      code: sources.checksumOfFiles(this.sites),
       obstacle: this.obstacleFor(request.method, route),
     };
     if (!this.link) return tell("read", {exchange});

@@ -23,10 +23,10 @@ class Join(generics.CreateAPIView):
         return super().handle_exception(serializers.ValidationError() if is_taken else error)
 
 
-def score(request, id):
-    member = Member.objects.get(id=id)
+async def score(request, id):
+    member = await Member.objects.aget(id=id)
     member.points = (F("points") if FIXED else member.points) + 1
-    member.save(update_fields=["points"])
+    await member.asave(update_fields=["points"])
     return HttpResponse()
 
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import re
 from typing import TYPE_CHECKING, Any
 
 from .. import copies, observation, tracing
+from . import sqlalchemy
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -91,7 +93,12 @@ def hook_starlette(module: Any) -> None:
 
 
 def _describe_starlette(app: Any, scope: dict[str, Any], body: bytes, send: Any) -> tracing.Request:
-    path = scope["path"]
+    path, overrides = scope["path"], dict(getattr(app, "dependency_overrides", {}))
+
+    def send_with_own_objects() -> Any:
+        if overrides:
+            app.dependency_overrides = {key: _reloading(override) for key, override in overrides.items()}
+        return send()
 
     def route() -> str:
         general = path
@@ -102,7 +109,22 @@ def _describe_starlette(app: Any, scope: dict[str, Any], body: bytes, send: Any)
     def routes() -> Iterator[tuple[str, str]]:
         return ((method.upper(), re.sub(r"\{[^}]*\}", "*", path)) for method, path in _routes_of(app))
 
-    return tracing.Request(scope["method"], headers_of(scope), body, send, route, routes)
+    return tracing.Request(scope["method"], headers_of(scope), body, send_with_own_objects, route, routes)
+
+
+def _reloading(override: Any) -> Any:
+    """An override such as `lambda: user` gives every request one object. The real dependency loads it each time."""
+    if not inspect.isfunction(override) or inspect.signature(override).parameters:
+        return override
+    if inspect.isgeneratorfunction(override) or inspect.isasyncgenfunction(override):
+        return override
+
+    async def provide() -> Any:
+        return await sqlalchemy.reloaded(
+            await override() if inspect.iscoroutinefunction(override) else override()
+        )
+
+    return provide
 
 
 def _routes_of(router: Any) -> Iterator[tuple[str, str]]:

@@ -5,10 +5,8 @@ Its connections and pools belong to the test's event loop. In a copy, each worke
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import weakref
-from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
@@ -48,7 +46,7 @@ class _Origin:
         if copies.has_shadow():
             with copies.connecting(self.database) as shadow:
                 connection = await self._connect(database=shadow, loop=None)
-            await _with_executor(connection, copies.require_shadow)
+            await tracing.with_executor(connection.fetch, copies.require_shadow)
         else:
             connection = await self._connect()
         _origins[connection] = self
@@ -64,20 +62,6 @@ def _connect(original: Callable[..., Any], dsn: str | None = None, **options: An
     return original(dsn, **options) if is_called_by_orm() else _Origin(original, dsn, options).open()
 
 
-async def _with_executor(connection: Any, function: Callable[[tracing.Execute], None]) -> None:
-    """Call a blocking function in a thread, while this loop runs its queries."""
-    loop = asyncio.get_running_loop()
-
-    async def fetch(sql: str) -> Any:
-        with tracing.untraced():
-            return await connection.fetch(sql)
-
-    pool = ThreadPoolExecutor(1)
-    work = pool.submit(function, lambda sql: asyncio.run_coroutine_threadsafe(fetch(sql), loop).result())
-    pool.shutdown(wait=False)
-    await asyncio.wrap_future(work)
-
-
 async def _execute(original: Callable[..., Any], connection: Any, /, *args: Any, **kwargs: Any) -> Any:
     connection = connection.is_closed.__self__  # in a copy, this leads from a shared one to the worker's own
     trace, origin = tracing.current(), _origins.get(connection)
@@ -86,7 +70,7 @@ async def _execute(original: Callable[..., Any], connection: Any, /, *args: Any,
     text = args[0] if args else kwargs.get("query") or kwargs.get("command")
     statement = tracing.Statement(str(text), tracing.POSTGRES, id(connection))
     if statement.writes and not copies.is_copy():
-        await _with_executor(connection, functools.partial(trace.before_write, origin.database))
+        await tracing.with_executor(connection.fetch, functools.partial(trace.before_write, origin.database))
     try:
         with trace.recording(statement, args[1:]):
             result = await original(connection, *args, **kwargs)

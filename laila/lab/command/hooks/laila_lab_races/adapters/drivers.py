@@ -31,21 +31,22 @@ def is_called_by_orm() -> bool:
     return any(str(frame.f_globals.get("__name__")).startswith(libraries) for frame, _ in callers)
 
 
-class _Origin:
+class Origin:
     """The way in which a connection was opened. `connect` opens another database in the same way."""
 
     def __init__(self, protocol: str, server: str, name: str, connect: Callable[[str], Any]) -> None:
         self.database = tracing.Database(protocol, server, name, "SQL", self._connect_keeper)
         self._connect = connect
 
-    def open(self, as_usual: Callable[[], Any]) -> Any:
+    def open(self, as_usual: Callable[[], Any], in_place: Callable[[str], Any] | None = None) -> Any:
+        """`in_place` replaces `connect` if the connection object exists already."""
         if is_called_by_orm():
             return as_usual()
-        return self.open_shadow() if copies.has_shadow() else self._adopt(as_usual())
+        return self.open_shadow(in_place) if copies.has_shadow() else self._adopt(as_usual())
 
-    def open_shadow(self) -> Any:
+    def open_shadow(self, in_place: Callable[[str], Any] | None = None) -> Any:
         with copies.connecting(self.database) as shadow:
-            connection = self._connect(shadow)
+            connection = (in_place or self._connect)(shadow)
         copies.require_shadow(tracing.executor_of(connection))
         connection.rollback()
         copies.worker().cleanup.callback(_roll_back, connection)
@@ -83,11 +84,11 @@ def _enter() -> None:
         copies.forward(connection, functools.partial(_reopen, connection.laila_lab_origin, settings))
 
 
-def _reopen(origin: _Origin, settings: dict[str, Any]) -> Any:
+def _reopen(origin: Origin, settings: dict[str, Any]) -> Any:
     connection = origin.open_shadow()
     for name, value in settings.items():
         setattr(connection, name, value)
-    copies.worker().on_success.append(lambda: _in_transaction(connection) and connection.commit())
+    copies.worker().on_success.append(lambda: in_transaction(connection) and connection.commit())
     return connection
 
 
@@ -97,12 +98,12 @@ copies.ON_ENTRY.append(_enter)
 # -- statements
 
 
-def _trace_cursors(owner: Any) -> None:
+def trace_cursors(owner: Any) -> None:
     for name in ("execute", "executemany"):
         tracing.wrap(owner, name, _execute)
 
 
-def _trace_transactions(owner: Any) -> None:
+def trace_transactions(owner: Any) -> None:
     for name in ("commit", "rollback"):
         tracing.wrap(owner, name, functools.partial(_end, name.upper()))
 
@@ -112,22 +113,21 @@ def _execute(original: Callable[..., Any], cursor: Any, /, *args: Any, **kwargs:
     if trace is None or not args or not hasattr(connection, "laila_lab_origin"):
         return original(cursor, *args, **kwargs)
     database = connection.laila_lab_origin.database
-    statement = tracing.Statement(_text_of(args[0], cursor), database.protocol, id(connection))
+    statement = tracing.Statement(text_of(args[0], cursor), database.protocol, id(connection))
     try:
-        with tracing.executing(trace, statement, args[1:], cursor, database, tracing.executor_of(connection)):  # noqa: SIM117
-            with tracing.untraced():  # `executemany` may call `execute`
-                return original(cursor, *args, **kwargs)
+        with tracing.executing(trace, statement, args[1:], cursor, database, tracing.executor_of(connection)):
+            return original(cursor, *args, **kwargs)
     finally:
-        statement.uncommitted = _in_transaction(connection)
+        statement.uncommitted = in_transaction(connection)
 
 
-def _text_of(query: Any, cursor: Any) -> str:
+def text_of(query: Any, cursor: Any) -> str:
     if isinstance(query, (bytes, bytearray)):
         return query.decode(errors="replace")
     return str(query.as_string(cursor) if hasattr(query, "as_string") else query)
 
 
-def _in_transaction(connection: Any) -> bool:
+def in_transaction(connection: Any) -> bool:
     protocol = connection.laila_lab_origin.database.protocol
     with suppress(Exception):  # it is closed
         if protocol == tracing.POSTGRES:
@@ -146,7 +146,7 @@ def _end(verb: str, original: Callable[[Any], None], connection: Any) -> None:
 @functools.lru_cache(None)
 def _traced_cursor(kind: Any) -> Any:
     """The classes of a C extension cannot be changed, but they can be subclassed."""
-    _trace_cursors(traced := type(kind.__name__, (kind,), {}))
+    trace_cursors(traced := type(kind.__name__, (kind,), {}))
     return traced
 
 
@@ -160,7 +160,7 @@ def _subclass_of(kind: Any, **members: Any) -> Any:
 
     # In a copy, this property leads from a shared connection to the worker's own.
     members.update(__enter__=enter, __exit__=leave, laila_lab_self=property(lambda connection: connection))
-    _trace_transactions(traced := type(kind.__name__, (kind,), members))
+    trace_transactions(traced := type(kind.__name__, (kind,), members))
     return traced
 
 
@@ -185,7 +185,7 @@ def hook_sqlite(module: Any) -> None:
             return original(database, *args, **kwargs)
         kwargs["factory"] = traced(module.Connection)
         in_copy = {**kwargs, "check_same_thread": False}
-        origin = _Origin(
+        origin = Origin(
             tracing.SQLITE, "", os.fsdecode(database), lambda name: original(name, *args, **in_copy)
         )
         return origin.open(lambda: original(database, *args, **kwargs))
@@ -193,9 +193,9 @@ def hook_sqlite(module: Any) -> None:
     tracing.wrap(module, "connect", connect)
 
 
-def _postgres_origin(options: dict[str, Any], connect: Callable[[str], Any]) -> _Origin:
+def postgres_origin(options: dict[str, Any], connect: Callable[[str], Any]) -> Origin:
     name = options.get("dbname") or options.get("database") or ""
-    return _Origin(tracing.POSTGRES, f"{options.get('host')}:{options.get('port')}", name, connect)
+    return Origin(tracing.POSTGRES, f"{options.get('host')}:{options.get('port')}", name, connect)
 
 
 def hook_psycopg2(module: Any) -> None:
@@ -216,42 +216,27 @@ def hook_psycopg2(module: Any) -> None:
         kwargs["connection_factory"] = traced(module.extensions.connection)
         key = "database" if "database" in kwargs else "dbname"
         options = {**module.extensions.parse_dsn(dsn or ""), **kwargs}
-        origin = _postgres_origin(options, lambda name: original(dsn, **{**kwargs, key: name}))
+        origin = postgres_origin(options, lambda name: original(dsn, **{**kwargs, key: name}))
         return origin.open(lambda: original(dsn, **kwargs))
 
     tracing.wrap(module, "connect", connect)
 
 
-def hook_psycopg(module: Any) -> None:
-    original = module.Connection.connect.__func__
-
-    def connect(kind: Any, conninfo: str = "", **kwargs: Any) -> Any:
-        options = {**module.conninfo.conninfo_to_dict(conninfo), **kwargs}
-        origin = _postgres_origin(
-            options, lambda name: original(kind, conninfo, **{**kwargs, "dbname": name})
-        )
-        return origin.open(lambda: original(kind, conninfo, **kwargs))
-
-    def leave(original: Callable[..., Any], transaction: Any, error: Any, *details: Any) -> Any:
-        if transaction.savepoint_name:
-            return original(transaction, error, *details)
-        with tracing.ending("ROLLBACK" if error else "COMMIT", transaction.connection):
-            return original(transaction, error, *details)
-
-    module.Connection.connect = classmethod(connect)
-    module.connect = module.Connection.connect
-    _trace_cursors(module.Cursor)
-    _trace_transactions(module.Connection)
-    tracing.wrap(module.Transaction, "__exit__", leave)
-
-
 def hook_pymysql(module: Any) -> None:
-    def connect(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        key = "db" if "db" in kwargs else "database"
-        server, name = f"{kwargs.get('host')}:{kwargs.get('port')}", kwargs.get(key) or ""
-        origin = _Origin(tracing.MYSQL, server, name, lambda other: original(*args, **{**kwargs, key: other}))
-        return origin.open(lambda: original(*args, **kwargs))
+    def create(original: Callable[..., None], connection: Any, /, *args: Any, **kwargs: Any) -> None:
+        def initialize(target: Any, database: Any) -> Any:
+            original(target, *args, **{**kwargs, key: database})
+            return target
 
-    tracing.wrap(module, "connect", connect)
-    _trace_cursors(import_module("pymysql.cursors").Cursor)
-    _trace_transactions(module.Connection)
+        kind, key = type(connection), "db" if "db" in kwargs else "database"
+        server = f"{kwargs.get('host')}:{kwargs.get('port')}"
+        origin = Origin(
+            tracing.MYSQL, server, kwargs.get(key) or "", lambda name: initialize(object.__new__(kind), name)
+        )
+        origin.open(
+            lambda: initialize(connection, kwargs.get(key)), functools.partial(initialize, connection)
+        )
+
+    tracing.wrap(module.Connection, "__init__", create)
+    trace_cursors(import_module("pymysql.cursors").Cursor)
+    trace_transactions(module.Connection)

@@ -172,6 +172,15 @@ def _new_session(kind: Any, attributes: dict[str, Any]) -> Any:
     return session
 
 
+async def reloaded(value: Any) -> Any:
+    """If a value is an object of the test's session, return the same row in the worker's own."""
+    state = import_module("sqlalchemy").inspect(value, raiseerr=False) if _sessions else None
+    if not getattr(state, "is_instance", False) or state is None or not state.persistent:
+        return value
+    load = functools.partial(state.session.get, type(value), state.identity)
+    return await _in_greenlet(load) if any(dialect.is_async for dialect in _dialects) else load()
+
+
 def _new_connection(engine: Any, options: Any) -> Any:
     connection = engine.connect().execution_options(**options)
     _commit_after_request(connection)
