@@ -205,12 +205,19 @@ class CampaignReport:
 
 
 def _source(line: SourceLine | None) -> dict[str, Any] | None:
-    """Return a line with its text, if its file is here too."""
-    return (
-        {**line._asdict(), "text": linecache.getline(line.file, line.line).strip()[:_MAX_LINE]}
-        if line
-        else None
-    )
+    """Return a line with its text, if its file is here too. The end of a chain of calls is shown with its beginning."""
+    if line is None:
+        return None
+    *earlier, last = linecache.getlines(line.file)[: line.line] or [""]
+    text, indent = last.strip(), _indent_of(last)
+    if text.startswith((".", ")")):
+        outer = (other.strip() for other in reversed(earlier) if _indent_of(other) <= indent)
+        text = f"{next((other for other in outer if other[:1].isalpha()), '')} … {text}"
+    return {**line._asdict(), "text": text if len(text) <= _MAX_LINE else f"{text[:_MAX_LINE]}…"}
+
+
+def _indent_of(line: str) -> int:
+    return len(line) - len(line.lstrip())
 
 
 def _rows(trial: Handling, case: Case, finding: Finding) -> str:

@@ -112,6 +112,7 @@ def _read_before(trial: Handling, write: Call) -> Call | None:
         and changed.intersection(call.tables)
     ]
     shared = {call.digest for call in trial.calls if call not in own} if len(trial.names) == 1 else set()
+    functions, saves_object = set(map(_function_of, write.stack)), write.verb == Operation.UPDATE
     inserts = write.verb == Operation.INSERT and not trial.has_revived(write.subject)
 
     def rank(call: Call) -> tuple[float, ...]:
@@ -123,7 +124,10 @@ def _read_before(trial: Handling, write: Call) -> Call | None:
             call.empty == (inserts and is_same_table),
             call.subject == write.subject,
             call.stack != write.stack,  # an ORM may read a row again as it saves it
-            call.start,
+            saves_object and not functions.isdisjoint(map(_function_of, call.stack)),
+            -call.start
+            if saves_object and is_same_table
+            else call.start,  # the first read has loaded the object
         )
 
     return max(reads, key=rank, default=None)

@@ -29,6 +29,8 @@ _TRANSIENT = frozenset(
     {"cache", "caches", "cached", "rate", "ratelimit", "throttle", "limiter", "lock", "locks"}
 )
 _LAST_USE = re.compile(r"(?i)last_?(login|seen|sign_?in|access|activ|used|visit|request)")
+_LAST_CLIENT = re.compile(r"(?i)last_?(?:\w+_)?(?:ip|ip_?address|user_?agent)")
+_SORT_KEY = re.compile(r"(?i)sort|(?:sort_?|display_?)?order(?:ing)?")
 _VERSION = re.compile(r"(?i)(?:version|revision|^__v|^_?rev)$")
 _SLOW_CALL = 1.0
 _IDENTIFIER = re.compile(r"(?i:(?:\b|_)(?:id|ids|pk|uuid))$|[a-z]I[dD]s?$")
@@ -57,12 +59,12 @@ def _expires(facts: Facts) -> bool:
     return role.write is Write.EXPIRING
 
 
-@_convention("last-use", "it only notes when something was last used")
+@_convention("last-use", "it only notes when, or from where, something was last used")
 def _notes_last_use(facts: Facts) -> bool:
     change = facts.role.change
     if change is None or change.operation is not Operation.UPDATE or not change.new:
         return False
-    if not change.columns and len(facts.siblings) > 1:
+    if _LAST_CLIENT.fullmatch(facts.column) or (not change.columns and len(facts.siblings) > 1):
         return True
     return any(_LAST_USE.match(column) and is_time(value) for column, value in change.new.items()) and (
         not facts.accumulates and all(map(is_time, change.new.values()))
@@ -231,6 +233,16 @@ def _is_cache_table(facts: Facts) -> bool:
 )
 def _is_background(facts: Facts) -> bool:
     return facts.is_background
+
+
+@_convention("tied-order", "two new rows with the same sort key are only shown in either order")
+def _is_tie(facts: Facts) -> bool:
+    operation = facts.role.target.operation
+    return (
+        facts.symptom is Symptom.VALUE
+        and operation is Operation.INSERT
+        and bool(_SORT_KEY.fullmatch(facts.column))
+    )
 
 
 @_convention("new-id", "the two requests may take new ids in any order, and a sequence may skip one")

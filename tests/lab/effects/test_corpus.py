@@ -1,4 +1,4 @@
-"""Recordings of real applications: every race of the record, each former false alarm, and one for each convention.
+"""Recordings of real applications: the races of the smoke tests, each former false alarm, and each convention.
 
 `corpus/index.toml` has the expected verdicts. `./tools/corpus` adds recordings, and writes the index again.
 """

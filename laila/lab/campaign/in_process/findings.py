@@ -57,7 +57,8 @@ class Findings:
         self._announced.add(result.finding.key)
         return f"{finding.title} ({finding.cause.write})" if finding.cause else finding.title
 
-    def publish(self, setting: Setting) -> None:
+    def publish(self, setting: Setting) -> int:
+        """Add the findings to the ledger. Return how many of the announced ones are now in doubt."""
         by_key: dict[Key, list[_Sighting]] = defaultdict(list)
         for sighting in self._sightings:
             sighting = replace(sighting, result=_judged_again(sighting.result, setting))
@@ -68,6 +69,7 @@ class Findings:
             causes[self._identity((proven or sightings)[0].finding)] += proven or sightings
         for sightings in causes.values():
             self._publish_cause(sightings)
+        return sum(all(each.finding.doubt for each in by_key[key]) for key in self._announced)
 
     def _identity(self, finding: Finding) -> object:
         """Several functions may insert a row after the same check. One constraint fixes them all."""

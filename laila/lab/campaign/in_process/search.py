@@ -20,7 +20,8 @@ from laila.lab.campaign.options import Scope
 from laila.lab.databases.shadows.base import Dialect, QueryError, Snapshot
 from laila.lab.databases.shadows.shadow import DIALECTS, Shadow
 from laila.lab.effects.case import Setting
-from laila.lab.effects.rows import Masker
+from laila.lab.effects.recording import Recording
+from laila.lab.effects.rows import Masker, RowChange, is_time
 from laila.lab.races.experiment import (
     ALONE,
     FORWARD,
@@ -98,7 +99,11 @@ class InProcessSearch:
                     with uninterruptible():
                         self.stop()
         finally:
-            self._findings.publish(self._usage())
+            if demoted := self._findings.publish(self._usage()):
+                remark = (
+                    f"The rest of the suite has turned {quantity(demoted, 'early finding')} into a suspicion."
+                )
+                self._remarks[remark] = None
             self._ledger.coverage.routes = self._routes.details() if self.has_requests else {}
 
     @property
@@ -385,6 +390,13 @@ def _obstacle_in(request: TestRequest) -> str:
     return request.exchange.obstacle
 
 
+def _intended_changes(alone: Recording) -> Sequence[RowChange]:
+    """A test client that logs in with each request, as django-webtest does, makes every GET note the time."""
+    if alone.own[0].write:
+        return alone.changes
+    return [change for change in alone.changes if not (change.new and all(map(is_time, change.new.values())))]
+
+
 def _load_for_pair(shadow: Shadow, stage: CopyStage, race: Race) -> str:
     """Load rows from which both requests change the same one, and return its table. Raises ChangesNothing."""
     shares_a_row = is_possible = False
@@ -392,7 +404,7 @@ def _load_for_pair(shadow: Shadow, stage: CopyStage, race: Race) -> str:
         shadow.load(snapshot)
         with suppress(Unfaithful):
             earlier, later = (stage.run(Schedule(order)) for order in (ALONE, (1,)))
-            if table := shared_table(earlier.changes, later.changes):
+            if table := shared_table(_intended_changes(earlier), _intended_changes(later)):
                 shares_a_row = True
                 stage.run(Schedule(FORWARD))
                 return table
