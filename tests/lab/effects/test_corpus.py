@@ -13,7 +13,7 @@ import pytest
 
 from laila.lab.effects.case import SUFFIX, Case
 from laila.lab.effects.conventions import CONVENTIONS
-from laila.lab.effects.findings import Doubt
+from laila.lab.effects.findings import Doubt, Mistake
 from laila.lab.effects.judge import judge, verdicts
 from laila.lab.report import recordings
 
@@ -48,6 +48,21 @@ def test_without_a_convention_there_is_a_false_alarm(
         (name, key) for name in EXPECTED for key, doubt in EXPECTED[name].items() if doubt == convention.name
     ]
     assert any(verdicts_on(name).get(key) == "violation" for name, key in doubted)
+
+
+@pytest.mark.parametrize(
+    ("name", "mistake", "read", "write"),
+    [
+        ("linkding/1", Mistake.DUPLICATE_ROW, "bookmarks.py:21", "bookmarks.py:35"),
+        ("linkding/2", Mistake.LOST_UPDATE, "routes.py:36", "bookmarks.py:63"),
+        ("spirit/1", Mistake.UNHANDLED_CONFLICT, "forms.py:24", "views.py:17"),
+        ("spirit/2", Mistake.LOST_UPDATE, "managers.py:75", "views.py:65"),
+        ("spirit/3", Mistake.STALE_DECISION, "views.py:91", "models.py:114"),
+    ],
+)
+def test_a_race_is_traced_to_its_lines(name: str, mistake: Mistake, read: str, write: str) -> None:
+    cause = judge(case(name)).findings[0].cause
+    assert (cause.mistake, Path(str(cause.read)).name, Path(str(cause.write)).name) == (mistake, read, write)
 
 
 def test_the_docs_list_the_conventions() -> None:

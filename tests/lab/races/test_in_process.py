@@ -381,6 +381,14 @@ def test_a_statement_that_names_the_tests_database_is_not_sent(use, races, old, 
     assert database.execute("SELECT points FROM members", database=database.name) == [1]
 
 
+def test_the_applications_listeners_do_not_run_in_the_maintenance_database(use, races):
+    database = use("postgresql+psycopg")
+    database.execute("CREATE EXTENSION citext", dbname=database.name)
+    listener = 'sqlalchemy.event.listen(engine, "connect", lambda raw, _: raw.execute("SELECT NULL::citext"))'
+    edit("flask_tests.py", "app = ", f"{listener}\napp = ")
+    assert races("--", *UNITTEST, "flask_tests")["found"].keys() == RACES_OF_ALCHEMY
+
+
 def test_an_engine_that_ignores_the_name_of_the_shadow_is_not_used(use, races):
     database = use("postgresql+psycopg")
     creator = f"creator=lambda: __import__('psycopg').connect('postgresql://{database.address}')"

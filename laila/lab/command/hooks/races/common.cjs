@@ -18,7 +18,9 @@ exports.withoutAgent = () => ({...ENVIRONMENT, NODE_OPTIONS: "", LAILA_LAB_NODE_
 // Replaces a function with a wrapper, which gets the original, bound to `this`, and the arguments.
 exports.wrap = function (owner, name, wrapper) {
   if (typeof owner[name] !== "function") return;
-  owner[name] = new Proxy(owner[name], {apply: (original, self, args) => wrapper.call(self, original.bind(self), args)});
+  owner[name] = new Proxy(owner[name], {
+    apply: (original, self, args) => wrapper.call(self, original.bind(self), args),
+  });
 };
 
 // Returns `host:port` or a path for the arguments of `Socket.connect`.
@@ -33,7 +35,9 @@ exports.routeOf = function (request, url) {
   const segments = url.split("?")[0].split("/").filter(Boolean);
   const pattern = typeof request.route?.path === "string" ? request.route.path.split("/").filter(Boolean) : [];
   const offset = segments.length - pattern.length;
-  return "/" + segments.map((segment, at) => (offset >= 0 && /^:/.test(pattern[at - offset]) ? "*" : segment)).join("/");
+  return (
+    "/" + segments.map((segment, at) => (offset >= 0 && /^:/.test(pattern[at - offset]) ? "*" : segment)).join("/")
+  );
 };
 
 class Link {
@@ -60,7 +64,7 @@ class Link {
 
   // Answers these commands. Returns the name of the first other one, or "" when the lab hangs up.
   async serve(commands = {}) {
-    for (let message; (message = await this.receive()); ) {
+    for (let message; (message = await this.receive());) {
       if (!commands[message.do]) return message.do;
       try {
         this.send({result: await commands[message.do](message)});
@@ -74,6 +78,7 @@ class Link {
 
 const MONGODB_ERRORS = {13: "42501", 112: "40001", 11000: "23505"};
 
-exports.sqlstateOf = (error) => MONGODB_ERRORS[error.code] || (/^\w{5}$/.test(error.code) ? String(error.code) : "HY000");
+exports.sqlstateOf = (error) =>
+  MONGODB_ERRORS[error.code] || (/^\w{5}$/.test(error.code) ? String(error.code) : "HY000");
 exports.Link = Link;
 exports.tell = (kind, fields) => new Link(kind, fields).serve();

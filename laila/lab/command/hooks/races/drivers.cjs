@@ -8,9 +8,11 @@ const requests = require("./requests.cjs");
 const shadows = require("./shadows.cjs");
 
 const SQL_WRITE = /(?:^|[();]|\*\/|\n|\bbegin\s)\s*(?:insert|update|delete|merge|call)\s/i;
-const DATABASE_CHANGE = /^\s*(create|drop)\s+database\s+(?:if\s+exists\s+)?"?([\w-]+)"?(?:.*\btemplate[\s=]+"?([\w-]+))?/is;
+const DATABASE_CHANGE =
+  /^\s*(create|drop)\s+database\s+(?:if\s+exists\s+)?"?([\w-]+)"?(?:.*\btemplate[\s=]+"?([\w-]+))?/is;
 const DATABASE_SETTING = /^\s*alter\s+database\s+"?([\w-]+)"?\s+(set\s[^;]*)[\s;]*$/i;
-const SERVER_CHANGE = /(?:^|;)\s*(?:create|alter|drop)\s+(?:database|role|user|group|system|tablespace)\b|pg_(?:terminate|cancel)_backend/i;
+const SERVER_CHANGE =
+  /(?:^|;)\s*(?:create|alter|drop)\s+(?:database|role|user|group|system|tablespace)\b|pg_(?:terminate|cancel)_backend/i;
 const MONGODB_METHODS = {
   FIND: ["findOne", "countDocuments", "estimatedDocumentCount", "count", "distinct"],
   INSERT: ["insertOne", "insertMany", "insert"],

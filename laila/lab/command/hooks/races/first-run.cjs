@@ -55,7 +55,11 @@ exports.install = function (isRunner) {
     directory = mkdtempSync(path.join(path.dirname(process.env.LAILA_LAB_RACES), "node-"));
     process.env.LAILA_LAB_RUN_DIRECTORY = directory;
     const command = [path.join(__dirname, "isolated-run.cjs"), ...process.execArgv, ...process.argv.slice(1)];
-    const options = {cwd: process.cwd(), stdio: "inherit", env: {...withoutAgent(), LAILA_LAB_RUN_DIRECTORY: directory}};
+    const options = {
+      cwd: process.cwd(),
+      stdio: "inherit",
+      env: {...withoutAgent(), LAILA_LAB_RUN_DIRECTORY: directory},
+    };
     // This comes before a script such as `posttest` can stop the database server.
     process.on("exit", () => {
       options.env.LAILA_LAB_SECONDS = process.uptime();

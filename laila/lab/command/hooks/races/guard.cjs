@@ -14,7 +14,8 @@ const {addressOf, wrap} = require("./common.cjs");
 
 const DIRECTORY = process.env.LAILA_LAB_RUN_DIRECTORY;
 const RUNNER_FILES = /\/node_modules\/\.(vite|vite-temp|vitest|cache)(\/|$)|\.timestamp-[\w-]+\.mjs$|\/jest_\w+(\/|$)/;
-const RUNNER_PROGRAMS = /\/(vitest|tinypool|jest-worker|mongodb-memory-server-core)\/|(^|\/)(esbuild|find|mongod[\w.-]*)$/;
+const RUNNER_PROGRAMS =
+  /\/(vitest|tinypool|jest-worker|mongodb-memory-server-core)\/|(^|\/)(esbuild|find|mongod[\w.-]*)$/;
 const ADDONS_WITH_IO = /query.engine|libpq|sqlite|rdkafka|oracledb|zeromq|zmq|grpc|level|lmdb|duckdb|odbc|couchbase/i;
 // For each function of fs, the positions of the paths that it changes.
 const FILE_CHANGES = {
@@ -49,7 +50,8 @@ const permitting = (exports.permitting = function (start) {
   }
 });
 
-const canonical = (exports.canonical = (address) => address.replace(/^(127\.0\.0\.1|0\.0\.0\.0|\[?::1?\]?):/, "localhost:"));
+const canonical = (exports.canonical = (address) =>
+  address.replace(/^(127\.0\.0\.1|0\.0\.0\.0|\[?::1?\]?):/, "localhost:"));
 
 // MongoDB's driver connects at any time, so its servers are open, and each message is checked instead.
 exports.allowMongoServer = (address) => mongoServers.add(canonical(address));
@@ -115,7 +117,9 @@ function guardPrograms() {
 function protectedPath(file) {
   if (!(typeof file === "string" || Buffer.isBuffer(file) || file?.href)) return ""; // it is open already
   const absolute = path.resolve(file.href ? fileURLToPath(file.href) : String(file));
-  return absolute.startsWith(DIRECTORY + path.sep) || absolute === os.devNull || RUNNER_FILES.test(absolute) ? "" : absolute;
+  return absolute.startsWith(DIRECTORY + path.sep) || absolute === os.devNull || RUNNER_FILES.test(absolute)
+    ? ""
+    : absolute;
 }
 
 // Returns an error unless a call may go on. A file that is only appended to is taken for a log, and is left out.

@@ -38,7 +38,9 @@ function functionsOf(client, database) {
     name: () => [[database.databaseName]],
     async collections() {
       const all = (await database.listCollections().toArray()).filter(({name}) => !name.startsWith("system."));
-      return Promise.all(all.map(async (each) => [each.name, each.type, remember([each.options, await indexesOf(each)])]));
+      return Promise.all(
+        all.map(async (each) => [each.name, each.type, remember([each.options, await indexesOf(each)])]),
+      );
     },
     async create(name, definition) {
       const [options, indexes] = remembered.get(definition);

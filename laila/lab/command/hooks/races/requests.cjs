@@ -223,7 +223,8 @@ function observe(server, request, response) {
 function answerUncaughtErrors() {
   wrap(process, "emit", (emit, args) => {
     const worker = current.getStore();
-    if (!(worker instanceof Worker && ["unhandledRejection", "uncaughtException"].includes(args[0]))) return emit(...args);
+    if (!(worker instanceof Worker && ["unhandledRejection", "uncaughtException"].includes(args[0])))
+      return emit(...args);
     worker.exception = `an unhandled ${args[1]?.constructor?.name}`;
     if (!worker.response.headersSent) worker.response.destroy();
     return true;

@@ -16,7 +16,8 @@ function fileOf({server, name}) {
   return path.join(DIRECTORY, `shadow-${checksumOf(`${guard.canonical(server)}/${name}`)}`);
 }
 
-const existing = (exports.existing = (database) => (existsSync(fileOf(database)) ? readFileSync(fileOf(database), "utf8") : null));
+const existing = (exports.existing = (database) =>
+  existsSync(fileOf(database)) ? readFileSync(fileOf(database), "utf8") : null);
 
 // Returns the name of a database's shadow, which begins as a copy of `source`. `access` has the driver's file and its
 // options. This blocks, because `MongoClient.db` is synchronous.
@@ -27,7 +28,7 @@ exports.shadowOf = function (database, access, source = database.name) {
     const settings = JSON.stringify({...access, shadow, source: {...database, name: source}, file: fileOf(database)});
     const options = {detached: true, stdio: "ignore", env: {...withoutAgent(), LAILA_LAB_KEEPER: settings}};
     guard.permitting(() => spawn(process.execPath, [path.join(__dirname, "keeper.cjs")], options)).unref();
-    for (const deadline = now() + TIMEOUT; existing(database) === null && existsSync(DIRECTORY) && now() < deadline; ) {
+    for (const deadline = now() + TIMEOUT; existing(database) === null && existsSync(DIRECTORY) && now() < deadline;) {
       Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 10);
     }
   }

@@ -50,7 +50,8 @@ exports.followWhile = function (isWanted) {
 // Returns the file, the line and the function. Only the runner's formatter of stacks knows its source maps.
 exports.lineOf = function (site) {
   const formatted = String(Error.prepareStackTrace?.(new Error(), [site]));
-  const [, file = fileOf(site), line = site.getLineNumber()] = /[ (](?:file:\/\/)?(\/.*):(\d+):\d+\)?$/.exec(formatted) || [];
+  const [, file = fileOf(site), line = site.getLineNumber()] =
+    /[ (](?:file:\/\/)?(\/.*):(\d+):\d+\)?$/.exec(formatted) || [];
   return [path.relative(ROOT, file), Number(line), site.getFunctionName() || ""];
 };
 

@@ -35,6 +35,7 @@ def _adopt(engine: Any) -> None:
     """This waits for its first connection, because `create_engine` inspects the code of `Engine.__init__`."""
     if engine.dialect not in _dialects:
         _dialects.add(engine.dialect)
+        tracing.wrap(engine.dialect, "connect", functools.partial(_remember_arguments, engine.dialect))
         for name in ("do_execute", "do_executemany", "do_execute_no_params"):
             tracing.wrap(engine.dialect, name, _execute)
         for verb in ("COMMIT", "ROLLBACK"):
@@ -42,6 +43,11 @@ def _adopt(engine: Any) -> None:
     if copies.has_shadow() and not isinstance(engine.pool, _WorkerPools):
         _lead_to_shadow(engine)
         engine.pool = _WorkerPools(engine.pool)
+
+
+def _remember_arguments(dialect: Any, connect: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    dialect.laila_lab_arguments = args, kwargs
+    return connect(*args, **kwargs)
 
 
 def _create_connection(original: Callable[..., None], connection: Any, /, *args: Any, **kwargs: Any) -> None:
@@ -122,12 +128,18 @@ def _connect_keeper(engine: Any, name: str) -> tuple[tracing.Execute, Callable[[
     def run(function: Callable[..., Any], *args: Any) -> Any:
         return loop.run_until_complete(_in_greenlet(function, *args)) if loop else function(*args)
 
-    engine.dialect.connect = functools.partial(_connect_to, engine.dialect, name)
-    connection = run(engine.pool.recreate().connect)
-    run(connection.rollback)
+    connect = functools.partial(_connect_to, engine.dialect, name)
+    if engine.name != "sqlite" and hasattr(engine.dialect, "laila_lab_arguments"):
+        # The application's listeners expect its schema, as with pgvector, and must not change the maintenance database.
+        args, kwargs = engine.dialect.laila_lab_arguments
+        connection = run(functools.partial(connect, *args, **kwargs))
+    else:  # in SQLite, they define the functions that the schema uses
+        engine.dialect.connect = connect
+        connection = run(engine.pool.recreate().connect)
+        run(connection.rollback)
     run(engine.dialect.set_isolation_level, _unpooled(connection), "AUTOCOMMIT")
     return functools.partial(run, tracing.executor_of(connection)), functools.partial(
-        run, connection.invalidate
+        run, _unpooled(connection).close
     )
 
 
