@@ -72,11 +72,13 @@ class Findings:
         return sum(all(each.finding.doubt for each in by_key[key]) for key in self._announced)
 
     def _identity(self, finding: Finding) -> object:
-        """Several functions may insert a row after the same check. One constraint fixes them all."""
-        cause = finding.cause
-        if cause and cause.mistake is Mistake.DUPLICATE_ROW and not finding.doubt:
-            return cause.table, cause.read, bool(self._ledger.failures.acceptance(finding, finding.title))
-        return finding.key
+        """Several functions may insert a row after the same check, and one line may insert into several tables."""
+        cause, is_accepted = finding.cause, bool(self._ledger.failures.acceptance(finding, finding.title))
+        if cause is None or finding.doubt:
+            return finding.key
+        if cause.mistake is Mistake.DUPLICATE_ROW:
+            return cause.table, cause.read, is_accepted
+        return (cause.write, is_accepted) if cause.mistake is Mistake.UNHANDLED_CONFLICT else finding.key
 
     def _publish_cause(self, sightings: Sequence[_Sighting]) -> None:
         keys = {each.finding.key for each in sightings}

@@ -9,6 +9,7 @@ from typing import Any
 from laila.lab.races.in_process.calls import TestRequest, route_name
 from laila.lab.remote.protocols import web
 
+_REPEAT_ELSEWHERE = 307, 308
 _NO_STATEMENT = "it sent no statement through a database library that the lab knows"
 
 
@@ -32,7 +33,7 @@ class Routes:
     def note_request(self, request: TestRequest) -> None:
         call = request.call
         self._requested[call.name] = call.verb, route_name(request.exchange.route)
-        if call.write and call.succeeded:
+        if call.write and call.succeeded and request.exchange.response.status not in _REPEAT_ELSEWHERE:
             self._ask_for_writes.add(call.name)
         if request.statements:
             self._use_database.add(call.name)

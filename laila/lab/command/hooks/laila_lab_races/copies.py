@@ -77,7 +77,8 @@ class Worker(tracing.Trace):
         frames = list(traceback.walk_tb(error.__traceback__))[::-1]
         if isinstance(error, RuntimeError) and frames and "/asyncio/" in frames[0][0].f_code.co_filename:
             guard.note("it uses an object that belongs to another event loop")
-        self._response.update(exception=type(error).__name__, stack=sources.lines_in(frames))
+        if "exception" not in self._response:  # a later one comes from the handler of errors
+            self._response.update(exception=type(error).__name__, stack=sources.lines_in(frames))
 
     def before_write(self, database: tracing.Database, execute: tracing.Execute) -> None:
         if database.protocol == tracing.MYSQL:  # its connections can change their database at any time
