@@ -91,7 +91,7 @@ TABLES = {
     UNIT_TESTS: _table(
         "the races of Spirit's own unit tests",
         UNIT_TESTS,
-        (*_RACES[:2], _TO_EXIT, ("alone", "suite alone, s", ".0f"), ("overhead", "races / suite", ".1f")),
+        (*_RACES[:2], _TO_EXIT, ("alone", "alone, s", ".0f"), ("overhead", "ratio", ".1f")),
     ),
     SUITE: _table(
         "a Django project with 60 tests",
