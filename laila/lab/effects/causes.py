@@ -125,9 +125,8 @@ def _read_before(trial: Handling, write: Call) -> Call | None:
             call.subject == write.subject,
             call.stack != write.stack,  # an ORM may read a row again as it saves it
             saves_object and not functions.isdisjoint(map(_function_of, call.stack)),
-            -call.start
-            if saves_object and is_same_table
-            else call.start,  # the first read has loaded the object
+            # The first read has loaded the object that is saved.
+            -call.start if saves_object and is_same_table else call.start,
         )
 
     return max(reads, key=rank, default=None)

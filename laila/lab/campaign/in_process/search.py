@@ -44,7 +44,9 @@ from laila.lab.run.signals import uninterruptible
 from laila.system.display.formatting import quantity
 
 _MAX_SHADOWS, _MAX_WAITING = 4, 8
-"""How many races run at once, and how many copies may exist before the tests wait for them."""
+"""How many races run at once, and how many copies may exist before the next test waits for them."""
+_MAX_COPIES = 48
+"""With this many, even a request within a test waits, because each copy takes memory."""
 _OUT_OF_TIME = "the time had ended"
 _SQLITE = (
     "The tests ran on SQLite, which has no row locks and allows one writer at a time, so races within transactions "
@@ -228,13 +230,12 @@ class InProcessSearch:
             if (obstacle := obstacle or _obstacle_in(request)) or snapshot is None:
                 self._routes.note_untried(request.call.name + obstacle, request.call.name, obstacle)
                 return
+            self._changed.wait_for(lambda: self._copies.total() < _MAX_COPIES)
             races = list(filter(self._admit, self._planner.races_of(write.process, request, snapshot)))
             if not races or self._is_stopping:
                 return
-            earlier, is_tried = (
-                [attempt for race in races for attempt in race.kind.attempts],
-                threading.Event(),
-            )
+            earlier = [attempt for race in races for attempt in race.kind.attempts]
+            is_tried = threading.Event()
             for race in races:
                 race.kind.attempts.append(is_tried)
             self._copies[write.process] += 1
@@ -289,9 +290,8 @@ class InProcessSearch:
                         del races[0]
                 except Unusable as error:
                     self._give_up(races, str(error))
-                    races[0].kind.is_settled |= isinstance(
-                        error, Hanging
-                    )  # another attempt would cost as much
+                    if isinstance(error, Hanging):  # another attempt would take as long
+                        races[0].kind.is_settled = True
         except OutOfTime:
             with self._changed:
                 for race in races:
