@@ -20,6 +20,7 @@ from laila.lab.report.result import RunResult, RunVerdict
 from laila.lab.run import trial_steps as trials
 from laila.lab.run.plan import Plan
 from laila.lab.run.steps import Step
+from laila.lab.run.trial import Trial
 from laila.lab.topology import VolumeSpec
 from laila.selfcheck.steps import READY, VOLUME_STEPS, volume
 from laila.selfcheck.system import NETWORK_VOLUME_TRIAL, READ_ONLY, SMALL
@@ -85,7 +86,6 @@ def test_the_trial_of_a_network_volume_passes_on_a_plain_one(
                 "judge-registrations": sets.LOST,
             },
         ),
-        ("torn", "kill-client:times=6", {"judge-register": "Artifact"}),
         (
             "gullible+deaf+stampede",
             "none",
@@ -110,6 +110,29 @@ def test_a_node_that_is_wrong_is_caught(
         if key not in NEED_ROOT or os.geteuid() == 0:
             assert states(result)[key] == "failed", evidence(result, key)
             assert re.search(finding, evidence(result, key)), evidence(result, key)
+
+
+def test_a_file_that_a_killed_writer_has_torn_is_caught(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The kill is aimed, because most writes in flight have not reached the file yet."""
+    markers = tmp_path / "half-written"
+    markers.mkdir()
+    writers = Trial.writers
+
+    def halfway(trial: Trial) -> dict[str, tuple[str, int]]:
+        return {
+            name: (node, pid) for name, (node, pid) in writers(trial).items() if any(markers.glob(f"*.{pid}"))
+        }
+
+    break_nodes(monkeypatch, "torn")
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setattr(Trial, "writers", halfway)
+    trial = trials.steps(shared_volume(2), Plan(("register",), "kill-client"))
+    result, _ = check_volume(tmp_path, (*on_the_volume(), *trial))
+    assert len(list(markers.iterdir())) == 1, result
+    assert (result.verdict, states(result)["judge-register"]) == (RunVerdict.FAILED, "failed"), result
+    assert "ArtifactCorrupt" in evidence(result, "judge-register")
 
 
 class Apart(ProcessDriver):

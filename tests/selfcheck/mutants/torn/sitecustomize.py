@@ -1,6 +1,7 @@
-"""A writer that writes into the file itself, piece by piece.
+"""A writer that writes into the file itself, in two halves.
 
-It is slow, so that most kills meet it in the middle. It replaces a torn file after a second, so that readers see it.
+Between them it keeps a marker with its pid in `$TMPDIR/half-written`, so that a test can aim a kill at that
+moment. A torn file is never replaced, so the final reads see it even if no earlier read does.
 """
 
 import broken
@@ -8,24 +9,28 @@ import broken
 
 @broken.when_imported("laila.artifacts.stores.shared.store")
 def writes_in_place(module):
+    import os
     import time
     from pathlib import Path
 
+    from laila.selfcheck.clients.base import RequestRefused
+
     def put(self, name, artifact, *, exclusive=False):
         path = f"{self.shared_path}/{name}.maif"
-        begun = Path(f"{self.shared_path}/.{name}.begun")
-        with self._publisher.exclusive(name, "writing"):
-            torn = begun.exists()
-        time.sleep(torn)
+        markers = Path(os.environ["TMPDIR"], "half-written")
+        marker = markers / f"{name}.{os.getpid()}"
         with self._publisher.exclusive(name, "writing") as (_, base):
+            if any(markers.glob(f"{name}.*")):
+                raise RequestRefused(f"{name} is torn")
             artifact.name_as(name, sequence=base.sequence + 1, parent=base.root, fence=base.next_fence)
             data = artifact.to_bytes(key=self._publisher._signer)
+            middle = len(data) // 2
             with Path(path).open("wb", buffering=0) as file:
-                begun.touch()
-                for at in range(0, len(data), 1000):
-                    file.write(data[at : at + 1000])
-                    time.sleep(0.05)
-            begun.unlink()
+                file.write(data[:middle])
+                marker.touch()
+                time.sleep(0.1)
+                marker.unlink()
+                file.write(data[middle:])
         return path
 
     module.SharedArtifactStore.put = put
