@@ -1,6 +1,6 @@
 """A node's report on its secrets, which `laila secret status` prints and `laila secret rotate` waits on.
 
-The status port says only which versions of the files the node has loaded. What is in them is added here, on the node's
+The status port says only which versions of the files the node has loaded. Their content is added here, on the node's
 machine and by a user who may read them.
 """
 

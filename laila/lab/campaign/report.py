@@ -18,6 +18,7 @@ from laila.lab.campaign.race_diagram import race_diagram
 from laila.lab.effects.case import Case
 from laila.lab.effects.findings import Finding, Symptom
 from laila.lab.effects.handling import Handling
+from laila.lab.effects.wording import compared_rows
 from laila.lab.effects.wording import rows as describe_rows
 from laila.lab.faults.schedule import format_schedule
 from laila.lab.remote.calls import SourceLine
@@ -232,7 +233,7 @@ def _rows(trial: Handling, case: Case, finding: Finding) -> str:
         return describe_rows(trial.changes) if trial.changes else ""
     if finding.key.symptom in (Symptom.ERROR, Symptom.IGNORED_KEY):
         return describe_rows(actual)
-    return f"{describe_rows(actual)}; sequentially {describe_rows(usual)}"
+    return compared_rows(actual, usual)
 
 
 def findings(result: RunResult) -> list[str]:

@@ -269,6 +269,8 @@ def install_hooks(directory: Path) -> None:
     """Copy the hooks for the test runners to a directory, in which any user can read them."""
     shutil.copytree(_HOOKS, directory, ignore=shutil.ignore_patterns("__pycache__"), dirs_exist_ok=True)
     (directory / "__init__.py").unlink()
+    (directory / "bin").mkdir(exist_ok=True)
+    (directory / "node.sh").replace(directory / "bin" / "node")
     (metadata := directory / "laila_lab_tests-0.dist-info").mkdir(exist_ok=True)
     for name, text in _PLUGIN.items():
         (metadata / name).write_text(text, encoding="ascii")

@@ -96,7 +96,7 @@ class Database(abc.ABC):
     @property
     @abc.abstractmethod
     def additions(self) -> str:
-        """What the lab has added to the server, such as `the schema laila_lab and triggers on 12 tables`; or empty."""
+        """The lab's additions to the server, such as `the schema laila_lab and triggers on 12 tables`; or empty."""
 
     @abc.abstractmethod
     def close(self) -> None:

@@ -6,6 +6,7 @@ Only a recording from within the application's process has source lines.
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Collection, Sequence
 
 from laila.lab.effects.findings import Cause, Mistake, Symptom
@@ -25,12 +26,18 @@ _HELPER = re.compile(
 
 
 def cause_in(
-    trial: Handling, symptom: Symptom, subject: str, *, is_overwritten: bool = False
+    trial: Handling,
+    sequential: Sequence[Handling],
+    symptom: Symptom,
+    subject: str,
+    *,
+    is_overwritten: bool = False,
 ) -> Cause | None:
     """Return the cause of a difference in a table or a kind of call; without a subject, that of an error."""
     if not any(call.stack for call in trial.calls) or not (write := _write_behind(trial, symptom, subject)):
         return None
-    read = _read_before(trial, write)
+    is_lost = is_overwritten and write.verb == Operation.UPDATE
+    read = _stale_read(trial, sequential, write, is_lost=is_lost)
     if not (stack := write.stack or (read.stack if read else ())):
         return None
     read_stack = read.stack if read else ()
@@ -40,8 +47,9 @@ def cause_in(
     )
     stack, read_stack = stack[shared:], read_stack[shared:]
     line = _telling_line(stack, set(map(_function_of, read_stack)))
+    if len(read_stack) > 1 and _is_class(read_stack[0]) and _function_of(read_stack[1]) == _function_of(line):
+        read_stack = read_stack[1:]  # the writer has called an inherited method, such as `get_object`
     read_line = _telling_line(read_stack, {_function_of(line)}) if read_stack else None
-    is_lost = is_overwritten and write.verb == Operation.UPDATE
     mistake = Mistake.LOST_UPDATE if is_lost else _mistake(trial, symptom, write, read)
     return Cause(mistake, write.subject, line, read_line, trial.name(trial.recording.roots[write]))
 
@@ -56,8 +64,9 @@ def _telling_line(stack: Sequence[SourceLine], partners: Collection[tuple[str, s
         _function_of(line) in partners and not _PLUMBING.fullmatch(_name_of(line)) for line in stack
     )
     for line in stack:
-        if (name := _name_of(line))[:1].isupper():
+        if _is_class(line):
             break
+        name = _name_of(line)
         is_helper = has_partner and (_HELPER.search(name) or "mail" in line.file.rpartition("/")[2])
         if _function_of(line) in partners or not (is_helper or _PLUMBING.fullmatch(name)):
             return line
@@ -66,6 +75,10 @@ def _telling_line(stack: Sequence[SourceLine], partners: Collection[tuple[str, s
 
 def _name_of(line: SourceLine) -> str:
     return line.function.rpartition(".")[2]
+
+
+def _is_class(line: SourceLine) -> bool:
+    return _name_of(line)[:1].isupper()
 
 
 def _calls_of(trial: Handling, request: Call | None) -> list[Call]:
@@ -98,20 +111,61 @@ def _write_behind(trial: Handling, symptom: Symptom, subject: str) -> Call | Non
     return max((call for call in trial.calls if call.write), key=rank, default=None)
 
 
-def _read_before(trial: Handling, write: Call) -> Call | None:
+def _stale_read(
+    trial: Handling, sequential: Sequence[Handling], write: Call, *, is_lost: bool
+) -> Call | None:
     """Return the read whose result the other request has made stale."""
-    own = _calls_of(trial, trial.recording.roots.get(write))
+    likeliest = _likeliest_read(trial, write)
+    if is_lost or trial.has_revived(write.subject):
+        return _load_behind(trial, write) or likeliest
+    if likeliest and likeliest.empty and write.verb == Operation.INSERT and write.subject in likeliest.tables:
+        return likeliest  # the check that the row does not exist yet
+    return _deciding_read(trial, sequential, write) or likeliest
+
+
+def _reads_before(trial: Handling, write: Call) -> list[Call]:
+    """Return the earlier reads of a write's request in the tables that the trial has changed."""
     changed = {change.table for change in trial.changes}
-    held = next((call for call in own if call.hit and call.start <= write.start), write)
-    reads = [
+    return [
         call
-        for call in own
+        for call in _calls_of(trial, trial.recording.roots.get(write))
         if call.start < write.start
         and not call.write
         and call.control is Control.NONE
         and changed.intersection(call.tables)
     ]
+
+
+def _load_behind(trial: Handling, write: Call) -> Call | None:
+    """Return the read that has loaded the object that is saved, if its ORM has told the lab."""
+    reads = _reads_before(trial, write) if write.load_stack else ()
+    return next(
+        (call for call in reads if call.stack == write.load_stack and write.subject in call.tables), None
+    )
+
+
+def _deciding_read(trial: Handling, sequential: Sequence[Handling], write: Call) -> Call | None:
+    """Return the last read that finds a different number of rows if its request comes after the other one."""
+    request = trial.recording.roots[write]
+    number = trial.order[trial.requests.index(request)]
+    if not (run := next((run for run in reversed(sequential) if run.order[-1] == number), None)):
+        return None
+    usual = defaultdict(list)
+    for call in _calls_of(run, run.requests[-1]):
+        usual[call.name, call.stack].append(call.status)
+    differing = []
+    for call in _reads_before(trial, write):
+        if (statuses := usual[call.name, call.stack]) and statuses.pop(0) != call.status:
+            differing.append(call)
+    return max(differing, key=lambda call: (write.subject in call.tables, call.start), default=None)
+
+
+def _likeliest_read(trial: Handling, write: Call) -> Call | None:
+    own = _calls_of(trial, trial.recording.roots.get(write))
+    changed = {change.table for change in trial.changes}
+    held = next((call for call in own if call.hit and call.start <= write.start), write)
     shared = {call.digest for call in trial.calls if call not in own} if len(trial.names) == 1 else set()
+    loads = {call.load_stack for call in own}
     functions, saves_object = set(map(_function_of, write.stack)), write.verb == Operation.UPDATE
     inserts = write.verb == Operation.INSERT and not trial.has_revived(write.subject)
 
@@ -123,13 +177,15 @@ def _read_before(trial: Handling, write: Call) -> Call | None:
             call.digest in shared,  # not a check for a random name
             call.empty == (inserts and is_same_table),
             call.subject == write.subject,
+            call.subject in changed,  # not only in a join
+            call.stack in loads,
             call.stack != write.stack,  # an ORM may read a row again as it saves it
             saves_object and not functions.isdisjoint(map(_function_of, call.stack)),
             # The first read has loaded the object that is saved.
             -call.start if saves_object and is_same_table else call.start,
         )
 
-    return max(reads, key=rank, default=None)
+    return max(_reads_before(trial, write), key=rank, default=None)
 
 
 def _mistake(trial: Handling, symptom: Symptom, write: Call, read: Call | None) -> Mistake:

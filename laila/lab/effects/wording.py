@@ -74,6 +74,34 @@ def rows(changes: Sequence[RowChange]) -> str:
     return ", ".join([*map(_row, changes[:_MAX_ROWS]), *more]) or "no change"
 
 
+def compared_rows(actual: Sequence[RowChange], sequential: Sequence[RowChange]) -> str:
+    """List the changes of an overlap and of a sequential run. If there are many, leave out those that both have."""
+    if max(len(actual), len(sequential)) > _MAX_ROWS:
+        only_actual, only_sequential = _without(actual, sequential), _without(sequential, actual)
+        if (only_actual or only_sequential) and (shared := len(actual) - len(only_actual)):
+            return (
+                f"{rows(only_actual)}; sequentially {rows(only_sequential)} "
+                f"(apart from {quantity(shared, 'change')} that both runs make)"
+            )
+    return f"{rows(actual)}; sequentially {rows(sequential)}"
+
+
+def _without(changes: Sequence[RowChange], others: Sequence[RowChange]) -> list[RowChange]:
+    unmatched, remaining = list(map(_content, others)), []
+    for change in changes:
+        if (content := _content(change)) in unmatched:
+            unmatched.remove(content)
+        else:
+            remaining.append(change)
+    return remaining
+
+
+def _content(change: RowChange) -> object:
+    if change.operation is Operation.INSERT:  # its key is usually new in every run
+        return {name: value for name, value in change.new.items() if name not in change.key}
+    return change.operation, change.row, change.new
+
+
 def _row(change: RowChange) -> str:
     cells = {name: show(value) or "…" for name, value in change.key.items()}
     for name in sorted(change.columns):

@@ -121,7 +121,7 @@ class Control(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Hit:
-    """What a fault has done to a call: the name of an interference, such as `drop`, and its side."""
+    """The effect of a fault on a call: the name of an interference, such as `drop`, and its side."""
 
     action: str
     side: str
@@ -171,6 +171,7 @@ class Call:
         lengths: The number of items of each list in its reply, by its path.
         exception: The class of the exception with which a request has ended, if the lab was in its process.
         stack: The application's lines that have raised that, or have sent a statement; the innermost first.
+        load_stack: If it saves an object of Django's ORM, the `stack` of the query that has loaded that object.
     """
 
     source: str
@@ -212,6 +213,7 @@ class Call:
     hit: Hit | None = None
     exception: str = ""
     stack: tuple[SourceLine, ...] = ()
+    load_stack: tuple[SourceLine, ...] = ()
 
     @property
     def link(self) -> str:

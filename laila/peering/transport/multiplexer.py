@@ -172,7 +172,7 @@ class Multiplexer(Channel):
         self.state = LinkState.HANDSHAKE
         self.peer_id = ""
         self.role = Role.READ
-        """What the other side has proved in the handshake."""
+        """The role that the other side has proved in the handshake."""
         self.peer: Hello | None = None
         self._server = server
         self._burst = False

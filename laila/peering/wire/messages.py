@@ -188,7 +188,7 @@ def unpack_preview(beginning: bytes) -> Call:
     reader.feed(beginning[offset:_MAX_HEADER])
     with contextlib.suppress(
         ValueError, msgpack.UnpackException
-    ):  # it is no map, or is cut off before that field
+    ):  # it is not a map, or is cut off before that field
         for _ in range(reader.read_map_header()):
             if reader.unpack() == "pool":
                 return op, name, route, {"pool": reader.unpack()}

@@ -51,8 +51,8 @@ RACES_OF_DJANGO = {
 }
 
 
-def thorough(*values):
-    return pytest.param(*values, marks=pytest.mark.thorough)
+def unavailable(reason):
+    (pytest.fail if os.environ.get("CI") else pytest.skip)(reason)
 
 
 @pytest.fixture(scope="module")
@@ -146,9 +146,7 @@ def edit(file, old, new):
 # -- applications, drivers and databases
 
 
-@pytest.mark.parametrize(
-    ("scheme", "kind"), [("postgresql", None), thorough("mysql", "mariadb"), thorough("mysql", "mysql")]
-)
+@pytest.mark.parametrize(("scheme", "kind"), [("postgresql", None), ("mysql", "mariadb"), ("mysql", "mysql")])
 def test_django_races_name_their_lines_and_their_remedies_fix_them(use, races, monkeypatch, scheme, kind):
     use(scheme, kind)
     monkeypatch.chdir("django_club")
@@ -177,6 +175,20 @@ def test_django_races_name_their_lines_and_their_remedies_fix_them(use, races, m
     assert fixed["code"] == 0
 
 
+def test_the_read_is_the_one_that_has_gone_stale(use, races, monkeypatch):
+    use("postgresql")
+    monkeypatch.chdir("django_club")
+    result = races("--", *DJANGO, "club.causes")
+    findings = {finding["test"].rpartition(".")[2]: finding for finding in result["failures"]}
+    assert len(result["failures"]) == len(findings) == 4
+    assert all(finding["read"]["text"].endswith("# stale") for finding in findings.values()), findings
+    assert findings["test_outfit"]["rows"].endswith(
+        "sequentially no change (apart from 5 changes that both runs make)"
+    )
+    (transfer,) = (finding for name, finding in findings.items() if name in ("test_deposit", "test_withdraw"))
+    assert len(transfer["other_keys"]) == 1, "two functions save the object of one read"
+
+
 def test_a_locked_sqlite_database_is_no_finding(use, races, monkeypatch):
     use("sqlite")
     monkeypatch.chdir("django_club")
@@ -202,12 +214,12 @@ def test_a_lock_that_sqlite_ignores_is_no_finding(use, races, monkeypatch):
         ("mysql+pymysql", (*UNITTEST, "flask_tests")),
         ("postgresql+psycopg2", (*PYTEST, "-pxdist", "-n2", "fastapi_tests.py")),
         ("postgresql+asyncpg", (*PYTEST, "fastapi_tests.py")),
-        thorough("postgresql+psycopg_async", (*PYTEST, "fastapi_tests.py")),
-        thorough("sqlite+aiosqlite", (*PYTEST, "fastapi_tests.py")),
-        thorough("sqlite", (*UNITTEST, "flask_tests")),
+        ("postgresql+psycopg_async", (*PYTEST, "fastapi_tests.py")),
+        ("sqlite+aiosqlite", (*PYTEST, "fastapi_tests.py")),
+        ("sqlite", (*UNITTEST, "flask_tests")),
     ],
 )
-@pytest.mark.parametrize("fixed", ["", thorough("1")])
+@pytest.mark.parametrize("fixed", ["", "1"])
 def test_sqlalchemy(use, races, monkeypatch, scheme, command, fixed):
     use(scheme)
     monkeypatch.setenv("FIXED", fixed)
@@ -254,7 +266,7 @@ def test_a_pool_of_asyncpg(use, races):
 @pytest.fixture(scope="module")
 def node_modules():
     if not shutil.which("npm"):
-        pytest.skip("there is no npm")
+        unavailable("there is no npm")
     (directory := ROOT / ".build/applications/club-node").mkdir(parents=True, exist_ok=True)
     shutil.copy(CLUB / "node/package.json", directory)
     subprocess.run(
@@ -277,17 +289,19 @@ def counters(servers, monkeypatch):
 @pytest.mark.parametrize(
     ("runner", "scheme", "fixed"),
     [
-        ("jest", "mongodb", ""),
+        ("NODE_OPTIONS=--no-warnings jest", "mongodb", ""),
         ("vitest run --globals", "postgresql", ""),
-        thorough("jest", "postgresql", "1"),
-        thorough("vitest run --globals", "mongodb", "1"),
+        ("jest", "postgresql", "1"),
+        ("vitest run --globals", "mongodb", "1"),
     ],
 )
 def test_supertest(use, races, node_modules, counters, monkeypatch, runner, scheme, fixed):
     use(scheme)
     monkeypatch.chdir("node")
     Path("node_modules").symlink_to(node_modules)
-    result = races("--", *f"node_modules/.bin/{runner}".split())
+    Path("package.json").write_text(json.dumps({"scripts": {"test": runner}}))
+    result = races("--", "npm", "test", "--no-update-notifier")
+    assert result["routes"]["never_written"] == ["DELETE /teams/*/members/*", "PUT /admin/settings"]
     assert result["found"].keys() == {
         "race-error:stores.join:members@db",
         "race-value:stores.score:members@db",
@@ -338,7 +352,7 @@ def test_a_copy_reaches_nothing_but_its_shadow(use, races, counters, monkeypatch
     monkeypatch.setenv("FIXED", "1")
     result = races("--", *UNITTEST, "guard_tests")
     if any("did not cover" in remark for remark in result["remarks"]):
-        pytest.skip("this kernel lacks Landlock or seccomp")
+        unavailable("this kernel lacks Landlock or seccomp")
     assert (counters(), len(mails)) == ({"redis": 1, "open-socket": 1, "c-socket": 1}, 1)
     assert [Path(name).read_text() for name in ("file", "c-file", "program", "journal", "mapped")] == [
         *"xxxx\x01"
@@ -428,7 +442,7 @@ def kill_all(mark):
 
 
 @pytest.mark.parametrize("ending", ["Ctrl-C", "kill the lab", "kill everything"])
-@pytest.mark.parametrize("driver", ["psycopg", thorough("pymysql")])
+@pytest.mark.parametrize("driver", ["psycopg", ("pymysql")])
 def test_the_shadow_is_removed(use, races, request, driver, ending):
     database, mark = use(driver), secrets.token_hex()
     request.addfinalizer(lambda: kill_all(mark))

@@ -31,8 +31,25 @@ class _Sighting:
         return self.result.finding
 
     @property
+    def mistake(self) -> Mistake | None:
+        return self.finding.cause.mistake if self.finding.cause else None
+
+    @property
     def name(self) -> str:
         return " with ".join(self.requests)
+
+
+@dataclass(eq=False)
+class _Group:
+    """The sightings of one cause."""
+
+    sightings: list[_Sighting]
+    identities: set[object]
+
+    def absorb(self, others: Sequence[_Group]) -> None:
+        for other in others:
+            self.sightings += other.sightings
+            self.identities |= other.identities
 
 
 class Findings:
@@ -63,26 +80,43 @@ class Findings:
         for sighting in self._sightings:
             sighting = replace(sighting, result=_judged_again(sighting.result, setting))
             by_key[sighting.finding.key].append(sighting)
-        causes: dict[object, list[_Sighting]] = defaultdict(list)
+        causes: list[_Group] = []
         for sightings in by_key.values():
             proven = [each for each in sightings if not each.finding.doubt]
-            causes[self._identity((proven or sightings)[0].finding)] += proven or sightings
-        for sightings in causes.values():
-            self._publish_cause(sightings)
+            group = _Group(proven or sightings, self._identities(proven[0]) if proven else set())
+            if related := [other for other in causes if other.identities & group.identities]:
+                related[0].absorb([*related[1:], group])
+                causes = [other for other in causes if other not in related[1:]]
+            else:
+                causes.append(group)
+        for group in causes:
+            self._publish_cause(group.sightings)
         return sum(all(each.finding.doubt for each in by_key[key]) for key in self._announced)
 
-    def _identity(self, finding: Finding) -> object:
-        """Several functions may insert a row after the same check, and one line may insert into several tables."""
-        cause, is_accepted = finding.cause, bool(self._ledger.failures.acceptance(finding, finding.title))
-        if cause is None or finding.doubt:
-            return finding.key
-        if cause.mistake is Mistake.DUPLICATE_ROW:
-            return cause.table, cause.read, is_accepted
-        return (cause.write, is_accepted) if cause.mistake is Mistake.UNHANDLED_CONFLICT else finding.key
+    def _identities(self, sighting: _Sighting) -> set[object]:
+        """Two violations have the same cause if they share one of these."""
+        finding = sighting.finding
+        if (cause := finding.cause) is None:
+            return set()
+        identities: list[object] = []
+        if cause.read:
+            identities.append((cause.read, cause.write, cause.table))
+        if cause.mistake is Mistake.UNHANDLED_CONFLICT:  # each line must handle its own, whatever the table
+            identities.append(cause.write)
+        elif cause.mistake is Mistake.DUPLICATE_ROW:  # one constraint stops all writers
+            identities.append((cause.read, cause.table))
+        elif cause.read:  # one lock protects everything that the request does afterwards
+            identities.append((cause.read, cause.request))
+        is_accepted = bool(self._ledger.failures.acceptance(finding, finding.title))
+        return {(identity, is_accepted) for identity in identities}
 
     def _publish_cause(self, sightings: Sequence[_Sighting]) -> None:
         keys = {each.finding.key for each in sightings}
-        best = min(sightings, key=lambda each: (len(self._keys_near(each) - keys), len(each.requests)))
+        # The remedy for a duplicate row includes that for an unhandled conflict.
+        duplicates = [each for each in sightings if each.mistake is Mistake.DUPLICATE_ROW]
+        best = min(
+            duplicates or sightings, key=lambda each: (len(self._keys_near(each) - keys), len(each.requests))
+        )
         options = [word for name in dict.fromkeys(best.requests) for word in ("--request", name)]
         options += ["--test", best.test] if best.test else []
         # The command accepts the other findings of the same requests, so that fixing this one makes it pass.

@@ -11,6 +11,7 @@ const ISOLATED_OPTIONS = {
   jest: ["--runInBand", "--forceExit", "--watchman=false", "--coverage=false", "--reporters=default"],
   vitest: ["--no-file-parallelism", "--hookTimeout=60000", "--coverage.enabled=false", "--reporter=default"],
 };
+const SCRIPT_RUNNER = /\/(npm|npx|pnpm|yarn|cross-env)(-[\w.]+)?(\.[cm]?js)?$/;
 const session = process.env.LAILA_LAB_SESSION;
 const selected = process.env.LAILA_LAB_TEST || "";
 
@@ -104,8 +105,14 @@ function prepareRaces(isIsolated) {
   if (file) selectFile(file);
 }
 
+// A script may replace NODE_OPTIONS, as jest requires for ES modules; see node.sh.
+function keepHookInScripts() {
+  process.env.PATH = `${path.join(__dirname, "bin")}:${process.env.PATH}`;
+}
+
 const script = require("worker_threads").isMainThread ? process.argv[1] || "" : "";
 const [, runner] = /(?:^|[\\/])(jest|vitest)(?:\.m?js)?$/.exec(script) || [];
+if (SCRIPT_RUNNER.test(script)) keepHookInScripts();
 if (session && runner) reportTests();
 if (session && (runner || process.env.VITEST)) reportApplication();
 if (process.env.LAILA_LAB_RACES) {

@@ -1,4 +1,4 @@
-"""What runs in the containers that the lab has started. Reading it needs no program in their images."""
+"""Inspects the containers that the lab has started. This needs no program in their images."""
 
 from __future__ import annotations
 

@@ -142,7 +142,7 @@ class RaceCheck:
     def _identify(
         self, symptom: Symptom, subject: str, node: str, is_overwritten: bool = False
     ) -> tuple[Key, Cause | None]:
-        cause = cause_in(self._trial, symptom, subject, is_overwritten=is_overwritten)
+        cause = cause_in(self._trial, self._sequential, symptom, subject, is_overwritten=is_overwritten)
         place = (cause.place,) if cause else self._trial.names
         return Key(symptom, place, subject, node), cause
 

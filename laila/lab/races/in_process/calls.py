@@ -110,6 +110,7 @@ def _statement_call(statement: Statement, session: sql.Session, epoch: float) ->
         end=epoch + statement.end,
         digest=statement.digest,
         stack=statement.stack,
+        load_stack=statement.load_stack,
     )
 
 

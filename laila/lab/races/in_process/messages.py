@@ -43,6 +43,7 @@ class Statement(Struct, frozen=True):
     sqlstate: str = ""
     digest: int = 0
     stack: tuple[SourceLine, ...] = ()
+    load_stack: tuple[SourceLine, ...] = ()
 
 
 class Response(Struct, frozen=True):

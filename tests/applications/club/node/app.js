@@ -35,4 +35,16 @@ for (const [path, effect] of Object.entries(effects)) {
   });
 }
 
+const team = express.Router();
+team.post("/members", async ({body: {name}}, response) => {
+  await store.join(name).catch(() => {});
+  response.sendStatus(200);
+});
+team.delete("/members/:name", (request, response) => response.sendStatus(501));
+app.use("/teams/:team", team);
+
+const admin = express();
+admin.put("/settings", (request, response) => response.sendStatus(501));
+app.use("/admin", admin);
+
 module.exports = app;

@@ -13,6 +13,8 @@ test("a member joins", async () => {
   expect(app.locals.greetings).toBe(1);
 });
 
+test("a member joins a team", () => request(app).post("/teams/red/members").send({name: "eve"}).expect(200));
+
 test.each(["points", "file", "redis"])("%s", async (path) => {
   await request(app).post(`/${path}/ada`).expect(200);
   expect((await store.find("ada")).points).toBe(1);

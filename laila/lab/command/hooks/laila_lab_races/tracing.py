@@ -106,6 +106,7 @@ class Statement:
     sqlstate: str = ""
     digest: int = 0
     stack: Sequence[tuple[str, int, str]] = ()
+    load_stack: Sequence[tuple[str, int, str]] = ()
 
     @property
     def writes(self) -> bool:

@@ -9,13 +9,13 @@ const Module = require("module");
 
 const hooked = new WeakSet();
 
-// Calls `hook(name, exports, file)` for each instance of a driver. jest loads modules in a registry of its own.
-function onDrivers(hook) {
+// Calls `hook(name, exports, file)` for each instance of a driver or of Express. jest has its own registry of modules.
+function onLibraries(hook) {
   function inspect(request, exports, parent) {
-    const [, name] = /(?:^|\/node_modules\/)(pg|mongodb)(?:(?:\/lib)?\/index\.js)?$/.exec(request) || [];
-    const client = name && (exports.Client || exports.MongoClient);
-    if (client && !hooked.has(client) && !client._isMockFunction) {
-      hooked.add(client);
+    const [, name] = /(?:^|\/node_modules\/)(pg|mongodb|express)(?:(?:\/lib)?\/index\.js)?$/.exec(request) || [];
+    const main = name && (exports.Client || exports.MongoClient || (exports.application && exports.Router));
+    if (main && !hooked.has(main) && !main._isMockFunction) {
+      hooked.add(main);
       hook(name, exports, name === request ? Module.createRequire(parent).resolve(name) : request);
     }
     return exports;
@@ -43,10 +43,13 @@ exports.install = function (isRunner) {
   const isIsolated = Boolean(process.env.LAILA_LAB_ISOLATED);
   if (isIsolated) {
     require("./requests.cjs").install();
-    onDrivers(require("./drivers.cjs").hook);
+    const [drivers, express] = [require("./drivers.cjs"), require("./express.cjs")];
+    onLibraries((name, library, file) =>
+      name === "express" ? express.hook(library) : drivers.hook(name, library, file),
+    );
     require("./guard.cjs").install();
   } else if (isRunner || process.env.LAILA_LAB_RUN_DIRECTORY) {
-    onDrivers(require("./first-run.cjs").install(isRunner));
+    onLibraries(require("./first-run.cjs").install(isRunner));
   }
   return isIsolated;
 };

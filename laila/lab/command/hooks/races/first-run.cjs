@@ -49,7 +49,7 @@ function observeRequests() {
   });
 }
 
-// Returns the hook for the drivers.
+// Returns the hook for the libraries.
 exports.install = function (isRunner) {
   if (isRunner && !directory) {
     directory = mkdtempSync(path.join(path.dirname(process.env.LAILA_LAB_RACES), "node-"));
@@ -67,5 +67,5 @@ exports.install = function (isRunner) {
     });
   }
   observeRequests();
-  return (driver) => note({driver});
+  return (name) => name !== "express" && note({driver: name});
 };

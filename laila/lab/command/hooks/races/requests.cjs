@@ -6,6 +6,7 @@ const http = require("http");
 const path = require("path");
 const {inspect} = require("util");
 const {Link, now, routeOf, sleep, sqlstateOf, tell, unguardedSocket, wrap} = require("./common.cjs");
+const {routesOf} = require("./express.cjs");
 const firstRun = require("./first-run.cjs");
 const {current} = require("./guard.cjs");
 const sources = require("./sources.cjs");
@@ -172,9 +173,7 @@ class Worker extends Trace {
 function commandsFor(server) {
   return {
     enter: () => [],
-    routes() {
-      throw new Error("the lab cannot list the routes of an application in Node");
-    },
+    routes: ({request}) => routesOf(earlier.get(request).application),
     reset: () => writeFileSync(HEARTBEAT, "trial"),
     send({worker, request, pauses}) {
       workers[worker] = new Worker();
@@ -207,6 +206,7 @@ function observe(server, request, response) {
   });
   let reported;
   wrap(response, "end", (end, args) => {
+    saved.application = request.app;
     const report = () => observation.report(server, saved, routeOf(request, saved.url), response.statusCode);
     if (!response.headersSent) response.writeHead(response.statusCode); // later middleware checks that
     reported ??= current.run(undefined, report).catch((error) => tell("problem", {text: `the agent raised ${error}`}));

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import functools
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from .. import copies, tracing
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
+
+_LOADS = "the statement that has loaded each model instance"
 
 
 def hook(module: Any) -> None:
@@ -17,6 +20,32 @@ def hook(module: Any) -> None:
     for name in ("commit", "rollback"):
         tracing.wrap(module.BaseDatabaseWrapper, name, functools.partial(_end, name.upper()))
     copies.ON_ENTRY.append(lambda: tracing.wrap(module.BaseDatabaseWrapper, "connect", _connect_to_shadow))
+    copies.ON_ENTRY.append(_follow_objects)
+
+
+def _follow_objects() -> None:
+    """Link each `save()` to the query that has loaded its object, which is the read of a lost update."""
+    models = import_module("django.db.models")
+    models.signals.post_init.connect(_note_load)
+    tracing.wrap(models.Model, "save", _save)
+
+
+def _note_load(instance: Any, **_: Any) -> None:
+    if isinstance(worker := tracing.current(), copies.Worker) and worker.statements:
+        worker.own(_LOADS, dict)[id(instance)] = worker.statements[-1]
+
+
+def _save(original: Callable[..., Any], instance: Any, /, *args: Any, **kwargs: Any) -> Any:
+    worker = tracing.current()
+    if not isinstance(worker, copies.Worker) or instance._state.adding:
+        return original(instance, *args, **kwargs)
+    load, first = worker.own(_LOADS, dict).get(id(instance)), len(worker.statements)
+    try:
+        return original(instance, *args, **kwargs)
+    finally:
+        for statement in worker.statements[first:] if load else ():
+            # A receiver of a signal may have saved another object meanwhile.
+            statement.load_stack = statement.load_stack or load.stack
 
 
 def _execute(original: Callable[..., Any], cursor: Any, sql: Any, *args: Any, **kwargs: Any) -> Any:
