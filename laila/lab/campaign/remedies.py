@@ -15,7 +15,7 @@ _REMEDIES = {
     Mistake.LOST_UPDATE: "{update}; or {lock}",
     Mistake.REVIVED_ROW: "{lock}, in both requests, so that it cannot be deleted before it is saved",
     Mistake.DELETED_ROW: "{lock}, in both requests, so that the later one finds it gone",
-    Mistake.STALE_DECISION: "{lock}; if the decision depends on several rows, {lock_parent}",
+    Mistake.STALE_DECISION: "{lock}; if the decision depends on several rows or on a missing one, {lock_parent}",
     Mistake.DEADLOCK: "lock the rows in the same order in every request, or retry the transaction",
 }
 _TERMS: Mapping[str, Mapping[str, str]] = {

@@ -174,4 +174,10 @@ def test_a_shadow(server, tmp_path):
         in_test(["DELETE FROM notes", "SET autocommit = 0"])
         reader.snapshot(in_test)
         query(connect("shop"), ["INSERT INTO notes VALUES ()"])
-        assert in_test(["SELECT count(*) FROM notes"]) == [[("1",)]], "it has not begun a transaction"
+        assert in_test(["SELECT count(*) FROM notes"]) == [[("1",)]], "its transaction has no snapshot yet"
+
+        in_test(["COMMIT", "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"])
+        reader.snapshot(in_test)
+        in_test(["SELECT * FROM notes"])
+        query(connect("shop"), ["INSERT INTO notes VALUES ()"])
+        assert in_test(["SELECT count(*) FROM notes"]) == [[("2",)]], "it has not used up the isolation level"

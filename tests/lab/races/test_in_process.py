@@ -248,6 +248,13 @@ def test_pools_helpers_branches_and_overrides(use, races):
     assert {"POST /step1", "POST /step2", "POST /once"} < set(result["routes"]["raced"])
 
 
+def test_no_write_and_no_setting_is_overlooked(use, races):
+    use("psycopg2")
+    result = races("--", *UNITTEST, "hidden_tests")
+    assert {finding["write"]["function"] for finding in result["failures"]} == {"keyword", "amount", "job"}
+    assert result["reasons"] == {"POST /copy": "it writes to guests in a way that the lab cannot hold"}
+
+
 def test_a_request_that_never_commits_is_not_tried(use, races):
     use("sqlite3")
     edit(
@@ -299,7 +306,7 @@ def test_supertest(use, races, node_modules, counters, monkeypatch, runner, sche
     use(scheme)
     monkeypatch.chdir("node")
     Path("node_modules").symlink_to(node_modules)
-    Path("package.json").write_text(json.dumps({"scripts": {"test": runner}}))
+    Path("package.json").write_text(json.dumps({"scripts": {"test": f"{runner} club.test"}}))
     result = races("--", "npm", "test", "--no-update-notifier")
     assert result["routes"]["never_written"] == ["DELETE /teams/*/members/*", "PUT /admin/settings"]
     assert result["found"].keys() == {
@@ -320,6 +327,29 @@ def test_supertest(use, races, node_modules, counters, monkeypatch, runner, sche
         assert races(*repeat)["found"].keys() == {point["key"]}
         monkeypatch.setenv("FIXED", fixed)
         assert races(*repeat)["code"] == 0
+
+
+def test_nothing_passes_silently_or_leaves_the_guard_in_node(use, races, node_modules, monkeypatch):
+    database = use("mongodb")
+    monkeypatch.chdir("node")
+    monkeypatch.setenv("BYSTANDER", str(os.getpid()))
+    Path("node_modules").symlink_to(node_modules)
+    result = races("--", "node_modules/.bin/jest", "--testTimeout=60000", "--", "styles.test")
+    with pymongo.MongoClient("127.0.0.1", database.server.port) as client:
+        assert client[database.name].archive.count_documents({}) == 1
+    assert Path("worker").read_text() == Path("link").read_text() == "x"
+    assert [len(finding["other_requests"]) for finding in result["failures"]] == [2, 0]
+    assert result["routes"]["raced"] == [
+        f"POST /{path}" for path in ("badges", "koa/*", "length", "spy", "timeout")
+    ]
+    reasons = {
+        "POST /mock": "a mock may have had only one answer",
+        "one form of POST /spy": "did not succeed in the second",
+        "POST /archive": "beyond the temporary database",
+        "POST /signal": "sends a signal",
+        "POST /link": "changes the file",
+    }
+    assert all(reason in result["reasons"][name] for name, reason in reasons.items()), result["reasons"]
 
 
 @pytest.mark.container
@@ -383,6 +413,7 @@ def test_requests_of_several_threads_on_one_connection_keep_their_writes(use, ra
     ("old", "new"),
     [
         ("UPDATE members", "UPDATE NAME.members"),
+        ("UPDATE members", "UPDATE LOW_PRIORITY NAME.members"),
         ("def score():", "def score():\n    connection.select_db('NAME')"),
         ("def score():", "def score():\n    connection.query('USE NAME')"),
     ],
@@ -393,6 +424,33 @@ def test_a_statement_that_names_the_tests_database_is_not_sent(use, races, old, 
     result = races("--", *PLAIN)
     assert (result["code"], result["routes"]["not_tried"]) == (2, ["POST /points"])
     assert database.execute("SELECT points FROM members", database=database.name) == [1]
+
+
+@pytest.mark.parametrize(
+    ("driver", "statement"),
+    [
+        ("pymysql", "SELECT GET_LOCK('score', 0)"),
+        ("psycopg", "/* for all databases */ ALTER ROLE CURRENT_USER SET work_mem = 4096"),
+        ("sqlite3", "ATTACH ':memory:' AS other"),
+    ],
+)
+def test_a_statement_for_the_whole_server_is_not_sent(use, races, driver, statement):
+    use(driver)
+    edit("plain.py", "def score():", f'def score():\n    execute("{statement}")')
+    assert "beyond the temporary database" in races("--", *PLAIN)["reasons"]["POST /points"]
+
+
+def test_a_string_or_a_column_that_looks_like_another_database_is_allowed(use, races, request):
+    database = use("pymysql")
+    database.execute("CREATE DATABASE members")
+    request.addfinalizer(lambda: database.execute("DROP DATABASE members"))
+    database.execute(f"GRANT ALL ON members.* TO {database.name}")
+    edit(
+        "plain.py",
+        "SELECT points FROM members",
+        "SELECT members.points FROM members WHERE 'ada@members.test' > ''",
+    )
+    assert races("--", *PLAIN)["found"].keys() == {LOST_POINT}
 
 
 def test_the_applications_listeners_do_not_run_in_the_maintenance_database(use, races):

@@ -18,6 +18,8 @@ from laila.lab.remote.calls import Call
 
 _MAX_ATTEMPTS = 3
 """How many requests of one kind are tried until a copy is faithful. Another test may have other mocks or data."""
+_MAX_BODIES = 2
+"""How many bodies are raced if a request may lose an update. One alone may hide that, as when it adds zero."""
 _KEPT = 19
 """The number of earlier requests that an agent can still send."""
 
@@ -60,6 +62,7 @@ class Planner:
         self._earlier: dict[int, deque[tuple[TestRequest, Snapshot]]] = defaultdict(
             lambda: deque(maxlen=_KEPT)
         )
+        self._bodies: dict[object, list[int]] = defaultdict(list)
         self._read: set[str] = set()
         self._writes: dict[Call, set[tuple[str, str]]] = {}
 
@@ -89,7 +92,9 @@ class Planner:
             yield self._race([other, request], [rows, snapshot])
 
     def _race(self, requests: Sequence[TestRequest], snapshots: Sequence[Snapshot]) -> Race:
-        key = tuple(map(_signature, requests))
+        key: tuple[object, ...] = tuple(map(_signature, requests))
+        if len(requests) == 1 and _reads_and_updates(requests[0]):
+            key += (self._variant(key, requests[0].call.digest),)
         if key not in self._kinds:
             code = [str(request.exchange.code) for request in requests]
             names = {call.name for request in requests for call in request.statements}
@@ -97,6 +102,19 @@ class Planner:
             name = " with ".join(request.call.name for request in requests)
             self._kinds[key] = Kind(Candidate((), "race", name, Aim(version=version)))
         return Race(self._kinds[key], requests, snapshots)
+
+    def _variant(self, key: object, digest: int) -> int:
+        """Number the first few bodies of a kind. Any further one counts as the first."""
+        digests = self._bodies[key]
+        if digest not in digests and len(digests) < _MAX_BODIES:
+            digests.append(digest)
+        return digests.index(digest) if digest in digests else 0
+
+
+def _reads_and_updates(request: TestRequest) -> bool:
+    read = {call.subject for call in request.statements if not call.write}
+    updated = {call.subject for call in request.writes if call.verb == Operation.UPDATE}
+    return bool(request.call.write and read & updated)
 
 
 def _signature(request: TestRequest) -> tuple[str, ...]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
-from fnmatch import fnmatchcase
 from typing import Any
 
 from laila.lab.races.in_process.calls import TestRequest, route_name
@@ -78,20 +77,9 @@ class Routes:
         idle = self._ask_for_writes - written
         known = {self._requested[name] for name in written | idle}
         known |= {("", route) for _, route in self._requested.values()}
-        known |= {match for requested in known for match in self._served_as(*requested)}
         others = [
             f"{method or 'ANY'} {route}"
             for method, route in self._served - known
             if not method or web.kind_of_write(method, {})
         ]
         return sorted([*idle, *others])
-
-    def _served_as(self, method: str, route: str) -> list[tuple[str, str]]:
-        """In Express, the route of a request still has the values of the parameters in its router's prefix."""
-        if self.is_served(route):
-            return []
-        return [
-            (method, pattern)
-            for _, pattern in self._served
-            if pattern.count("/") == route.count("/") and fnmatchcase(route, pattern)
-        ]

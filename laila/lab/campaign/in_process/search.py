@@ -9,6 +9,7 @@ import traceback
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from http import HTTPStatus
 from pathlib import Path
 
 from laila.errors import LabError
@@ -81,7 +82,8 @@ class InProcessSearch:
         """The unfinished ones of each test process that has not ended its last test."""
         self._links: set[Link] = set()
         self._readers: dict[messages.Database, Dialect] = {}
-        self._succeeded: set[tuple[str, str]] = set()
+        self._succeeded = Counter[tuple[str, str]]()
+        """By method and route. In Node, each success of the first run is then subtracted."""
         self._errors: dict[str, None] = {}
         self._remarks: dict[str, None] = {}
         self._runs, self._has_statements, self._is_stopping = 0, False, False
@@ -200,15 +202,17 @@ class InProcessSearch:
             self._planner.note(request)
             self._routes.note_request(request)
             self._has_statements |= bool(request.statements)
-            if request.call.succeeded:
-                self._succeeded.add((request.exchange.method, route_name(request.exchange.route)))
+            if request.exchange.response.status < HTTPStatus.BAD_REQUEST:
+                self._succeeded[request.exchange.method, route_name(request.exchange.route)] += 1
             if (obstacle := request.exchange.obstacle) and request.call.write:
                 self._routes.note_untried(request.call.name + obstacle, request.call.name, obstacle)
 
     def _expect(self, request: TestRequest) -> None:
         call, exchange = request.call, request.exchange
         with self._changed:
-            if (exchange.method, route_name(exchange.route)) not in self._succeeded:
+            key = exchange.method, route_name(exchange.route)
+            self._succeeded[key] -= 1
+            if self._succeeded[key] < 0:
                 self._routes.note_request(request)
                 self._has_statements = True  # they may have been in the run that is not observed
                 if call.write and self._scope.selects(call.name, self._scope.test):
@@ -223,6 +227,8 @@ class InProcessSearch:
         self._note(request := TestRequest.of(link.finish_request(), write.test))
         if not request.writes:
             return
+        if snapshot and write.database.protocol == Protocol.MONGODB:
+            snapshot = _with_new_collections(snapshot, self._shadows[write.shadow], request)
         with self._changed:
             if not self._scope.selects(request.call.name, request.test):
                 self._routes.skipped.add(request.call.name)
@@ -353,6 +359,9 @@ class InProcessSearch:
             return
         except Impossible as error:
             reason = str(error)
+        if stage.has_waited_in_process:
+            why = "a lock in its process, or a pool of one connection, has kept the requests apart"
+            experiment.unjudged[f"{race} in two processes, because {why}"] = None
         self._collect(race, experiment, stage.blind_spot or reason, library)
 
     def _collect(self, race: Race, experiment: Experiment, blind_spot: str, library: str) -> None:
@@ -380,14 +389,24 @@ class InProcessSearch:
                     self._ledger.agenda.finish(race.kind.candidate, passed=False)
 
 
+def _with_new_collections(before: Snapshot, shadow: Shadow, request: TestRequest) -> Snapshot:
+    """MongoDB creates a collection at its first insert, and the lab compares only those that a snapshot has."""
+    if {call.subject for call in request.writes} <= {table.name for table in before.schema.tables}:
+        return before
+    schema = shadow.snapshot().schema
+    return Snapshot(schema, {table.sql: before.rows.get(table.sql, []) for table in schema.tables})
+
+
 def _obstacle_in(request: TestRequest) -> str:
+    if request.exchange.obstacle:
+        return request.exchange.obstacle
     if request.call.outcome is Outcome.SERVER_ERROR:
         return "it fails in its test"
     if any(
         each.locks_rows and each.protocol == Protocol.SQLITE for each in request.exchange.response.statements
     ):
         return "it relies on FOR UPDATE, which SQLite ignores"
-    return request.exchange.obstacle
+    return ""
 
 
 def _intended_changes(alone: Recording) -> Sequence[RowChange]:

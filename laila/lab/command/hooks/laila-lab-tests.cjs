@@ -59,13 +59,19 @@ function removeOptions(flags, withValue) {
   }
 }
 
+// After `--`, a runner would take them for patterns.
+function addOptions(...options) {
+  const end = process.argv.indexOf("--", 2);
+  process.argv.splice(end < 0 ? process.argv.length : end, 0, ...options);
+}
+
 // One test, or one file, reaches no threshold of coverage.
 function selectFile(file) {
   removeOptions(/^--coverage(\.enabled)?$/, /^$/);
   if (runner === "jest") {
-    process.argv.push("--coverage=false", `--testPathIgnorePatterns=^(?!${escaped(path.resolve(file))}$)`);
+    addOptions("--coverage=false", `--testPathIgnorePatterns=^(?!${escaped(path.resolve(file))}$)`);
   } else {
-    process.argv.push("--coverage.enabled=false", file);
+    addOptions("--coverage.enabled=false", file);
   }
 }
 
@@ -82,11 +88,11 @@ function reportTests() {
   const [file, ...names] = selected.split(SEPARATOR);
   if (selected && !names.length) process.exit(0); // the test of another runner
   removeOptions(/^--watch(All)?$/, runner === "jest" ? /^(--maxWorkers|-w)$/ : /^$/);
-  if (runner === "jest") process.argv.push("--runInBand", "--reporters=default", `--reporters=${__filename}`);
-  else process.argv.push("--no-file-parallelism", "--reporter=default", `--reporter=${__filename}`);
+  if (runner === "jest") addOptions("--runInBand", "--reporters=default", `--reporters=${__filename}`);
+  else addOptions("--no-file-parallelism", "--reporter=default", `--reporter=${__filename}`);
   if (selected) {
     removeOptions(/^$/, /^(--testNamePattern|-t)$/);
-    if (names[0] !== WHOLE_FILE) process.argv.push(`--testNamePattern=^ ?${names.map(escaped).join("(?: | > )")}$`);
+    if (names[0] !== WHOLE_FILE) addOptions(`--testNamePattern=^ ?${names.map(escaped).join("(?: | > )")}$`);
     selectFile(file);
   }
 }
@@ -100,7 +106,7 @@ function prepareRaces(isIsolated) {
       /^(--(coverage(\.enabled)?|bail|runInBand|forceExit|detectOpenHandles|watchman|(no-)?file-parallelism)|-i)$/,
       /^(--(maxWorkers|testTimeout|hookTimeout|outputFile|reporters?)|-w)$/,
     );
-    process.argv.push("--testTimeout=60000", "--bail=0", ...ISOLATED_OPTIONS[runner]);
+    addOptions("--testTimeout=60000", "--bail=0", ...ISOLATED_OPTIONS[runner]);
   }
   if (file) selectFile(file);
 }

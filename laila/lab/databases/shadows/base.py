@@ -68,7 +68,8 @@ class Schema:
         statements: Create its objects. Their order need not respect all dependencies.
         triggers: For each trigger, the statements that turn it off and on.
         has_code: Whether a trigger or a routine may write to tables that no statement names.
-        forbidden: A regular expression for the statements that would reach another database from its shadow.
+        forbidden: A regular expression for SQL that would reach beyond a shadow. A match of its group `inert` only
+            skips a string or a comment.
         options: The clauses of CREATE DATABASE.
     """
 

@@ -34,13 +34,23 @@ _CATALOG = (
     WHERE table_schema = DATABASE() AND COALESCE(generation_expression, '') = '' ORDER BY ordinal_position""",
     """SELECT table_name, referenced_table_name FROM information_schema.referential_constraints
     WHERE constraint_schema = DATABASE()""",
-    "SELECT schema_name FROM information_schema.schemata WHERE schema_name NOT LIKE '%_schema'",
+    "SELECT schema_name FROM information_schema.schemata WHERE schema_name <> 'information_schema'",
     "SELECT @@collation_database",
 )
 _NUMBER = re.compile(r"(?:tiny|small|medium|big)?int|decimal|float|double|bit")
 _BINARY = re.compile(r".*(?:binary|blob|point|linestring|polygon|collection)|geometry|vector")
 _INCIDENTAL = re.compile(r" AUTO_INCREMENT=\d+| DEFINER=`[^`]*`(?:@`[^`]*`)?")
 _REMOTE_ENGINE = re.compile(r"(?i)\) ENGINE=(?:federated|connect|spider)\b")
+_SERVER_WIDE = (
+    r"(?:^|;)(?:\s|/\*(?:(?!\*/).)*\*/|--[^\n]*\n)*(?:use|grant|revoke|kill|flush|xa)\b"
+    r"|\b(?:create|replace|alter|drop|rename)\s+(?:database|schema|user|role)\s"
+    r"|\bset\s+(?:@@)?(?:global|persist)[\s.]+\w|\binto\s+(?:outfile|dumpfile)\b"
+    r"|\bget_lock\s*\("  # a copy would take a named lock away from the test
+    r"|\bprepare\s+\S+\s+from\b|\bexecute\s+immediate\b"  # the guard cannot read SQL that the server builds
+)
+_INERT = r"""'(?:[^'\\]+|\\.)*'?|"(?:[^"\\]+|\\.)*"?|`[^`]*`|/\*(?!M?!).*?\*/|(?:--\s|#)[^\n]*"""
+"""Strings, quoted names and comments. The server runs a comment that begins with an exclamation mark."""
+_MODES = "SHOW VARIABLES WHERE Variable_name IN ('autocommit', 'tx_read_only', 'transaction_read_only')"
 _ROWS_PER_INSERT = 200
 
 
@@ -84,9 +94,11 @@ class MySql(Dialect):
     @contextmanager
     def _reading(self, query: Query) -> Iterator[None]:
         """Without autocommit, reading would begin a transaction, and hide later commits of others from the test."""
+        modes = {name for name, value in query([_MODES])[0] if value == "ON"}
         try:
-            query(["SET TRANSACTION READ WRITE"])
-            end = ["ROLLBACK"]
+            query(["SET TRANSACTION READ ONLY" if modes - {"autocommit"} else "SET TRANSACTION READ WRITE"])
+            # The chain passes on an isolation level that the application has set for its next transaction.
+            end = ["ROLLBACK" if "autocommit" in modes else "ROLLBACK AND CHAIN"]
         except QueryError:  # one is in progress already
             end = []
         try:
@@ -104,17 +116,6 @@ class MySql(Dialect):
             (kind, name): _INCIDENTAL.sub("", row[1 if kind in ("TABLE", "VIEW") else 2] or "")
             for (kind, name), (row,) in zip(objects, shown, strict=True)
         }
-        names = "|".join(re.escape(name) for (name,) in databases)
-        forbidden = (
-            rf"(?i)\b(?:into|(?<!key )update|ignore|from|join|table|truncate|exists|call|references|trigger)"
-            rf"[\s(]+`?(?:{names})`?\s*\."
-            r"|(?:^|;)\s*(?:use|grant|revoke|(?:create|alter|drop)\s+(?:database|schema|user))\b"
-        )
-        for (kind, name), definition in definitions.items():
-            if re.search(forbidden, definition) or _REMOTE_ENGINE.search(definition):
-                raise LabError(
-                    f"the {kind.lower()} {name} refers to a database by name, and would leave the shadow"
-                )
         layouts = defaultdict(list)
         for table, *column in columns:
             layouts[table].append(column)
@@ -129,6 +130,11 @@ class MySql(Dialect):
             for kind, table in objects
             if kind == "TABLE"
         ]
+        forbidden = _forbidden([name for (name,) in databases], tables)
+        for (kind, name), definition in definitions.items():
+            is_harmless = all(match.lastgroup == "inert" for match in re.finditer(forbidden, definition))
+            if not is_harmless or _REMOTE_ENGINE.search(definition):
+                raise LabError(f"the {kind.lower()} {name} could reach beyond the temporary database")
         triggers = [
             (f"DROP TRIGGER {_name(name)}", text)
             for (kind, name), text in definitions.items()
@@ -141,6 +147,16 @@ class MySql(Dialect):
 
     def _read(self, query: Query, tables: Sequence[Table]) -> list[list[Row]]:
         return query(list(map(_select, tables)))
+
+
+def _forbidden(databases: Sequence[str], tables: Sequence[Table]) -> str:
+    """If a table has the name of a database, the references to its own columns are allowed."""
+    qualifiers, columns = [], {table.name: [*table.columns, "*"] for table in tables}
+    for database in databases:
+        own = "|".join(map(re.escape, columns.get(database, ())))
+        exception = rf"(?!`?(?:{own})`?(?![\w`]|\s*[.(]))" if own else ""
+        qualifiers.append(rf"""(?<![\w$])[`"]?{re.escape(database)}[`"]?\s*\.{exception}""")
+    return rf"(?is){'|'.join([*qualifiers, _SERVER_WIDE])}|(?P<inert>{_INERT})"
 
 
 def _name(name: str) -> str:

@@ -22,8 +22,14 @@ from laila.lab.databases.shadows.base import (
     quote_text,
 )
 
+_FORBIDDEN = (
+    r"(?is)\b(?:create|alter|drop)\s+(?:database|role|user|group|system|tablespace|subscription)\s"
+    r"|(?:^|;)\s*(?:grant|revoke|(?:reassign|drop)\s+owned|copy\s.*\s(?:to\s*'|program\s))"
+    r"|\b(?:pg_terminate_backend|pg_cancel_backend|lo_export)\s*\("
+    r"""|(?P<inert>\be'(?:[^'\\]+|\\.)*'?|'[^']*'|"[^"]*"|/\*.*?\*/|--[^\n]*)"""
+)
+"""Roles, other databases, sessions and files belong to the whole server."""
 _NO_TRANSACTION = "25P01"
-_FORBIDDEN = r"(?i)(?:^|;)\s*(?:create|alter|drop)\s+(?:database|role|user|group|system|tablespace)\b"
 _SETTINGS = {
     "search_path": "",  # so that all names are qualified
     "timezone": "UTC",

@@ -30,6 +30,7 @@ _TIMEOUT = 20.0
 _PATIENCE = 1.0
 """Seconds without a statement after which the second request is taken to wait for a lock in the application."""
 _LONGEST_HOLD, _BLOCKED, _POLL_INTERVAL = 3.0, 0.1, 0.02
+_ANY_TABLE = ""
 LOCKED = 'SQLite answered an overlap with "database is locked"'
 
 
@@ -50,6 +51,7 @@ class CopyStage:
 
     Attributes:
         blind_spot: Why the experiment may have missed a race although it has run; empty if there is no such reason.
+        has_waited_in_process: Whether a request has sent no statement at all while the other one was held.
     """
 
     def __init__(
@@ -64,6 +66,9 @@ class CopyStage:
         self._copy, self._shadow, self._requests = copy, shadow, requests
         self.setting, self._masker, self._check_time = setting, masker, check_time
         self.blind_spot = ""
+        self.has_waited_in_process = False
+        self._unseen: set[str] | None = None
+        """The tables that the first run has changed although no recorded write names them, as with COPY."""
         self._held_for = 0.0
         self._changes: list[RowChange] = []
         self._held: int | None = None
@@ -144,6 +149,7 @@ class CopyStage:
             if has_waiter or (has_waiter is None and may_have_locks and progress.waited > _BLOCKED):
                 return None
             if time.monotonic() > min(progressed + _PATIENCE, began + _LONGEST_HOLD) + lead:
+                self.has_waited_in_process |= not seen
                 return None
         return progress.response
 
@@ -166,13 +172,21 @@ class CopyStage:
     def _compare(self, responses: Sequence[Response]) -> None:
         """Note the rows that have been committed since the last comparison."""
         calls = [call for response in responses for call in statement_calls(response) if call.end]
-        written = {table for call in calls if call.write is Write.STATEMENT for table in call.tables or [""]}
+        written = {
+            table for call in calls if call.write is Write.STATEMENT for table in call.tables or [_ANY_TABLE]
+        }
         moment = self._copy.epoch + max((call.end for call in calls), default=0.0)
+        changes = self._shadow.changes(written | (self._unseen or set())) if calls else []
+        if self._unseen is None:
+            others = self._shadow.changes([_ANY_TABLE])
+            changes, self._unseen = changes + others, {table.name for table, _, _ in others}
+            if others:
+                self.blind_spot = f"it writes to {min(self._unseen)} in a way that the lab cannot hold"
         self._changes += [
             self._masker.change(
                 DATABASE, table.name, table.key, old, new, moment, is_exact=False, place=table.sql
             )
-            for table, old, new in (self._shadow.changes(written) if calls else ())
+            for table, old, new in changes
         ]
 
     def _assemble(
@@ -207,9 +221,14 @@ class CopyStage:
                 raise Unfaithful(f"its copy is answered with {_outcome_of(response)} instead of {usual}")
         if len(self._requests) > 1:
             return
-        written = {call.subject for call in effective_writes(statement_calls(responses[0]))}
-        if missing := [call.subject for call in self._requests[0].writes if call.subject not in written]:
-            raise Unfaithful(f"its copy does not write to {missing[0]}")
+        copied = effective_writes(statement_calls(responses[0]))
+        for write in self._requests[0].writes:
+            if not (alike := [call for call in copied if call.subject == write.subject]):
+                raise Unfaithful(f"its copy does not write to {write.subject}")
+            if not any(_is_same_write(write, call) for call in alike):
+                raise Unfaithful(
+                    f"its copy skips the write at {write.stack[0]}; a mock may have had only one answer"
+                )
         if schedule.order == ALONE and not self._changes:
             is_committed = any(map(recording.is_committed, effective_writes(recording.calls)))
             if self._requests[0].call.succeeded and not is_committed:
@@ -219,6 +238,15 @@ class CopyStage:
             self.blind_spot = (
                 f"a second copy is answered with {_outcome_of(responses[1])} even without an overlap"
             )
+
+
+def _is_same_write(original: Call, copied: Call) -> bool:
+    """An ORM may name other columns from the same line. Only the original's stack includes files of the tests."""
+    files = {line.file for line in copied.stack}
+    innermost = next((line for line in original.stack if line.file in files), None)
+    if innermost is None or original.name == copied.name:
+        return True
+    return any((line.file, line.line) == (innermost.file, innermost.line) for line in copied.stack)
 
 
 def _outcome_of(response: Response) -> str:

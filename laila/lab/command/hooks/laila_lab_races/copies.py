@@ -21,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from queue import SimpleQueue
-from threading import Event, Thread
+from threading import Event, Lock, Thread, Timer
 from typing import TYPE_CHECKING, Any
 
 from . import guard, keeper, link, processes, sources, tracing
@@ -33,6 +33,7 @@ ON_ENTRY: list[Callable[[], None]] = []
 """The adapters' functions that lead their libraries to the shadow."""
 _MYSQL_DRIVERS = {"pymysql.connections", "MySQLdb.connections", "aiomysql.connection"}
 _LEAVES_SHADOW = "one of its statements would reach beyond the temporary database"
+_JOIN_TIMEOUT, _JOIN_ROUNDS = 1.0, 20
 _STUCK = 120
 """Seconds without a command after which the kernel ends a fork, even one whose interpreter is blocked."""
 _copy: _Copy | None = None
@@ -46,15 +47,18 @@ class Worker(tracing.Trace):
         cleanup: Runs at the end of the current request.
         on_success: The functions to call before that, unless its response is an error.
         status: The status of its response; 0 until it has one.
+        threads: Those that the application's own code has started. They count as part of the request.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.cleanup, self.status = ExitStack(), 0
         self.on_success: list[Callable[[], object]] = []
+        self.threads: list[Thread] = []
         self._requests: SimpleQueue[tracing.Request] = SimpleQueue()
         self._has_stopped, self._may_go_on = Event(), Event()
         self._state, self._pauses = "done", False
+        self._holding = Lock()  # a thread of the request may be held while the request itself goes on
         self._response: dict[str, Any] = {}
         self._own: dict[object, Any] = {}
         self._loop: Any = None
@@ -84,18 +88,22 @@ class Worker(tracing.Trace):
         if database.protocol == tracing.MYSQL:  # its connections can change their database at any time
             require_shadow(execute)
 
+    def check(self, sql: str) -> None:
+        _require_allowed(sql)
+
     def before(self, statement: tracing.Statement, parameters: Any) -> None:
         if self._state == "done":
             guard.refuse("a thread uses the database after the response")
-        _require_allowed(statement.text)
         statement.stack = sources.lines_in(sources.current_frames())
         with tracing.untraced():
             statement.digest = zlib.crc32(ascii((statement.text, parameters)).encode())
         is_effect = statement.writes or statement.protocol == tracing.SMTP
         if self._pauses and (is_effect or statement.text.upper().startswith("COMMIT")):
-            self._may_go_on.clear()
-            self._stop("paused")
-            self._may_go_on.wait()
+            with self._holding:
+                if self._pauses:
+                    self._may_go_on.clear()
+                    self._stop("paused")
+                    self._may_go_on.wait()
 
     def count(self, statement: tracing.Statement, cursor: Any) -> None:
         super().count(statement, cursor)
@@ -104,7 +112,7 @@ class Worker(tracing.Trace):
 
     def send(self, request: tracing.Request, pauses: bool) -> None:
         self.statements, self.status, self._response = [], 0, {"start": tracing.now()}
-        self.on_success = []
+        self.on_success, self.threads = [], []
         self.resume(pauses)
         self._requests.put(request)
 
@@ -156,8 +164,17 @@ class Worker(tracing.Trace):
         except BaseException as error:  # a test client passes on what a server would answer with 500
             self.status = 500
             self.note_exception(error)
-        self._response["end"] = tracing.now()
-        self._stop("done")
+        self._join_threads()
+        with self._holding:
+            self._response["end"], self._pauses = tracing.now(), False
+            self._stop("done")
+
+    def _join_threads(self) -> None:
+        """Time during which the lab holds a thread does not count."""
+        for _ in range(_JOIN_ROUNDS):
+            self._may_go_on.wait()
+            if thread := next(filter(Thread.is_alive, self.threads), None):
+                thread.join(_JOIN_TIMEOUT / _JOIN_ROUNDS)
 
 
 class _RowCounter:
@@ -296,7 +313,7 @@ def forward(shared: Any, create: Callable[[], Any], *, is_persistent: bool = Fal
 
 def _require_allowed(sql: str) -> None:
     assert _copy is not None
-    if re.search(_copy.forbidden, sql):
+    if any(match.lastgroup != "inert" for match in re.finditer(_copy.forbidden, sql)):
         guard.refuse(_LEAVES_SHADOW)
 
 
@@ -307,7 +324,9 @@ def _query_mysql(query: Callable[..., Any], connection: Any, sql: Any, *args: An
 
 
 def _start_with_trace(start: Callable[[Thread], None], thread: Any) -> None:
-    thread.laila_lab_trace = tracing.current()
+    trace = thread.laila_lab_trace = tracing.current()
+    if isinstance(trace, Worker) and not isinstance(thread, Timer) and sources.is_called_by_project():
+        trace.threads.append(thread)
     start(thread)
 
 

@@ -79,6 +79,12 @@ def own_lines() -> list[tuple[str, int, str]]:
     return lines
 
 
+def is_called_by_project() -> bool:
+    """Whether the innermost frame outside the agent is the project's own."""
+    files = (frame.f_code.co_filename for frame, _ in current_frames())
+    return _is_own(next((file for file in files if not file.startswith(_AGENT)), ""))
+
+
 def hook_asgiref(module: Any) -> None:
     """An async view of Django sends its statements from another thread."""
 

@@ -27,6 +27,7 @@ MAX_BODY = 1 << 16
 _MAX_STATEMENT = 20_000
 _WRITE = re.compile(
     r"""(?isx) (?: \s | --[^\n]*\n | /\*(?:(?!\*/).)*\*/ )*
+    (?: (?:begin|start|set|lock)\b [^;]* ; \s* )*
     (?: with\b .* [()] \s* )? (?:insert|update|delete|replace|merge|call) \s"""
 )
 
@@ -122,6 +123,9 @@ class Trace:
     def before_write(self, database: Database, execute: Execute) -> None:
         """Called with the connection that is about to write."""
 
+    def check(self, sql: str) -> None:
+        """Called with the full text of each statement. It may raise to stop it."""
+
     def before(self, statement: Statement, parameters: Any) -> None:
         """Called before each statement. It may block."""
 
@@ -132,6 +136,7 @@ class Trace:
 
     @contextmanager
     def recording(self, statement: Statement, parameters: Any = None) -> Iterator[None]:
+        self.check(statement.text)
         statement.text = statement.text[:_MAX_STATEMENT]
         self.statements.append(statement)
         self.before(statement, parameters)

@@ -7,16 +7,27 @@
 
 const Module = require("module");
 
+const LIBRARY = /(?:^|\/node_modules\/)(pg|mongodb|express|koa)(?:(?:\/lib)?\/(?:index|application)\.js)?$/;
+// For each library, a function that only a complete instance has.
+const MAIN_FUNCTIONS = {
+  pg: (exports) => exports.Client,
+  mongodb: (exports) => exports.MongoClient,
+  express: (exports) => exports.application && exports.Router,
+  koa: (exports) => exports.prototype?.createContext && exports,
+};
 const hooked = new WeakSet();
 
-// Calls `hook(name, exports, file)` for each instance of a driver or of Express. jest has its own registry of modules.
-function onLibraries(hook) {
+// Hooks into each instance of a library, and passes a driver to `hookDriver(name, exports, file)`.
+// jest loads modules in a registry of its own.
+function onLibraries(hookDriver) {
   function inspect(request, exports, parent) {
-    const [, name] = /(?:^|\/node_modules\/)(pg|mongodb|express)(?:(?:\/lib)?\/index\.js)?$/.exec(request) || [];
-    const main = name && (exports.Client || exports.MongoClient || (exports.application && exports.Router));
+    const [, name] = LIBRARY.exec(request) || [];
+    const main = name && MAIN_FUNCTIONS[name](exports);
     if (main && !hooked.has(main) && !main._isMockFunction) {
       hooked.add(main);
-      hook(name, exports, name === request ? Module.createRequire(parent).resolve(name) : request);
+      if (name === "express") require("./routes.cjs").hookExpress(exports);
+      else if (name === "koa") require("./routes.cjs").hookKoa(exports);
+      else hookDriver(name, exports, name === request ? Module.createRequire(parent).resolve(name) : request);
     }
     return exports;
   }
@@ -43,10 +54,7 @@ exports.install = function (isRunner) {
   const isIsolated = Boolean(process.env.LAILA_LAB_ISOLATED);
   if (isIsolated) {
     require("./requests.cjs").install();
-    const [drivers, express] = [require("./drivers.cjs"), require("./express.cjs")];
-    onLibraries((name, library, file) =>
-      name === "express" ? express.hook(library) : drivers.hook(name, library, file),
-    );
+    onLibraries(require("./drivers.cjs").hook);
     require("./guard.cjs").install();
   } else if (isRunner || process.env.LAILA_LAB_RUN_DIRECTORY) {
     onLibraries(require("./first-run.cjs").install(isRunner));

@@ -30,16 +30,6 @@ exports.addressOf = function (args) {
   return Number.isNaN(Number(first)) ? first : `${typeof second === "string" ? second : "localhost"}:${first}`;
 };
 
-// Returns the path with `*` for each parameter. Express leaves a route on the request, but may reset its prefix.
-exports.routeOf = function (request, url) {
-  const segments = url.split("?")[0].split("/").filter(Boolean);
-  const pattern = typeof request.route?.path === "string" ? request.route.path.split("/").filter(Boolean) : [];
-  const offset = segments.length - pattern.length;
-  return (
-    "/" + segments.map((segment, at) => (offset >= 0 && /^:/.test(pattern[at - offset]) ? "*" : segment)).join("/")
-  );
-};
-
 class Link {
   constructor(kind, fields) {
     this.socket = exports.unguardedSocket({path: ENVIRONMENT.LAILA_LAB_RACES}).setEncoding("utf8");

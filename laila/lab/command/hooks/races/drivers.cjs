@@ -52,8 +52,11 @@ function hookPostgres({Client, Pool}, driver) {
       return guard.permitting(call);
     });
   });
-  // A pool calls back in the context of the request that has released a connection.
-  wrap(Pool.prototype, "connect", (connect, [callback]) => connect(callback && AsyncResource.bind(callback)));
+  wrap(Pool.prototype, "connect", function (connect, [callback]) {
+    if (requests.currentTrace()) this.options.max = Math.max(this.options.max, 2); // two copies must overlap
+    // A pool calls back in the context of the request that has released a connection.
+    return connect(callback && AsyncResource.bind(callback));
+  });
   wrap(Client.prototype, "query", function (query, args) {
     const client = clients.get(this);
     const text = String(args[0]?.text ?? args[0]);
@@ -70,6 +73,7 @@ function hookPostgres({Client, Pool}, driver) {
       trace.obstacles.push("it runs in a transaction of its test, which the lab supports only in Python");
     }
     if (/(^|;)\s*(commit|end|rollback)(\s+(work|transaction))?[\s;]*$/i.test(text)) client.transaction = null;
+    if (!trace && SQL_WRITE.test(text)) requests.noteLateWrite();
     if (!trace) return query(...args);
     const statement = {text, connection: numberOf(this), uncommitted: Boolean(client.transaction)};
     const details = {...client, writes: SQL_WRITE.test(text), count: (result) => result.rowCount, parameters: args};
@@ -149,6 +153,7 @@ function hookMongo({MongoClient, Collection, ClientSession}, driver) {
 function recordCommand(collection, verb, command, original, args) {
   const trace = requests.currentTrace();
   const place = mongoDatabases.get(collection.namespace.split(".")[0]);
+  if (!trace && verb !== "FIND") requests.noteLateWrite();
   if (!trace || !place) return original(...args);
   const session = command.find((argument) => argument?.session?.inTransaction?.())?.session;
   const statement = {

@@ -3,11 +3,12 @@
 
 const {AsyncLocalStorage} = require("async_hooks");
 const {spawnSync} = require("child_process");
-const {appendFileSync, existsSync, mkdtempSync, readFileSync} = require("fs");
+const {appendFileSync, existsSync, mkdtempSync, readFileSync, realpathSync} = require("fs");
 const http = require("http");
 const net = require("net");
 const path = require("path");
-const {addressOf, routeOf, withoutAgent, wrap} = require("./common.cjs");
+const {addressOf, withoutAgent, wrap} = require("./common.cjs");
+const {routeOf} = require("./routes.cjs");
 
 const DRIVER = /\/node_modules\/(pg|mongodb)\//;
 let directory = process.env.LAILA_LAB_RUN_DIRECTORY;
@@ -49,10 +50,10 @@ function observeRequests() {
   });
 }
 
-// Returns the hook for the libraries.
+// Returns the hook for the drivers.
 exports.install = function (isRunner) {
   if (isRunner && !directory) {
-    directory = mkdtempSync(path.join(path.dirname(process.env.LAILA_LAB_RACES), "node-"));
+    directory = mkdtempSync(path.join(realpathSync(path.dirname(process.env.LAILA_LAB_RACES)), "node-"));
     process.env.LAILA_LAB_RUN_DIRECTORY = directory;
     const command = [path.join(__dirname, "isolated-run.cjs"), ...process.execArgv, ...process.argv.slice(1)];
     const options = {
@@ -67,5 +68,5 @@ exports.install = function (isRunner) {
     });
   }
   observeRequests();
-  return (name) => name !== "express" && note({driver: name});
+  return (driver) => note({driver});
 };

@@ -10,6 +10,7 @@ const net = require("net");
 const os = require("os");
 const path = require("path");
 const {fileURLToPath} = require("url");
+const workerThreads = require("worker_threads");
 const {addressOf, wrap} = require("./common.cjs");
 
 const DIRECTORY = process.env.LAILA_LAB_RUN_DIRECTORY;
@@ -17,6 +18,17 @@ const RUNNER_FILES = /\/node_modules\/\.(vite|vite-temp|vitest|cache)(\/|$)|\.ti
 const RUNNER_PROGRAMS =
   /\/(vitest|tinypool|jest-worker|mongodb-memory-server-core)\/|(^|\/)(esbuild|find|mongod[\w.-]*)$/;
 const ADDONS_WITH_IO = /query.engine|libpq|sqlite|rdkafka|oracledb|zeromq|zmq|grpc|level|lmdb|duckdb|odbc|couchbase/i;
+// These read BSON, in which a type precedes the name of each field, and a length each string and each document.
+const MONGODB_OUTPUT = /(?:\x03\$merge|\x03\$out|\x02mapReduce)\0.*\x02db\0.{4}(?!laila_shadow_)/s;
+const MONGODB_ADMINISTRATION = new RegExp(
+  "(?:setParameter|configureFailPoint|fsync|applyOps|kill(?:Op|AllSessions)|(?:create|drop|update)(?:User|Role))\0" +
+    "|\x02renameCollection\0(?!.{4}laila_shadow_[^\0]*\0\x02to\0.{4}laila_shadow_)",
+  "s",
+);
+const MONGODB_COMPRESSED = 2012;
+const AGENT_VARIABLES = Object.fromEntries(
+  Object.entries(process.env).filter(([name]) => /^(NODE_OPTIONS$|LAILA_LAB_)/.test(name)),
+);
 // For each function of fs, the positions of the paths that it changes.
 const FILE_CHANGES = {
   ...Object.fromEntries(
@@ -59,6 +71,9 @@ exports.allowMongoServer = (address) => mongoServers.add(canonical(address));
 function isForShadow(message) {
   const text = message.toString("latin1");
   const [, database = "admin"] = /\x02\$db\0.{4}([^\0]*)/s.exec(text) || [];
+  const isCompressed = message.length > 16 && message.readInt32LE?.(12) === MONGODB_COMPRESSED;
+  if (isCompressed || MONGODB_OUTPUT.test(text) || (database === "admin" && MONGODB_ADMINISTRATION.test(text)))
+    return false;
   return /^(laila_shadow_|admin$)/.test(database) || /^.{26}(sasl|authenticate)/s.test(text);
 }
 
@@ -74,10 +89,15 @@ function guardSockets() {
   wrap(net.Socket.prototype, "connect", function (connect, args) {
     const address = canonical(addressOf(args));
     if (mongoServers.has(address)) {
-      wrap(this, "write", (write, data) =>
-        isForShadow(data[0]) ? write(...data) : !this.destroy(refusal("it uses a database that has no shadow")),
-      );
-    } else if (!isPermitted && !isOwn(address)) {
+      connect(...args); // first, because it resets `write`
+      wrap(this, "write", (write, data) => {
+        if (isForShadow(data[0])) return write(...data);
+        this.destroy(refusal("one of its commands could reach beyond the temporary database"));
+        return true; // otherwise the driver would wait for it to drain
+      });
+      return this;
+    }
+    if (!isPermitted && !isOwn(address)) {
       const error = refusal(`it connects to ${address}`);
       this.connecting = true;
       nextTick(() => this.destroy(error));
@@ -93,6 +113,22 @@ function fail(error, args) {
   nextTick(args.at(-1), error);
 }
 
+// jest 27 asks another Node for its features. That one inherits the guard.
+function isFeatureProbe([program, words, options]) {
+  const environment = options?.env ?? process.env;
+  const inheritsGuard = Object.entries(AGENT_VARIABLES).every(([name, value]) => environment[name] === value);
+  return program === "node" && words?.[0] === "--eval" && inheritsGuard && !current.getStore();
+}
+
+function isInThisRun(pid) {
+  const mark = `LAILA_LAB_ISOLATED=${AGENT_VARIABLES.LAILA_LAB_ISOLATED}\0`;
+  try {
+    return pid === process.pid || fs.readFileSync(`/proc/${pid}/environ`, "latin1").includes(mark);
+  } catch {
+    return false;
+  }
+}
+
 function guardPrograms() {
   function check(start, args, words) {
     if (isPermitted || (!current.getStore() && words.some((word) => RUNNER_PROGRAMS.test(word)))) return start(...args);
@@ -104,8 +140,19 @@ function guardPrograms() {
     return check(start, args, file === process.execPath ? words : [file]);
   });
   for (const name of ["spawnSync", "execSync", "execFileSync"]) {
-    wrap(childProcess, name, (start, args) => check(start, args, [args[0]]));
+    wrap(childProcess, name, (start, args) => (isFeatureProbe(args) ? start(...args) : check(start, args, [args[0]])));
   }
+  wrap(process, "kill", (kill, [pid, signal]) => {
+    if (signal !== 0 && !isInThisRun(pid)) throw refusal("it sends a signal to another process");
+    return kill(pid, signal);
+  });
+  workerThreads.Worker = new Proxy(workerThreads.Worker, {
+    construct(Worker, [file, options = {}], subclass) {
+      const given = options.env ?? process.env;
+      const env = given === workerThreads.SHARE_ENV ? given : {...given, ...AGENT_VARIABLES};
+      return Reflect.construct(Worker, [file, {...options, env}], subclass);
+    },
+  });
   wrap(process, "dlopen", (open, args) => {
     const addon = args[1].split("/node_modules/").at(-1);
     if (ADDONS_WITH_IO.test(addon)) throw refusal(`it loads ${addon}, which the guard cannot see into`);
@@ -113,10 +160,16 @@ function guardPrograms() {
   });
 }
 
+// Resolves the symbolic links in a path whose end need not exist.
+function realPath(file, followsLast = true) {
+  if (followsLast && fs.existsSync(file)) return fs.realpathSync(file);
+  return path.join(realPath(path.dirname(file)), path.basename(file));
+}
+
 // Returns the absolute path of a file that must not change, and otherwise "".
-function protectedPath(file) {
+function protectedPath(file, followsLast) {
   if (!(typeof file === "string" || Buffer.isBuffer(file) || file?.href)) return ""; // it is open already
-  const absolute = path.resolve(file.href ? fileURLToPath(file.href) : String(file));
+  const absolute = realPath(path.resolve(file.href ? fileURLToPath(file.href) : String(file)), followsLast);
   return absolute.startsWith(DIRECTORY + path.sep) || absolute === os.devNull || RUNNER_FILES.test(absolute)
     ? ""
     : absolute;
@@ -131,7 +184,8 @@ function checkFiles(name, args) {
     if (has(/a/, O_APPEND) && /\blogs?\b/.test(protectedPath(args[0]))) args[0] = os.devNull;
     positions = has(/[wa+]/, O_WRONLY | O_RDWR | O_CREAT) ? [0] : [];
   }
-  const file = positions.map((position) => protectedPath(args[position])).find(Boolean);
+  const followsLast = !["unlink", "rm", "rename", "lchown"].includes(name);
+  const file = positions.map((position) => protectedPath(args[position], followsLast)).find(Boolean);
   return file && !(name === "mkdir" && fs.existsSync(file)) && refusal(`it changes the file ${file}`);
 }
 

@@ -47,7 +47,7 @@ async function main() {
   let obstacle = "it did not succeed in the second, isolated run of the tests";
   if (reasons.size) obstacle += ` (the guard stopped the suite there: ${[...reasons].slice(0, 3).join("; ")})`;
   if (!hasDriver) obstacle = "the application uses neither pg nor mongodb";
-  for (const {method, route, status} of new Map(succeeded.map((each) => [each.method + each.route, each])).values()) {
+  for (const {method, route, status} of succeeded) {
     const exchange = {method, route, headers: {}, body: "", response: {status, statements: []}, obstacle};
     await tell("expected", {exchange});
   }

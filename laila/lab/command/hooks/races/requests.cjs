@@ -5,10 +5,10 @@ const {writeFileSync} = require("fs");
 const http = require("http");
 const path = require("path");
 const {inspect} = require("util");
-const {Link, now, routeOf, sleep, sqlstateOf, tell, unguardedSocket, wrap} = require("./common.cjs");
-const {routesOf} = require("./express.cjs");
+const {Link, now, sleep, sqlstateOf, tell, unguardedSocket, wrap} = require("./common.cjs");
 const firstRun = require("./first-run.cjs");
 const {current} = require("./guard.cjs");
+const {routeOf, routesOf} = require("./routes.cjs");
 const sources = require("./sources.cjs");
 
 const {ClientRequest} = http; // bound now, because nock replaces it
@@ -17,6 +17,8 @@ const WORKER_HEADER = "x-laila-lab-worker";
 const [KEPT, MAX_BODY, MAX_STATEMENT] = [20, 1 << 16, 20000];
 // Seconds without a statement after which a request's work is taken to be done, and the longest wait for that.
 const [QUIET, LONGEST_AFTERMATH] = [0.005, 2];
+const RUNNER_TIMER = /\/(jest-circus|jest-jasmine2|@vitest\/runner)\//;
+const TEST_TIMEOUT = 60_000; // milliseconds
 const earlier = new Map();
 const workers = [];
 const inProgress = new Set();
@@ -27,6 +29,11 @@ let usualRequests;
 // jest has a global object for each test file, which only the modules in it can reach.
 exports.noteRealm = (loadedFunction) => (realm = loadedFunction.constructor("return globalThis")());
 exports.currentTrace = () => (current.getStore()?.isFinished ? undefined : current.getStore());
+
+// A late write of one copy would land in the trial of another.
+exports.noteLateWrite = function () {
+  if (current.getStore() instanceof Worker) current.getStore().obstacles.push("it writes long after its response");
+};
 
 function currentTest() {
   const {testPath, currentTestName} = realm.expect?.getState?.() || {};
@@ -61,7 +68,8 @@ class Trace {
     await this.queue;
     statement.start = now();
     try {
-      const result = await current.run(undefined, call); // a driver's methods call each other
+      // A driver's methods call each other, so they get no trace, but the guard must still reach the request.
+      const result = await current.run({obstacles: this.obstacles, isFinished: true}, call);
       statement.rows = details.count(result);
       return result;
     } catch (error) {
@@ -92,7 +100,8 @@ class Observation extends Trace {
       return;
     }
     this.shadow = shadow;
-    this.link = new Link("write", {test: currentTest(), database, shadow});
+    this.test = currentTest();
+    this.link = new Link("write", {test: this.test, database, shadow});
     await this.link.serve();
   }
 
@@ -120,7 +129,7 @@ class Observation extends Trace {
     this.link.send({result: exchange});
     if ((await this.link.serve()) !== "fork") return;
     this.link.send({result: now()});
-    await this.link.serve(commandsFor(server));
+    await this.link.serve(commandsFor(server, this.test));
   }
 }
 
@@ -170,18 +179,23 @@ class Worker extends Trace {
   }
 }
 
-function commandsFor(server) {
+function commandsFor(server, test) {
+  const obstacles = [];
   return {
     enter: () => [],
     routes: ({request}) => routesOf(earlier.get(request).application),
     reset: () => writeFileSync(HEARTBEAT, "trial"),
     send({worker, request, pauses}) {
-      workers[worker] = new Worker();
+      workers[worker] = Object.assign(new Worker(), {obstacles});
       workers[worker].resume(pauses);
       workers[worker].send(server, earlier.get(request), worker);
     },
     resume: ({worker, pauses}) => workers[worker].resume(pauses),
-    wait: ({worker, seconds}) => workers[worker].wait(seconds),
+    async wait({worker, seconds}) {
+      const progress = await workers[worker].wait(seconds);
+      if (currentTest() !== test) obstacles.push("its test did not wait for the response while it was raced");
+      return progress;
+    },
     stack: ({worker}) => workers[worker].statements.at(-1)?.stack || [],
     async settle() {
       for (const worker of workers) worker.resume(false);
@@ -203,6 +217,11 @@ function observe(server, request, response) {
   wrap(request, "push", (push, args) => {
     if (args[0]) saved.chunks.push(args[0]);
     return push(...args);
+  });
+  wrap(response, "write", (write, args) => {
+    // With a length, the client would not wait for the end, and its test would go on during the races.
+    if (observation.link && !response.headersSent) response.removeHeader("content-length");
+    return write(...args);
   });
   let reported;
   wrap(response, "end", (end, args) => {
@@ -231,7 +250,17 @@ function answerUncaughtErrors() {
   });
 }
 
+// A test's own timeout overrides the runner's option, and the next test would then change the shadow during a race.
+function extendTimeouts() {
+  wrap(globalThis, "setTimeout", (start, args) => {
+    if (args[1] > 0 && !current.getStore() && RUNNER_TIMER.test(sources.caller()))
+      args[1] = Math.max(args[1], TEST_TIMEOUT);
+    return start(...args);
+  });
+}
+
 exports.install = function () {
+  extendTimeouts();
   sources.followWhile(exports.currentTrace);
   answerUncaughtErrors();
   wrap(http.Server.prototype, "emit", function (emit, args) {

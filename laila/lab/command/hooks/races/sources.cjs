@@ -43,6 +43,12 @@ exports.ownSites = function () {
   return own.length ? own.slice(0, MAX_LINES) : origins.get(executionAsyncResource()) || [];
 };
 
+// Returns the file of the code that has called the agent.
+exports.caller = () =>
+  stack()
+    .map(fileOf)
+    .find((file) => file && !file.startsWith(__dirname)) || "";
+
 exports.followWhile = function (isWanted) {
   createHook({init: (id, type, trigger, resource) => isWanted() && origins.set(resource, exports.ownSites())}).enable();
 };

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import itertools
 import re
 import sys
 from contextlib import suppress
@@ -15,6 +16,7 @@ from . import asgi, wsgi
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+_MAX_CHUNKS = 100
 _GROUP = re.compile(r"\((?:\\.|\[[^\]]*\]|[^()\[\\])*\)[?*+]?")
 
 
@@ -83,7 +85,11 @@ def _reloaded(forced: Any) -> Any:
 
 
 def _result_of(response: Any) -> tuple[int, bytes]:
-    return response.status_code, b"" if response.streaming else response.content
+    if not response.streaming:
+        return response.status_code, response.content
+    # The view's generator may write, and it may never end.
+    chunks = () if getattr(response, "is_async", False) else response.streaming_content
+    return response.status_code, b"".join(itertools.islice(chunks, _MAX_CHUNKS))
 
 
 def _describe_wsgi(handler: Any, environ: dict[str, Any], body: bytes, send: Any) -> tracing.Request:

@@ -9,8 +9,9 @@ import functools
 import inspect
 import itertools
 import os
+import re
 import weakref
-from contextlib import nullcontext, suppress
+from contextlib import closing, nullcontext, suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -20,6 +21,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 _SETTINGS = ("row_factory", "text_factory", "cursor_factory", "isolation_level", "autocommit")
+_SESSION_SETTING = re.compile(
+    r"(?i)\s*(?:(?:re)?set\s+(?!\s|local|transaction|constraints|global|persist|password|default|@)"
+    r"|pragma\s+foreign_keys\s*=)[^;]*[\s;]*"
+)
 _CALLERS = 12
 _connections: weakref.WeakSet[Any] = weakref.WeakSet()
 
@@ -37,6 +42,18 @@ class Origin:
     def __init__(self, protocol: str, server: str, name: str, connect: Callable[[str], Any]) -> None:
         self.database = tracing.Database(protocol, server, name, "SQL", self._connect_keeper)
         self._connect = connect
+        self._settings: dict[str, tuple[Any, Any]] = {}
+
+    def note_setting(self, query: str, args: Any, kwargs: Any) -> None:
+        self._settings.pop(query, None)
+        self._settings[query] = args, kwargs
+
+    def repeat_settings(self, connection: Any) -> None:
+        """Give a new connection the isolation level, the search path and so on that SQL has given the original."""
+        with tracing.untraced(), closing(connection.cursor()) as cursor:
+            for args, kwargs in self._settings.values():
+                cursor.execute(*args, **kwargs)
+            connection.commit()
 
     def open(self, as_usual: Callable[[], Any], in_place: Callable[[str], Any] | None = None) -> Any:
         """`in_place` replaces `connect` if the connection object exists already."""
@@ -86,6 +103,7 @@ def _enter() -> None:
 
 def _reopen(origin: Origin, settings: dict[str, Any]) -> Any:
     connection = origin.open_shadow()
+    origin.repeat_settings(connection)
     for name, value in settings.items():
         setattr(connection, name, value)
     copies.worker().on_success.append(lambda: in_transaction(connection) and connection.commit())
@@ -110,15 +128,27 @@ def trace_transactions(owner: Any) -> None:
 
 def _execute(original: Callable[..., Any], cursor: Any, /, *args: Any, **kwargs: Any) -> Any:
     trace, connection = tracing.current(), cursor.connection
-    if trace is None or not args or not hasattr(connection, "laila_lab_origin"):
+    query = query_in(args, kwargs)
+    if query is None or not hasattr(connection, "laila_lab_origin"):
         return original(cursor, *args, **kwargs)
+    if trace is None:
+        result = original(cursor, *args, **kwargs)
+        if isinstance(query, str) and _SESSION_SETTING.fullmatch(query) and not copies.is_copy():
+            connection.laila_lab_origin.note_setting(query, args, kwargs)
+        return result
     database = connection.laila_lab_origin.database
-    statement = tracing.Statement(text_of(args[0], cursor), database.protocol, id(connection))
+    statement = tracing.Statement(text_of(query, cursor), database.protocol, id(connection))
     try:
-        with tracing.executing(trace, statement, args[1:], cursor, database, tracing.executor_of(connection)):
+        with tracing.executing(
+            trace, statement, (args[1:], kwargs), cursor, database, tracing.executor_of(connection)
+        ):
             return original(cursor, *args, **kwargs)
     finally:
         statement.uncommitted = in_transaction(connection)
+
+
+def query_in(args: Any, kwargs: Any) -> Any:
+    return args[0] if args else kwargs.get("query")
 
 
 def text_of(query: Any, cursor: Any) -> str:

@@ -89,14 +89,15 @@ async def _fetch(connection: Any, sql: str) -> Any:
 
 async def _execute_async(original: Callable[..., Any], cursor: Any, /, *args: Any, **kwargs: Any) -> Any:
     trace, connection = tracing.current(), cursor.connection
-    if trace is None or not args or not hasattr(connection, "laila_lab_origin"):
+    query = drivers.query_in(args, kwargs)
+    if trace is None or query is None or not hasattr(connection, "laila_lab_origin"):
         return await original(cursor, *args, **kwargs)
-    statement = tracing.Statement(drivers.text_of(args[0], cursor), tracing.POSTGRES, id(connection))
+    statement = tracing.Statement(drivers.text_of(query, cursor), tracing.POSTGRES, id(connection))
     if statement.writes and not copies.is_copy():
         before_write = functools.partial(trace.before_write, connection.laila_lab_origin.database)
         await tracing.with_executor(functools.partial(_fetch, connection), before_write)
     try:
-        with trace.recording(statement, args[1:]):
+        with trace.recording(statement, (args[1:], kwargs)):
             result = await original(cursor, *args, **kwargs)
     finally:
         statement.uncommitted = drivers.in_transaction(connection)
