@@ -9,7 +9,7 @@ class Club(unittest.TestCase):
     def post(self, path, body):
         create_tables()
         execute("CREATE TABLE IF NOT EXISTS guests (id int)")
-        assert app.test_client().post(path, json=body).status_code == 200
+        assert app.test_client().post(f"/{path}", json=body).status_code == 200
         for thread in threading.enumerate():
             if thread.name == "job":
                 thread.join()
