@@ -117,7 +117,7 @@ def _stale_read(
     """Return the read whose result the other request has made stale."""
     likeliest = _likeliest_read(trial, write)
     if is_lost or trial.has_revived(write.subject):
-        return _load_behind(trial, write) or likeliest
+        return likeliest
     if likeliest and likeliest.empty and write.verb == Operation.INSERT and write.subject in likeliest.tables:
         return likeliest  # the check that the row does not exist yet
     return _deciding_read(trial, sequential, write) or likeliest
@@ -134,14 +134,6 @@ def _reads_before(trial: Handling, write: Call) -> list[Call]:
         and call.control is Control.NONE
         and changed.intersection(call.tables)
     ]
-
-
-def _load_behind(trial: Handling, write: Call) -> Call | None:
-    """Return the read that has loaded the object that is saved, if its ORM has told the lab."""
-    reads = _reads_before(trial, write) if write.load_stack else ()
-    return next(
-        (call for call in reads if call.stack == write.load_stack and write.subject in call.tables), None
-    )
 
 
 def _deciding_read(trial: Handling, sequential: Sequence[Handling], write: Call) -> Call | None:
@@ -165,7 +157,7 @@ def _likeliest_read(trial: Handling, write: Call) -> Call | None:
     changed = {change.table for change in trial.changes}
     held = next((call for call in own if call.hit and call.start <= write.start), write)
     shared = {call.digest for call in trial.calls if call not in own} if len(trial.names) == 1 else set()
-    loads = {call.load_stack for call in own}
+    loads = {call.load_stack for call in own if call.load_stack}
     functions, saves_object = set(map(_function_of, write.stack)), write.verb == Operation.UPDATE
     inserts = write.verb == Operation.INSERT and not trial.has_revived(write.subject)
 
@@ -174,6 +166,7 @@ def _likeliest_read(trial: Handling, write: Call) -> Call | None:
         return (
             call.start < held.start,
             is_same_table,
+            bool(call.stack) and call.stack == write.load_stack,
             call.digest in shared,  # not a check for a random name
             call.empty == (inserts and is_same_table),
             call.subject == write.subject,
@@ -181,7 +174,7 @@ def _likeliest_read(trial: Handling, write: Call) -> Call | None:
             call.stack in loads,
             call.stack != write.stack,  # an ORM may read a row again as it saves it
             saves_object and not functions.isdisjoint(map(_function_of, call.stack)),
-            # The first read has loaded the object that is saved.
+            # Usually the first read has loaded the object that is saved.
             -call.start if saves_object and is_same_table else call.start,
         )
 

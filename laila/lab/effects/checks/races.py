@@ -332,7 +332,9 @@ class RaceCheck:
         )
         detail = f"{table} has a different value of {', '.join(list(columns)[:_MAX_COLUMNS])}"
         doubt = self._doubt(self._facts(Symptom.VALUE, measure, reference), table, measure.node)
-        may_be_random = not (is_explained or (is_numeric and actual != expected))
+        # The length of a compressed random text takes only a few values, so two runs often agree.
+        is_length = measure.aspect is Aspect.STEP and not is_numeric
+        may_be_random = is_length or not (is_explained or (is_numeric and actual != expected))
         return _Difference(
             Symptom.VALUE, clause, doubt, table, measure.node, detail, is_cause, may_be_random, is_overwritten
         )

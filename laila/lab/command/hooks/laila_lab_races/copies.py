@@ -33,7 +33,7 @@ ON_ENTRY: list[Callable[[], None]] = []
 """The adapters' functions that lead their libraries to the shadow."""
 _MYSQL_DRIVERS = {"pymysql.connections", "MySQLdb.connections", "aiomysql.connection"}
 _LEAVES_SHADOW = "one of its statements would reach beyond the temporary database"
-_JOIN_TIMEOUT, _JOIN_ROUNDS = 1.0, 20
+_JOIN_TIMEOUT, _JOIN_INTERVAL = 5.0, 0.05
 _STUCK = 120
 """Seconds without a command after which the kernel ends a fork, even one whose interpreter is blocked."""
 _copy: _Copy | None = None
@@ -58,6 +58,7 @@ class Worker(tracing.Trace):
         self._requests: SimpleQueue[tracing.Request] = SimpleQueue()
         self._has_stopped, self._may_go_on = Event(), Event()
         self._state, self._pauses = "done", False
+        self._patience = _JOIN_TIMEOUT
         self._holding = Lock()  # a thread of the request may be held while the request itself goes on
         self._response: dict[str, Any] = {}
         self._own: dict[object, Any] = {}
@@ -157,24 +158,30 @@ class Worker(tracing.Trace):
             with self.cleanup:
                 for prepare in _persistent_proxies:
                     prepare()
-                self.status, body = request.send()
+                try:
+                    self.status, body = request.send()
+                finally:
+                    self._join_threads()
                 for finish in self.on_success if self.status < 400 else ():
                     finish()
             self._response["body"] = body[: tracing.MAX_BODY].decode("latin-1")
         except BaseException as error:  # a test client passes on what a server would answer with 500
             self.status = 500
             self.note_exception(error)
-        self._join_threads()
         with self._holding:
             self._response["end"], self._pauses = tracing.now(), False
             self._stop("done")
 
     def _join_threads(self) -> None:
-        """Time during which the lab holds a thread does not count."""
-        for _ in range(_JOIN_ROUNDS):
+        """The time of a hold does not count. Once a thread has outlasted the wait, later requests do not wait."""
+        waited = 0.0
+        while thread := next(filter(Thread.is_alive, self.threads), None):
+            if waited >= self._patience:
+                self._patience = 0.0
+                return
             self._may_go_on.wait()
-            if thread := next(filter(Thread.is_alive, self.threads), None):
-                thread.join(_JOIN_TIMEOUT / _JOIN_ROUNDS)
+            thread.join(_JOIN_INTERVAL)
+            waited += _JOIN_INTERVAL
 
 
 class _RowCounter:

@@ -61,32 +61,32 @@ class Observation(tracing.Trace):
                     lab.close()
 
     def finish(self, request: tracing.Request) -> None:
+        statements = self.statements.copy()  # a thread that the request has started may still send more
         self._is_finished, self.route = True, self.route or request.route()
         if self._link is None or self._database is None:
-            self._report_read(request)
+            self._report_read(request, statements)
             return
         with closing(self._link) as lab:
             number = next(_numbers)
             _earlier[number] = request
             _earlier.pop(number - _KEPT, None)
-            lab.answer({**self._describe(request), "number": number})
+            lab.answer({**self._describe(request, statements), "number": number})
             if lab.serve({}) == "fork":
                 RUNNER.note_copy()
                 processes.spawn(
                     functools.partial(copies.serve, lab, self._database, _earlier), lab.socket.fileno()
                 )
 
-    def _report_read(self, request: tracing.Request) -> None:
+    def _report_read(self, request: tracing.Request, statements: list[tracing.Statement]) -> None:
         """The lab needs to hear of each route and each query only once."""
-        route = hash((request.method, self.route, self.status, self._obstacle, bool(self.statements)))
-        new = [each for each in self.statements if hash(each.text) not in _reported]
+        route = hash((request.method, self.route, self.status, self._obstacle, bool(statements)))
+        new = [each for each in statements if hash(each.text) not in _reported]
         if new or route not in _reported:
-            self.statements = new or self.statements[:1]
-            _reported.update([route], (hash(each.text) for each in self.statements))
-            link.tell("read", exchange=self._describe(request))
+            _reported.update([route], (hash(each.text) for each in new))
+            link.tell("read", exchange=self._describe(request, new or statements[:1]))
 
-    def _describe(self, request: tracing.Request) -> dict[str, Any]:
-        files = {file for statement in self.statements for file, _, _ in statement.stack}
+    def _describe(self, request: tracing.Request, statements: list[tracing.Statement]) -> dict[str, Any]:
+        files = {file for statement in statements for file, _, _ in statement.stack}
         return {
             "method": request.method,
             "obstacle": self._obstacle,
@@ -94,7 +94,7 @@ class Observation(tracing.Trace):
             "headers": request.headers,
             "body": request.body[: tracing.MAX_BODY].decode("latin-1"),
             "code": zlib.crc32(str(sorted(map(sources.checksum_of, files))).encode()),
-            "response": {"status": self.status, "statements": list(map(vars, self.statements))},
+            "response": {"status": self.status, "statements": list(map(vars, statements))},
         }
 
 
