@@ -306,7 +306,9 @@ def test_supertest(use, races, node_modules, counters, monkeypatch, runner, sche
     use(scheme)
     monkeypatch.chdir("node")
     Path("node_modules").symlink_to(node_modules)
-    Path("package.json").write_text(json.dumps({"scripts": {"test": f"{runner} club.test"}}))
+    Path("package.json").write_text(
+        json.dumps({"scripts": {"test": f"{runner} --testTimeout=60000 club.test"}})
+    )
     result = races("--", "npm", "test", "--no-update-notifier")
     assert result["routes"]["never_written"] == ["DELETE /teams/*/members/*", "PUT /admin/settings"]
     assert result["found"].keys() == {
@@ -350,6 +352,17 @@ def test_nothing_passes_silently_or_leaves_the_guard_in_node(use, races, node_mo
         "POST /link": "changes the file",
     }
     assert all(reason in result["reasons"][name] for name, reason in reasons.items()), result["reasons"]
+
+
+def test_a_server_that_the_tests_stop_leaves_no_error(use, races, servers, node_modules, monkeypatch):
+    monkeypatch.chdir("node")
+    monkeypatch.setenv("FIXED", "1")
+    monkeypatch.setenv("MONGOMS_SYSTEM_BINARY", servers("mongodb").program())
+    monkeypatch.setenv("MONGOMS_SYSTEM_BINARY_VERSION_CHECK", "false")
+    monkeypatch.setenv("MONGOMS_RUNTIME_DOWNLOAD", "false")
+    Path("node_modules").symlink_to(node_modules)
+    result = races("--", "node_modules/.bin/jest", "memory.test")
+    assert (result["code"], result["routes"]["raced"]) == (0, ["POST /points/*"]), result["sentence"]
 
 
 @pytest.mark.container

@@ -113,7 +113,11 @@ function prepareRaces(isIsolated) {
 
 // A script may replace NODE_OPTIONS, as jest requires for ES modules; see node.sh.
 function keepHookInScripts() {
-  process.env.PATH = `${path.join(__dirname, "bin")}:${process.env.PATH}`;
+  // This waits for the spawn, because yarn puts a `node` of its own at the front.
+  const withShim = (pair) => (pair.startsWith("PATH=") ? `PATH=${__dirname}/bin:${pair.slice("PATH=".length)}` : pair);
+  require("./races/common.cjs").wrap(require("child_process").ChildProcess.prototype, "spawn", (spawn, [options]) =>
+    spawn({...options, envPairs: options.envPairs?.map(withShim)}),
+  );
 }
 
 const script = require("worker_threads").isMainThread ? process.argv[1] || "" : "";

@@ -12,6 +12,7 @@ const path = require("path");
 const {fileURLToPath} = require("url");
 const workerThreads = require("worker_threads");
 const {addressOf, wrap} = require("./common.cjs");
+const {checksumOf} = require("./sources.cjs");
 
 const DIRECTORY = process.env.LAILA_LAB_RUN_DIRECTORY;
 const RUNNER_FILES = /\/node_modules\/\.(vite|vite-temp|vitest|cache)(\/|$)|\.timestamp-[\w-]+\.mjs$|\/jest_\w+(\/|$)/;
@@ -68,6 +69,18 @@ const canonical = (exports.canonical = (address) =>
 // MongoDB's driver connects at any time, so its servers are open, and each message is checked instead.
 exports.allowMongoServer = (address) => mongoServers.add(canonical(address));
 
+// mongodb-memory-server starts a server for this run alone. A file tells the run's other processes of it.
+const markerOf = (address) => path.join(DIRECTORY, `mongod-${checksumOf(canonical(address))}`);
+const isTemporaryServer = (exports.isTemporaryServer = (address) => fs.existsSync(markerOf(address)));
+
+function noteTemporaryServer(child, words) {
+  const valueOf = (option) => words[words.indexOf(option) + 1];
+  if (protectedPath(valueOf("--dbpath"))) throw refusal("it starts mongod outside the temporary directory");
+  const marker = markerOf(`localhost:${valueOf("--port")}`);
+  fs.writeFileSync(marker, "");
+  child.once("exit", () => fs.rmSync(marker, {force: true}));
+}
+
 function isForShadow(message) {
   const text = message.toString("latin1");
   const [, database = "admin"] = /\x02\$db\0.{4}([^\0]*)/s.exec(text) || [];
@@ -89,6 +102,7 @@ function guardSockets() {
   wrap(net.Socket.prototype, "connect", function (connect, args) {
     const address = canonical(addressOf(args));
     if (mongoServers.has(address)) {
+      if (isTemporaryServer(address)) return connect(...args);
       connect(...args); // first, because it resets `write`
       wrap(this, "write", (write, data) => {
         if (isForShadow(data[0])) return write(...data);
@@ -135,8 +149,11 @@ function guardPrograms() {
     throw refusal(`it starts the program ${path.basename(words[0].split(" ")[0])}`);
   }
 
-  wrap(childProcess.ChildProcess.prototype, "spawn", (start, args) => {
+  wrap(childProcess.ChildProcess.prototype, "spawn", function (start, args) {
     const [{file, args: words}] = args;
+    if (path.basename(file).startsWith("mongod") && words.includes("--dbpath") && !current.getStore()) {
+      noteTemporaryServer(this, words);
+    }
     return check(start, args, file === process.execPath ? words : [file]);
   });
   for (const name of ["spawnSync", "execSync", "execFileSync"]) {

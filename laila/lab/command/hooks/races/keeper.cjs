@@ -5,7 +5,7 @@
 const fs = require("fs");
 const {Link} = require("./common.cjs");
 
-const {driver, options, shadow, source, file} = JSON.parse(process.env.LAILA_LAB_KEEPER);
+const {driver, options, shadow, source, file, isOnTemporaryServer} = JSON.parse(process.env.LAILA_LAB_KEEPER);
 const connections = new Map();
 let removal = null;
 let isReady = false;
@@ -47,6 +47,7 @@ const commands = {
     isReady = true;
   },
   async remove() {
+    if (isOnTemporaryServer) return; // the tests may have stopped it already, and its files are removed anyway
     const message = removal;
     removal = null;
     await disconnect(shadow);

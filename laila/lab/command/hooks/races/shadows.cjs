@@ -25,7 +25,13 @@ exports.shadowOf = function (database, access, source = database.name) {
   if (database.name.startsWith("laila_shadow_")) return database.name;
   if (existing(database) === null) {
     const shadow = `laila_shadow_${randomBytes(8).toString("hex")}`;
-    const settings = JSON.stringify({...access, shadow, source: {...database, name: source}, file: fileOf(database)});
+    const settings = JSON.stringify({
+      ...access,
+      shadow,
+      source: {...database, name: source},
+      file: fileOf(database),
+      isOnTemporaryServer: database.server.split(",").every(guard.isTemporaryServer),
+    });
     const options = {detached: true, stdio: "ignore", env: {...withoutAgent(), LAILA_LAB_KEEPER: settings}};
     guard.permitting(() => spawn(process.execPath, [path.join(__dirname, "keeper.cjs")], options)).unref();
     for (const deadline = now() + TIMEOUT; existing(database) === null && existsSync(DIRECTORY) && now() < deadline;) {
