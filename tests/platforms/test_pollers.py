@@ -165,3 +165,25 @@ def test_the_key_is_on_a_disk_only_encrypted_and_for_a_moment(
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
     with pytest.raises(StorageError, match="TMPDIR"):
         make_context(Identity.ephemeral(), SECRET, server=True)
+
+
+@pytest.mark.linux
+def test_a_wake_that_overlaps_the_close_writes_to_no_other_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    closing, write = pollers.EpollPoller(), os.eventfd_write
+    victim = tmp_path / "victim"
+
+    def write_late(descriptor: int, value: int) -> None:
+        with contextlib.ExitStack() as files:
+            if descriptor == closing.wake_descriptor:
+                closing.close()
+                while files.enter_context(victim.open("ab")).fileno() < descriptor:
+                    pass  # until the number has been reused, if it is free
+            write(descriptor, value)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "eventfd_write", write_late)
+        closing.wake()
+    assert victim.read_bytes() == b""
+    closing.wake()

@@ -12,6 +12,9 @@ import select
 import selectors
 import socket
 import time
+import weakref
+from collections.abc import Callable
+from functools import partial
 
 from laila.errors import BadConfig
 from laila.system import forks
@@ -46,6 +49,18 @@ def new_poller() -> EpollPoller | SelectorPoller:
     return EpollPoller() if fast else SelectorPoller()
 
 
+class _OpenDescriptor:
+    """Keeps a descriptor open for as long as a poller, or a `wake` in progress, refers to this object.
+
+    Otherwise a `wake` that overlaps `close` could write to another file with the same number. A lock would not do,
+    because finalizers call `wake`, in any thread and under any lock.
+    """
+
+    def __init__(self, number: int, close: Callable[[], None]) -> None:
+        self.number = number
+        weakref.finalize(self, close).atexit = False
+
+
 class EpollPoller:
     """An epoll set. A change takes effect at once, even while the I/O thread waits.
 
@@ -55,20 +70,24 @@ class EpollPoller:
     def __init__(self) -> None:
         self._epoll = epoll = select.epoll()
         self.wake_descriptor = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._wake_target: _OpenDescriptor | None = _OpenDescriptor(
+            self.wake_descriptor, partial(os.close, self.wake_descriptor)
+        )
         epoll.register(self.wake_descriptor, READABLE)
         # The methods of epoll itself, so that this class adds no call.
         self.register, self.modify, self.unregister = epoll.register, epoll.modify, epoll.unregister
         self.poll = epoll.poll
 
     def wake(self) -> None:
-        os.eventfd_write(self.wake_descriptor, 1)
+        if target := self._wake_target:
+            os.eventfd_write(target.number, 1)
 
     def clear(self) -> None:
         os.eventfd_read(self.wake_descriptor)
 
     def close(self) -> None:
         self._epoll.close()
-        os.close(self.wake_descriptor)
+        self._wake_target = None
 
 
 class SelectorPoller:
@@ -89,6 +108,7 @@ class SelectorPoller:
         self._woken.setblocking(False)
         self._waker.setblocking(False)
         self.wake_descriptor = self._woken.fileno()
+        self._wake_target: _OpenDescriptor | None = _OpenDescriptor(self._waker.fileno(), self._waker.close)
         self._lock = new_mutex()
         self._wanted: dict[int, int] = {}
         """The events of `selectors` to watch, by descriptor."""
@@ -159,8 +179,9 @@ class SelectorPoller:
 
     def wake(self) -> None:
         # A full socket wakes the thread too, and a closed one has no thread to wake.
-        with contextlib.suppress(OSError):
-            self._waker.send(b"!")
+        if target := self._wake_target:
+            with contextlib.suppress(OSError):
+                os.write(target.number, b"!")
 
     def clear(self) -> None:
         with contextlib.suppress(BlockingIOError):
@@ -168,9 +189,9 @@ class SelectorPoller:
 
     def close(self) -> None:
         forks.connected.discard(self)
+        self._wake_target = None
         self._selector.close()
         self._woken.close()
-        self._waker.close()
 
     def leave_to_parent(self) -> None:
         """Disown the kqueue in a forked child, which does not inherit it.
@@ -180,5 +201,6 @@ class SelectorPoller:
         forks.connected.discard(self)
         forks.inherited.append(self._selector)
         self._lock = new_mutex()  # another thread of the parent may have held the old one
+        self._wake_target = None
         self._woken.close()
         self._waker.close()
