@@ -172,7 +172,7 @@ def check_storable(pool: Pool, key: str, record: Encoded) -> None:
 def remove(pool: Pool, keys: Sequence[str], manifests: Mapping[str, list[str]], *, missing_ok: bool) -> int:
     """Remove these keys and claims, and return how many there were.
 
-    `manifests` has the references of manifests to remove, each with its leaves. What another manifest holds is kept.
+    `manifests` has the references of manifests to remove, each with its leaves. Leaves of other manifests are kept.
     Raises EntryNotFound for one that was replaced, unless `missing_ok`; Busy, Corrupt, and the errors of the pool.
     """
     pointers = _pointers(map(_key_of, keys))

@@ -18,7 +18,7 @@ from laila.system.mutex import new_mutex
 Notifications = Generator[Iterable[str], None, None]
 Feed = Callable[[Collection[str]], Notifications]
 """Takes a live view of the subscribed keys, and yields those that may have been written: at least every `FEED_TURN`
-seconds, and each key once when the feed has begun to cover it. What it yields is iterated under the lock that guards
+seconds, and each key once when the feed has begun to cover it. Each result is iterated under the lock that guards
 the view."""
 
 FEED_TURN = 0.1

@@ -37,7 +37,7 @@ _ASKED_AT = attrgetter("asked_at")
 
 
 class Answer(NamedTuple):
-    """What a member has said between two monotonic times of this one."""
+    """A member's answer, given between two monotonic times of this one."""
 
     asked_at: float
     answered_at: float

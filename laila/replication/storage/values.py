@@ -116,7 +116,7 @@ class Values:
                 fdatasync(descriptor)
 
     def temporary(self) -> Path:
-        """Return an unused path. What is there is removed when the directory is opened again."""
+        """Return an unused path. Its content is removed when the directory is opened again."""
         return self._incoming / secrets.token_hex(8)
 
     def retire(self, digest: bytes) -> Path | None:

@@ -354,6 +354,19 @@ def test_nothing_passes_silently_or_leaves_the_guard_in_node(use, races, node_mo
     assert all(reason in result["reasons"][name] for name, reason in reasons.items()), result["reasons"]
 
 
+def test_a_set_up_in_node_does_not_change_the_server_again(use, races, node_modules, monkeypatch):
+    use("postgresql")
+    monkeypatch.chdir("node")
+    Path("node_modules").symlink_to(node_modules)
+    edit(
+        "stores.js",
+        "DROP TABLE",
+        "/* for all databases */ ALTER ROLE CURRENT_USER SET work_mem = 4096; DROP TABLE",
+    )
+    result = races("--", "node_modules/.bin/jest", "--testTimeout=60000", "-t", "points", "club.test")
+    assert "it changes the database server" in result["reasons"]["POST /points/*"]
+
+
 def test_a_server_that_the_tests_stop_leaves_no_error(use, races, servers, node_modules, monkeypatch):
     monkeypatch.chdir("node")
     monkeypatch.setenv("FIXED", "1")

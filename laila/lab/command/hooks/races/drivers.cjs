@@ -11,8 +11,18 @@ const SQL_WRITE = /(?:^|[();]|\*\/|\n|\bbegin\s)\s*(?:insert|update|delete|merge
 const DATABASE_CHANGE =
   /^\s*(create|drop)\s+database\s+(?:if\s+exists\s+)?"?([\w-]+)"?(?:.*\btemplate[\s=]+"?([\w-]+))?/is;
 const DATABASE_SETTING = /^\s*alter\s+database\s+"?([\w-]+)"?\s+(set\s[^;]*)[\s;]*$/i;
-const SERVER_CHANGE =
-  /(?:^|;)\s*(?:create|alter|drop)\s+(?:database|role|user|group|system|tablespace)\b|pg_(?:terminate|cancel)_backend/i;
+// Unlike `databases.shadows.postgres`, this also sees migrations, so it allows a GRANT within the database.
+const SERVER_STATEMENTS = [
+  /(?:create|alter|drop)\s+(?:database|role|user|group|system|tablespace|subscription)\b/,
+  /(?:grant|revoke)\s(?:(?![^;]*\son\s)|[^;]*\son\s+(?:database|tablespace|parameter)\s)/,
+  /(?:reassign|drop)\s+owned\b/,
+  /copy\s[^;]*\s(?:to\s*'|program\s)/,
+];
+const SERVER_CHANGE = new RegExp(
+  String.raw`(?:^|[;\n]|\*/|\b(?:begin|then|else)\s)\s*(?:${SERVER_STATEMENTS.map(({source}) => source).join("|")})` +
+    "|pg_(?:terminate|cancel)_backend|lo_export",
+  "i",
+);
 const MONGODB_METHODS = {
   FIND: ["findOne", "countDocuments", "estimatedDocumentCount", "count", "distinct"],
   INSERT: ["insertOne", "insertMany", "insert"],

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 _SETTINGS = ("row_factory", "text_factory", "cursor_factory", "isolation_level", "autocommit")
 _SESSION_SETTING = re.compile(
-    r"(?i)\s*(?:(?:re)?set\s+(?!\s|local|transaction|constraints|global|persist|password|default|@)"
+    r"(?i)\s*(?:(?:re)?set\s+(?!\s|local|statement\s|transaction|constraints|global|persist|password|default|@)"
     r"|pragma\s+foreign_keys\s*=)[^;]*[\s;]*"
 )
 _CALLERS = 12
