@@ -40,6 +40,10 @@ gc.set_threshold(20_000)
 
 # The suite runs a hundred trials, many of them in other processes. Tests of the settling time choose their own.
 os.environ.setdefault("LAILA_LAB_SETTLE", "0.5")
+# Its image would need a registry, and the tests remove their containers themselves.
+os.environ.setdefault("TESTCONTAINERS_RYUK_DISABLED", "true")
+if kubeconfig := os.environ.get("LAILA_TEST_KUBECONFIG"):
+    os.environ["KUBECONFIG"] = kubeconfig
 # Many runs fail on purpose, and do not belong on the page of the job that runs this suite.
 os.environ.pop("GITHUB_STEP_SUMMARY", None)
 
@@ -151,6 +155,8 @@ def _refuse_programs(event: str, arguments: tuple[object, ...]) -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("linux") and os.uname().sysname != "Linux":
         pytest.skip("needs Linux")
+    if item.get_closest_marker("kubernetes") and not os.environ.get("LAILA_TEST_KUBECONFIG"):
+        pytest.skip("needs a cluster: run ./tools/test --kubernetes")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

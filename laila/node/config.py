@@ -106,6 +106,10 @@ class Key(NamedTuple):
     def flag(self) -> str:
         return f"--{self.name.replace('_', '-')}"
 
+    def joined(self, value: str | list[str]) -> str:
+        """Return the value of a flag, which is a list if it may be repeated, in the syntax of the variable."""
+        return _SEPARATORS.get(self.name, ",").join(value) if isinstance(value, list) else value
+
 
 def _key(default: Any, parse: settings.Parser, metavar: str, help: str) -> Any:
     """A field of NodeConfig that is a key. `default`: its value, or the function that finds it."""
@@ -305,8 +309,7 @@ def load(
             raws[key.name] = RawSetting(environ[key.env], key.env)
         typed = flags.get(key.name)
         if typed is not None:
-            text = _SEPARATORS.get(key.name, ",").join(typed) if isinstance(typed, list) else typed
-            raws[key.name] = RawSetting(text, key.flag)
+            raws[key.name] = RawSetting(key.joined(typed), key.flag)
     values = {key.name: _parsed(key, raws[key.name]) for key in KEYS if key.name in raws}
     return NodeConfig(**values, places={name: raw.place(name) for name, raw in raws.items()})
 

@@ -6,7 +6,15 @@ from collections.abc import Mapping
 
 from laila.errors import BadConfig
 from laila.lab.drivers.base import Driver
-from laila.selfcheck.nodes import STORE, laila_node
+from laila.lab.topology import Topology
+from laila.selfcheck.nodes import (
+    common_stores,
+    durable_pool,
+    inventories,
+    laila_system,
+    peer_names,
+    replicas_of,
+)
 
 TRIAL_DIRECTORY = "lab-trial"
 """The directory of a trial on a shared volume."""
@@ -22,7 +30,29 @@ def client_argv(driver: Driver, node: str, kind: str, variant: str = "", timeout
         variant: For `files`, the volume (empty: the node's state directory).
         timeout: The timeout in seconds of one operation on replicas.
     """
-    return command(kind, **_options(driver, node, kind, variant, timeout))
+    return command(kind, **common_options(driver.topology), **_options(driver, node, kind, variant, timeout))
+
+
+def common_options(topology: Topology) -> dict[str, str]:
+    """Return the options that every client program needs on nodes that the lab has not configured."""
+    options = {"inherit": "yes"} if laila_system(topology).is_deployment else {}
+    if names := peer_names(topology):
+        options["peer_names"] = ",".join(f"{node}={name}" for node, name in names.items())
+    return options
+
+
+def run_directory(driver: Driver, volume_path: str) -> str:
+    """Return the only directory in which a run works on the volume of a deployment, which may hold real data."""
+    return f"{volume_path}/laila-lab-{driver.run.run_id}"
+
+
+def volume_directory(driver: Driver, node: str, volume: str) -> str:
+    """Return the directory in which a node's clients work on a volume."""
+    topology = driver.topology
+    path = driver.files.volume_path(node, volume)
+    if not laila_system(topology).is_deployment:
+        return path
+    return run_directory(driver, next(iter(inventories(topology)[node].volumes), path))
 
 
 def command(kind: str, /, **options: str) -> list[str]:
@@ -36,10 +66,10 @@ def command(kind: str, /, **options: str) -> list[str]:
 def _options(driver: Driver, node: str, kind: str, variant: str, timeout: float) -> Mapping[str, str]:
     topology = driver.topology
     if kind == "memory":
-        return {"nodes": ",".join(topology.names), "own": node}
+        return {"nodes": ",".join(topology.names), "own": node, "pool": durable_pool(topology)}
     if kind == "files":
         return {
-            "directory": driver.files.volume_path(node, variant) if variant else driver.files.state_path(node)
+            "directory": volume_directory(driver, node, variant) if variant else driver.files.state_path(node)
         }
     if kind in ("replicas", "entries"):
         return _replica_options(driver, node, timeout)
@@ -48,7 +78,7 @@ def _options(driver: Driver, node: str, kind: str, variant: str, timeout: float)
         raise BadConfig(
             f"a {kind!r} client needs a shared volume, and the nodes of {topology.name!r} have none"
         )
-    directory = f"{driver.files.volume_path(node, shared.name)}/{TRIAL_DIRECTORY}"
+    directory = f"{volume_directory(driver, node, shared.name)}/{TRIAL_DIRECTORY}"
     if kind == "locks":
         # Only on a disk that can lose power. Elsewhere, fsync could hide what a volume's caches do to plain files.
         fsync = "yes" if topology.state_mib and not shared.networked else "no"
@@ -61,11 +91,12 @@ def _replica_options(driver: Driver, node: str, timeout: float) -> Mapping[str, 
     addresses = {
         name: "" if name == node else driver.peer_address(name, seen_from=node) for name in topology.names
     }
-    spec = laila_node(topology, node).replica(STORE)
-    if spec is None:
-        raise BadConfig(f"{node} serves no replica named {STORE!r}")
+    store = next(iter(common_stores(topology)), "")
+    if not store:
+        raise BadConfig(f"the nodes of {topology.name!r} do not all serve a replica of one store")
     return {
         "nodes": ",".join(f"{name}={address}" for name, address in addresses.items()),
         "timeout": f"{timeout:g}",
-        "directory": spec.path.format(state=driver.files.state_path(node)),
+        "directory": replicas_of(topology, node)[store].replace("{state}", driver.files.state_path(node)),
+        "store": store,
     }

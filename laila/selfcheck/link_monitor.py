@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any
 
@@ -32,9 +33,10 @@ class Observation:
 
 
 class LinkMonitor:
-    """Polls every node for which it has a client."""
+    """Polls every node for which it has a client. Peers that are not among the `nodes` are applications."""
 
-    def __init__(self, history: History) -> None:
+    def __init__(self, history: History, nodes: Collection[str]) -> None:
+        self._nodes = nodes
         self._history = history
         self._clients: dict[str, RemoteClient] = {}
         self._observations: dict[tuple[str, str], Observation] = {}
@@ -80,6 +82,7 @@ class LinkMonitor:
     def _update(self, client: RemoteClient, peers: list[dict[str, Any]]) -> None:
         now, node = time.monotonic(), client.node
         links = {str(item.get("peer_name")): item for item in peers if item.get("state") == "up"}
+        links = {peer: link for peer, link in links.items() if peer in self._nodes}
         with self._lock:
             if self._clients.get(node) is not client:
                 return  # its node was killed while it answered

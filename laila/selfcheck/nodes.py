@@ -11,6 +11,8 @@ from typing import Protocol, cast
 
 from laila.errors import BadConfig
 from laila.lab.topology import FileSpec, NodeSpec, Topology, check_name
+from laila.pools.pool_registry import ALPHA
+from laila.selfcheck.inventory import Inventory
 
 PORTS = {"peers": 7400, "status": 7480}
 STATE_DIR = "/var/lib/laila"
@@ -24,22 +26,30 @@ LOCKS_FILE = "LOCKS_URL_FILE"
 """The environment variable that names a file with the address of a stateless node's lock service."""
 LOCK_TTL = 3.0
 """Seconds after which a silent holder loses a lock of that service."""
-LEADS = (
-    *("python3", "-I", "-S", "-c"),  # the lab asks every second, and `laila` takes ten times as long to start
-    "import json, os, socket; "
-    f"port = os.environ.get('LAILA_STATUS', '').rpartition(':')[2] or {PORTS['status']}; "
-    "page = socket.create_connection((b'127.0.0.1', int(port)), 5); "
-    r"page.sendall(b'GET /status.json HTTP/1.0\r\n\r\n'); "
-    r"status = json.loads(page.makefile('rb').read().partition(b'\r\n\r\n')[2]); "
-    f"raise SystemExit(not any(one['leader'] for one in status['replicas'] if one['store'] == {STORE!r}))",
-)
-"""The command of the role `leader`. It exits with 0 on the node whose replica leads the store."""
-_POOL_KINDS = ("memory", "filesystem", "sqlite")
+MIN_REPLICAS = 3
+_DURABLE_KINDS = ("filesystem", "sqlite")
+_POOL_KINDS = ("memory", *_DURABLE_KINDS)
 
 
-def replica_at(node: str) -> str:
-    """Return the location of a node's replica."""
-    return f"laila://{node}/{STORE}"
+def leader_command(store: str, status_port: int = 0) -> list[str]:
+    """Return the command of the role `leader`, which exits with 0 on the node whose replica leads the store.
+
+    Without a `status_port`, it uses the one in the node's environment.
+    """
+    port = status_port or f"os.environ.get('LAILA_STATUS', '').rpartition(':')[2] or {PORTS['status']}"
+    return [
+        *(
+            "python3",
+            "-I",
+            "-S",
+            "-c",
+        ),  # the lab asks every second, and `laila` takes ten times as long to start
+        "import json, os, socket; "
+        f"page = socket.create_connection((b'127.0.0.1', int({port})), 5); "
+        r"page.sendall(b'GET /status.json HTTP/1.0\r\n\r\n'); "
+        r"status = json.loads(page.makefile('rb').read().partition(b'\r\n\r\n')[2]); "
+        f"raise SystemExit(not any(one['leader'] for one in status['replicas'] if one['store'] == {store!r}))",
+    ]
 
 
 def _fill(owner: str, path: str, directories: Mapping[str, str]) -> str:
@@ -115,20 +125,76 @@ class LailaNode:
             if len({spec.name for spec in specs}) != len(specs):
                 raise BadConfig(f"a node names a {what} twice: {', '.join(spec.name for spec in specs)}")
 
-    def pool(self, name: str) -> PoolSpec | None:
-        return next((pool for pool in self.pools if pool.name == name), None)
-
-    def replica(self, name: str) -> ReplicaSpec | None:
-        return next((replica for replica in self.replicas if replica.name == name), None)
-
 
 class _HasNodes(Protocol):
+    """The part of a `LailaSystem` that the modules below it need."""
+
+    is_deployment: bool
+    inventories: Mapping[str, Inventory]
+
     def node(self, topology: Topology, name: str) -> LailaNode: ...
+
+    def surveyed(self, topology: Topology, inventories: Mapping[str, Inventory]) -> Topology: ...
+
+
+def laila_system(topology: Topology) -> _HasNodes:
+    """Return the system of a topology of laila nodes."""
+    return cast("_HasNodes", topology.system)
 
 
 def laila_node(topology: Topology, name: str) -> LailaNode:
-    """Return the settings of a node in a topology whose system is a `LailaSystem`."""
-    return cast("_HasNodes", topology.system).node(topology, name)
+    """Return the settings that the lab gives to a node."""
+    return laila_system(topology).node(topology, name)
+
+
+def inventories(topology: Topology) -> Mapping[str, Inventory]:
+    """Return what each node has said about itself. It is empty until the nodes run."""
+    return laila_system(topology).inventories
+
+
+def pools_of(topology: Topology, name: str) -> dict[str, str]:
+    """Return the kind of each pool that a check may write to. Those in a server belong to the user."""
+    if inventory := inventories(topology).get(name):
+        own = {
+            key: pool.kind
+            for key, pool in inventory.pools.items()
+            if pool.kind in _POOL_KINDS or pool.replica
+        }
+    else:
+        own = {pool.name: pool.kind for pool in laila_node(topology, name).pools}
+    return own or {ALPHA: "memory"}
+
+
+def durable_pool(topology: Topology) -> str:
+    """Return the name of a pool that should survive a crash on every node, or '' if there is none."""
+    first, *others = (pools_of(topology, name) for name in topology.names)
+    common = [pool for pool in first if all(pool in pools for pools in others)]
+    return next((pool for pool in common if pool == "durable" or first[pool] in _DURABLE_KINDS), "")
+
+
+def replicas_of(topology: Topology, name: str) -> dict[str, str]:
+    """Return the path of each replica of a node. Before the node runs, it may begin with `{state}`."""
+    if inventory := inventories(topology).get(name):
+        return {store: replica.path for store, replica in inventory.replicas.items()}
+    return {replica.name: replica.path for replica in laila_node(topology, name).replicas}
+
+
+def common_stores(topology: Topology) -> list[str]:
+    """Return the names of the stores of which every node serves a replica."""
+    first, *others = (replicas_of(topology, name) for name in topology.names)
+    return [store for store in first if all(store in replicas for replicas in others)]
+
+
+def store_of(topology: Topology) -> str:
+    """Return the name of the store that a check uses, or '' if the nodes have none that can survive a fault."""
+    return next(iter(common_stores(topology)), "") if len(topology.nodes) >= MIN_REPLICAS else ""
+
+
+def peer_names(topology: Topology) -> dict[str, str]:
+    """Return the names by which peers know the nodes, for those where it differs from the lab's."""
+    return {
+        node: inventory.name for node, inventory in inventories(topology).items() if inventory.name != node
+    }
 
 
 def peers_of(topology: Topology, name: str) -> tuple[str, ...]:
@@ -180,7 +246,8 @@ def _environment(topology: Topology, name: str) -> dict[str, str | None]:
         "LAILA_ADVERTISE": "{address}",
         "LAILA_STATUS": "{host}:{port:status}",
         "LAILA_SECRET_FILE": f"{{files}}/{SECRET_FILE}",
-        "LAILA_STATE_DIR": "{state}",
+        # The user of a deployment may be unable to write to the stranger's volume.
+        "LAILA_STATE_DIR": "" if laila_system(topology).is_deployment else "{state}",
         "LAILA_PEERS": ",".join(f"{{address:{peer}}}" for peer in peers_of(topology, name)),
         "LAILA_POOLS": ",".join(pool.text(directories) for pool in settings.pools),
         "LAILA_LIMITS": f"dead_after={topology.dead_after:g},ping_interval={ping:g}",

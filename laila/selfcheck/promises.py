@@ -1,97 +1,97 @@
-"""The short check of laila's three promises.
+"""laila's three promises, and the steps of a check on which each verdict rests.
 
-The nodes have both a shared volume and replicas, so one trial tests all three promises under the same faults. None of
-these faults needs a disk or a clock of the lab's own, so plain processes without root get the same check.
-
-The three promises share one trial. Nodes with both a volume and replicas pay for each fault once, and leave one report.
-A `Promise` only names steps, so the lab knows nothing about laila's. Power loss stays in the long check, because it
-needs root.
+A `Promise` only names steps, so the lab knows nothing about laila's. A promise that the nodes do not make, or that no
+workload of the check tests, is "not checked", with the reason.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
-from laila.errors import BadConfig
 from laila.lab.report.result import Promise
-from laila.lab.run.steps import Step
-from laila.lab.run.system import Defaults
 from laila.lab.topology import Topology
-from laila.selfcheck.system import DETECTION_MARGIN, LailaSystem
-from laila.selfcheck.thresholds import SHORT, LailaThresholds
+from laila.selfcheck.nodes import MIN_REPLICAS, inventories, replicas_of, store_of
 
-SHORT_DEAD_AFTER = 2.0
-"""Seconds of silence after which a node gives up a link."""
-_OUTAGE = SHORT_DEAD_AFTER + 0.5
-"""The duration of a fault that must make the nodes give up their links, and dial again."""
-_LONG_OUTAGE = 2 * SHORT_DEAD_AFTER + DETECTION_MARGIN + 2
-"""Long enough for one end to give up a link, and for the other to exceed the time in which it must do so too."""
 
-PROMISES = (
-    Promise(
-        "symmetric peering",
-        "both ends agree on every link, and lost links return",
-        ("links", "lists", "memory", "judge-peering"),
-    ),
-    Promise(
-        "file locking",
-        "one holder at a time on the volume, no update lost",
-        ("volume", "judge-lock", "judge-cas"),
-    ),
-    Promise(
-        "replica consistency",
-        "reads return the newest write, replicas converge",
-        ("judge-register", "judge-convergence"),
-    ),
+@dataclass(frozen=True, slots=True)
+class _Definition:
+    title: str
+    steps: tuple[str, ...]
+    """The keys of all steps that can test it."""
+    clients: tuple[str, ...]
+    """The kinds of clients whose workloads test it."""
+    claims: Mapping[str, tuple[str, ...]]
+    """The parts of its statement, each with the workloads and steps of which one must have run."""
+
+
+_PEERING = _Definition(
+    "symmetric peering",
+    ("links", "lists", "memory", "stranger", "crash", "durable"),
+    ("memory",),
+    {"both ends agree on every link, and lost links return": ("peering", "crash")},
 )
-TRIAL = Defaults(
-    # A fault lasts until some operations have ended, so a long wait for a paused holder's lock would prolong it.
-    # The pauses leave two cores enough time for the faults and their proofs.
-    workloads=(
-        "peering",
-        "lock:wait=1",
-        "cas=shared:deletes=0:pause=0.1",
-        "register:pause=0.05",
-        "convergence:pause=0.3",
-    ),
-    faults=(
-        f"isolate:for={_LONG_OUTAGE:g}",
-        f"one-way:for={_OUTAGE}",
-        f"pause:for={_OUTAGE}",
-        "kill-holder:node=1:for=1",
-    ),
-    settle=1.0,
-    promises=PROMISES,
+_LOCKING = _Definition(
+    "file locking",
+    ("mounts", "volume", "full", "read-only", "damage", "removed", "alive"),
+    ("locks", "shared", "agents"),
+    {"one holder at a time on the volume": ("lock",), "no update lost": ("lock", "cas", "registrations")},
+)
+_REPLICAS = _Definition(
+    "replica consistency",
+    ("store", "majority", "hurt", "members", "disk"),
+    ("replicas", "entries"),
+    {"reads return the newest write": ("register", "cas", "set"), "replicas converge": ("convergence",)},
 )
 
 
-@dataclass(frozen=True)
-class PromisesSystem(LailaSystem):
-    """laila's nodes, with a standard check that has only what the promises need."""
+def promises_of(
+    topology: Topology, steps: Collection[str], workloads: Mapping[str, str]
+) -> tuple[Promise, ...]:
+    """Return the three promises for a check with these steps, and these workloads with their kinds of client."""
 
-    def for_driver(self, topology: Topology, driver: str) -> Topology:
-        if driver in ("compose", "kubernetes"):
-            raise BadConfig(
-                f"{topology.name} runs with the docker and process drivers; with --driver {driver}, name the "
-                "topology replicated or shared-volume"
-            )
-        return topology
+    def promise(definition: _Definition, not_made: str = "", left_out: Collection[str] = ()) -> Promise:
+        own_steps = [key for key in definition.steps if key in steps]
+        own_workloads = [name for name, client in workloads.items() if client in definition.clients]
+        tests = {*own_steps, *own_workloads}
+        statement = ", ".join(
+            claim for claim, needed in definition.claims.items() if tests.intersection(needed)
+        )
+        not_checked = not_made
+        if not statement and not not_made:
+            not_checked = f"this run does not have the workload {next(iter(definition.claims.values()))[0]}"
+        if left_out:
+            statement += f"; no workload ran on {', '.join(left_out)}"
+        keys = (*own_steps, *(f"judge-{name}" for name in own_workloads))
+        return Promise(definition.title, statement, keys, not_checked)
 
-    def roles(self, topology: Topology) -> Mapping[str, list[str]]:
-        """None, because a trial starts a program on each node every second to follow a role."""
-        return {}
+    first = topology.names[0]
+    inventory = inventories(topology).get(first)
+    other_volumes = inventory.volumes[1:] if inventory else ()
+    other_stores = [
+        f"the store {name}" for name in replicas_of(topology, first) if name != store_of(topology)
+    ]
+    return (
+        promise(_PEERING),
+        promise(_LOCKING, _no_volume(topology), other_volumes),
+        promise(_REPLICAS, _no_store(topology), other_stores),
+    )
 
-    def for_check(self, topology: Topology) -> Topology:
-        return topology
 
-    def thresholds(self, topology: Topology) -> LailaThresholds:
-        return self.fixed_thresholds or SHORT
+def undecided_promises() -> tuple[Promise, ...]:
+    """Return the three promises for nodes that have not said yet which of them they make."""
+    return tuple(
+        Promise(definition.title, "", definition.steps[:1]) for definition in (_PEERING, _LOCKING, _REPLICAS)
+    )
 
-    def steps(self, topology: Topology) -> Sequence[Step]:
-        keys = [key for promise in PROMISES for key in promise.steps]
-        steps = {step.key: step for step in super().steps(topology)}
-        return [steps[key] for key in keys if key in steps]
 
-    def defaults(self, topology: Topology) -> Defaults:
-        return TRIAL
+def _no_volume(topology: Topology) -> str:
+    return "" if topology.common_volume else "the nodes offer no shared volume (LAILA_VOLUMES)"
+
+
+def _no_store(topology: Topology) -> str:
+    if store_of(topology):
+        return ""
+    if any(replicas_of(topology, name) for name in topology.names):
+        return f"it takes at least {MIN_REPLICAS} nodes that all serve a replica of one store"
+    return "the nodes serve no replica (LAILA_REPLICAS)"

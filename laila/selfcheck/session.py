@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import operator
+import secrets
 from collections.abc import Sequence
 from typing import Any
 
@@ -17,13 +18,16 @@ from laila.lab.run.client import Client, ProgramClient
 from laila.lab.run.client_programs import START_TIMEOUT, ProgramKey
 from laila.lab.run.session import SystemSession
 from laila.lab.run.steps import SkipStep, StepContext
-from laila.lab.topology import VolumeSpec
+from laila.lab.topology import Topology, VolumeSpec
 from laila.lab.workloads.base import ClientId, Workload
-from laila.selfcheck.commands import client_argv, command
+from laila.selfcheck.commands import client_argv, command, common_options, run_directory
+from laila.selfcheck.inventory import Inventory
 from laila.selfcheck.link_monitor import LinkMonitor
+from laila.selfcheck.nodes import durable_pool, inventories, laila_system, peer_names
 from laila.selfcheck.summary import summarize
 from laila.selfcheck.thresholds import LailaThresholds
 from laila.system.concurrency import in_parallel, wait_until
+from laila.system.tables import build
 
 UNSAFE = "the volume is UNSAFE, and stores refuse to work on it"
 NEED_SAFE_VOLUME = frozenset({"shared", "agents"})
@@ -40,10 +44,11 @@ class LailaSession(SystemSession):
     def __init__(self, context: StepContext, thresholds: LailaThresholds) -> None:
         super().__init__(context.driver, thresholds)
         self.context = context
-        self.topology, self.names, self.history = context.topology, context.names, context.history
+        self.names = context.names
+        self.history = context.history
         self.rng, self.set_status, self.each = context.rng, context.set_status, context.each
         self.fail, self.fail_on = context.fail, context.fail_on
-        self.links = LinkMonitor(context.history)
+        self.links = LinkMonitor(context.history, context.topology.all_names)
         self.clients: dict[str, ProgramClient] = {}
         """The client of each node's memory."""
         self.findings: dict[str, Any] = {}
@@ -52,9 +57,31 @@ class LailaSession(SystemSession):
         """The node that was killed under load."""
         self.acknowledged: dict[str, str] = {}
         """The fingerprint of each write that the victim acknowledged, by id."""
+        self.uses_volumes = False
+        """Whether this session may have written to a shared volume. One that only waits for a node has not."""
         self._volume_is_unsafe = False
 
+    @property
+    def topology(self) -> Topology:
+        return self.driver.topology
+
     # -- called by the lab
+
+    def survey(self) -> None:
+        """Ask every node for its inventory, and continue with the topology that follows from the answers."""
+        salt = secrets.token_hex(16)
+
+        def ask(node: str) -> Inventory:
+            answer = self.clients[node].client.must(
+                "inventory", salt=salt, timeout=self.thresholds.ready_within
+            )
+            return build(Inventory, answer, f"the inventory of {node}")
+
+        names_before = peer_names(self.topology)
+        self.driver.topology = laila_system(self.topology).surveyed(self.topology, self.each(ask))
+        if peer_names(self.topology) != names_before:
+            self.each(self.detach)
+            self.each(self.join)
 
     def wait_started(self, node: str) -> None:
         self.join(node)  # faster than the health check of a container
@@ -85,6 +112,7 @@ class LailaSession(SystemSession):
 
     def open_program(self, key: ProgramKey) -> RemoteClient:
         timeout = self.thresholds.heal_within if key.variant == PATIENT else self.thresholds.replica_timeout
+        self.uses_volumes = True
         argv = client_argv(self.driver, key.node, key.kind, key.variant, timeout)
         return RemoteClient(self.driver.open(key.node, argv), key.node)
 
@@ -96,8 +124,18 @@ class LailaSession(SystemSession):
 
     def close(self) -> None:
         super().close()
+        if laila_system(self.topology).is_deployment:
+            self._clean_volumes()
         in_parallel(self.detach, self.clients)
         self.links.close()
+
+    def _clean_volumes(self) -> None:
+        """Remove the run's directory from volumes that may outlive it."""
+        for node, inventory in inventories(self.topology).items():
+            for volume in inventory.volumes if self.uses_volumes and node in self.clients else ():
+                path = run_directory(self.driver, volume)
+                if not (outcome := self.op(node, "remove_directory", path=path)).ok:
+                    self.context.progress.print(f"note: {node} could not remove {path}: {outcome}")
 
     # -- called by steps
 
@@ -112,6 +150,11 @@ class LailaSession(SystemSession):
         if (common := self.topology.common_volume) is None:
             raise LabError(f"the nodes of {self.topology.name!r} share no volume")
         return common
+
+    @property
+    def durable_pool(self) -> str:
+        """The name of the pool whose entries must survive a crash; empty if the nodes have none."""
+        return durable_pool(self.topology)
 
     def mark_volume_unsafe(self) -> None:
         """Record that locks on the volume do not exclude each other. The trial shows that without any fault."""
@@ -166,7 +209,8 @@ class LailaSession(SystemSession):
         """
         timeout, runs = self.thresholds.ready_within, self.context.is_running
         try:
-            client = RemoteClient(self.driver.open(name, command("node", wait=f"{timeout:g}")), name)
+            argv = command("node", wait=f"{timeout:g}", **common_options(self.topology))
+            client = RemoteClient(self.driver.open(name, argv), name)
             client.handshake(f"the client on {name}", timeout + START_TIMEOUT, wanted=lambda: runs(name))
         except LabError as error:
             what = f"{error}; {name} says" if runs(name) else f"{name} exited right after it started"
@@ -195,7 +239,8 @@ class LailaSession(SystemSession):
             for a, b in wait_until(down, timeout, interval=0.02, done=operator.not_)
         ]
         count = f"{len(missing)} of {len(links)} directed links"
-        self.fail_on(missing, f"{count} did not come up within {timeout:g} s{since}")
+        if missing:
+            self.fail(f"{count} did not come up within {timeout:g} s{since}: {missing[0]}", missing)
 
     def _link_error(self, node: str, peer: str) -> str:
         """Return the node's last logged error about its link to the peer as the end of a sentence, or ''."""

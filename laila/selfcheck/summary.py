@@ -18,7 +18,7 @@ def summarize(findings: Findings, nodes: Sequence[str], events: Iterable[Finding
 
 def _sentence(findings: Findings, count: int, judged: bool) -> str:
     nodes = f"{count} nodes peer with each other"
-    if "volume" in findings and judged:
+    if "damage" in findings and judged:
         return (
             f"{nodes} and share one volume: one holder at a time, nothing lost, nothing stale, nothing damaged "
             "served; every fault healed."

@@ -7,12 +7,13 @@ store is checked through the nodes.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
 from laila.errors import BadConfig
 from laila.lab import workloads
+from laila.lab.report.result import Promise
 from laila.lab.run.session import SystemSession
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.run.system import DEFAULT_FAULTS, Defaults, System
@@ -28,7 +29,18 @@ from laila.lab.topology import (
 from laila.lab.topology.image_recipe import ImageRecipe
 from laila.selfcheck import SYSTEM_NAME, chart, steps
 from laila.selfcheck.images import NODE, VOLUMES
-from laila.selfcheck.nodes import LEADS, STORE, LailaNode, as_command, as_service, laila_node
+from laila.selfcheck.inventory import Inventory
+from laila.selfcheck.nodes import (
+    STORE,
+    LailaNode,
+    as_command,
+    as_service,
+    durable_pool,
+    leader_command,
+    replicas_of,
+    store_of,
+)
+from laila.selfcheck.promises import promises_of
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.thresholds import NETWORKED, SHARED, LailaThresholds
 from laila.version import VERSION
@@ -38,7 +50,6 @@ UID = 10001
 PACKAGE = PackageSpec("laila", "laila.cli.main", ("version",), VERSION, f"laila-kit=={VERSION}")
 STRANGER = "stranger"
 """The name of the extra node that has the wrong secret, and of that secret."""
-MIN_REPLICAS = 3
 SMALL, READ_ONLY = "check-small", "check-read-only"
 """The volumes that a check adds: one to be filled, and a read-only mount of the shared volume."""
 SMALL_MIB = 8
@@ -88,13 +99,21 @@ class LailaSystem(System):
         default: The settings of all other nodes.
         stranger: The settings of the extra node, which dials the others with the wrong secret in one step.
         fixed_thresholds: Thresholds to use instead of those that suit the topology.
+        inventories: What the running nodes have said about themselves, by name.
     """
 
     name: ClassVar[str] = SYSTEM_NAME
+    is_deployment: ClassVar[bool] = False
+    """Whether someone else has configured the nodes."""
     nodes: Mapping[str, LailaNode] = field(default_factory=dict)
     default: LailaNode = field(default_factory=LailaNode)
     stranger: LailaNode = field(default_factory=lambda: LailaNode(secret=STRANGER))
     fixed_thresholds: LailaThresholds | None = None
+    inventories: Mapping[str, Inventory] = field(default_factory=dict)
+
+    def surveyed(self, topology: Topology, inventories: Mapping[str, Inventory]) -> Topology:
+        """Return the topology with what its running nodes have said about themselves."""
+        return replace(topology, system=replace(self, inventories=inventories))
 
     def node(self, topology: Topology, name: str) -> LailaNode:
         """Return the settings of a node. Raises BadConfig for an unknown node."""
@@ -108,12 +127,12 @@ class LailaSystem(System):
             raise BadConfig(
                 f"a topology of laila nodes must have 2 to {MAX_NODES} nodes, not {len(topology.nodes)}"
             )
-        if not topology.extra_nodes and topology.source.extensible:
+        if not topology.extra_nodes and topology.source.extensible and not self.is_deployment:
             names = (STRANGER, *(f"{STRANGER}-{number}" for number in range(MAX_NODES)))
             unused = next(name for name in names if name not in topology.names)
             topology = replace(topology, extra_nodes=(NodeSpec(unused),))
-        services = topology.source.defines_nodes
-        has_replicas = any(self.node(topology, name).replicas for name in topology.names)
+        services = topology.source.defines_nodes or self.is_deployment
+        has_replicas = any(replicas_of(replace(topology, system=self), name) for name in topology.names)
         no_locks = {"kill-holder": f"the nodes of {topology.name} share no volume, so no client holds a lock"}
         return replace(
             topology,
@@ -137,14 +156,18 @@ class LailaSystem(System):
             data_files=topology.data_files or ("replica/*.maif" if has_replicas else ""),
             excluded_faults={
                 **{kind: why for kind, why in topology.excluded_faults.items() if kind not in no_locks},
-                **({} if topology.volumes else no_locks),
+                **({} if topology.volumes or not self.is_known(topology) else no_locks),
             },
         )
 
     def roles(self, topology: Topology) -> Mapping[str, list[str]]:
         """Return the commands of the roles that these nodes can have."""
-        has_leader = LEADER not in topology.all_names and serves_a_store(replace(topology, system=self))
-        return {LEADER: list(LEADS)} if has_leader else {}
+        # A schedule is validated before the nodes can say whether they have a store.
+        store = store_of(replace(topology, system=self)) if self.is_known(topology) else STORE
+        if not store or LEADER in topology.all_names:
+            return {}
+        ports = {inventory.ports["status"] for inventory in self.inventories.values()}
+        return {LEADER: leader_command(store, ports.pop() if len(ports) == 1 else 0)}
 
     def image_recipes(self) -> Sequence[ImageRecipe]:
         return NODE, VOLUMES
@@ -192,11 +215,8 @@ class LailaSystem(System):
             chosen += steps.PLAIN_VOLUME_STEPS
         if shared is None or not shared.networked:
             chosen += steps.PEERING
-        if serves_a_store(topology):
-            chosen += steps.REPLICA_STEPS
-            # The members and the data of a running deployment do not belong to the lab.
-            if not topology.source.borrowed:
-                chosen += steps.MEMBERSHIP_STEPS
+        if store_of(topology):
+            chosen += steps.REPLICA_STEPS + steps.MEMBERSHIP_STEPS
         if isinstance(topology.source, KubernetesSpec):
             return [step for step in chosen if step.key not in steps.NOT_ON_PODS]
         return chosen
@@ -209,9 +229,14 @@ class LailaSystem(System):
             return POD_TRIAL if topology.common_volume is None else POD_VOLUME_TRIAL
         if (shared := topology.common_volume) is not None:
             return NETWORK_VOLUME_TRIAL if shared.networked else VOLUME_TRIAL
-        if not serves_a_store(topology):
+        if not store_of(topology):
             return None
         return REPLICATED_TRIAL if LEADER in topology.roles else Defaults()
+
+    def promises(
+        self, topology: Topology, steps: Collection[str], workloads: Mapping[str, str]
+    ) -> Sequence[Promise]:
+        return promises_of(topology, steps, workloads)
 
     def workloads(self, topology: Topology, requested: Sequence[str]) -> dict[str, str]:
         available = offered_workloads(topology)
@@ -228,7 +253,7 @@ class LailaSystem(System):
     def workload_options(self, topology: Topology, name: str) -> dict[str, Any]:
         if name == "peering":
             return {"grace": topology.dead_after + DETECTION_MARGIN}
-        if name == "cas" and serves_a_store(topology):
+        if name == "cas" and store_of(topology):
             return {"writes": 0.15, "deletes": 0.3}
         if name == "lock":
             return {"shared": 0.2, "waits": MIN_LOCK_WAITS}
@@ -240,17 +265,13 @@ class LailaSystem(System):
         return LailaSession(context, self.thresholds(context.topology))
 
 
-def serves_a_store(topology: Topology) -> bool:
-    return len(topology.nodes) >= MIN_REPLICAS and all(
-        laila_node(topology, name).replica(STORE) for name in topology.names
-    )
-
-
 def offered_workloads(topology: Topology) -> dict[str, str]:
     """Return the workloads that these nodes offer, each with its kind of client. Replicas take precedence."""
-    offered = {"peering": "memory", "sessions": "memory"}
+    offered = {"peering": "memory"}
+    if durable_pool(topology):
+        offered["sessions"] = "memory"
     if topology.common_volume is not None:
         offered |= {"register": "shared", "cas": "shared", "lock": "locks", "registrations": "agents"}
-    if serves_a_store(topology):
+    if store_of(topology):
         offered |= {"register": "replicas", "cas": "entries", "set": "replicas", "convergence": "replicas"}
     return offered

@@ -22,20 +22,21 @@ from laila.lab.topology import (
     Topology,
     VolumeSpec,
 )
-from laila.selfcheck.chart import DEAD_AFTER
 from laila.selfcheck.file_server.session import SERVER_KINDS
 from laila.selfcheck.file_server.system import file_server
-from laila.selfcheck.nodes import DEFAULT_POOLS, PORTS, STORE, LailaNode, ReplicaSpec
-from laila.selfcheck.promises import SHORT_DEAD_AFTER, PromisesSystem
+from laila.selfcheck.nodes import DEFAULT_POOLS, MIN_REPLICAS, PORTS, STORE, LailaNode, ReplicaSpec
+from laila.selfcheck.services import is_node
+from laila.selfcheck.short_checks import SHORT_DEAD_AFTER, DeploymentSystem, PromisesSystem
 from laila.selfcheck.stateless.system import KINDS, stateless
-from laila.selfcheck.system import MIN_REPLICAS, STRANGER, LailaSystem
+from laila.selfcheck.system import STRANGER, LailaSystem
 from laila.system.tables import build
 
 COMPOSE_DIRECTORY = Path(__file__).parents[2] / "compose"
 """laila's compose files. They are part of the sources, not of the package."""
-_MARKER = "LAILA_NAME"
-"""A service that sets this environment variable is a laila node."""
+_DEFAULT_IMAGE = "laila-node:dev"
+"""The image of the compose files, unless LAILA_IMAGE names another."""
 _LAILA_KEYS = frozenset(field.name for field in dataclasses.fields(LailaNode))
+_STRANGER = LailaNode(pools=DEFAULT_POOLS[:1], secret=STRANGER)
 _WITH_REPLICA = LailaNode(replicas=(ReplicaSpec(STORE, "{state}/replica"),))
 
 
@@ -78,7 +79,7 @@ def _mesh(name: str, count: int, settings: LailaNode, *volumes: VolumeSpec) -> T
     if not 2 <= count <= MAX_NODES:
         raise BadConfig(f"--nodes must be 2 to {MAX_NODES}, not {count}")
     nodes = tuple(NodeSpec(f"node{number}") for number in range(1, count + 1))
-    system = LailaSystem(default=settings, stranger=LailaNode(pools=DEFAULT_POOLS[:1], secret=STRANGER))
+    system = LailaSystem(default=settings, stranger=_STRANGER)
     template = str(COMPOSE_DIRECTORY / f"{name}.yaml")
     return Topology(name, nodes, volumes=volumes, system=system, source=Commands(template)).completed()
 
@@ -106,34 +107,46 @@ def from_table(table: Table, services: Table, source: str) -> Topology:
     if fields.get("extra_nodes"):
         raise BadConfig(f"{source}: the only extra node of laila is its [stranger]")
     settings: dict[str, LailaNode] = {}
+    has_pods = "kubernetes" in fields and KubernetesSpec(**fields["kubernetes"]).names_pods
     if isinstance(fields.get("nodes"), list):
         tables = [node for node in fields["nodes"] if isinstance(node, dict)]
         if any("command" in node for node in tables):
             raise BadConfig(f"{source}: laila nodes run `laila node`, and cannot have a `command`")
+        given = sorted(key for node in tables for key in node.keys() & _LAILA_KEYS)
+        if given and (services or has_pods):
+            raise BadConfig(
+                f"{source}: the lab asks the nodes of a deployment for their settings; remove `{given[0]}`"
+            )
         settings = {str(node.get("name")): _settings(node, source) for node in tables}
         fields["nodes"] = [_lab_keys(node, services) for node in fields["nodes"]]
-    if "kubernetes" in fields and KubernetesSpec(**fields["kubernetes"]).names_pods:
+    if has_pods or fields.get("attach"):
         if stranger:
-            raise BadConfig(f"{source}: the lab adds no node to a chart or manifests; remove [stranger]")
-        return _of_pods(fields, settings, source)
+            raise BadConfig(
+                f"{source}: the lab adds no node to a chart, manifests or a running project; remove [stranger]"
+            )
+        return deployment(topology_file.from_services(fields, {}, source))
     if stranger or STRANGER not in settings:
         fields["extra_nodes"] = [_lab_keys({"name": STRANGER, **stranger}, {})]
     topology = topology_file.from_dict(fields, source=source)
+    if services:
+        image = services.get(_service_name(fields["nodes"][0]), {}).get("image", "")
+        if image == _DEFAULT_IMAGE:  # the lab builds it, perhaps with another tag
+            image = ""
+        topology = replace(topology, image=topology.image or image).prepared(spares_data=True)
+        return deployment(topology, _settings({**dataclasses.asdict(_STRANGER), **stranger}, source))
     if topology.name in SHIPPED and topology.source == Commands():
         topology = replace(topology, source=SHIPPED[topology.name](MIN_REPLICAS).source)
     system = LailaSystem(nodes=settings, stranger=_settings({"secret": STRANGER, **stranger}, source))
     return replace(topology, system=system).completed()
 
 
-def _of_pods(table: Table, settings: Mapping[str, LailaNode], source: str) -> Topology:
-    """Pods that the table does not describe are taken to be as in the chart: with a shared volume, or a replica."""
-    topology = topology_file.from_services({"dead_after": DEAD_AFTER, **table}, {}, source)
-    system = LailaSystem(nodes=settings, default=LailaNode() if topology.volumes else _WITH_REPLICA)
-    return replace(topology, system=system).completed()
+def deployment(topology: Topology, stranger: LailaNode = _STRANGER) -> Topology:
+    """Return a topology of services, pods or containers as one of laila nodes that someone else has configured."""
+    return replace(topology, system=DeploymentSystem(stranger=stranger)).completed()
 
 
 def _laila_services(services: Table) -> dict[str, Any]:
-    return {name: service for name, service in services.items() if _MARKER in service["environment"]}
+    return {name: service for name, service in services.items() if is_node(service)}
 
 
 def _service_name(node: Table) -> str:

@@ -27,6 +27,7 @@ from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.endpoint import EngineEndpoint
 from laila.lab.drivers.docker.images import ImageBuilder
 from laila.selfcheck.images import NODE
+from laila.selfcheck.nodes import DEFAULT_POOLS, STATE_DIR, STORE
 from laila.system.host_port import format_address
 from laila.system.secret import check_secret, new_secret
 
@@ -35,13 +36,15 @@ __all__ = ["LailaCluster", "LailaContainer"]
 _PEER_PORT = 7400
 _STATUS_PORT = 7480
 _SECRET_FILE = "/run/secrets/laila_secret"  # noqa: S105  the path at which the image expects it
-_STORE = "store"
 _POLL_INTERVAL = 0.1
 """Seconds between two checks for whether a node is ready."""
 
 
 class LailaContainer(DockerContainer):
-    """A laila node in a container, with a pool in memory and a replica. `start` returns when the node is ready.
+    """A laila node in a container. `start` returns when the node is ready.
+
+    It has the names of the compose files and the chart: the pools `scratch`, `durable`, `files` and `cluster`, and the
+    replica `store`.
 
     Configure the node through its environment, as in `.with_env("LAILA_POOLS", "scratch=memory")`.
 
@@ -65,7 +68,11 @@ class LailaContainer(DockerContainer):
     def __init__(self, image: str = NODE.name, *, secret: str | None = None, **kwargs: Any) -> None:
         self.secret = new_secret() if secret is None else check_secret(secret)
         super().__init__(image, **kwargs)
-        self.env = {"LAILA_REPLICAS": f"{_STORE}=/var/lib/laila/replica", **self.env}
+        self.env = {
+            "LAILA_REPLICAS": f"{STORE}={STATE_DIR}/replica",
+            **_store_settings(["127.0.0.1"]),
+            **self.env,
+        }
         self.with_exposed_ports(_PEER_PORT, _STATUS_PORT)
         # A copy, unlike a mount, also works with a remote engine and from inside a container.
         self.with_copy_into_container(self.secret.encode(), _SECRET_FILE)
@@ -88,7 +95,7 @@ class LailaContainer(DockerContainer):
 
     def get_replica_url(self) -> str:
         """Return the address of the node's replica for a `ReplicatedStore`, such as `laila://localhost:32768/store`."""
-        return f"laila://{self._address(_PEER_PORT)}/{_STORE}"
+        return f"laila://{self._address(_PEER_PORT)}/{STORE}"
 
     def get_status_url(self) -> str:
         """Return the URL of the node's status page. `/status.json` and `/metrics` are below it."""
@@ -105,6 +112,8 @@ class LailaContainer(DockerContainer):
 
 class LailaCluster:
     """Several `LailaContainer` nodes on their own network, which are peers and hold the replicas of one store.
+
+    The pool `cluster` is in that store, and so is the same on all nodes.
 
     As a context manager, it starts the nodes on entry and removes them on exit.
 
@@ -139,6 +148,7 @@ class LailaCluster:
         for name, node in self.nodes.items():
             peers = ",".join(f"{other}:{_PEER_PORT}" for other in self.nodes if other != name)
             node.with_envs(LAILA_NAME=name, LAILA_ADVERTISE=f"{name}:{_PEER_PORT}", LAILA_PEERS=peers)
+            node.with_envs(**_store_settings(self.nodes))
             node.with_network(self.network).with_network_aliases(name)
             node.waiting_for(_NoWait())
 
@@ -188,6 +198,16 @@ class LailaCluster:
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         self.stop()
+
+
+def _store_settings(hosts: Collection[str]) -> dict[str, str]:
+    """Return the variables for the pools of compose/replicated.yaml, with a store whose members are these hosts."""
+    members = [f"{host}:{_PEER_PORT}" for host in hosts]
+    pools = [pool.text({"state": STATE_DIR}) for pool in DEFAULT_POOLS]
+    return {
+        "LAILA_POOLS": ",".join([*pools, f"cluster=replicated:{STORE}@{'+'.join(members)}"]),
+        "LAILA_REPLICATED": ",".join(f"laila://{member}/{STORE}" for member in members),
+    }
 
 
 def _ensure_images(image: str) -> None:

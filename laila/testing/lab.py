@@ -128,6 +128,8 @@ class Lab:
     ) -> Lab:
         """Use running containers as nodes. Closing the lab heals the containers and leaves them running.
 
+        If they are the nodes of a laila cluster, `run` offers laila's own workloads, and needs no client.
+
         Args:
             containers: The containers by node name: testcontainers or Docker SDK objects, names, or ids.
             seed: Reproduces the operations and faults of an earlier run. Random by default.
@@ -144,6 +146,7 @@ class Lab:
 
         topology, by_node = adopted.topology_of(containers)
         topology = replace(topology, keep_alive=tuple(keep_alive), excluded_faults=excluded_faults or {})
+        topology = topologies.with_system(topology, adopted.services_of(by_node.values()))
         options = RunOptions(seed, out, driver=Choice(adopted.ADOPTED, "containers of a test"))
         with cls._starting(topology, options, report=False) as lab:
             record(lab.driver, containers=by_node)
@@ -289,7 +292,7 @@ class Lab:
         clients: int | None = None,
         clients_on: str | Sequence[str] = (),
     ) -> TrialResult:
-        """Search for the faults that make the workloads fail, and shrink them. See docs/lab/campaigns.md.
+        """Search for the faults that make the workloads fail, and shrink them. See docs/finder/campaigns.md.
 
         Example:
             lab.campaign(Shop).check()
@@ -376,7 +379,8 @@ class Lab:
         Raises:
             BadConfig: No steps are given, and the system has none.
         """
-        if not (selected := steps or tuple(system_of(self.topology).steps(self.topology))):
+        system = system_of(self.topology)
+        if not (selected := steps or (*system.preconditions(self.topology), *system.steps(self.topology))):
             raise BadConfig(f"the system of the topology {self.topology.name!r} has no steps; pass some")
         result = self.controller.run(Plan(steps=selected, trial=False))
         bad = [step for step in result.steps if step.state != "ok" and not step.excused]

@@ -223,6 +223,18 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
                 result.check()
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, None, None]:
+    """Remove the nodes when the session moves on to another file that does not begin with a use of them."""
+    yield
+    if (
+        nextitem is not None
+        and nextitem.path != item.path
+        and "lab" not in getattr(nextitem, "fixturenames", ())
+    ):
+        item.config.stash[_LABS].close()
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_sessionfinish(session: pytest.Session) -> None:
     """Close the lab after the fixtures are torn down, even if the session was interrupted."""

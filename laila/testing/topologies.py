@@ -6,7 +6,7 @@ This is the one place that chooses between systems. It is above both the lab and
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,6 +17,7 @@ from laila.lab.run.system import System
 from laila.lab.topology import Topology, node_name
 from laila.lab.workloads import user_code
 from laila.selfcheck import topologies as own
+from laila.selfcheck.services import is_node
 from laila.selfcheck.system import LailaSystem
 
 SUFFIXES = (".toml", ".yaml", ".yml")
@@ -85,6 +86,11 @@ def from_toml(text: str, *, source: str = "topology", context: str = "") -> Topo
         return own.from_table(table, services, source)
     system = System() if name in ("", System.name) else _load_system(name, Path(source).parent)
     return replace(topology_file.from_services(table, services, source), system=system).completed()
+
+
+def with_system(topology: Topology, services: Sequence[Mapping[str, Any]]) -> Topology:
+    """Return a topology of adopted containers as a deployment of laila, if all these `services` are its nodes."""
+    return own.deployment(topology) if len(services) > 1 and all(map(is_node, services)) else topology
 
 
 def _kubernetes_setting(name: str) -> str:

@@ -1,4 +1,4 @@
-"""The compose files work by themselves, and say the same as the lab's topologies."""
+"""The compose files say the same as the lab's topologies. tests/integration runs them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import os
 import shutil
 import subprocess
 import uuid
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -16,7 +15,6 @@ import laila
 from laila.lab.topology import Topology
 from laila.selfcheck.nodes import laila_node, peers_of
 from laila.selfcheck.topologies import replicated, shared_volume
-from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 FILES = {"replicated": replicated(), "shared-volume": shared_volume()}
@@ -42,12 +40,6 @@ class Project:
             env={**os.environ, "LAILA_SECRET_FILE": str(self.secret), "LAILA_IMAGE": replicated().image},
         )
 
-    def seen_by(self, node: str) -> set[str]:
-        """The peers that a node's own command lists as up."""
-        listed = json.loads(self.run("exec", "-T", node, "laila", "peers", "--json").stdout)
-        peers = listed["peers"] if isinstance(listed, dict) else listed
-        return {peer["peer_name"] for peer in peers if peer["state"] == "up"}
-
 
 @pytest.fixture
 def secret(tmp_path: Path) -> Path:
@@ -56,30 +48,6 @@ def secret(tmp_path: Path) -> Path:
     path.write_text(laila.new_secret())
     path.chmod(0o444)
     return path
-
-
-@pytest.fixture(params=FILES)
-def project(request: pytest.FixtureRequest, secret: Path) -> Iterator[Project]:
-    started = Project(request.param, secret)
-    try:
-        yield started
-    finally:
-        started.run("down", "--volumes", "--timeout", "0", check=False)
-
-
-@pytest.mark.thorough(but=["replicated"])
-def test_up_wait_is_all_it_takes(project: Project) -> None:
-    """Healthy, peered, and sharing their data; nothing of ours but the image is used."""
-    project.run("up", "--wait", "--wait-timeout", "120", "--no-build")
-    wait_until(lambda: project.seen_by("node3") == {"node1", "node2"}, "node3 to list its peers", 60)
-    if project.file.stem == "shared-volume":
-        project.run("exec", "-T", "node1", "sh", "-c", "echo shared > /mnt/shared/note")
-        assert project.run("exec", "-T", "node2", "cat", "/mnt/shared/note").stdout == "shared\n"
-    else:
-        entry = ("--nickname", "answer", "--pool", "cluster")
-        project.run("exec", "-T", "node1", "laila", "memorize", "42", *entry)
-        project.run("kill", "node1")
-        assert json.loads(project.run("exec", "-T", "node2", "laila", "remember", *entry).stdout) == 42
 
 
 def test_a_missing_secret_is_said(tmp_path: Path) -> None:

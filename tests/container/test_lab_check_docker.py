@@ -35,7 +35,8 @@ def test_the_main_job_in_containers(engine: Any, tmp_path: Path, monkeypatch: py
     monkeypatch.setattr("laila.lab.faults.restarts.POLL_INTERVAL", 2.0)
     done = lab("check", "--driver", "docker", "--out", str(tmp_path))
     assert done.returncode == 0, done.stdout + done.stderr
-    lines = done.stdout.splitlines()
+    # A log gets a line for every 40 s that a step takes. A terminal shows that status in place.
+    lines = [line for line in done.stdout.splitlines() if not line.startswith("working ")]
     assert len(lines) <= 22, "a screen has 24 lines, with the command and the next prompt"
     verdicts = lines[lines.index("") + 1 :][:3]
     assert all("  OK  " in line for line in verdicts)

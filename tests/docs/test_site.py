@@ -88,12 +88,35 @@ def test_the_readme_fits_two_screens_and_has_one_test_and_three_examples() -> No
     assert len(text.splitlines()) <= 80 + 24, "and one more screen for the output of ./tools/lab"
     assert "`laila-core`" in text
     marks = [block.mark for block in pages.blocks("README.md") if block.language == "python"]
-    assert marks == ["run by", "run", "run", "run"]
+    assert marks == ["run", "run", "run", "run by"]
+    first_screen = "\n".join(text.splitlines()[:40])
+    for part in ("(images/)", "(compose/)", "(k8s/)", "(tests/integration/)", "laila.memorize("):
+        assert part in first_screen
 
 
-@pytest.mark.parametrize("page", ["README.md", "CONTRIBUTING.md", "SECURITY.md"])
+def test_the_readme_of_the_tests_lists_every_folder() -> None:
+    listed = re.findall(r"^\| \[?`(\w+)/`", pages.read("tests/README.md"), re.MULTILINE)
+    assert listed[0] == "integration"
+    assert set(listed) == {path.name for path in ROOT.glob("tests/[a-z]*") if path.is_dir()}
+
+
+def test_pages_for_users_name_no_commit_and_no_missed_bar() -> None:
+    diary = re.compile(r"[Cc]ommit\s+`?[0-9a-f]{7}|\bbar\s+of\b")
+    assert [page for page in pages.PAGES if "internals" not in page and diary.search(pages.read(page))] == []
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        "README.md",
+        "CONTRIBUTING.md",
+        "SECURITY.md",
+        *(f"{top}/README.md" for top in ("compose", "images", "k8s", "tests")),
+    ],
+)
 def test_the_links_of_a_page_outside_the_site_lead_somewhere(page: str) -> None:
-    for path, anchor in re.findall(r"\]\(([^)#]+)#?([^)]*)\)", pages.read(page)):
+    for link, anchor in re.findall(r"\]\(([^)#]+)#?([^)]*)\)", pages.read(page)):
+        path = str(Path(page).parent / link)
         assert (ROOT / path).exists(), path
         if anchor:
             headings = re.findall(r"^#+ (.*)", pages.read(path), re.MULTILINE)

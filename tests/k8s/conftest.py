@@ -24,8 +24,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if HERE in item.path.parents:
             item.add_marker(pytest.mark.real)
-            if not os.environ.get("LAILA_TEST_KUBECONFIG"):
-                item.add_marker(pytest.mark.skip(reason="needs a cluster: run ./tools/test --kubernetes"))
+            item.add_marker(pytest.mark.kubernetes)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
@@ -50,9 +49,6 @@ def lab_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         yield home
 
 
-@pytest.fixture(scope="session", autouse=True)
-def kubeconfig() -> Iterator[str]:
-    path = os.environ["LAILA_TEST_KUBECONFIG"]
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("KUBECONFIG", path)
-        yield path
+@pytest.fixture(scope="session")
+def kubeconfig() -> str:
+    return os.environ["LAILA_TEST_KUBECONFIG"]

@@ -38,16 +38,6 @@ def test_pods_get_all_steps_but_those_that_they_cannot_have() -> None:
     assert step_keys(*built_in) - step_keys(*(on("kubernetes", one) for one in built_in)) == steps.NOT_ON_PODS
 
 
-def test_no_disk_is_replaced_in_an_attached_namespace() -> None:
-    nodes = "".join(
-        f'[[nodes]]\nname = "laila-{n}"\nreplicas = [{{name = "store", path = "{{state}}/replica"}}]\n'
-        for n in range(3)
-    )
-    keys = step_keys(topologies.from_toml(f'system = "laila"\nkubernetes.attach = "staging"\n{nodes}'))
-    assert "majority" in keys
-    assert "disk" not in keys
-
-
 def test_a_kind_of_volume_is_refused() -> None:
     with pytest.raises(BadConfig, match="omit --volume"):
         on("kubernetes", shared_volume(kind="sshfs"))

@@ -6,7 +6,6 @@ The mutants are wrong by configuration alone: real nodes that forget, refuse, le
 from __future__ import annotations
 
 import json
-import re
 import signal
 from dataclasses import replace
 from pathlib import Path
@@ -15,9 +14,7 @@ import pytest
 
 from laila.lab.drivers import run_registry
 from laila.lab.report.result import RunVerdict
-from laila.lab.topology import ComposeSpec
 from laila.selfcheck.nodes import DEFAULT_POOLS
-from laila.selfcheck.session import LailaSession
 from laila.selfcheck.steps import VOLUME_STEPS
 from laila.selfcheck.system import LailaSystem
 from laila.selfcheck.topologies import replicated, shared_volume
@@ -39,7 +36,6 @@ from tests.support.labs import (
     with_pools,
 )
 from tests.support.tiny_labs import tiny_toml
-from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -75,11 +71,6 @@ def test_correct_nodes_pass_every_drill_and_leave_only_the_report(tmp_path: Path
     assert result.summary.details["replica_damage"]["served"] == 0
     assert "their replicas answer as one store" in result.sentence
     assert "damaged files, never served, repaired in" in (folder / "report.html").read_text()
-
-
-def test_a_running_project_keeps_its_members_and_its_disks() -> None:
-    keys = {step.key for step in check_steps(replace(replicated(), source=ComposeSpec(attach="mine")))}
-    assert keys & {"majority", "members", "disk"} == {"majority"}
 
 
 def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
@@ -163,30 +154,13 @@ def test_a_refused_peer_and_an_accepted_stranger_are_caught_and_too_little_load_
     assert "are needed for a verdict" in evidence(result, "crash")
 
 
-@pytest.mark.thorough
-def test_nodes_that_do_not_accept_each_other_are_named(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    wait_for_links = LailaSession.wait_for_links
-
-    def briefly(session: LailaSession, within: float) -> None:
-        """The time is short only for the links that never come: a busy machine needs longer for all the rest."""
-        wait_until(
-            lambda: session.links.up("node1", "node2") and session.links.up("node2", "node1"), "one link"
-        )
-        wait_until(lambda: "this secret" in session._link_error("node3", "node1"), "node3 to be refused")
-        wait_for_links(session, 1.0)
-
-    monkeypatch.setattr(LailaSession, "wait_for_links", briefly)
+def test_nodes_that_do_not_accept_each_other_are_named(tmp_path: Path) -> None:
     split = with_node(replicated(), "node3", secret="other")  # noqa: S106  a name
     result, _ = run_check(split, "process", tmp_path)
     assert result.verdict is RunVerdict.FAILED
     assert states(result)["links"] == "failed"
     assert states(result)["crash"] == "skipped"
-    details = evidence(result, "links")
-    assert "4 of 6 directed links did not come up within 1 s" in details
-    assert re.search("node3 does not see node1; its log says: .* does not share this secret", details)
-    assert "node1 does not see node2" not in details
+    assert "node3 has another secret than node1, node2" in result.promise_lines[0]
 
 
 def test_a_node_that_cannot_start_makes_it_unknown_with_the_nodes_own_words(tmp_path: Path) -> None:

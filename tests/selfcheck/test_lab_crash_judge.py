@@ -66,7 +66,9 @@ def judge_executed(there: bool, no_pause: str = "", **calls: Outcome) -> None:
         if findings:
             raise CheckFailed(findings[0])
 
-    context: Any = SimpleNamespace(must=lambda *words, **more: {"exists": [there]}, fail_on=fail_on)
+    context: Any = SimpleNamespace(
+        must=lambda *words, **more: {"exists": [there]}, fail_on=fail_on, durable_pool="durable"
+    )
     context.driver = Mock(require=Mock(side_effect=Unsupported(no_pause) if no_pause else None))
     crashes.judge_executed(context, ["id"], "victim", calls)
 

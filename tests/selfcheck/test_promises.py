@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -9,9 +11,14 @@ import pytest
 
 from laila.lab.checkers import locks, peering
 from laila.lab.report.result import RunResult, StepResult
-from laila.selfcheck.promises import PROMISES, TRIAL
+from laila.lab.run.plan import plan_check
+from laila.selfcheck.short_checks import PromisesSystem
 from laila.selfcheck.topologies import promises
 from tests.support.labs import break_nodes, check_steps, lab
+
+ROOT = Path(__file__).parents[2]
+PROMISES = plan_check(promises())[1].promises
+TRIAL = PromisesSystem().defaults(promises())
 
 
 @pytest.mark.real
@@ -22,11 +29,9 @@ def test_the_main_job_catches_a_mutant_of_each_promise(
 ) -> None:
     """Its first fault and one workload for each promise are enough for these."""
     workloads = tuple(name for name in TRIAL.workloads if name.startswith(("peering", "lock", "register")))
-    trial = replace(TRIAL, workloads=workloads, faults=TRIAL.faults[:1])
-    monkeypatch.setattr("laila.selfcheck.promises.TRIAL", trial)
-    monkeypatch.setattr("laila.selfcheck.promises.PromisesSystem.steps", lambda system, topology: ())
+    trial = "--workloads", ",".join(workloads), "--faults", TRIAL.faults[0]
     break_nodes(monkeypatch, "unaware+clinging+autonomous")
-    done = lab("check", "--driver", "process", "--out", str(tmp_path))
+    done = lab("check", "--driver", "process", *trial, "--out", str(tmp_path))
     assert done.returncode == 1, done.stdout
     (report,) = tmp_path.glob("*/report.html")
     for output in (done.stdout, lab("recheck", str(report.parent)).stdout):
@@ -36,6 +41,31 @@ def test_the_main_job_catches_a_mutant_of_each_promise(
         assert "\nlinearizable register register-" in output
     for promise in PROMISES:
         assert f"{promise.title}: FAILED" in report.read_text()
+
+
+@pytest.mark.real
+@pytest.mark.long
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("mutant", "promise", "cause"),
+    [
+        ("unaware", "symmetric_peering", peering.ONE_SIDED),
+        ("clinging", "file_locking", locks.NOT_INCREASING),
+        ("autonomous", "replica_consistency", "linearizable register"),
+    ],
+)
+def test_the_integration_suite_fails_for_the_right_reason(
+    mutant: str, promise: str, cause: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    break_nodes(monkeypatch, mutant)
+    monkeypatch.delenv("LAILA_TEST_THOROUGH")
+    selection = f"tests/integration/test_{promise}.py", "-k", "processes", f"--lab-out={tmp_path}"
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", *selection], cwd=ROOT, capture_output=True, text=True, timeout=900
+    )
+    assert done.returncode == 1, done.stdout
+    assert "verdict: illegal" in done.stdout
+    assert cause in done.stdout
 
 
 def result_with(states: dict[str, str]) -> RunResult:

@@ -9,6 +9,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+import yaml
 from testcontainers.core.config import testcontainers_config
 
 import laila
@@ -66,6 +67,22 @@ def test_each_node_is_a_peer_with_its_own_memory(cluster: LailaCluster) -> None:
         peers = [laila.add_peer(node.get_connection_url(), cluster.secret) for node in cluster.nodes.values()]
         laila.memorize(laila.constant(42, nickname="answer"), policy=peers[0]).wait()
         assert [laila.exists(nickname="answer", policy=peer).data for peer in peers] == [True, False, False]
+
+
+def test_a_program_sees_the_pools_of_the_compose_file(cluster: LailaCluster) -> None:
+    shipped = yaml.safe_load((Path(__file__).parents[2] / "compose/replicated.yaml").read_text())[
+        "x-environment"
+    ]
+    for name in ("LAILA_POOLS", "LAILA_REPLICAS", "LAILA_REPLICATED"):
+        assert cluster.nodes["node1"].env[name] == shipped[name]
+    with laila.Policy() as policy, laila.using(policy):
+        peers = [laila.add_peer(node.get_connection_url(), cluster.secret) for node in cluster.nodes.values()]
+        laila.memorize(laila.constant(7, nickname="seven"), policy=peers[0], pool="cluster").wait()
+        assert [laila.remember(nickname="seven", policy=peer, pool="cluster").data for peer in peers] == [
+            7,
+            7,
+            7,
+        ]
 
 
 def test_a_program_on_the_clusters_network_finds_all_members(cluster: LailaCluster) -> None:

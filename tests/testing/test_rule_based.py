@@ -171,7 +171,7 @@ def test_a_model_allows_only_what_unknown_outcomes_explain(lab, monkeypatch, tmp
 
 
 def test_clients_work_where_they_are_placed_and_may_name_who_answered(lab):
-    placed, values = set(), {}
+    placed = set()
 
     class Client:
         answering = "store"
@@ -180,8 +180,8 @@ def test_clients_work_where_they_are_placed_and_may_name_who_answered(lab):
             placed.add(node.name)
 
         def invoke(self, op):
-            values.setdefault(op.key, op.value)  # every later write is lost
-            return ok(values[op.key], node=self.answering)
+            # Every write is lost, also that of the setup, so the final read shows it whatever the clients did before.
+            return ok(None, node=self.answering)
 
     result = lab.run("register:keys=1", client=Client, clients_on="gateway", faults="pause@store")
     assert (placed, {cause["node"] for cause in result.result.causes}) == ({"gateway"}, {"store"})

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import inspect
 import re
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -28,6 +29,24 @@ def test_a_newcomer_sees_few_packages_and_each_says_where_to_start() -> None:
         summary = " ".join((ast.get_docstring(ast.parse(path.read_bytes())) or "").lower().split())
         assert "start reading" in summary, path
         assert (ROOT / "tests" / path.parent.name).is_dir()
+
+
+def test_the_integration_suite_uses_only_what_users_have() -> None:
+    public = {
+        *sys.stdlib_module_names,
+        "collections.abc",
+        "pytest",
+        "laila",
+        "laila.testing",
+        "laila.testing.containers",
+    }
+    for place, node in nodes_of("tests/integration/*.py"):
+        if isinstance(node, ast.ImportFrom):
+            assert node.module in public, place
+        elif isinstance(node, ast.Import):
+            assert {alias.name for alias in node.names} <= public, place
+        elif isinstance(node, ast.arg):
+            assert node.arg != "monkeypatch", place
 
 
 def test_a_backend_has_at_most_ten_methods() -> None:

@@ -20,7 +20,7 @@ from xml.etree import ElementTree as xml
 
 from laila.lab.report import pull_request
 from laila.lab.report.evidence_page import page_data
-from laila.lab.report.result import RunResult
+from laila.lab.report.result import RunResult, verdict_label
 from laila.lab.report.run_folder import JUNIT, REPORT, SavedRun
 
 _NOT_XML = re.compile("[^\t\n\r\u0020-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
@@ -74,7 +74,8 @@ def _hashes(page: str) -> list[str]:
 def _promises(result: RunResult) -> str:
     """One paragraph with the verdict on each promise."""
     return "".join(
-        f"<p><b>{html.escape(row['title'])}: {row['verdict'].upper()}</b> &ndash; {html.escape(row['reason'])}</p>"
+        f"<p><b>{html.escape(row['title'])}: {verdict_label(row['verdict'])}</b> "
+        f"&ndash; {html.escape(row['reason'])}</p>"
         for row in result.promise_verdicts
     )
 

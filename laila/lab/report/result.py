@@ -21,6 +21,7 @@ from laila.system.display.formatting import quantity, table
 
 Record = Mapping[str, Any]
 """A JSON object."""
+NOT_CHECKED = "not checked"
 DETAILS = "campaign"
 """The key of a campaign's figures in `Summary.details`."""
 
@@ -69,11 +70,13 @@ class Promise:
         title: Its name.
         statement: What an ok verdict means.
         steps: The keys of the steps that test it. The step that judges a workload has the key `judge-WORKLOAD`.
+        not_checked: Why the run says nothing about it, unless one of its steps goes wrong.
     """
 
     title: str
     statement: str
     steps: tuple[str, ...]
+    not_checked: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,23 +157,28 @@ class RunResult:
             return RunVerdict.FAILED
         return RunVerdict.OK if states == {"ok"} and not self.left_behind else RunVerdict.UNKNOWN
 
-    def verdict_on(self, promise: Promise) -> tuple[RunVerdict, str]:
-        """Return the verdict on one promise, and its reason.
+    def verdict_on(self, promise: Promise) -> tuple[RunVerdict | None, str]:
+        """Return the verdict on one promise, or None if it was not checked, and the reason.
 
         A promise also relies on the steps that belong to no promise: without the trial, for example, it is unknown.
         """
         own = [step for step in self.steps if step.key in promise.steps]
         if failed := [step for step in own if step.state == "failed"]:
             return RunVerdict.FAILED, failed[0].detail
+        if errors := [step for step in self.bad_steps[:1] if step in own]:
+            return RunVerdict.UNKNOWN, errors[0].detail
+        if promise.not_checked:
+            return None, promise.not_checked
         assigned = {key for other in self.promises for key in other.steps}
         for step in self.steps:
-            required = step in own or (step.key not in assigned and not step.excused)
+            is_optional = step.excused and not step.key.startswith("judge-")
+            required = (step in own or step.key not in assigned) and not is_optional
             if required and step.state != "ok":
                 outcome = "was skipped" if step.state == "skipped" else "did not succeed"
                 return RunVerdict.UNKNOWN, f'the step "{step.title}" {outcome}'
         if not own or len(own) < len(promise.steps):
-            return RunVerdict.UNKNOWN, "not all of its steps are part of this run"
-        if not self.faults:
+            return RunVerdict.UNKNOWN, "the run ended before its steps"
+        if not self.faults and any(key.startswith("judge-") for key in promise.steps):
             return RunVerdict.UNKNOWN, "no fault was injected"
         return RunVerdict.OK, promise.statement
 
@@ -179,14 +187,14 @@ class RunResult:
         """The `title`, `verdict` and `reason` of each promise."""
         verdicts = {promise.title: self.verdict_on(promise) for promise in self.promises}
         return [
-            {"title": title, "verdict": verdict.value, "reason": reason}
+            {"title": title, "verdict": verdict.value if verdict else NOT_CHECKED, "reason": reason}
             for title, (verdict, reason) in verdicts.items()
         ]
 
     @property
     def promise_lines(self) -> list[str]:
         """The verdicts on the promises as the lines of a table."""
-        rows = [[row["title"], row["verdict"].upper(), row["reason"]] for row in self.promise_verdicts]
+        rows = [[row["title"], verdict_label(row["verdict"]), row["reason"]] for row in self.promise_verdicts]
         return table(rows[0], rows[1:]).splitlines() if rows else []
 
     @property
@@ -274,6 +282,11 @@ class RunResult:
             "promise_verdicts": self.promise_verdicts,
             **fields,
         }
+
+
+def verdict_label(verdict: str) -> str:
+    """Return the verdict on a promise as it is shown: in capitals if there is one."""
+    return verdict if verdict == NOT_CHECKED else verdict.upper()
 
 
 def counted(kinds: Iterable[str]) -> str:

@@ -10,9 +10,9 @@ import os
 import secrets
 import shutil
 import tempfile
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, closing
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -172,6 +172,9 @@ class LabController:
         self._prepared = True
         self.driver.prepare()
         self._assertions.start()
+        with self._scratch_context() as context:
+            context.session.attach(context.names, healthy=False)
+            context.session.survey()
         self._started = True
 
     def run(
@@ -205,9 +208,15 @@ class LabController:
         self.ports.clear()
         self._run_count += 1
         number = "" if last and self._run_count == 1 else f"-{self._run_count}"
-        trial = trial_steps.steps(self.topology, plan, self.manual.during, key_suffix=number)
-        self.validate(plan)
+        checks = self._checks(plan, number)
         directory = run_folder.make(options.directory, f"{options.name or self.run_id}{number}")
+
+        def deferred_checks() -> list[Step]:
+            nonlocal plan
+            if plan.deferred is None:
+                return []
+            plan = plan.deferred(self.topology).for_trial(self.topology, self.nodes)
+            return self._checks(plan, number)
 
         evidence = None if report_if else directory
         opening = self._attach_steps(evidence) if self._started else self._start_steps(plan, evidence)
@@ -215,8 +224,8 @@ class LabController:
         with History(directory / HISTORY) as history:
             context = open_context(self.driver, history, progress or self.progress, seed)
             runner = StepRunner(context)
-            checks = [*plan.steps, *trial, *plan.final_steps]
-            runner.run([*opening, *checks], cleanup, self._late_steps if checks else None)
+            late_steps = self._late_steps if checks or plan.deferred else None
+            runner.run([*opening, *checks], cleanup, late_steps, deferred_checks)
             result = self._write_report(directory, context, runner.results, seed, plan.promises, report_if)
         if runner.interrupt is not None and not last:
             raise runner.interrupt
@@ -272,12 +281,17 @@ class LabController:
 
     def wait_ready(self, node: str) -> None:
         """Wait until a node that was started is ready. Raises LabError with its last output if it is not."""
+        with self._scratch_context() as context:
+            context.session.wait_ready(node)
+
+    @contextmanager
+    def _scratch_context(self) -> Iterator[StepContext]:
         with (
             tempfile.TemporaryDirectory() as scratch,  # what the session records here is not a manual action
             History(Path(scratch) / HISTORY) as history,
             closing(open_context(self.driver, history, ProgressDisplay(), self.seed)) as context,
         ):
-            context.session.wait_ready(node)
+            yield context
 
     def restore(self) -> None:
         """Heal all faults, and resume or start every node that is not running. Raises LabError on failure."""
@@ -359,6 +373,12 @@ class LabController:
             raise LabError("the lab's nodes did not start; close it and create another")
 
     # -- the lab's own steps
+
+    def _checks(self, plan: Plan, key_suffix: str) -> list[Step]:
+        """Return all steps of a plan. Raises as `run` does."""
+        trial = trial_steps.steps(self.topology, plan, self.manual.during, key_suffix=key_suffix)
+        self.validate(plan)
+        return [*plan.steps, *trial, *plan.final_steps]
 
     def _start_steps(self, plan: Plan, directory: Path | None) -> list[Step]:
         def prepare(context: StepContext) -> str:

@@ -20,6 +20,7 @@ from laila.lab.run.rules.runner import RuleRunner, WorkloadFactory, resolve
 from laila.lab.run.steps import Step
 from laila.lab.run.system import DEFAULT_FAULTS, system_of
 from laila.lab.topology import Topology
+from laila.lab.workloads import user_code
 from laila.lab.workloads.base import Workload
 
 ALL = "all"
@@ -90,6 +91,7 @@ class Plan:
         steps: Steps to run before the trial.
         final_steps: Steps to run after the trial.
         promises: The guarantees that each get a verdict of their own.
+        deferred: Returns the plan to run instead, for the topology as it is known once the nodes have started.
 
     Raises:
         BadConfig: A number is out of range.
@@ -113,6 +115,7 @@ class Plan:
     steps: tuple[Step, ...] = ()
     final_steps: tuple[Step, ...] = ()
     promises: tuple[Promise, ...] = ()
+    deferred: Callable[[Topology], Plan] | None = None
 
     def __post_init__(self) -> None:
         for name, seconds in (("settling time", self.settling_time), ("fault duration", self.duration)):
@@ -199,16 +202,46 @@ def plan_check(topology: Topology, trial: Plan | None = None) -> tuple[Topology,
 
     Returns the topology with everything that the steps and faults need, and the plan.
     """
-    system, plan = system_of(topology), trial
+    system = system_of(topology)
+    plan = trial
     if plan is None and (defaults := system.defaults(topology)) is not None:
-        plan = Plan(
-            defaults.workloads,
-            default_faults=defaults.faults,
-            settle=defaults.settle,
-            promises=defaults.promises,
-        )
+        plan = Plan(defaults.workloads, default_faults=defaults.faults, settle=defaults.settle)
     plan = (plan or Plan(trial=bool(topology.faults))).with_faults_of(topology)
+    if not system.is_known(topology):
+        return _defer_check(topology, plan, trial)
     topology = prepare_for_faults(system.for_check(topology), plan)
-    if trial is None:
-        plan = replace(plan, steps=tuple(system.steps(topology)))
-    return topology, replace(plan, final_steps=(*plan.final_steps, *system.final_steps(topology)))
+    plan = replace(
+        plan,
+        steps=(*system.preconditions(topology), *(system.steps(topology) if trial is None else plan.steps)),
+        final_steps=(*plan.final_steps, *system.final_steps(topology)),
+    )
+    return topology, replace(plan, promises=_promises(topology, plan))
+
+
+def _defer_check(topology: Topology, provisional: Plan, trial: Plan | None) -> tuple[Topology, Plan]:
+    """Plan a check whose nodes must run first. Only the faults that it names are prepared for, and validated."""
+
+    def deferred(known: Topology) -> Plan:
+        _, plan = plan_check(known, trial)
+        defaults = system_of(known).defaults(known)
+        return plan if defaults is None else replace(plan, default_faults=defaults.faults)
+
+    prepared = prepare_for_faults(topology, replace(provisional, default_faults=()))
+    promises = tuple(system_of(topology).promises(topology, (), {}))
+    return prepared, Plan(faults=provisional.faults, trial=False, promises=promises, deferred=deferred)
+
+
+def _promises(topology: Topology, plan: Plan) -> tuple[Promise, ...]:
+    """Return the system's promises for a check. Only its own workloads and clients count towards them."""
+    system = system_of(topology)
+    steps = [step.key for step in (*system.start_steps(topology), *plan.steps)]
+    if not system.promises(topology, steps, {}):
+        return ()
+    names = [name for name in plan.workload_names if not user_code.is_reference(name)]
+    has_workloads = (
+        plan.trial and plan.client is None and (names or not (plan.workloads or topology.workloads))
+    )
+    promises = system.promises(topology, steps, system.workloads(topology, names) if has_workloads else {})
+    if plan.faults == NONE:
+        return tuple(replace(one, not_checked=one.not_checked or "no fault was injected") for one in promises)
+    return tuple(promises)

@@ -35,13 +35,17 @@ class RoleWatch:
         self._over = threading.Event()
 
     @contextmanager
-    def watching(self) -> Iterator[None]:
-        """Watch during the block. Each node has its own threads, so one that hangs hides no failover."""
+    def watching(self, *, polls: bool = True) -> Iterator[None]:
+        """Watch during the block. Each node has its own threads, so one that hangs hides no failover.
+
+        Without `polls`, only the queries of the schedule are recorded.
+        """
         self._context.on_role = self._record
         tasks = {
             f"role {role} of {node}": partial(self._poll, role, node)
             for role in self._context.role_names
             for node in self._context.names
+            if polls
         }
         try:
             with in_threads(tasks, self._over):

@@ -91,6 +91,9 @@ class SystemSession:
             return False
         return True
 
+    def survey(self) -> None:
+        """Learn what only running nodes can tell, once all of them have started. It may replace `driver.topology`."""
+
     def attach(self, nodes: Sequence[str], *, healthy: bool) -> None:
         """Connect to nodes that were running before this session began. `healthy` is true if no fault is active."""
 

@@ -37,15 +37,21 @@ class StepRunner:
         steps: Sequence[Step],
         cleanup: Step | None = None,
         late_steps: Callable[[StepContext], Sequence[Step]] | None = None,
+        deferred: Callable[[], Sequence[Step]] | None = None,
     ) -> None:
         """Run the steps, and then `cleanup`, which always runs and cannot be interrupted.
 
         If the first step fails, the others are skipped. If a later vital step fails, only those marked `always` run.
+        `deferred` is called if all steps have succeeded, and returns those that follow them.
         `late_steps` is called before the cleanup, and returns steps that could not be planned in advance.
         """
         self._context.progress.plan({step.key: step.title for step in (*steps, cleanup) if step})
         try:
             self._run_in_order(steps)
+            if deferred is not None and all(result.state == "ok" for result in self.results):
+                further = self._plan_further(deferred)
+                steps = [*steps, *further]
+                self._run_each(further)
             for step in late_steps(self._context) if late_steps else ():
                 self._context.progress.add(step.key, step.title)
                 self._run_one(step)
@@ -69,9 +75,25 @@ class StepRunner:
                 raise LabError("; ".join((result.detail, *result.evidence[:3]))) from error
 
     def _run_in_order(self, steps: Sequence[Step]) -> None:
-        opened = self._run_one(steps[0])
+        self._run_each(steps[1:], opened=self._run_one(steps[0]))
+
+    def _plan_further(self, deferred: Callable[[], Sequence[Step]]) -> Sequence[Step]:
+        """Announce and return the deferred steps. If they cannot be planned, record that as a step's error."""
+        progress = self._context.progress
+        try:
+            further = deferred()
+        except LailaError as error:
+            failure = StepResult("plan", "plan the check", "error", str(error))
+            progress.add(failure.key, failure.title)
+            self._record(failure, self._context.history.now())
+            return ()
+        for step in reversed(further):
+            progress.add(step.key, step.title)
+        return further
+
+    def _run_each(self, steps: Sequence[Step], *, opened: bool = True) -> None:
         aborted = not opened
-        for step in steps[1:]:
+        for step in steps:
             if aborted and not (step.always and opened):
                 self._skip(step, "an earlier step did not succeed")
             elif not self._run_one(step) and (step.vital or self._fail_fast):

@@ -101,7 +101,6 @@ class StepContext:
         open_session: Callable[[StepContext], SystemSession],
     ) -> None:
         self.driver = driver
-        self.topology: Topology = driver.topology
         self.history = history
         self.progress, self.set_status = progress, progress.set_status
         self.thresholds = thresholds
@@ -112,6 +111,10 @@ class StepContext:
         self.down: set[str] = set()
         """The nodes that a fault is about to stop, or that are not back yet."""
         self.session = open_session(self)
+
+    @property
+    def topology(self) -> Topology:
+        return self.driver.topology
 
     @property
     def names(self) -> tuple[str, ...]:

@@ -7,7 +7,7 @@ compose files. A user overrides one method. It has no state; a `SystemSession` h
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, cast
 
@@ -35,13 +35,11 @@ class Defaults:
         workloads: The workloads to run. Empty means all that the system offers.
         faults: The faults to inject, in random order. Those that the driver does not support are skipped.
         settle: Seconds for which the clients keep working after the last fault. By default the lab decides.
-        promises: The guarantees that each get a verdict of their own.
     """
 
     workloads: tuple[str, ...] = ()
     faults: tuple[str, ...] = DEFAULT_FAULTS
     settle: float | None = None
-    promises: tuple[Promise, ...] = ()
 
 
 class System:
@@ -69,6 +67,8 @@ class System:
 
     name: ClassVar[str] = "generic"
     """The name under which the system appears in the record of a run."""
+    polls_roles: ClassVar[bool] = True
+    """Whether a trial follows the roles for its timeline, which starts a program on each node every second."""
 
     def complete(self, topology: Topology) -> Topology:
         """Return the topology with the commands, environment, ports, files and extra nodes that the system needs.
@@ -85,6 +85,14 @@ class System:
         """Return the images that the lab builds when a node needs one that is missing or out of date."""
         return ()
 
+    def compose_secrets(self, names: Collection[str], token: Callable[[str], str]) -> Mapping[str, str]:
+        """Return new contents for some of a compose project's secrets. `token` returns a random token by its name."""
+        return {}
+
+    def is_known(self, topology: Topology) -> bool:
+        """Return whether the steps and workloads can be chosen yet. If not, they are after `SystemSession.survey`."""
+        return True
+
     def for_check(self, topology: Topology) -> Topology:
         """Return the topology with additions that only `steps` need, such as extra volumes."""
         return topology
@@ -96,6 +104,19 @@ class System:
     def start_steps(self, topology: Topology) -> Sequence[Step]:
         """Return the steps that start the nodes and wait until they are ready."""
         return (START,)
+
+    def preconditions(self, topology: Topology) -> Sequence[Step]:
+        """Return the steps that begin every check, also one that consists of a single trial."""
+        return ()
+
+    def promises(
+        self, topology: Topology, steps: Collection[str], workloads: Mapping[str, str]
+    ) -> Sequence[Promise]:
+        """Return the guarantees that each get a verdict of their own in a check.
+
+        `steps` are the keys of the check's steps, and `workloads` maps its workloads to their kinds of client.
+        """
+        return ()
 
     def steps(self, topology: Topology) -> Sequence[Step]:
         """Return the checks that no history can judge. The standard check runs them before its trial."""
@@ -157,6 +178,7 @@ def start_nodes(context: StepContext) -> str:
         context.history.event("up", f"{name} started", node=name)
     context.set_status("waiting for nodes to be ready")
     context.each(context.session.wait_started)
+    context.session.survey()
     return f"{quantity(len(context.names), 'node')} ready"
 
 

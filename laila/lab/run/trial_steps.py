@@ -122,8 +122,9 @@ def _run_trial(plan: Plan, observer: Observer, key_suffix: str, context: StepCon
     trial = _make_trial(
         context, replace(plan, faults=NONE) if context.session.skip_faults else plan, key_suffix
     )
+    roles = RoleWatch(trial.context, context.history)
     try:
-        with observer(trial), RoleWatch(trial.context, context.history).watching():
+        with observer(trial), roles.watching(polls=system_of(context.topology).polls_roles):
             trial.run()
     except (LailaError, CheckFailed) as error:
         message, exits = str(error), trial.exits.summary()

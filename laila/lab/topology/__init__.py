@@ -8,7 +8,7 @@ with those of the source among them.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Protocol
 
@@ -74,6 +74,8 @@ class Configurator(Protocol):
 
     def image_recipes(self) -> Iterable[ImageRecipe]: ...
 
+    def compose_secrets(self, names: Collection[str], token: Callable[[str], str]) -> Mapping[str, str]: ...
+
 
 @dataclass(frozen=True, slots=True)
 class Preparation:
@@ -88,6 +90,8 @@ class Preparation:
     """Whether a service's health check runs twice a second until it passes, and rarely after that."""
     for_command: bool = False
     """Whether a compose project keeps its fixed host ports, and gets its own of everything that it could write to."""
+    spares_data: bool = False
+    """Whether a compose project gets its own of everything that it could write to, but for volumes that nodes share."""
     test_service: str = ""
     """The service that the command runs. It is not started with the others."""
     one_shots: tuple[str, ...] = ()

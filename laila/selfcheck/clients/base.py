@@ -86,6 +86,10 @@ class ClientBase(Closable):
 def run(make: Callable[[Mapping[str, str]], ClientBase], options: Mapping[str, str]) -> int:
     """Run a client program. Returns the exit code: 0 at the end of its input, or 2 if it fails to start."""
     try:
+        if options.get("inherit") == "yes":
+            from laila.selfcheck.clients.own_node import inherit_settings  # it imports the node's settings
+
+            inherit_settings()
         client = make(options)
     except (LailaError, OSError, ValueError) as error:
         print(f"laila lab: {type(error).__name__}: {error}", file=sys.stderr)
@@ -115,6 +119,11 @@ def option(options: Mapping[str, str], name: str) -> str:
     if name not in options:
         raise BadConfig(f"missing option: pass --set {name}=…; got {', '.join(options) or 'none'}")
     return options[name]
+
+
+def mapping_option(options: Mapping[str, str], name: str) -> dict[str, str]:
+    """Return an option of the form `KEY=VALUE,KEY=VALUE`; empty if it is missing."""
+    return dict(pair.split("=", 1) for pair in options.get(name, "").split(",") if pair)
 
 
 def string_field(request: Request, key: str) -> str:

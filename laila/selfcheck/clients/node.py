@@ -6,28 +6,33 @@ The program connects to its own node over loopback, as a peer. `at` names anothe
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import os
+import shutil
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 from laila.errors import BadValue, DeadlineExceeded, EntryNotFound, LinkError
 from laila.pools.entries import constant
 from laila.selfcheck import values
-from laila.selfcheck.clients.base import ClientBase, Request, option, string_field
+from laila.selfcheck.clients.base import ClientBase, Request, mapping_option, option, string_field
 from laila.system.host_port import split_address
 
 CLIENT_NAME = "lab-client"
 """The peer name of these programs. They are not nodes, so lists of peers leave them out."""
+_LOOPBACK = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104  it is not bound
 
 
 def own_address(variable: str = "LAILA_LISTEN", default_port: int = 7400) -> str:
-    """Return the loopback address of a port of the node that this program runs on, whose environment it has."""
-    return f"127.0.0.1:{os.environ.get(variable, '').rpartition(':')[2] or default_port}"
+    """Return the address of a port of the node that this program runs on, whose environment it has."""
+    host, _, port = os.environ.get(variable, "").rpartition(":")
+    return f"{_LOOPBACK.get(host, host)}:{port or default_port}"
 
 
 def own_secret_file() -> str:
@@ -48,11 +53,14 @@ class NodeClient(ClientBase):
 
     Options: `connect` (host:port of the node), `secret` (its file), `status` (host:port) and `wait` (seconds to wait
     for a node that is starting). The first three default to the configuration of the node that this program runs on.
+    `peer_names` (NODE=NAME, comma-separated) has the nodes that call themselves differently than the lab does. Requests
+    and answers have the lab's names.
     """
 
     ops: tuple[str, ...] = (
         *("memorize", "remember", "forget", "exists", "send", "wait"),
         *("peers", "ping", "status", "metrics"),
+        *("inventory", "mark", "find_marks", "remove_directory"),
     )
 
     def open(self, options: Mapping[str, str]) -> None:
@@ -62,6 +70,7 @@ class NodeClient(ClientBase):
         codec.register(values.Colour)
         codec.register(values.Point)
         self._status = options.get("status", "")
+        self._peer_names = mapping_option(options, "peer_names")
         self.policy = self.resources.enter_context(Policy(name=CLIENT_NAME))
         secret = Path(options.get("secret") or own_secret_file())
         until = time.monotonic() + float(options.get("wait", "0"))
@@ -80,7 +89,7 @@ class NodeClient(ClientBase):
     def node(self, at: str | None) -> Any:
         """The proxy of the program's own node, or of another node through it."""
         own = self.policy.peers[self.own]
-        return own if at is None else own.at(at)
+        return own if at is None else own.at(self._peer_names.get(at, at))
 
     def hello(self, request: Request, timeout: float) -> dict[str, Any]:
         return {**super().hello(request, timeout), "python": sys.version.split()[0], "node_id": self.own}
@@ -138,8 +147,15 @@ class NodeClient(ClientBase):
 
     def peers(self, request: Request, timeout: float) -> dict[str, Any]:
         """The node's own list of its links, without client programs like this one."""
-        peers = self.node(request.get("at")).peers
-        return {"peers": [dict(item) for item in peers if item.get("peer_name") != CLIENT_NAME]}
+        return {"peers": self._in_lab_names(self.node(request.get("at")).peers)}
+
+    def _in_lab_names(self, peers: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
+        nodes = {name: node for node, name in self._peer_names.items()}
+        return [
+            {**peer, "peer_name": nodes.get(peer["peer_name"], peer["peer_name"])}
+            for peer in peers
+            if peer["peer_name"] != CLIENT_NAME
+        ]
 
     def ping(self, request: Request, timeout: float) -> dict[str, Any]:
         return {"rtt": self.node(request.get("at")).ping()}
@@ -147,7 +163,7 @@ class NodeClient(ClientBase):
     def status(self, request: Request, timeout: float) -> dict[str, Any]:
         """Return the status that the local node reports on its status port."""
         status = json.loads(status_page("/status.json", timeout, self._status))
-        status["peers"] = [item for item in status.get("peers", []) if item.get("peer_name") != CLIENT_NAME]
+        status["peers"] = self._in_lab_names(status["peers"])
         return {"status": status}
 
     def metrics(self, request: Request, timeout: float) -> dict[str, Any]:
@@ -160,6 +176,38 @@ class NodeClient(ClientBase):
                 samples[name] = float(number)
         return {"samples": samples}
 
+    # -- what the node has
+
+    def inventory(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Return the node's `Inventory`, whose digests depend on the request's `salt`."""
+        from laila.selfcheck.clients.own_node import take_inventory  # it imports the node's settings
+
+        return asdict(take_inventory(string_field(request, "salt")))
+
+    def mark(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Create the directory `path` on a volume, and a mark called `name` in it, or return the `problem`."""
+        from laila.node.status import write_problem
+
+        directory = Path(string_field(request, "path"))
+        problem = write_problem(directory.parent)
+        if not problem:
+            with contextlib.suppress(FileExistsError):
+                directory.mkdir()
+                shutil.copymode(directory.parent, directory)  # the nodes may be different users of one group
+            (directory / f"{string_field(request, 'name')}.mark").touch()
+        return {"problem": problem}
+
+    def find_marks(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Return those of the `names` that have a mark in `path`. A network volume could serve an old listing."""
+        directory = Path(string_field(request, "path"))
+        return {"names": [name for name in request["names"] if (directory / f"{name}.mark").exists()]}
+
+    def remove_directory(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Remove the directory `path` with everything in it, if it exists."""
+        with contextlib.suppress(FileNotFoundError):
+            shutil.rmtree(string_field(request, "path"))
+        return {}
+
 
 class MemoryClient(NodeClient):
     """A key-value client that shards its keys across the durable pools of all nodes.
@@ -171,7 +219,7 @@ class MemoryClient(NodeClient):
 
     def open(self, options: Mapping[str, str]) -> None:
         self._names = sorted(option(options, "nodes").split(","))
-        self._own, self._pool = option(options, "own"), options.get("pool", "durable")
+        self._own, self._pool = option(options, "own"), options.get("pool", "durable") or None
         super().open({"wait": "40", **options})
 
     def write(self, request: Request, timeout: float) -> dict[str, Any]:

@@ -27,11 +27,12 @@ from laila.selfcheck.clients.base import (
     RequestRefused,
     decode_name,
     encode_name,
+    mapping_option,
     option,
     string_field,
 )
 from laila.selfcheck.clients.node import CLIENT_NAME, own_address, status_page
-from laila.selfcheck.nodes import ENTRY, STORE, replica_at
+from laila.selfcheck.nodes import ENTRY, STORE
 from laila.system.concurrency import wait_until
 from laila.system.files.durable_files import sync_directory
 from laila.system.host_port import split_address
@@ -48,6 +49,8 @@ class ReplicasClient(ClientBase):
         nodes: NAME=HOST:PORT, comma-separated. The address of the program's own node is empty.
         timeout: The seconds without progress after which an operation fails.
         directory: The directory of the node's own replica.
+        store: The name under which the nodes serve their replicas.
+        peer_names: As for `NodeClient`.
     """
 
     ops: tuple[str, ...] = (
@@ -57,13 +60,16 @@ class ReplicasClient(ClientBase):
 
     def open(self, options: Mapping[str, str]) -> None:
         pairs = (pair.split("=", 1) for pair in option(options, "nodes").split(","))
+        self._peer_names = mapping_option(options, "peer_names")
+        self._store_name = options.get("store", STORE)
         nodes = {name: address or own_address() for name, address in pairs}
         self._directory = Path(option(options, "directory"))
         policy = self.resources.enter_context(Policy(name=CLIENT_NAME))
         deadline = time.monotonic() + JOIN_TIMEOUT
         _connect(policy, nodes, deadline)
         # By name, because with the process driver each node reaches the others at addresses of its own.
-        replicas, timeout = list(map(replica_at, nodes)), float(options.get("timeout", "5"))
+        replicas = list(map(self._replica_at, nodes))
+        timeout = float(options.get("timeout", "5"))
         self._store = self.resources.enter_context(_open_store(replicas, timeout, policy, deadline))
         self._pool = self.resources.enter_context(ReplicatedPool(replicas, timeout=timeout, policy=policy))
 
@@ -120,7 +126,7 @@ class ReplicasClient(ClientBase):
 
     def digest(self, request: Request, timeout: float) -> dict[str, Any]:
         """The hash of the table of the node's own replica unless that is empty, and SHA-256 of each artifact's file."""
-        table = self._store.admin.compare()["replicas"][_own_member(timeout)["where"]]
+        table = self._store.admin.compare()["replicas"][_own_member(self._store_name, timeout)["where"]]
         if table["error"]:
             raise DeadlineExceeded(f"the replica has no hash of its table: {table['error']}")
         digests = {"the table": table["hash"]} if int(table["hash"], 16) else {}
@@ -144,17 +150,19 @@ class ReplicasClient(ClientBase):
 
     def add_member(self, request: Request, timeout: float) -> dict[str, Any]:
         """Make the replica of a `node` a member."""
-        self._store.admin.add_member(replica_at(string_field(request, "node")))
+        self._store.admin.add_member(self._replica_at(string_field(request, "node")))
         return {}
 
     def remove_member(self, request: Request, timeout: float) -> dict[str, Any]:
         """Remove the node's own replica from the members."""
-        self._store.admin.remove_member(_own_member(timeout)["id"])
+        self._store.admin.remove_member(_own_member(self._store_name, timeout)["id"])
         return {}
 
     def scrub(self, request: Request, timeout: float) -> dict[str, Any]:
         """Have the node's own replica verify and repair all that it stores. Returns its report."""
-        (report,) = self._store.admin.scrub([_own_member(timeout)["where"]])["replicas"].values()
+        (report,) = self._store.admin.scrub([_own_member(self._store_name, timeout)["where"]])[
+            "replicas"
+        ].values()
         return dict(report)
 
     def replace_disk(self, request: Request, timeout: float) -> dict[str, Any]:
@@ -165,6 +173,9 @@ class ReplicasClient(ClientBase):
         wait_until(lambda: any(self._directory.iterdir()), timeout, what="the node to use its new disk")
         shutil.rmtree(old, ignore_errors=True)
         return {}
+
+    def _replica_at(self, node: str) -> str:
+        return f"laila://{self._peer_names.get(node, node)}/{self._store_name}"
 
     def _save(self, name: str, value: str) -> None:
         artifact = create_maif("lab-check")
@@ -209,10 +220,10 @@ def _open_store(replicas: list[str], timeout: float, policy: Policy, deadline: f
             time.sleep(0.1)
 
 
-def _own_member(timeout: float) -> dict[str, Any]:
+def _own_member(store: str, timeout: float) -> dict[str, Any]:
     """Return the node's row in the members on its status page. Raises RequestRefused if it has none."""
     for replica in json.loads(status_page("/status.json", timeout))["replicas"]:
         for member in replica["members"]:
-            if replica["store"] == STORE and member["here"]:
+            if replica["store"] == store and member["here"]:
                 return dict(member)
     raise RequestRefused("this node's replica is not a member of the store")

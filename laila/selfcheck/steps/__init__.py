@@ -12,7 +12,7 @@ from typing import cast
 from laila.lab.run.steps import Step
 from laila.lab.run.system import START
 from laila.selfcheck.session import LailaSession
-from laila.selfcheck.steps import agents, crashes, links, members, replicas, volume
+from laila.selfcheck.steps import agents, crashes, deployment, links, members, replicas, volume
 
 
 def _step(key: str, title: str, run: Callable[[LailaSession], str], explanation: str, **flags: bool) -> Step:
@@ -45,6 +45,27 @@ READY: tuple[Step, ...] = (
         links.peer_lists_agree,
         "Peering is symmetric: when one node lists another, the other must list it too, whichever node is asked.",
     ),
+)
+MOUNTS = _step(
+    "mounts",
+    "all nodes share one volume",
+    deployment.volumes_are_shared,
+    "A lock excludes only the nodes that mount the same volume, and only a node that can write there can take it.",
+    vital=True,
+)
+ONE_STORE = _step(
+    "store",
+    "the replicas form one store",
+    deployment.replicas_form_one_store,
+    "Nodes give the same answers only as members of one store, and keep them only on storage that outlives them.",
+    vital=True,
+)
+USABLE = _step(
+    "usable",
+    "every node is ready",
+    deployment.nodes_are_ready,
+    "A node that is not ready gets no traffic, and stops a rollout. It gives its own reason.",
+    vital=True,
 )
 PEERING: tuple[Step, ...] = (
     _step(

@@ -33,7 +33,7 @@ from laila.lab.workloads.base import ClientId, Invocation, Script, Workload
 from laila.pools.ids import nickname_id
 from laila.selfcheck.commands import command
 from laila.selfcheck.link_monitor import POLL_INTERVAL, Observation
-from laila.selfcheck.nodes import laila_node
+from laila.selfcheck.nodes import laila_system, pools_of
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.steps import replicas
 from laila.system.concurrency import wait_until
@@ -111,7 +111,7 @@ class PeerMemory(Workload):
 
     def invoke(self, client_id: ClientId, invocation: Invocation) -> ClientResult:
         owner = invocation.fields["at"]
-        pool = self.pool or laila_node(self.session.topology, owner).pools[0].name
+        pool = self.pool or next(iter(pools_of(self.session.topology, owner)))
         outcome = self.session.op(
             client_id.node, invocation.op, pool=pool, phase=self.phase, **invocation.fields
         )
@@ -132,13 +132,16 @@ class PeerMemory(Workload):
 def kill_and_heal(session: LailaSession) -> str:
     """Kill and restart the victim while the surviving nodes' workers use its durable pool through their own nodes."""
     victim, thresholds = session.rng.choice(session.names), session.thresholds
-    if laila_node(session.topology, victim).pool("durable") is None:
-        raise LabError(f"{victim} has no pool named durable, so its death cannot be judged")
+    if not session.durable_pool:
+        raise LabError("the nodes have no durable pool in common, so the death of one cannot be judged")
     survivors = [name for name in session.names if name != victim]
     workers = [(name, [victim]) for name in survivors for _ in range(thresholds.workers)]
     if len(survivors) > 1:  # and one of them works on another survivor
         workers += [(name, [survivors[number - 1]]) for number, name in enumerate(survivors)]
-    session.victim, workload = victim, PeerMemory(session, workers, "durable", victim, phase="before")
+    session.victim, workload = (
+        victim,
+        PeerMemory(session, workers, session.durable_pool, victim, phase="before"),
+    )
     crash = _Crash(session, victim, survivors, workload)
     ops = under_load(session.context, workload, workload.invoke, crash.run)
     assert workload.crash is not None
@@ -224,7 +227,9 @@ class _Crash:
             if self._has_call_in_flight:
                 self.calls["maybe"] = session.op(caller, "wait")
             unknown_id = nickname_id("after-the-loss")
-            self.calls["no"] = session.op(caller, "exists", at=victim, pool="durable", ids=[unknown_id])
+            self.calls["no"] = session.op(
+                caller, "exists", at=victim, pool=session.durable_pool, ids=[unknown_id]
+            )
             time.sleep(0.5)  # some calls after all peers have seen the loss
             session.set_status(f"{victim} is dead and its peers know; starting it again")
             starting = time.monotonic()
@@ -240,7 +245,11 @@ class _Crash:
         if replicas.can_pause(session):
             until_dead.enter_context(replicas.paused(session, [self.victim]))
             sent = session.op(
-                self.survivors[0], "send", at=self.victim, pool="durable", nickname="sent-to-a-dying-node"
+                self.survivors[0],
+                "send",
+                at=self.victim,
+                pool=session.durable_pool,
+                nickname="sent-to-a-dying-node",
             )
             self._has_call_in_flight = sent.ok and not sent.result["ended"]
         self._killing = time.monotonic()
@@ -276,7 +285,7 @@ def judge_executed(
     ]
     for begin in range(0, len(unsent), _BATCH):
         ids = unsent[begin : begin + _BATCH]
-        exists = session.must(victim, "exists", ids=ids, pool="durable")["exists"]
+        exists = session.must(victim, "exists", ids=ids, pool=session.durable_pool)["exists"]
         stored = [entry_id for entry_id, present in zip(ids, exists, strict=True) if present]
         wrong += [
             f"the write of {entry_id} ended with executed='no', and {victim} has it" for entry_id in stored
@@ -322,10 +331,12 @@ def nothing_is_lost(session: LailaSession) -> str:
     ids, lost = list(known), []
     for begin in range(0, len(ids), _BATCH):
         part = ids[begin : begin + _BATCH]
-        exists = session.must(victim, "exists", ids=part, pool="durable")["exists"]
+        exists = session.must(victim, "exists", ids=part, pool=session.durable_pool)["exists"]
         stored = [entry_id for entry_id, present in zip(part, exists, strict=True) if present]
         fingerprints = (
-            session.must(victim, "remember", ids=stored, pool="durable")["prints"] if stored else []
+            session.must(victim, "remember", ids=stored, pool=session.durable_pool)["prints"]
+            if stored
+            else []
         )
         now = dict(zip(stored, fingerprints, strict=True))
         lost += [
@@ -368,6 +379,10 @@ def stranger_is_refused(session: LailaSession) -> str:
     session.history.event("up", f"{name} started, with another secret", node=name)
     try:
         session.join(name)
+        if laila_system(session.topology).is_deployment:
+            _dial_with_wrong_secret(
+                session, name
+            )  # the stranger itself was set up before the ports were known
         times = _wait_until_counted(session, name, refused_before)
         ops = under_load(session.context, workload, workload.invoke, dial)
     finally:

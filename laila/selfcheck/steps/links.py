@@ -6,6 +6,7 @@ error, which is a defect even if the node survives it.
 
 from __future__ import annotations
 
+import itertools
 import json
 import re
 from collections.abc import Iterator, Sequence
@@ -14,7 +15,7 @@ from typing import Any
 from laila.errors import LabError
 from laila.lab.topology import Topology
 from laila.selfcheck import values
-from laila.selfcheck.nodes import laila_node
+from laila.selfcheck.nodes import inventories, pools_of
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.thresholds import LailaThresholds
 
@@ -23,10 +24,33 @@ CRASH = re.compile(r'"event": ?"crashed"|^Traceback \(most recent call last\)|^F
 
 
 def all_links_connect(session: LailaSession) -> str:
+    _require_compatible(session)
     links = session.topology.directed_links()
     session.wait_for_links(session.thresholds.ready_within)
     last = max(session.links.matrix()[link].seen for link in links) - session.history.began
     return f"{len(links)} of {len(links)} directed links up, the last one {last:.1f} s into the run"
+
+
+def _require_compatible(session: LailaSession) -> None:
+    """Fail at once, and with the cause, where waiting for the links would only show that they are missing."""
+    nodes = inventories(session.topology)
+    refusing = {
+        node: [
+            other for other in nodes if set(inventory.secret_digests).isdisjoint(nodes[other].secret_digests)
+        ]
+        for node, inventory in nodes.items()
+    }
+    odd = max(refusing, key=lambda node: len(refusing[node]))
+    if refusing[odd]:
+        session.fail(
+            f"{odd} has another secret than {', '.join(refusing[odd])}, so they refuse each other; give all nodes "
+            "the same secret file"
+        )
+    for one, other in itertools.combinations(nodes, 2):
+        if nodes[one].name == nodes[other].name:
+            session.fail(
+                f"{one} and {other} both call themselves {nodes[one].name}; give each its own `name`"
+            )
 
 
 def peer_lists_agree(session: LailaSession) -> str:
@@ -41,6 +65,7 @@ def peer_lists_agree(session: LailaSession) -> str:
         for source, own_views in views_of_node.items():
             views += 1
             listed = sorted(str(item.get("peer_name")) for item in own_views if item.get("state") == "up")
+            listed = [peer for peer in listed if peer in session.topology.all_names]  # not applications
             if listed != expected:
                 wrong.append(
                     f"{name}, according to {source}, lists {listed or 'nobody'} instead of {expected}"
@@ -157,13 +182,14 @@ def _batches(session: LailaSession, owner: str) -> Iterator[tuple[str, str, Desc
     """Yield the batches to store: small and typed values for every pool of the owner, and the large array for its
     first pool.
     """
-    thresholds, pools = session.thresholds, laila_node(session.topology, owner).pools
+    thresholds = session.thresholds
+    pools = list(pools_of(session.topology, owner))
     for pool in pools:
-        yield "small", pool.name, [{"kind": "small", "seed": _seed(session)} for _ in range(thresholds.small)]
-        yield "typed", pool.name, [{"kind": "typed", "name": name} for name in values.TYPED]
-    if thresholds.array_bytes and pools:
+        yield "small", pool, [{"kind": "small", "seed": _seed(session)} for _ in range(thresholds.small)]
+        yield "typed", pool, [{"kind": "typed", "name": name} for name in values.TYPED]
+    if thresholds.array_bytes:
         size = array_size(session.topology, thresholds)
-        yield "array", pools[0].name, [{"kind": "array", "seed": _seed(session), "nbytes": size}]
+        yield "array", pools[0], [{"kind": "array", "seed": _seed(session), "nbytes": size}]
 
 
 def array_size(topology: Topology, thresholds: LailaThresholds) -> int:

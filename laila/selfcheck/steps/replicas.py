@@ -24,7 +24,7 @@ from laila.lab.faults.schedule import FaultSpec
 from laila.lab.run.client import ProgramClient
 from laila.lab.run.load import aimed_faults
 from laila.lab.run.steps import SkipStep
-from laila.selfcheck.nodes import ENTRY, STORE, laila_node
+from laila.selfcheck.nodes import ENTRY, replicas_of, store_of
 from laila.selfcheck.session import PATIENT, LailaSession
 from laila.system.concurrency import wait_until
 
@@ -55,7 +55,7 @@ def must(session: LailaSession, host: str, name: str, **fields: Any) -> dict[str
 
 def _leads(session: LailaSession, node: str) -> bool:
     served = session.must(node, "status")["status"]["replicas"]
-    return any(replica["leader"] for replica in served if replica["store"] == STORE)
+    return any(replica["leader"] for replica in served if replica["store"] == store_of(session.topology))
 
 
 def leader(session: LailaSession) -> str:
@@ -162,8 +162,9 @@ def damage_is_repaired(session: LailaSession) -> str:
     must end up in quarantine.
     """
     victim = leader(session)
-    editor, spec = session.programs.at(victim, "files"), laila_node(session.topology, victim).replica(STORE)
-    directory = "" if spec is None else spec.path.removeprefix("{state}/")
+    editor = session.programs.at(victim, "files")
+    directory = replicas_of(session.topology, victim)[store_of(session.topology)]
+    directory = directory.removeprefix(f"{session.driver.files.state_path(victim)}/")
     _write(session, victim, dict.fromkeys(_CASES, 1000))
     for name in _CASES:
         session.must(editor, "copy", path=f"{directory}/{name}.maif", to=f"{_BACKUPS}/{name}")

@@ -25,6 +25,7 @@ from laila.lab.run.steps import SkipStep
 from laila.lab.topology import VolumeSpec
 from laila.locks.volumecheck import check
 from laila.locks.volumecheck.nodes import NodeLink, step_error
+from laila.selfcheck.commands import volume_directory
 from laila.selfcheck.session import LailaSession
 from laila.system.files.volume_verdict import BAD, SAFE, UNKNOWN
 
@@ -57,7 +58,7 @@ class ProgramNode(NodeLink):
 
     def __init__(self, session: LailaSession, node: str) -> None:
         self.name = node
-        self.path = session.driver.files.volume_path(node, session.volume.name)
+        self.path = volume_directory(session.driver, node, session.volume.name)
         self._session, self._program = session, _files(session, node)
 
     def ask(self, step: dict[str, Any], timeout: float) -> dict[str, Any]:
@@ -77,7 +78,7 @@ def locks_exclude(session: LailaSession) -> str:
     spec = session.volume
     nodes = session.each(lambda node: ProgramNode(session, node))
     verdict = check.run(
-        session.driver.files.volume_path(session.names[0], spec.name),
+        nodes[session.names[0]].path,
         list(nodes.values()),
         seconds=session.thresholds.volume_check_duration,
         progress=lambda line: session.set_status(line.strip()),

@@ -15,7 +15,6 @@ from laila.lab import drivers
 from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Packets
-from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.drivers.compose.driver import ComposeDriver
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.containers import copy_files
@@ -26,7 +25,7 @@ from laila.selfcheck.topologies import replicated, shared_volume
 from laila.testing.topologies import load
 from tests.support.compose_projects import IMAGE, ROOT, need_engine, new_run, running, write
 from tests.support.driver_conformance import DriverConformance
-from tests.support.labs import collects, only, open_client, run_check
+from tests.support.labs import collects, only, run_check
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("_engine")]
@@ -119,39 +118,6 @@ def test_network_volumes_are_for_the_docker_driver() -> None:
         BadConfig, match="the compose driver does not support sshfs volumes, because .*; use --driver docker"
     ):
         drivers.choose("compose", shared_volume(3, "sshfs"))
-
-
-@pytest.mark.thorough
-def test_nodes_of_laila_in_a_file_of_somebody(tmp_path: Path) -> None:
-    """They are known by their settings, and the file stays as it is, but for the stranger that a check needs."""
-    text = (ROOT / "compose" / "replicated.yaml").read_text().replace("7400", "7411")
-    text = text.replace("services:\n", f"services:\n  proxy: {{image: '{IMAGE}', {ASLEEP}}}\n")
-    shape = load(str(write(tmp_path, text)))
-    assert (shape.names, system_of(shape).name) == (("node1", "node2", "node3"), "laila")
-    driver = drivers.make(new_run(shape), shape)
-    try:
-        driver.prepare()
-        for name in ("node1", "node2", "stranger"):
-            driver.start(name)
-        assert (driver.peer_address("node1"), driver.address("node1").port) == ("node1:7411", 7411)
-        client = open_client(driver, "node1")
-        wait_until(
-            lambda: [one["peer_name"] for one in up_peers(client)] == ["node2"],
-            "node1 to see node2, and only it",
-        )
-        client.close()
-        wait_until(
-            lambda: b"does not share this secret" in driver.exec("stranger", ["laila", "peers"]).stdout,
-            "the stranger to be refused",
-        )
-        assert b"node2:7411" in driver.exec("stranger", ["laila", "peers"]).stdout
-    finally:
-        assert driver.remove() == []
-        driver.close()
-
-
-def up_peers(client: RemoteClient) -> list[dict[str, str]]:
-    return [one for one in client.must("peers", timeout=30)["peers"] if one["state"] == "up"]
 
 
 def test_services_of_somebody_are_somebodys() -> None:

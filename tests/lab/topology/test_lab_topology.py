@@ -294,7 +294,7 @@ def test_every_node_of_replicated_serves_a_replica_of_one_store() -> None:
         "node3": ["store=/s/replica"],
     }
     assert laila_node(topology, "stranger").replicas == ()
-    assert laila_node(shared_volume(), "node1").replica("store") is None
+    assert laila_node(shared_volume(), "node1").replicas == ()
     with pytest.raises(BadConfig, match="replica 'r': no volume 'far'"):
         ReplicaSpec("r", "{far}/r").text({"state": "/s"})
 

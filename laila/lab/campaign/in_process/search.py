@@ -145,7 +145,7 @@ class InProcessSearch:
         if unknown:
             return f"the tests send no request {unknown[0]}; they send {', '.join(requested)}"
         if not self._has_statements:
-            return "no request used a database through a library that the lab knows (docs/lab/races.md lists them)"
+            return "no request used a database through a library that the lab knows (docs/finder/races.md lists them)"
         return ""
 
     def _usage(self) -> Setting:

@@ -7,7 +7,7 @@ none of them. The engine, not the lab, applies their restart policies.
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import closing
 from typing import Any
 
@@ -15,7 +15,13 @@ from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import DOWN, NodeState, record, require_state
 from laila.lab.drivers.compose import health
 from laila.lab.drivers.compose.file import HEALTHY, ONE_OFF_LABEL, PROJECT_LABEL, SERVICE_LABEL
-from laila.lab.drivers.compose.services import containers_of, project_of, running_services, service_of
+from laila.lab.drivers.compose.services import (
+    as_service,
+    containers_of,
+    project_of,
+    running_services,
+    service_of,
+)
 from laila.lab.drivers.compose.source import ContainerSource
 from laila.lab.drivers.docker.engine import NO_OWN_NETWORK, connect, error_summary
 from laila.lab.drivers.docker.nodes import NodeContainers
@@ -230,6 +236,12 @@ def topology_of(containers: Mapping[str, Any]) -> tuple[Topology, dict[str, str]
     ]:
         raise BadConfig(f"{' and '.join(duplicates)} are the same container")
     return Topology(ADOPTED, nodes), ids
+
+
+def services_of(container_ids: Iterable[str]) -> list[dict[str, Any]]:
+    """Describe these containers as services of a compose file."""
+    with closing(connect()) as client:
+        return [as_service(client.containers.get(container_id)) for container_id in container_ids]
 
 
 def _container_id(client: Any, name: str, container: Any) -> str:

@@ -2,7 +2,7 @@
 
 A node that has a `command`, an `environment` or `files` changes its service accordingly, and also mounts the topology's
 volumes. Other services stay as the file has them. An extra node that has no service gets a new one, modelled on that of
-the first node.
+the first node. It gets neither the variables nor the mounts of that one, which depend on each other.
 """
 
 from __future__ import annotations
@@ -23,7 +23,6 @@ _COPIED = (
     "image",
     "networks",
     "read_only",
-    "tmpfs",
     "cap_drop",
     "security_opt",
     "deploy",
@@ -91,14 +90,27 @@ class NodeServices:
         for node in topology.all_nodes:
             if node.command or node.environment or node.files:
                 self._configure(table, node)
+        self._replace_secrets(table.get("secrets") or {})
         return table
+
+    def _replace_secrets(self, secrets: Table) -> None:
+        """Point the project's secrets that the system generates for each run at files of the run."""
+        if (system := self._topology.system) is None:
+            return
+        contents = system.compose_secrets(secrets, lambda name: self._files.token(name).data.decode().strip())
+        for name in contents.keys() & secrets.keys():
+            secrets[name] = {
+                "file": self._write(f"secret.{name}", launch.NodeFile(f"{contents[name]}\n".encode()))
+            }
 
     def _add_service(self, table: Table, node: NodeSpec, model: Table) -> None:
         service: Table = {key: model[key] for key in _COPIED if key in model}
-        service |= {"hostname": node.name, "environment": dict(model["environment"]), "volumes": []}
+        service |= {"hostname": node.name, "environment": {}, "volumes": []}
+        state = launch.container_state(node)
+        service["tmpfs"] = [entry for entry in model.get("tmpfs", ()) if entry.partition(":")[0] != state]
         if service.get("networks"):  # the addresses and aliases there belong to the model
             service["networks"] = dict.fromkeys(service["networks"])
-        compose_file.mount(table, service, f"laila-lab-{node.name}", launch.container_state(node))
+        compose_file.mount(table, service, f"laila-lab-{node.name}", state)
         table["services"][service_of(self._topology, node.name)] = service
 
     def _configure(self, table: Table, node: NodeSpec) -> None:

@@ -276,6 +276,8 @@ class ComposeProject:
                 everything = compose_file.read(self.files, ["*"], nodes.variables())
             compose_file.add_on_demand(table, everything, topology.preparation.test_service)
             compose_file.detach_resources(table)
+        elif topology.preparation.spares_data:
+            compose_file.detach_resources(table, kept=compose_file.shared_volumes(table, names))
         keep = bool(self._host_reference) or topology.preparation.for_command
         adapted = compose_file.adapt(table, self.name, engine.labels(), labels, publish, keep_ports=keep)
         self._add_disks(adapted, names)
@@ -292,7 +294,9 @@ class ComposeProject:
 
         For a command, the services cannot change the user's files, and share a directory with the lab.
         """
-        engine, protects = self._engine, self._topology.preparation.for_command
+        engine = self._engine
+        preparation = self._topology.preparation
+        protects = preparation.for_command or preparation.spares_data
         is_local = engine.job is None and engine.client.endpoint.socket and not in_container()
         if is_local and not protects:
             return
@@ -303,6 +307,7 @@ class ComposeProject:
             if protects:
                 copies = BindSources(engine.client, job_mounts, engine.name("copies"), engine.labels())
                 copies.protect(table, is_local=bool(is_local))
+            if preparation.for_command:
                 self.command_directory.mkdir(mode=0o755)
                 shared = {"type": "bind", "source": str(self.command_directory), "target": COMMAND_DIR}
                 for service in table["services"].values():

@@ -23,7 +23,7 @@ def containers_of(client: Any, project: str, service: str) -> list[Any]:
 
 
 def running_services(project: str) -> dict[str, Table]:
-    """Describe the services of an existing project by `environment`, `network_mode` and `depends_on`, as in a file.
+    """Describe the services of an existing project as `as_service` does.
 
     Raises BadConfig, listing the existing projects, if there is no such project.
     """
@@ -40,7 +40,7 @@ def running_services(project: str) -> dict[str, Table]:
             f"there is no compose project {project!r} on this engine; existing projects: {projects}"
         )
     containers.sort(key=lambda container: str(container.labels[SERVICE_LABEL]))
-    return {container.labels[SERVICE_LABEL]: _as_service(container) for container in containers}
+    return {container.labels[SERVICE_LABEL]: as_service(container) for container in containers}
 
 
 def environment_of(container: Any) -> dict[str, str]:
@@ -49,9 +49,14 @@ def environment_of(container: Any) -> dict[str, str]:
     return dict(pair.split("=", 1) for pair in pairs if "=" in pair)
 
 
-def _as_service(container: Any) -> Table:
+def as_service(container: Any) -> Table:
+    """Describe a container with those keys of a compose file that say what it runs, and what it depends on."""
+    config = container.attrs["Config"]
     dependencies = [entry.split(":") for entry in container.labels.get(NEEDS_LABEL, "").split(",")]
     return {
+        "image": config["Image"],
+        "entrypoint": config.get("Entrypoint"),
+        "command": config.get("Cmd"),
         "environment": environment_of(container),
         "network_mode": container.attrs["HostConfig"]["NetworkMode"],
         "depends_on": {entry[0]: {"condition": entry[1]} for entry in dependencies if len(entry) > 1},

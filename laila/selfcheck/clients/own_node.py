@@ -1,0 +1,108 @@
+"""The settings of the node on which a client program runs."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import hmac
+import itertools
+import os
+from pathlib import Path
+
+from laila.node import config as node_config
+from laila.selfcheck.inventory import Inventory, PoolInventory, ReplicaInventory
+from laila.system.concurrency import wait_until
+from laila.system.files.mounts import mount_of
+from laila.system.keyring import ReloadingKeyring
+
+START_TIMEOUT = 60.0
+"""Seconds that the entrypoint of a container may work before it starts the node."""
+_PROGRAMS = ("laila", "laila.cli.main")
+
+
+def inherit_settings() -> None:
+    """Put the settings of this container's node into the environment, where the library looks for them.
+
+    A program that is started in a container gets its variables, but neither the node's flags and configuration file,
+    nor what an entrypoint has exported. Raises LabError if no node runs, and BadConfig.
+    """
+    (process, *_) = wait_until(_node_processes, START_TIMEOUT, what="`laila node` to run in this container")
+    variables = (item.partition("=") for item in _strings(process / "environ"))
+    os.environ.update({name: value for name, _, value in variables if name.startswith("LAILA_")})
+    os.chdir(process / "cwd")
+    _export_flags(_strings(process / "cmdline"))
+    config = node_config.load({}, os.environ)
+    os.environ.update(
+        LAILA_LISTEN=str(config.listen),
+        LAILA_STATUS=str(config.status),
+        LAILA_SECRET_FILE=str(config.secret_file),
+        LAILA_ALSO_ACCEPT=",".join(map(str, config.also_accept)),
+        LAILA_STATE_DIR=str(config.state_dir or ""),
+    )
+
+
+def take_inventory(salt: str) -> Inventory:
+    """Describe the node whose settings are in the environment. `salt` goes into the digests of its secrets."""
+    config = node_config.load({}, os.environ)
+    secrets = ReloadingKeyring([config.secret_file, *config.also_accept]).secrets
+    message = f"laila lab inventory\0{salt}".encode()
+    return Inventory(
+        name=config.name,
+        ports={"peers": config.listen.port, "status": config.status.port},
+        dead_after=config.limits.dead_after,
+        secret_digests=tuple(hmac.digest(secret.encode(), message, "sha256").hex() for secret in secrets),
+        volumes=tuple(sorted(map(str, config.volumes))),
+        pools={
+            pool.name: PoolInventory(
+                pool.kind, pool.replica or "", tuple(sorted(map(str, pool.initial_members)))
+            )
+            for pool in config.pools
+        },
+        replicas={
+            replica.name: ReplicaInventory(str(replica.path.absolute()), _ephemeral_storage(replica.path))
+            for replica in config.replicas
+        },
+    )
+
+
+def _ephemeral_storage(path: Path) -> str:
+    mount = mount_of(path)
+    if mount.fstype in ("tmpfs", "ramfs"):
+        return mount.fstype
+    if "/kubernetes.io~empty-dir/" in mount.root:  # where the kubelet keeps such volumes
+        return "an emptyDir"
+    return "the container's own file system" if mount.point == "/" else ""
+
+
+def _node_processes() -> list[Path]:
+    """Return the directories in /proc of this container's `laila node`, the newest process first.
+
+    An init process has the node's arguments too, and containers may share their process namespace.
+    """
+    own_mounts = Path("/proc/self/ns/mnt").readlink()
+    found = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # it has exited, or belongs to another user
+            pairs = itertools.pairwise(_strings(process / "cmdline"))
+            is_node = any(Path(program).name in _PROGRAMS and command == "node" for program, command in pairs)
+            if is_node and (process / "ns/mnt").readlink() == own_mounts:
+                found.append(process)
+    return sorted(found, key=lambda process: int(process.name), reverse=True)
+
+
+def _export_flags(argv: list[str]) -> None:
+    """Set the variable that corresponds to each flag of a node's command line."""
+    parser = argparse.ArgumentParser(add_help=False)
+    parser.add_argument("--config")
+    for key in node_config.KEYS:
+        parser.add_argument(key.flag, action="append" if key.repeat else "store")
+    flags, _ = parser.parse_known_args(argv[argv.index("node") + 1 :])
+    if flags.config:
+        os.environ[node_config.CONFIG_ENV] = flags.config
+    for key in node_config.KEYS:
+        if (value := getattr(flags, key.name)) is not None:
+            os.environ[key.env] = key.joined(value)
+
+
+def _strings(file: Path) -> list[str]:
+    return os.fsdecode(file.read_bytes()).split("\0")

@@ -1,0 +1,44 @@
+"""What a running node says that it has: its volumes, replicas and pools.
+
+A client program on the node takes the inventory (`clients/own_node.py`), so it is the same for every driver, and does
+not depend on whether the node was configured by variables, flags or a file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class PoolInventory:
+    """One pool of a running node. Only a replicated pool has a `replica` and `initial_members`."""
+
+    kind: str
+    replica: str = ""
+    initial_members: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaInventory:
+    """One replica of a running node."""
+
+    path: str
+    ephemeral_storage: str = ""
+    """Names the storage of `path` if its data ends with the container, such as `tmpfs`; otherwise empty."""
+
+
+@dataclass(frozen=True, slots=True)
+class Inventory:
+    """The settings with which one node runs. Paths are absolute, as the node sees them."""
+
+    name: str
+    """The name that its peers see, which need not be that of its service or pod."""
+    ports: Mapping[str, int]
+    dead_after: float
+    """Seconds of silence after which it gives up a link."""
+    secret_digests: tuple[str, ...]
+    """A salted digest of each secret that it accepts. Digests can be compared only within one survey."""
+    volumes: tuple[str, ...]
+    pools: Mapping[str, PoolInventory]
+    replicas: Mapping[str, ReplicaInventory]

@@ -1,0 +1,132 @@
+"""The short check of laila's three promises: on nodes of the lab's own, and on an operator's deployment.
+
+The promises share one trial, so nodes with both a volume and replicas pay for each fault once, and leave one report.
+None of its faults needs a disk or a clock of the lab's own, so it runs on the storage that the deployment has, and on
+plain processes without root. Power loss, damaged files and changes of members stay in the long checks: they test laila,
+not the way in which it is deployed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import ClassVar
+
+from laila.errors import BadConfig
+from laila.lab.report.result import Promise
+from laila.lab.run.steps import Step
+from laila.lab.run.system import Defaults
+from laila.lab.topology import KubernetesSpec, Topology, VolumeSpec
+from laila.peering.transport.authorities import credential
+from laila.selfcheck import steps
+from laila.selfcheck.inventory import Inventory
+from laila.selfcheck.nodes import SECRET_FILE, durable_pool, store_of
+from laila.selfcheck.promises import undecided_promises
+from laila.selfcheck.system import DETECTION_MARGIN, LailaSystem
+from laila.selfcheck.thresholds import SHORT, LailaThresholds
+from laila.system.keyring import Role
+
+SHORT_DEAD_AFTER = 2.0
+"""Seconds of silence after which a node of the main job gives up a link."""
+
+
+@dataclass(frozen=True)
+class PromisesSystem(LailaSystem):
+    """laila's nodes, with a standard check that has only what the promises need."""
+
+    polls_roles: ClassVar[bool] = False
+
+    def for_driver(self, topology: Topology, driver: str) -> Topology:
+        if driver in ("compose", "kubernetes") and not self.is_deployment:
+            raise BadConfig(
+                f"{topology.name} runs with the docker and process drivers; with --driver {driver}, name the "
+                "topology replicated or shared-volume"
+            )
+        return topology
+
+    def for_check(self, topology: Topology) -> Topology:
+        return topology
+
+    def thresholds(self, topology: Topology) -> LailaThresholds:
+        return self.fixed_thresholds or SHORT
+
+    def steps(self, topology: Topology) -> Sequence[Step]:
+        keys = ["lists", "memory"]
+        if topology.common_volume is not None:
+            keys.append("volume")
+        if self.is_deployment and topology.extra_nodes:
+            keys.append("stranger")
+        if self.is_deployment and durable_pool(topology):
+            keys += ["crash", "durable"]
+        return [step for step in (*steps.READY, *steps.PEERING, *steps.VOLUME_STEPS) if step.key in keys]
+
+    def defaults(self, topology: Topology) -> Defaults:
+        # After an outage the nodes must dial again. During a long one, one end gives up a link, and the other exceeds
+        # the time in which it must do so too.
+        outage = topology.dead_after + 0.5
+        long_outage = 2 * topology.dead_after + DETECTION_MARGIN + 2
+        faults = [f"isolate:for={long_outage:g}", f"one-way:for={outage:g}", f"pause:for={outage:g}"]
+        faults.append("kill:for=1" if topology.common_volume is None else "kill-holder:node=1:for=1")
+        if isinstance(topology.source, KubernetesSpec):
+            faults.append("evict")
+        # A fault lasts until some operations have ended, so a long wait for a paused holder's lock would prolong it.
+        # The pauses leave two cores enough time for the faults and their proofs.
+        workloads = ["peering"]
+        if topology.common_volume is not None:
+            workloads += ["lock:wait=1", "cas=shared:deletes=0:pause=0.1"]
+        if store_of(topology):
+            workloads += ["register:pause=0.05", "convergence:pause=0.3"]
+        return Defaults(tuple(workloads), tuple(faults), settle=1.0)
+
+
+@dataclass(frozen=True)
+class DeploymentSystem(PromisesSystem):
+    """Nodes that someone else has configured: in a compose file, a chart, manifests or testcontainers.
+
+    The lab changes none of their settings. What it checks follows from the inventories of the running nodes.
+    """
+
+    is_deployment: ClassVar[bool] = True
+
+    def is_known(self, topology: Topology) -> bool:
+        return bool(self.inventories)
+
+    def surveyed(self, topology: Topology, inventories: Mapping[str, Inventory]) -> Topology:
+        volumes = topology.volumes
+        if not volumes and all(inventory.volumes for inventory in inventories.values()):
+            volumes = (VolumeSpec("shared", inventories[topology.names[0]].volumes[0], topology.names),)
+        learned = replace(
+            topology,
+            nodes=tuple(
+                replace(node, ports={**node.ports, **inventories[node.name].ports}) for node in topology.nodes
+            ),
+            volumes=volumes,
+            dead_after=max(inventory.dead_after for inventory in inventories.values()),
+            roles={
+                name: argv for name, argv in topology.roles.items() if argv != self.roles(topology).get(name)
+            },
+        )
+        return super().surveyed(learned, inventories).completed()
+
+    def compose_secrets(self, names: Collection[str], token: Callable[[str], str]) -> Mapping[str, str]:
+        """With a secret of the run's own, these nodes cannot join the real ones. Applications get its credentials."""
+        if SECRET_FILE not in names:
+            return {}
+        secret = token("main")
+        return {
+            SECRET_FILE: secret,
+            "laila_write_credential": credential(secret, Role.WRITE),
+            "laila_read_credential": credential(secret, Role.READ),
+        }
+
+    def preconditions(self, topology: Topology) -> Sequence[Step]:
+        chosen = []
+        if any(inventory.volumes for inventory in self.inventories.values()):
+            chosen.append(steps.MOUNTS)
+        has_replicas = any(inventory.replicas for inventory in self.inventories.values())
+        return [*chosen, steps.ONE_STORE if has_replicas else steps.USABLE]
+
+    def promises(
+        self, topology: Topology, steps: Collection[str], workloads: Mapping[str, str]
+    ) -> Sequence[Promise]:
+        return super().promises(topology, steps, workloads) if self.inventories else undecided_promises()

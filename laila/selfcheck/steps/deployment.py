@@ -1,0 +1,142 @@
+"""Steps on what an operator can get wrong in a deployment: its mounts, its storage, and the members of its store.
+
+They run before every trial on a deployment. A trial would fail too, but its history cannot name the cause.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections import defaultdict
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from laila.errors import LabError
+from laila.selfcheck.commands import run_directory
+from laila.selfcheck.nodes import inventories
+from laila.selfcheck.session import LailaSession
+from laila.system.concurrency import wait_until
+
+_POLL_INTERVAL = 0.5
+
+
+def volumes_are_shared(session: LailaSession) -> str:
+    """Each node creates a file on each of its volumes, and every other node must find it."""
+    volumes = {node: inventory.volumes for node, inventory in inventories(session.topology).items()}
+    if len(set(map(len, volumes.values()))) > 1:
+        offered = {node: ", ".join(paths) or "none" for node, paths in volumes.items()}
+        raise LabError(
+            f"the nodes do not offer the same volumes ({_grouped(offered)}); give all of them the same `volumes`, or "
+            "list only those that share one in the [[nodes]] of a topology file"
+        )
+    session.uses_volumes = True
+    for paths in zip(*volumes.values(), strict=True):
+        _require_shared(session, dict(zip(volumes, paths, strict=True)))
+    return f"{len(volumes)} nodes write to {', '.join(volumes[session.names[0]])}, and see each other's files"
+
+
+def _require_shared(session: LailaSession, paths: Mapping[str, str]) -> None:
+    def call(op: str, node: str, **fields: Any) -> dict[str, Any]:
+        return session.must(node, op, path=run_directory(session.driver, paths[node]), **fields)
+
+    problems = {node: call("mark", node, name=node)["problem"] for node in paths}
+    _fail_on(session, [f"on {node}, {problem}" for node, problem in problems.items() if problem])
+    largest_group = max((call("find_marks", node, names=list(paths))["names"] for node in paths), key=len)
+    _fail_on(
+        session,
+        [
+            f"{node} has a volume of its own at {path}: other nodes see neither its files nor its locks; mount the "
+            "same volume on every node"
+            for node, path in paths.items()
+            if node not in largest_group or len(largest_group) == 1
+        ],
+    )
+
+
+def replicas_form_one_store(session: LailaSession) -> str:
+    """All nodes keep persistent replicas of the same stores."""
+    nodes = inventories(session.topology)
+    served = {node: ", ".join(sorted(inventory.replicas)) for node, inventory in nodes.items()}
+    if without := [node for node, stores in served.items() if not stores]:
+        raise LabError(
+            f"there is no replica on {', '.join(without)}; give all nodes the same `replicas`, or list only those "
+            "that have one in the [[nodes]] of a topology file"
+        )
+    _require_equal(session, served, "the replicas belong to different stores", "give them the same name")
+    _fail_on(
+        session,
+        [
+            f"the replica of {node} is on {replica.ephemeral_storage}, so acknowledged writes are lost with the "
+            f"containers; mount a persistent volume at {replica.path} or above it"
+            for node, inventory in nodes.items()
+            for replica in inventory.replicas.values()
+            if replica.ephemeral_storage
+            and session.topology.source.defines_nodes  # not a test's own containers
+        ],
+    )
+    _require_same_pools(session)
+    nodes_are_ready(session)
+    return f"{len(nodes)} nodes keep `{served[session.names[0]]}` on persistent storage"
+
+
+def _require_same_pools(session: LailaSession) -> None:
+    nodes = inventories(session.topology)
+    replicated = {
+        name for inventory in nodes.values() for name, pool in inventory.pools.items() if pool.replica
+    }
+    for name in sorted(replicated):
+        pools = {node: inventory.pools[name] for node, inventory in nodes.items() if name in inventory.pools}
+        kinds = {node: f"{pool.kind}:{pool.replica}".rstrip(":") for node, pool in pools.items()}
+        _require_equal(session, kinds, f"the pool {name} is not in one store", "define it alike on all nodes")
+        # With different lists, the order of the starts decides whether there will be one store.
+        if not session.topology.source.borrowed:
+            members = {
+                node: "+".join(pool.initial_members) for node, pool in pools.items() if pool.initial_members
+            }
+            problem = "a node can create a store of its own, because the initial members differ"
+            _require_equal(session, members, problem, f"list the same ones in the pool {name} of all nodes")
+
+
+def _not_ready(session: LailaSession) -> list[str]:
+    """Return why nodes are not ready yet. Fails the step once there are two stores, which no wait can mend."""
+    statuses = session.each(lambda node: session.must(node, "status")["status"])
+    store_ids: dict[str, dict[str, str]] = defaultdict(dict)
+    for node, status in statuses.items():
+        for replica in status["replicas"]:
+            if replica["id"]:
+                store_ids[replica["store"]][node] = replica["id"]
+    for ids in store_ids.values():
+        _require_equal(
+            session, ids, "the replicas belong to different stores", "empty those of the unwanted one"
+        )
+    return [
+        f"{node} is not ready: {reason}" for node, status in statuses.items() for reason in status["reasons"]
+    ]
+
+
+def nodes_are_ready(session: LailaSession) -> str:
+    """Every node reports that it is ready, which includes its pools and their servers."""
+    within = session.thresholds.ready_within
+    _fail_on(
+        session, wait_until(partial(_not_ready, session), within, interval=_POLL_INTERVAL, done=operator.not_)
+    )
+    return f"{len(session.names)} nodes can use all their pools"
+
+
+def _require_equal(session: LailaSession, values: Mapping[str, str], problem: str, remedy: str) -> None:
+    if len(set(values.values())) > 1:
+        session.fail(f"{problem} ({_grouped(values)}); {remedy}")
+
+
+def _grouped(values: Mapping[str, str]) -> str:
+    """List the nodes by their values: `node1, node2: store; node3: other`."""
+    nodes = defaultdict(list)
+    for node, value in values.items():
+        nodes[value].append(node)
+    return "; ".join(f"{', '.join(names)}: {value}" for value, names in nodes.items())
+
+
+def _fail_on(session: LailaSession, findings: list[str]) -> None:
+    """Fail with the first finding as the message, so that the verdict itself names a cause."""
+    if findings:
+        session.fail(findings[0], findings[1:])

@@ -1,0 +1,116 @@
+"""The deployments that we ship. Each test of this folder runs on every deployment that makes its promise.
+
+The tests of one deployment run one after another, so laila's plugin gives them the same nodes.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from laila.testing import Lab
+
+HERE = Path(__file__).parent
+ROOT = HERE.parents[1]
+PEERING = "symmetric_peering"
+LOCKING = "file_locking"
+REPLICAS = "replica_consistency"
+
+
+@dataclass(frozen=True)
+class Deployment:
+    name: str
+    driver: str
+    topology: str
+    """A built-in topology, or a file relative to the repository."""
+    promises: tuple[str, ...]
+
+
+DEPLOYMENTS = (
+    Deployment("processes", "process", "promises", (PEERING, LOCKING, REPLICAS)),
+    Deployment("compose-replicated", "compose", "compose/replicated.yaml", (PEERING, REPLICAS)),
+    Deployment("compose-shared-volume", "compose", "compose/shared-volume.yaml", (PEERING, LOCKING)),
+    Deployment("LailaCluster", "testcontainers", "", (PEERING, REPLICAS)),
+    Deployment("chart-replicated", "kubernetes", "k8s/lab/chart-replicated.toml", (PEERING, REPLICAS)),
+    Deployment("chart-shared-volume", "kubernetes", "k8s/lab/chart-shared-volume.toml", (PEERING, LOCKING)),
+    Deployment("overlay-replicated", "kubernetes", "k8s/lab/replicated.toml", (PEERING, REPLICAS)),
+    Deployment("overlay-shared-volume", "kubernetes", "k8s/lab/shared-volume.toml", (PEERING, LOCKING)),
+)
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    promise = metafunc.definition.path.stem.removeprefix("test_")
+    parameters = [
+        pytest.param(deployment, id=deployment.name, marks=marks_of(deployment))
+        for deployment in DEPLOYMENTS
+        if promise in deployment.promises
+    ]
+    metafunc.parametrize("deployment", parameters)
+
+
+def marks_of(deployment: Deployment) -> list[pytest.MarkDecorator]:
+    if deployment.driver == "kubernetes":
+        return [pytest.mark.real, pytest.mark.kubernetes]
+    marks = [pytest.mark.real, pytest.mark.long]
+    if deployment.driver == "process":
+        return [*marks, pytest.mark.xdist_group(deployment.name)]
+    return [*marks, pytest.mark.container, pytest.mark.xdist_group(f"container {deployment.name}")]
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Order the tests of this folder by deployment instead of by file."""
+    own = [item for item in items if item.path.parent == HERE]
+    ordered = iter(sorted(own, key=lambda item: DEPLOYMENTS.index(item.callspec.params["deployment"])))
+    items[:] = [next(ordered) if item.path.parent == HERE else item for item in items]
+
+
+@pytest.fixture
+def lab(deployment: Deployment, request: pytest.FixtureRequest) -> Lab:
+    """The plugin's `lab`, on the test's deployment. With a single deployment, `@pytest.mark.lab(FILE)` is enough."""
+    if deployment.driver in ("compose", "testcontainers"):
+        request.getfixturevalue("engine")
+    if deployment.driver == "testcontainers":
+        return request.getfixturevalue("adopted_cluster")
+    topology = deployment.topology
+    if deployment.driver == "compose":
+        topology = ROOT / topology
+    elif deployment.driver == "kubernetes":
+        topology = request.getfixturevalue("manifests") / topology
+    request.applymarker(pytest.mark.lab(topology, driver=deployment.driver))
+    return request.getfixturevalue("lab")
+
+
+@pytest.fixture(scope="package")
+def adopted_cluster() -> Iterator[Lab]:
+    from laila.testing.containers import LailaCluster
+
+    with LailaCluster() as cluster, Lab.adopt(cluster.nodes) as lab:
+        yield lab
+
+
+@pytest.fixture(scope="session")
+def engine() -> None:
+    """Skip the test on a machine without containers. In CI it must run."""
+    if os.environ.get("CI"):
+        return
+    if not shutil.which("docker") or subprocess.run(["docker", "version"], capture_output=True).returncode:
+        pytest.skip("needs a container engine: run ./tools/setup")
+
+
+@pytest.fixture(scope="session")
+def manifests(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with a copy of k8s/ that names the image in the test cluster, as an operator's copy would."""
+    directory = tmp_path_factory.mktemp("manifests")
+    copy = shutil.copytree(ROOT / "k8s", directory / "k8s")
+    tag = json.dumps(os.environ["LAILA_TEST_IMAGE"].rpartition(":")[2])
+    for file in (*copy.glob("overlays/*/kustomization.yaml"), *copy.glob("lab/chart-*.toml")):
+        file.write_text(re.sub(r"(newTag: |tag = )\S+", rf"\g<1>{tag}", file.read_text()))
+    return directory
