@@ -15,7 +15,7 @@ from typing import Any
 from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.history.record import History
 
-POLL_INTERVAL = 0.1
+POLL_INTERVAL = 0.25
 """Seconds between two polls, which is also the precision of the measured times."""
 
 SAME_LINK_TOLERANCE = 0.25

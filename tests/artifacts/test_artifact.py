@@ -386,6 +386,7 @@ def test_versions_say_when(me: Identity) -> None:
 
 @pytest.mark.real
 @pytest.mark.linux
+@pytest.mark.thorough
 def test_a_large_block_is_written_and_verified_in_little_memory(tmp_path: Path) -> None:
     """One block from a file, signed where it lies, loaded by mapping: never over 3/4 of its size resident."""
     size = amount(9, 16) * (16 << 20)  # files up to 128 MiB are read instead

@@ -76,6 +76,7 @@ def run(nodes: Nodes, replicas: str, *words: str, code: int = 0, stdin: bytes = 
     return done
 
 
+@pytest.mark.thorough(but=["s3"])
 def test_timestamped_backups_are_pruned_listed_and_restored(nodes: Nodes, folder: str) -> None:
     with open_pool(nodes, str(nodes.folder / "old")) as pool:
         pool["two parts"] = os.urandom(PART)

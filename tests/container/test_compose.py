@@ -50,6 +50,7 @@ def secret(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.mark.thorough
 def test_a_missing_secret_is_said(tmp_path: Path) -> None:
     project = Project("replicated", tmp_path / "nowhere.txt")
     try:

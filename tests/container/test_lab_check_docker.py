@@ -28,11 +28,6 @@ def left(engine: Any, run_id: str) -> list[str]:
 def test_the_main_job_in_containers(engine: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     slow_clients(monkeypatch.setattr, 0.2)
     slow_clients(monkeypatch.setattr, 0.3, only=("register", "cas", "convergence"))
-    monkeypatch.setattr("laila.selfcheck.link_monitor.POLL_INTERVAL", 0.4)
-    # Each of these looks asks the engine about the nodes.
-    monkeypatch.setattr("laila.lab.run.trial.POLL_INTERVAL", 0.1)
-    monkeypatch.setattr("laila.lab.run.exits.POLL_INTERVAL", 2.0)
-    monkeypatch.setattr("laila.lab.faults.restarts.POLL_INTERVAL", 2.0)
     done = lab("check", "--driver", "docker", "--out", str(tmp_path))
     assert done.returncode == 0, done.stdout + done.stderr
     # A log gets a line for every 40 s that a step takes. A terminal shows that status in place.
@@ -73,7 +68,7 @@ def test_an_interrupted_run_of_containers_leaves_nothing(engine: Any, tmp_path: 
 
 @collects
 @pytest.mark.parametrize("with_record", [True, False])
-@pytest.mark.thorough(but=["False"])
+@pytest.mark.thorough
 def test_gc_removes_containers_of_a_killed_run(engine: Any, tmp_path: Path, with_record: bool) -> None:
     """By its record, and by the engine's labels alone when the record is lost too."""
     with started(

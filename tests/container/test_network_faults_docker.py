@@ -27,7 +27,7 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 
 
-@pytest.mark.thorough(but=["seen_while_it_lasts", "its_agents_are_killed", "detached_fault"])
+@pytest.mark.thorough(but=["seen_while_it_lasts", "its_agents_are_killed"])
 class TestNetworkFaultsOfContainers(FaultConformance):
     """Partitions are among the turns, latency is in TestBySideContainers, and the main job has a plain `one-way`."""
 
@@ -141,7 +141,7 @@ class TestLinksOfTheTest(FaultConformance):
 
 
 @pytest.mark.usefixtures("faults_image")
-@pytest.mark.thorough(but=["seen_while_it_lasts", "nothing_else", "starts_anew"])
+@pytest.mark.thorough(but=["seen_while_it_lasts", "nothing_else"])
 class TestBySideContainers(FaultConformance):
     """As where this process is not root beside the engine."""
 

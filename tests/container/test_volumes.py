@@ -233,6 +233,7 @@ def secret(tmp_path: Path) -> Path:
     ],
     ids=["kind", "name", "peer", "key"],
 )
+@pytest.mark.thorough(but=["[kind]"])
 def test_a_volume_that_cannot_be_had_is_said_and_ends_the_node(
     engine: Any, secret: Path, environment: dict[str, str], complaint: str
 ) -> None:
@@ -242,6 +243,7 @@ def test_a_volume_that_cannot_be_had_is_said_and_ends_the_node(
     assert '"ready"' not in log
 
 
+@pytest.mark.thorough
 def test_the_node_s_own_exit_code_is_the_container_s(engine: Any, secret: Path) -> None:
     secret.chmod(0o644)
     secret.write_text("password")

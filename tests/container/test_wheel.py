@@ -147,6 +147,7 @@ def test_the_readmes_test_passes_as_a_campaign(user: User) -> None:
     assert kinds == {"partition", "pause", "drop-request"}, result.stdout
 
 
+@pytest.mark.thorough
 def test_the_node_image_is_built_from_the_installed_package(user: User) -> None:
     result = user.run("laila.cli.main", "lab", "up", "--nodes=2")
     user.run("laila.cli.main", "lab", "down")

@@ -31,6 +31,7 @@ SERVERS = {"postgres": DurablePostgresServer, "valkey": ValkeyServer}
 @pytest.mark.parametrize(
     "kind", ["replicated", *SERVERS, pytest.param("s3", marks=pytest.mark.xdist_group("s3"))]
 )
+@pytest.mark.thorough(but=["replic"])
 def test_the_same_program_runs_on_each_pool(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

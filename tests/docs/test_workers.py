@@ -81,7 +81,7 @@ def output(process: subprocess.Popen[str]) -> list[str]:
     return printed.splitlines()
 
 
-@pytest.mark.thorough(but=["replicas-fork"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_a_data_loader_gets_every_sample_in_each_epoch(start: Start, method: str) -> None:
     need("torch")

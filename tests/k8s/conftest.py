@@ -15,14 +15,13 @@ import pytest
 
 from tests.k8s.drills.table import Row, as_markdown
 
-HERE = Path(__file__).parent
 TABLE = pytest.StashKey[list[Row]]()
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
-        if HERE in item.path.parents:
+        if item.nodeid.startswith("tests/k8s/"):
             item.add_marker(pytest.mark.real)
             item.add_marker(pytest.mark.kubernetes)
 

@@ -123,7 +123,7 @@ def checks(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Future[Checked
     return futures
 
 
-@pytest.mark.thorough(but=["here"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("where", ["here", "attached"])
 def test_a_server_that_keeps_its_promises_is_ok(checks: dict[str, Future[Checked]], where: str) -> None:
     found = checks[where].result()

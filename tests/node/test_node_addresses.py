@@ -73,6 +73,7 @@ def test_nodes_create_their_store_although_they_advertise_no_address(nodes: Node
 
 
 @pytest.mark.parametrize("move", ["all get new addresses", "two swap their addresses"])
+@pytest.mark.thorough(but=["all get new"])
 def test_members_that_have_moved_keep_their_data(nodes: Nodes, blank: list[Running], move: str) -> None:
     first, second, _ = start(blank)
     with open_store(blank) as store:

@@ -88,6 +88,7 @@ def state_of(pool: ReplicatedPool, cluster: list[Running], volume: Path) -> dict
 
 
 @pytest.mark.parametrize("role", list(Role), ids=lambda role: role.name.lower())
+@pytest.mark.thorough(but=["[write]"])
 def test_a_credential_changes_only_what_it_may(nodes: Nodes, tmp_path: Path, role: Role) -> None:
     (volume := tmp_path / "volume").mkdir()
     cluster = start(configure(nodes), "--volumes", str(volume))

@@ -200,6 +200,7 @@ def test_a_learner_is_not_ready_and_is_removed_if_the_scale_goes_back(
 
 
 @pytest.mark.real
+@pytest.mark.thorough
 def test_a_former_member_rejoins_with_a_volume_from_before_a_rotation(pods: Pods, nodes: Nodes) -> None:
     pods.scale = 4
     pods.start(3)

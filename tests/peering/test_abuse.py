@@ -124,6 +124,7 @@ def watched(maximum: int = 64 * MIB, dead_after: float = FAST.dead_after) -> Ite
 
 
 @pytest.mark.linux
+@pytest.mark.thorough
 def test_ten_thousand_connections_that_never_speak() -> None:
     """They are turned away by the oldest; a real peer still gets in; under 64 MiB over idle."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

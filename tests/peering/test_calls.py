@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import os
 import signal
-import statistics
 import sys
 import threading
 import time
@@ -66,26 +64,21 @@ def ask(peer: Peer) -> CallFuture:
     return peer.remember(nickname="x", pool_nickname="store")
 
 
-def prompt(took: list[float]) -> bool:
-    """Whether half of these calls were not left to the reactor's patrol, which comes every 5 to 20 ms.
-
-    On a busy machine few rounds are prompt, so tests ask again; with a link that nobody watches none is.
-    """
-    return statistics.median(took) < 0.005
+@pytest.fixture
+def no_patrol(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A call that is left to the reactor's patrol is a few milliseconds late. Without the patrol it gets no answer."""
+    monkeypatch.setattr(Reactor, "patrol", lambda reactor, handler: None)
 
 
+@pytest.mark.usefixtures("no_patrol")
 def test_awaited_calls_are_answered_promptly(peer: Peer) -> None:
     """Nobody drives the socket for a task: the I/O thread must watch it at once."""
 
-    async def main() -> list[float]:
-        took = []
-        for _ in range(60):
-            started = time.monotonic()
-            assert (await ask(peer)).data == "value"
-            took.append(time.monotonic() - started)
-        return took
+    async def main() -> list[str]:
+        async with asyncio.timeout(120):
+            return [(await ask(peer)).data for _ in range(60)]
 
-    wait_until(lambda: prompt(asyncio.run(main())), timeout=120)
+    assert asyncio.run(main()) == ["value"] * 60
 
 
 @pytest.mark.parametrize("limits", [IMPATIENT], ids=["impatient"])
@@ -106,22 +99,12 @@ def test_unwaited_calls_do_not_starve_their_link(peer: Peer) -> None:
     assert peer.connected
 
 
+@pytest.mark.usefixtures("no_patrol")
 def test_threads_that_share_a_peer_wait_no_longer_than_they_must(peer: Peer) -> None:
     """When the thread that reads has its answer, the others' answers are read without delay."""
-
-    def work(number: int) -> list[float]:
-        took = []
-        for _ in range(100):
-            started = time.monotonic()
-            assert ask(peer).wait(60).data == "value"
-            took.append(time.monotonic() - started)
-        return took
-
-    def together() -> list[float]:
-        with ThreadPoolExecutor(4) as pool:
-            return list(itertools.chain(*pool.map(work, range(4))))
-
-    wait_until(lambda: prompt(together()), timeout=120)
+    with ThreadPoolExecutor(4) as pool:
+        for _ in range(50):  # no later call of a round can read the answers that were left
+            assert list(pool.map(lambda _: ask(peer).wait(60).data, range(4))) == ["value"] * 4
 
 
 LARGE = {

@@ -123,6 +123,7 @@ gc.freeze()
 
 @pytest.mark.real
 @pytest.mark.parametrize("completer", ["plain", "jedi"])
+@pytest.mark.thorough(but=["plain"])
 def test_ipython_completes_and_shows_without_waiting(completer: str, tmp_path: Path) -> None:
     """The future never ends, so a look at its `data` would hang."""
     environment = {**os.environ, "HOME": str(tmp_path), "LAILA_PROGRESS": "1"}

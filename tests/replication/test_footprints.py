@@ -129,6 +129,7 @@ def test_reads_do_not_wait_for_the_end_of_a_long_expiry(world: Cluster) -> None:
 
 @pytest.mark.parametrize("then", ["count", "list"])
 @pytest.mark.parametrize(("rows", "length"), [(2100, 8), (280, 60_000)])
+@pytest.mark.thorough(but=["2100"])
 def test_requests_wait_for_all_steps_of_an_expiry_on_a_roomy_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rows: int, length: int, then: str
 ) -> None:

@@ -43,6 +43,7 @@ class TestOnDirectories(ReplicatedConformance):
 
 
 @pytest.mark.real
+@pytest.mark.thorough(but=["byte_for_byte", "swap", "expired"])
 class TestOnNodes(ReplicatedConformance):
     @pytest.fixture(scope="class")
     @staticmethod

@@ -14,7 +14,7 @@ from tests.support.effort import THOROUGH, amount
 
 pytestmark = pytest.mark.linux
 
-SEEDS = int(os.environ.get("LAILA_TEST_SEEDS") or amount(50, 5000))
+SEEDS = int(os.environ.get("LAILA_TEST_SEEDS") or amount(12, 5000))
 SECONDS = amount(1.5, 6.0) if "LAILA_TEST_SEEDS" not in os.environ else 6.0
 PARTS = amount(1, 4)
 
@@ -45,6 +45,6 @@ def test_a_power_loss_while_the_log_is_replaced_is_not_taken_for_damage(tmp_path
 
 
 def test_a_seed_repeats_its_run(tmp_path: Path) -> None:
-    first, second = (simulate(7, tmp_path) for _ in range(2))
+    first, second = (simulate(7, tmp_path, SECONDS) for _ in range(2))
     assert first.programs.history == second.programs.history
     assert first.cluster.invariants.committed == second.cluster.invariants.committed

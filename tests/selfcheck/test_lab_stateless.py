@@ -64,10 +64,9 @@ def test_a_write_whose_reply_is_lost_takes_effect_once(kind: str, tmp_path: Path
 def test_a_condition_that_is_not_atomic_is_caught(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whether writes collide is chance, so there are several attempts."""
     break_nodes(monkeypatch, "unconditional_swap")
-    results = (checked(kind, 2, Plan(("cas:keys=1:pause=0.002",), "none"), tmp_path) for _ in range(5))
-    assert any(states(result)["judge-cas"] == "failed" for result in results)
+    result = checked(kind, 2, Plan(("cas:keys=1:writes=0:swaps=0.99",), "none"), tmp_path)
+    assert states(result)["judge-cas"] == "failed", result.sentence
 
 
 def test_what_cannot_run_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -69,6 +69,7 @@ def test_a_step_finds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, names: st
         assert re.search(finding, evidence(result, key)), evidence(result, key)
 
 
+@pytest.mark.thorough
 def test_correct_agents_ignore_jumps_of_the_clock(tmp_path: Path) -> None:
     """Apart from the other steps in test_lab_check.py, because a program with a shifted clock cannot be forked."""
     assert states(run_steps(shared_volume(2), {"alive"}, tmp_path))["alive"] == "ok"

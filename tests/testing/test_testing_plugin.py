@@ -355,7 +355,7 @@ def test_a_lab_without_the_fixture_leaves_the_same(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("workers", [(), ("-n", "1")])
-@pytest.mark.thorough(but=["workers1"])
+@pytest.mark.thorough(but=["workers0"])
 def test_a_lab_can_be_kept_after_a_failure(tmp_path: Path, workers: tuple[str, ...]) -> None:
     done = run(tmp_path, "--lab-keep", "failed", "--lab-seed", "17", *workers, test_it=FAILS)
     run_id = notes(tmp_path)["kept"]

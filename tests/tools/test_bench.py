@@ -123,7 +123,7 @@ def test_servers_that_are_not_there_are_left_out_with_a_remark(tmp_path: Path) -
 
 @pytest.mark.real
 @pytest.mark.parametrize("works", replica_group.BATCHES, ids=",".join)
-@pytest.mark.thorough(but=["newkeys"])
+@pytest.mark.thorough
 def test_a_store_on_three_nodes_is_measured_whole(
     works: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -227,7 +227,7 @@ def test_a_pool_is_filled_and_read(work: str, tmp_path: Path, monkeypatch: pytes
 
 @pytest.mark.real
 @pytest.mark.parametrize("work", ["health", *command_works.COMMANDS])
-@pytest.mark.thorough(but=["health"])
+@pytest.mark.thorough
 def test_commands_are_timed(work: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command_works, "RUNS", 1)
     numbers = command_works.measure(work, sys.executable, plan(tmp_path).settings())

@@ -17,8 +17,9 @@ PRIVATE = re.compile(r"(^|\.)_[A-Za-z]")
 
 def nodes_of(pattern: str) -> Iterator[tuple[str, ast.AST]]:
     for path in sorted(ROOT.glob(pattern)):
+        name = str(path.relative_to(ROOT))
         for node in ast.walk(ast.parse(path.read_bytes())):
-            yield f"{path.relative_to(ROOT)}:{getattr(node, 'lineno', 0)}", node
+            yield f"{name}:{getattr(node, 'lineno', 0)}", node
 
 
 def test_a_newcomer_sees_few_packages_and_each_says_where_to_start() -> None:

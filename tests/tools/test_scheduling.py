@@ -49,6 +49,7 @@ def start(directory: Path, seconds: float) -> subprocess.Popen[str]:
     )
 
 
+@pytest.mark.thorough
 def test_a_test_runs_alone_after_the_fixtures_of_other_workers_have_ended(tmp_path: Path) -> None:
     with start(tmp_path, 0) as run:
         assert "3 passed" in run.communicate(timeout=300)[0]

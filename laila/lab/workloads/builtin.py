@@ -140,6 +140,10 @@ class Register(RegisterWorkload):
         return [*atomic.judge_all(ops), integrity.judge(ops)]
 
 
+_OPERATIONS_FOR_A_SWAP = 100
+"""The number of operations on a key after which the lack of a successful swap is not chance."""
+
+
 @dataclass
 class Swap(RegisterWorkload):
     """Many clients compare-and-set a few keys. Each swap must replace the current value, and only one may do so.
@@ -191,6 +195,11 @@ class Swap(RegisterWorkload):
                 done = yield Invocation("read", key, pause=pause)
                 if done.ok:
                     known[key] = done.result
+
+    def needs_more(self, ops: Sequence[Op]) -> bool:
+        """A key without a successful swap has no verdict, which in a short trial may be only chance."""
+        swapped = {op.key for op in ops if op.op == "cas" and op.ok and op.result is True}
+        return len(swapped) < self.keys and len(ops) < _OPERATIONS_FOR_A_SWAP * self.keys
 
     def judge(self, ops: Sequence[Op]) -> list[Judgement]:
         return swaps.judge_all(ops, Bounds(self.seconds, self.points))

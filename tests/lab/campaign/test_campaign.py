@@ -112,6 +112,7 @@ def test_conditions_and_hits_count_for_the_whole_campaign(tmp_path: Path) -> Non
         assert text in result.error
 
 
+@pytest.mark.thorough
 def test_the_search_goes_on_after_one_violation_without_a_fault(tmp_path: Path) -> None:
     trials = itertools.count()
 
@@ -224,6 +225,7 @@ def test_late_is_told_from_lost_and_a_quiet_system_is_checked(
     assert re.search(verdict, f"{cause['why']['kind']}:")
 
 
+@pytest.mark.thorough
 def test_state_that_leaks_between_trials_is_not_blamed_on_a_fault(tmp_path: Path) -> None:
     trials = itertools.count()
 
@@ -245,6 +247,7 @@ def test_a_fault_that_the_system_does_not_recover_from_is_a_violation(tmp_path: 
     assert "the system does not recover after the reply to BOOK was lost" in str(result)
 
 
+@pytest.mark.thorough
 def test_a_node_that_does_not_start_again_is_a_violation_and_the_search_goes_on(tmp_path: Path) -> None:
     stops = ("kill", "restart")
     excluded = "".join(f'{kind} = "too slow"\n' for kind in (*SYSTEMATIC, *RANDOM_ONLY) if kind not in stops)

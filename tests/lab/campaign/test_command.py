@@ -28,6 +28,7 @@ from laila.lab.races.experiment import Experiment
 from laila.lab.report.recheck import recheck
 from laila.testing.topologies import load
 from tests.support.compose_projects import ROOT, need_engine
+from tests.support.effort import amount
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.real
@@ -132,11 +133,11 @@ def require_untouched(volume: str) -> None:
 
 
 @pytest.mark.container
-def test_a_lost_write_is_found_with_one_test_after_thousands_of_calls(
+def test_a_lost_write_is_found_with_one_test_after_many_calls(
     project: str, campaign: Campaign, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("BUG", "1")
-    monkeypatch.setenv("PINGS", "1500")
+    monkeypatch.setenv("PINGS", amount("30", "1500"))
     result = campaign(PYTEST)
     (failure,) = result["failures"]
     assert (result["code"], failure["headline"]) == (1, TITLE)
@@ -160,6 +161,7 @@ def test_a_lost_write_is_found_with_one_test_after_thousands_of_calls(
     ],
     ids=["run", "exec"],
 )
+@pytest.mark.thorough(but=["[run]"])
 def test_tests_in_a_service_reach_the_labs_project_without_a_published_port(
     project: str, campaign: Campaign, monkeypatch: pytest.MonkeyPatch, script: str
 ) -> None:
@@ -212,6 +214,7 @@ def test_a_race_outside_the_rows_is_found_by_running_the_test_again(
     )
     for failure in result["failures"]:
         assert {row["source"] for row in failure["diagram"]["broken"]} == {"test", "api (1)", "api (2)"}
+    for failure in amount((), result["failures"]):  # test_in_process.py repeats and accepts a finding too
         again = races(capsys, "--accept", RACE, *shlex.split(failure["command"])[3:])
         assert (again["code"], [known["key"] for known in again["failures"]]) == (0, [RACE])
 
@@ -242,6 +245,7 @@ def test_a_pull_request_tries_only_what_has_changed(campaign: Campaign, tmp_path
 @pytest.mark.container
 @pytest.mark.usefixtures("project")
 @pytest.mark.parametrize(("bug", "code"), [("1", 1), ("", 0)])
+@pytest.mark.thorough(but=["1-1"])
 def test_a_check_replays_a_fault(monkeypatch: pytest.MonkeyPatch, bug: str, code: int) -> None:
     monkeypatch.setenv("BUG", bug)
     assert main(["lab", "check", "compose.yaml", "--faults", LOSS, "--settle", "0.1", "--", *SCRIPT]) == code
@@ -260,6 +264,7 @@ def test_a_check_replays_a_fault(monkeypatch: pytest.MonkeyPatch, bug: str, code
     ],
     ids=["idle", "failing", "trespassing"],
 )
+@pytest.mark.thorough(but=["trespassing"])
 def test_a_command_that_proves_nothing_is_refused(campaign: Campaign, script: str, message: str) -> None:
     result = campaign(["sh", "-c", script])
     assert result["code"] == 2
@@ -268,6 +273,7 @@ def test_a_command_that_proves_nothing_is_refused(campaign: Campaign, script: st
 
 
 @pytest.mark.container
+@pytest.mark.thorough
 def test_a_file_that_works_with_compose_up_works_here(campaign: Campaign, tmp_path: Path) -> None:
     """It has one-shot services that nobody awaits, a volume that is a directory, and an image with newer sources."""
     image, file = f"laila-test-{secrets.token_hex(4)}", Path("compose.yaml")

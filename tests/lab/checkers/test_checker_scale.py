@@ -100,6 +100,7 @@ def test_long_histories_of_swaps_are_searched_and_a_contradiction_at_the_end_is_
     assert final != old
 
 
+@pytest.mark.thorough
 def test_thousands_of_elements_and_hundreds_of_lists_are_judged() -> None:
     adds = [done("add", n, n + 0.5, value=f"e{n}") for n in range(5000)]
     lists = [

@@ -45,6 +45,7 @@ def shop_image():
 
 @pytest.mark.container
 @pytest.mark.parametrize("agents", ["auto", pytest.param("side", marks=pytest.mark.thorough)])
+@pytest.mark.thorough
 def test_rows_are_read_from_a_container_also_after_a_kill(shop_image, tmp_path, monkeypatch, agents):
     monkeypatch.setenv("LAILA_LAB_AGENTS", agents)
     psql = ["psql", "postgresql://owner:sesame@127.0.0.1:6000/postgres", "-c"]

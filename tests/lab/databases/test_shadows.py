@@ -89,7 +89,7 @@ class Keeper:
         """The whole server is removed."""
 
 
-@pytest.fixture(params=["postgres", "mariadb", "mysql", "sqlite"])
+@pytest.fixture(params=["postgres", "mariadb", pytest.param("mysql", marks=pytest.mark.thorough), "sqlite"])
 def server(request, tmp_path, monkeypatch):
     """Yield its protocol, and a function that connects to one of its databases."""
     monkeypatch.chdir(tmp_path)

@@ -178,6 +178,7 @@ def test_containers_are_found_by_object_id_and_name(pair: dict[str, Any], tmp_pa
             assert lab.nodes["east"].exec("echo", "here").stdout == b"here\n"
 
 
+@pytest.mark.thorough
 def test_what_cannot_be_a_node_is_refused(containers: dict[str, Any], tmp_path: Path) -> None:
     from testcontainers.core.container import DockerContainer
 
@@ -242,6 +243,7 @@ def test_a_container_that_would_vanish_is_not_killed_and_its_owner_may_remove_it
     assert run_registry.runs() == []
 
 
+@pytest.mark.thorough
 def test_a_single_node_has_no_network_faults(pair: dict[str, Any], tmp_path: Path) -> None:
     with Lab.adopt({"leader": pair["leader"]}, out=tmp_path) as lab:
         for fault in ("partition", "isolate@leader", "one-way", "latency@*"):

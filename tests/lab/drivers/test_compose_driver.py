@@ -87,6 +87,7 @@ def test_the_same_check_as_everywhere(tmp_path: Path) -> None:
     assert not [step for step in result.steps if str(step.state) != "ok"]
 
 
+@pytest.mark.thorough
 def test_volumes_that_a_check_adds_are_mounted_in_the_services() -> None:
     """One of a given size, and one that nobody may write, beside the one that the file says."""
     from laila.selfcheck.system import READ_ONLY, SMALL

@@ -196,6 +196,7 @@ def test_the_second_run_with_a_fixed_subnet_names_the_first(tmp_path: Path) -> N
             pass
 
 
+@pytest.mark.thorough
 def test_nodes_in_the_network_of_others(tmp_path: Path) -> None:
     """They have an address, and rule out network faults. A failed dependency is named, with its last output."""
     text = f"""services:

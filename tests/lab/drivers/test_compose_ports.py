@@ -111,6 +111,7 @@ def test_a_port_of_the_users_own_program_is_refused_before_a_service_starts(tmp_
 
 
 @pytest.mark.container
+@pytest.mark.thorough
 def test_a_node_that_dials_the_host_reaches_this_run_and_a_second_run_is_refused(tmp_path: Path) -> None:
     with reserve() as free:
         port = port_of(free)

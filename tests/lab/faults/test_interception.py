@@ -74,6 +74,7 @@ def test_a_request_is_sent_again_during_a_long_poll(lab: Lab) -> None:
             assert relays.wait_at_gate("web", 0) is None
 
 
+@pytest.mark.thorough
 def test_an_ignored_sigterm_is_no_graceful_stop(lab: Lab) -> None:
     with pytest.raises(FaultHadNoEffect, match=f"{IGNORED} 1 s of SIGTERM.* is sh;"):
         with lab.fault("kill-on-request:grace=1@test/web"):
@@ -81,5 +82,6 @@ def test_an_ignored_sigterm_is_no_graceful_stop(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("lab", [{"init": True}], indirect=True)
+@pytest.mark.thorough
 def test_an_init_is_named_with_its_child(lab: Lab) -> None:
     assert main_program(lab.controller.driver, "web").endswith("init with its child sh")

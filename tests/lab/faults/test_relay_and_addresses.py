@@ -119,6 +119,7 @@ def test_a_node_may_exit_while_the_relays_begin(lab: Lab, monkeypatch: pytest.Mo
     assert interception.begin(lab.nodes) == 0
 
 
+@pytest.mark.thorough
 def test_a_node_comes_back_at_another_address(lab: Lab) -> None:
     changes = lab.controller.driver.require(AddressChanges)
     before = changes.addresses("client")

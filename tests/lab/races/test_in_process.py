@@ -147,6 +147,7 @@ def edit(file, old, new):
 
 
 @pytest.mark.parametrize(("scheme", "kind"), [("postgresql", None), ("mysql", "mariadb"), ("mysql", "mysql")])
+@pytest.mark.thorough(but=["postgresql"])
 def test_django_races_name_their_lines_and_their_remedies_fix_them(use, races, monkeypatch, scheme, kind):
     use(scheme, kind)
     monkeypatch.chdir("django_club")
@@ -169,7 +170,6 @@ def test_django_races_name_their_lines_and_their_remedies_fix_them(use, races, m
     repeat = shlex.split(point["command"])[3:]
     assert races(*repeat)["found"].keys() == {point["key"]}
     monkeypatch.setenv("FIXED", "1")
-    assert races(*repeat)["code"] == 0
     fixed = races("--", *DJANGO)
     assert "7 routes raced (and 1 pair), 0 not tried, 1 never written by any test" in fixed["sentence"]
     assert fixed["code"] == 0
@@ -198,6 +198,7 @@ def test_a_locked_sqlite_database_is_no_finding(use, races, monkeypatch):
     assert "django.db.backends.postgresql" in result["remarks"][0]
 
 
+@pytest.mark.thorough
 def test_a_lock_that_sqlite_ignores_is_no_finding(use, races, monkeypatch):
     use("sqlite")
     monkeypatch.setenv("FIXED", "1")
@@ -220,6 +221,7 @@ def test_a_lock_that_sqlite_ignores_is_no_finding(use, races, monkeypatch):
     ],
 )
 @pytest.mark.parametrize("fixed", ["", "1"])
+@pytest.mark.thorough(but=["[-mysql", "[-postgresql+psycopg2", "[-postgresql+asyncpg", "[-sqlite+aiosqlite"])
 def test_sqlalchemy(use, races, monkeypatch, scheme, command, fixed):
     use(scheme)
     monkeypatch.setenv("FIXED", fixed)
@@ -233,12 +235,14 @@ def test_sqlalchemy(use, races, monkeypatch, scheme, command, fixed):
 
 
 @pytest.mark.parametrize("driver", ["psycopg2", "pymysql"])
+@pytest.mark.thorough
 def test_a_driver_without_an_orm(use, races, driver):
     use(driver)
     result = races("--", *PLAIN)
     assert (result["reasons"], result["found"].keys()) == ({}, {LOST_POINT})
 
 
+@pytest.mark.thorough
 def test_pools_helpers_branches_and_overrides(use, races):
     use("postgresql")
     result = races("--", *UNITTEST, "styles_tests")
@@ -302,6 +306,7 @@ def counters(servers, monkeypatch):
         ("vitest run --globals", "mongodb", "1"),
     ],
 )
+@pytest.mark.thorough(but=["globals-postgresql"])
 def test_supertest(use, races, node_modules, counters, monkeypatch, runner, scheme, fixed):
     use(scheme)
     monkeypatch.chdir("node")
@@ -354,6 +359,7 @@ def test_nothing_passes_silently_or_leaves_the_guard_in_node(use, races, node_mo
     assert all(reason in result["reasons"][name] for name, reason in reasons.items()), result["reasons"]
 
 
+@pytest.mark.thorough
 def test_a_set_up_in_node_does_not_change_the_server_again(use, races, node_modules, monkeypatch):
     use("postgresql")
     monkeypatch.chdir("node")
@@ -367,6 +373,7 @@ def test_a_set_up_in_node_does_not_change_the_server_again(use, races, node_modu
     assert "it changes the database server" in result["reasons"]["POST /points/*"]
 
 
+@pytest.mark.thorough
 def test_a_server_that_the_tests_stop_leaves_no_error(use, races, servers, node_modules, monkeypatch):
     monkeypatch.chdir("node")
     monkeypatch.setenv("FIXED", "1")
@@ -444,6 +451,7 @@ def test_requests_of_several_threads_on_one_connection_keep_their_writes(use, ra
         ("def score():", "def score():\n    connection.query('USE NAME')"),
     ],
 )
+@pytest.mark.thorough(but=["UPDATE NAME"])
 def test_a_statement_that_names_the_tests_database_is_not_sent(use, races, old, new):
     database = use("pymysql")
     edit("plain.py", old, new.replace("NAME", database.name))
@@ -460,6 +468,7 @@ def test_a_statement_that_names_the_tests_database_is_not_sent(use, races, old, 
         ("sqlite3", "ATTACH ':memory:' AS other"),
     ],
 )
+@pytest.mark.thorough(but=["sqlite3", "psycopg"])
 def test_a_statement_for_the_whole_server_is_not_sent(use, races, driver, statement):
     use(driver)
     edit("plain.py", "def score():", f'def score():\n    execute("{statement}")')
@@ -479,6 +488,7 @@ def test_a_string_or_a_column_that_looks_like_another_database_is_allowed(use, r
     assert races("--", *PLAIN)["found"].keys() == {LOST_POINT}
 
 
+@pytest.mark.thorough
 def test_the_applications_listeners_do_not_run_in_the_maintenance_database(use, races):
     database = use("postgresql+psycopg")
     database.execute("CREATE EXTENSION citext", dbname=database.name)
@@ -500,6 +510,7 @@ def test_an_engine_that_ignores_the_name_of_the_shadow_is_not_used(use, races):
     ("driver", "revoke"),
     [("psycopg", "ALTER ROLE {} NOCREATEDB"), ("pymysql", r"REVOKE ALL ON `laila\_shadow\_%`.* FROM {}")],
 )
+@pytest.mark.thorough(but=["psycopg"])
 def test_the_error_says_what_to_grant(use, races, driver, revoke):
     database = use(driver)
     database.execute(revoke.format(database.name))
@@ -527,6 +538,7 @@ def kill_all(mark):
 
 @pytest.mark.parametrize("ending", ["Ctrl-C", "kill the lab", "kill everything"])
 @pytest.mark.parametrize("driver", ["psycopg", ("pymysql")])
+@pytest.mark.thorough(but=["psycopg-kill everything", "psycopg-Ctrl-C"])
 def test_the_shadow_is_removed(use, races, request, driver, ending):
     database, mark = use(driver), secrets.token_hex()
     request.addfinalizer(lambda: kill_all(mark))

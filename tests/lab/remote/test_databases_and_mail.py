@@ -32,7 +32,7 @@ LOGIN = {"host": "127.0.0.1", "user": "app", "password": "sesame", "database": "
 # -- MySQL and MariaDB
 
 
-@pytest.fixture(scope="module", params=[MariaDbServer, MySqlServer])
+@pytest.fixture(scope="module", params=[MariaDbServer, pytest.param(MySqlServer, marks=pytest.mark.thorough)])
 def sql_server(request: pytest.FixtureRequest) -> Iterator[MariaDbServer]:
     yield from running(request.param)
 

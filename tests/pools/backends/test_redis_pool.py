@@ -115,6 +115,7 @@ def test_encrypted_links(server: RedisServer) -> None:
         tls.close()
 
 
+@pytest.mark.thorough
 def test_a_search_for_a_peer_does_not_fetch_all_keys_at_once(server: RedisServer) -> None:
     with RedisPool(server.url, pool="search") as pool:
         pool.put_many([(f"{number:010000}", constant(0).record) for number in range(3000)])

@@ -42,6 +42,7 @@ def register_at_once(kind: str, shared: Path, each: int) -> set[str]:
 
 
 @pytest.mark.real
+@pytest.mark.thorough
 def test_the_seed_loses_registrations(shared: Path) -> None:
     """Load, add, save without a lock: of 200 acknowledged registrations some are not there."""
     done = register_at_once("naive", shared, 25)

@@ -391,6 +391,7 @@ print(at)
 
 @pytest.mark.real
 @pytest.mark.parametrize(("task", "step"), [("create", 31), ("save", 5), ("members", 23)])
+@pytest.mark.thorough(but=["save"])
 def test_a_program_that_dies_at_any_write_leaves_a_store_that_works(
     tmp_path: Path, task: str, step: int
 ) -> None:

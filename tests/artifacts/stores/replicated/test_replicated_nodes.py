@@ -76,6 +76,7 @@ def test_idle_clients_follow_a_replacement_of_all_members(cluster: Cluster) -> N
     assert cluster.peer(new[0]).remember("k").data == "after"
 
 
+@pytest.mark.thorough
 def test_a_lost_majority_stops_the_store_until_it_is_recovered(cluster: Cluster) -> None:
     pool, impatient = cluster.start().pool(), cluster.pool()
     pool["k"] = "kept"
@@ -104,6 +105,7 @@ def test_a_lost_majority_stops_the_store_until_it_is_recovered(cluster: Cluster)
 
 
 @pytest.mark.linux
+@pytest.mark.thorough
 def test_full_disks_refuse_writes_and_forgetting_makes_room(cluster: Cluster) -> None:
     def fill(size: int, stored: list[str]) -> bool:
         """Write until a refusal. Return whether a MiB fitted: the members take a moment to free deleted entries."""
@@ -148,6 +150,7 @@ def resident_bytes(pid: int) -> int:
 @pytest.mark.parametrize(
     "keys", [2000, pytest.param(200_000, marks=[pytest.mark.thorough, pytest.mark.long])]
 )
+@pytest.mark.thorough
 def test_disk_and_memory_follow_the_live_data(cluster: Cluster, keys: int) -> None:
     nodes = list(map(cluster.node, "abc"))
     for node in nodes:

@@ -261,6 +261,7 @@ def test_a_variable_keeps_only_the_rows_of_its_history(pool: ReplicatedPool) -> 
 
 
 @pytest.mark.parametrize("kind", ["entry", "variable", "artifact"])
+@pytest.mark.thorough(but=["[entry]"])
 def test_a_large_write_and_small_ones_of_the_same_name_do_not_starve(cluster: Cluster, kind: str) -> None:
     def writer() -> Callable[[bytes], object]:
         if kind == "artifact":
@@ -339,6 +340,7 @@ def test_credentials_limit_what_a_program_may_do(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("size", [60_000, 100_000], ids=["several pages", "large values"])
+@pytest.mark.thorough(but=["direct-several", "node-large"])
 def test_a_long_list_is_read_at_one_revision(cluster: Cluster, api: MemoryApi, size: int) -> None:
     names, writer = (
         [f"layer-{number}" for number in range(40 if size < 1 << 16 else 4)],
@@ -349,7 +351,7 @@ def test_a_long_list_is_read_at_one_revision(cluster: Cluster, api: MemoryApi, s
         writer.memorize([constant([step, name, bytes(size)], nickname=name) for name in names]).wait()
 
     with repeating(write) as done:
-        while len(done) < amount(8, 100):
+        while len(done) < amount(3, 100):
             assert len({value[0] for value in api.remember(names).data}) == 1
 
 

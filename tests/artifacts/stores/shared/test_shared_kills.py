@@ -66,6 +66,7 @@ def test_killed_at_random_moments_of_writing(shared: Path) -> None:
     assert sum(outcome["acknowledged"] for outcome in outcomes) >= CRASH_TIMES // 4
 
 
+@pytest.mark.thorough
 def test_the_seeds_store_is_torn_by_a_kill(shared: Path) -> None:
     """The hole: written in place, a file is empty or cut off from the first byte to the last."""
     outcomes = kills("naive", shared, 80)

@@ -106,6 +106,7 @@ def test_a_forked_child_may_go_on_with_the_store(shared: Path) -> None:
     assert run(FORKED, shared) == "['parent', 'parent again', 'child']\n"
 
 
+@pytest.mark.thorough
 def test_the_seeds_interface_loses_some(shared: Path) -> None:
     """The hole: it has no read-modify-write, so whoever adds by loading and saving overwrites what came in between."""
     add_at_once(NAIVE_ADDING, shared, 25)
