@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 from laila.errors import LailaError
 from laila.node.http import Response, Route
+from laila.peering.dialer import DialerState
 from laila.peering.stats import BOUNDS, Stats
 from laila.pools.base import Pool
 from laila.replication.states import STATES
@@ -323,9 +324,12 @@ class Metrics:
             yield _metric(f"pool_{name}", text, ("pool", "kind"), values)
         if node["replicas"]:
             yield from _replicas(node["replicas"])
+        # A replica that dials the same address may have taken the link over from the configured peer's dialer.
+        dialers = () if policy is None else policy.communication.dialers
+        linked = {dialer.address for dialer in dialers if dialer.state is DialerState.UP}
         counts: Counter[tuple[str]] = Counter()
         for item in node["dialers"]:
-            counts[item["peer"],] += item["state"] == "up"
+            counts[item["peer"],] += item["address"] in linked
         yield _metric("peer_links", "Links that are up to a configured peer.", ("peer",), counts)
 
 
