@@ -177,7 +177,7 @@ def test_two_releases_stay_apart(api_server: ApiServer) -> None:
 def test_alerts_see_only_their_release() -> None:
     groups = template(MONITORING, "shop").one("PrometheusRule")["spec"]["groups"]
     for rule in (rule for group in groups for rule in group["rules"]):
-        selectors = re.findall(r"\b(?:up|laila_\w+|kube\w+)\b(\{.*?\})?", rule["expr"])
+        selectors = re.findall(r"\b(?:up|laila_[\w:]+|kube\w+)\b(\{[^}]*\})?", rule["expr"])
         assert selectors
         assert all(NAMESPACE in selector and "shop-laila" in selector for selector in selectors), rule
 

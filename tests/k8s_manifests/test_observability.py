@@ -24,6 +24,7 @@ SCRAPED = {"job", "namespace", "pod", "instance", "service", "endpoint"}
 OTHERS = {
     "up": set(),
     "kube_pod_deletion_timestamp": set(),
+    "kube_statefulset_replicas": {"statefulset"},
     "kubelet_volume_stats_available_bytes": {"persistentvolumeclaim"},
     "kubelet_volume_stats_capacity_bytes": {"persistentvolumeclaim"},
 }
@@ -97,7 +98,7 @@ def check(expression: str, metrics: dict[str, set[str]], texts: tuple[str, ...] 
     rest = GROUPING.sub(" ", re.sub(r'"[^"]*"', '""', expression))
     used: set[str] = set()
     for name, call, matchers in re.findall(
-        r"([a-z_]\w*)\s*(\(?)(\{[^}]*\})?", re.sub(r"\[[^\]]*\]", "", rest)
+        r"([a-z_][\w:]*)\s*(\(?)(\{[^}]*\})?", re.sub(r"\[[^\]]*\]", "", rest)
     ):
         if (
             call
@@ -131,7 +132,13 @@ def dashboard(observability: Manifests) -> dict[str, Any]:
 def test_rules_are_about_metrics_that_are_there(
     observability: Manifests, metrics: dict[str, set[str]]
 ) -> None:
-    found = rules(observability)
+    found = []
+    for rule in rules(observability):
+        if "record" in rule:
+            check(rule["expr"], metrics)
+            metrics = metrics | {rule["record"]: set()}
+        else:
+            found.append(rule)
     assert len({rule["alert"] for rule in found}) == len(found) >= 10
     for rule in found:
         check(rule["expr"], metrics, tuple(rule["annotations"].values()))
@@ -157,7 +164,7 @@ def test_every_metric_of_ours_is_on_the_dashboard(
 ) -> None:
     """Or it is named here with the reason why not."""
     elsewhere = {
-        "laila_peer_links",  # of the one configured peer, the headless name: laila_links says the same
+        "laila_peer_links",  # for the alerts; laila_links includes these links
         "laila_request_seconds_sum",  # its buckets are there
         "laila_request_seconds_count",
     }

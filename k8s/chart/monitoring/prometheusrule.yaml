@@ -1,5 +1,5 @@
 # Critical alerts should page someone; warnings can wait until morning. Metrics: docs/operate/node.md, Status port.
-# Every selector starts with the job, the pod or the claim, which the chart replaces with those of its release.
+# Every selector starts with the job, pod, claim or StatefulSet, which the chart replaces with those of its release.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
@@ -8,6 +8,27 @@ spec:
   groups:
     - name: laila-nodes
       rules:
+        - record: job:laila_nodes:targets
+          expr: count by (namespace, job) (up{job="laila"})
+        - record: job:laila_nodes:expected
+          # A pod that is Pending or deleted is no target. The first source that exists tells how many there should be:
+          # the members of a store, kube-state-metrics, the last hour if most targets have gone, or the nodes' peers.
+          expr: |
+            (
+              max by (namespace, job) (sum without (state) (laila_replica_members{job="laila"})) > 0
+              or max by (namespace, job) (
+                label_replace(kube_statefulset_replicas{statefulset="laila"}, "job", "$1", "statefulset", "(.*)"))
+              or max_over_time(job:laila_nodes:targets{job="laila"}[1h]) > 2 * job:laila_nodes:targets{job="laila"}
+              or max by (namespace, job) (sum without (peer) (clamp_min(laila_peer_links{job="laila"}, 1))) + 1
+            ) > job:laila_nodes:targets{job="laila"}
+              or job:laila_nodes:targets{job="laila"}
+        - alert: LailaTargetsMissing
+          expr: job:laila_nodes:expected{job="laila"} - job:laila_nodes:targets{job="laila"} > 0
+          for: 2m
+          labels: {severity: warning}
+          annotations:
+            summary: "the scrape targets lack {{ $value }} of the nodes in {{ $labels.namespace }}"
+            action: "run kubectl get pods; some are gone, Pending, or not selected by the Service"
         - alert: LailaNodeDown
           expr: up{job="laila"} == 0
           for: 2m
@@ -18,12 +39,12 @@ spec:
         - alert: LailaMajorityDown
           # A pod that does not respond has no laila_ready, and its `up` is 0.
           expr: |
-            (sum by (namespace, job) (laila_ready{job="laila"}) or 0 * count by (namespace, job) (up{job="laila"}))
-              <= count by (namespace, job) (up{job="laila"}) / 2
+            (sum by (namespace, job) (laila_ready{job="laila"}) or 0 * job:laila_nodes:targets{job="laila"})
+              <= job:laila_nodes:expected{job="laila"} / 2
           for: 2m
           labels: {severity: critical}
           annotations:
-            summary: "half or more of the nodes in {{ $labels.namespace }} are down or not ready"
+            summary: "half or more of the nodes in {{ $labels.namespace }} are down, missing or not ready"
             action: "run kubectl get pods, then kubectl exec POD -- laila health for the reasons"
         - alert: LailaNoTargets
           # The first clause fires for a day when one of several clusters disappears, the second while none exists.
@@ -52,15 +73,17 @@ spec:
             summary: "{{ $labels.pod }} has been terminating for 15 minutes; the majority may need it"
             action: "run kubectl exec POD -- laila may-stop, and repair the member that it names; do not force it"
         - alert: LailaPoolUnusable
-          expr: laila_pool_usable{job="laila"} == 0
+          # A replicated pool is also unusable on a node that is only cut off or being rebuilt. It has its own alerts.
+          expr: laila_pool_usable{job="laila", kind!="replicated"} == 0
           for: 2m
           labels: {severity: critical}
           annotations:
             summary: "{{ $labels.pod }} cannot use its pool {{ $labels.pool }}"
             action: "the disk is full, read-only or missing, or the pool's server is unreachable"
         - alert: LailaLinksMissing
+          # laila_links would count the links of applications too.
           expr: |
-            sum by (namespace, job, pod) (laila_links{job="laila", state="up"})
+            sum by (namespace, job, pod) (laila_peer_links{job="laila"})
               < on (namespace, job) group_left ()
             (count by (namespace, job) (laila_ready{job="laila"}) - 1)
           for: 5m
@@ -69,16 +92,22 @@ spec:
             summary: "{{ $labels.pod }} has fewer links than there are other nodes"
             action: "run kubectl exec POD -- laila peers to see which peers are missing, and why"
         - alert: LailaHandshakesRefused
-          expr: sum by (namespace, job, pod, reason) (increase(laila_refused_handshakes_total{job="laila"}[10m])) > 0
+          # The health check of a load balancer closes or resets its connection without a handshake.
+          expr: increase(laila_refused_handshakes_total{job="laila", reason!~"closed|broken"}[5m]) > 0
           for: 10m
           labels: {severity: warning}
           annotations:
             summary: "{{ $labels.pod }} keeps refusing handshakes: {{ $labels.reason }}"
-            action: "a node or a client has a different secret, or someone is probing the port"
+            action: "a node or a client has another secret or protocol, or the node is at its limit of links"
         - alert: LailaRequestsFail
+          # A missing entry, a lost race and the refusal of an invalid request are correct answers. Successful
+          # `invoke` requests do not count, because the heartbeats of replicas would hide the failures of applications.
           expr: |
-            sum by (namespace, job, pod) (rate(laila_requests_total{job="laila", direction="in", outcome="error"}[5m]))
-              / sum by (namespace, job, pod) (rate(laila_requests_total{job="laila", direction="in"}[5m])) > 0.05
+            sum by (namespace, job, pod) (rate(laila_errors_total{job="laila",
+                kind!~".*NotFound|ConditionFailed|LockTimeout|NotLeader|HistoryCompacted",
+                kind!~"Unknown.*|BadValue|BadName|Immutable|UnsupportedType|AccessDenied"}[5m]))
+              / sum by (namespace, job, pod) (rate(laila_requests_total{job="laila", op!="invoke"}[5m])
+                or rate(laila_requests_total{job="laila", outcome="error"}[5m])) > 0.05
           for: 10m
           labels: {severity: warning}
           annotations:
@@ -96,11 +125,12 @@ spec:
     - name: laila-replicas
       rules:
         - alert: LailaNoQuorum
-          expr: laila_replica_quorum{job="laila"} == 0
+          # A leader without a majority steps down. One node that knows no leader is merely cut off from it.
+          expr: max by (namespace, job, store) (laila_replica_quorum{job="laila"}) == 0
           for: 1m
           labels: {severity: critical}
           annotations:
-            summary: "{{ $labels.pod }} knows no leader of {{ $labels.store }}"
+            summary: "no node in {{ $labels.namespace }} knows a leader of {{ $labels.store }}"
             action: "bring nodes back; if a majority has lost its volumes permanently, run laila replicas recover"
         - alert: LailaStoreErased
           # Nodes that are all blank create a new store, as in a new cluster. Only past metrics show the difference.
@@ -119,7 +149,7 @@ spec:
           for: 1m
           labels: {severity: warning}
           annotations:
-            summary: "a replica of {{ $labels.store }} lost its data and is not yet part of the quorum"
+            summary: "a replica of {{ $labels.store }} is new or lost its data, and is not yet part of the quorum"
             action: "do not stop another node until it is ready; laila replicas status shows the progress"
         - alert: LailaFrequentElections
           # A rollout causes at most one handover for each pod.
@@ -134,7 +164,7 @@ spec:
           for: 10m
           labels: {severity: warning}
           annotations:
-            summary: "a replica of {{ $labels.store }} has not responded for ten minutes"
+            summary: "a replica of {{ $labels.store }} has not answered another one for ten minutes"
             action: "run laila replicas status; if its volume is gone for good, delete its claim and its pod"
         - alert: LailaReplicaBehind
           expr: max by (namespace, job, store) (laila_replica_members{job="laila", state="behind"}) > 0

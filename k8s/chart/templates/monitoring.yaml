@@ -39,6 +39,7 @@ spec:
     | replace `job="laila"` (printf `%s, job="%s"` $namespace $name)
     | replace `persistentvolumeclaim=~"(state-)?laila-` (printf `%s, persistentvolumeclaim=~"(state-)?%s-` $namespace $name)
     | replace `pod=~"laila-` (printf `%s, pod=~"%s-` $namespace $name)
+    | replace `statefulset="laila"` (printf `%s, statefulset="%s"` $namespace $name)
     | fromYaml }}
   {{- toYaml $rules.spec | nindent 2 }}
 {{- end }}
