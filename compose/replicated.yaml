@@ -12,7 +12,7 @@
 # The secret file is mounted with its owner and mode unchanged, and the nodes read it as uid 10001. For a stricter mode
 # than 644, run as root: chown 10001 compose/secret.txt && chmod 400 compose/secret.txt
 # Set LAILA_SECRET_FILE to use another file, and LAILA_IMAGE to use another image.
-# The network is internal: no port is published on the host, and the nodes can only reach each other.
+# The network `peers` is internal: the nodes publish no port on the host, and can reach only the containers on it.
 name: laila-replicated
 
 x-node: &node
@@ -81,11 +81,12 @@ services:
       LAILA_ADVERTISE: node3:7400
       LAILA_PEERS: node1:7400,node2:7400
   app: # a pattern for your own services; `docker compose run app ARGUMENTS` runs `laila ARGUMENTS` in it
-    <<: *node
-    profiles: [app]
-    restart: "no"
-    healthcheck: {disable: true}
+    image: ${LAILA_IMAGE:-laila-node:dev}
+    profiles: [app] # omit this in a copy that `docker compose up` should start
+    healthcheck: {disable: true} # the check in laila's image is for nodes
+    networks: [peers, default] # `default` is for published ports, your other services and the internet
     secrets: [{source: laila_write_credential, target: laila_secret}] # or laila_read_credential
+    security_opt: ["no-new-privileges:true"]
     environment:
       LAILA_SECRET_FILE: /run/secrets/laila_secret
       LAILA_STATE_DIR: /tmp/state

@@ -22,8 +22,17 @@ services:
     volumes: ["shared:/mnt/shared"]
     environment: *environment
   app: # a pattern for your own services; `docker compose run app ARGUMENTS` runs `laila ARGUMENTS` in it
-    extends: {file: replicated.yaml, service: app}
+    image: ${LAILA_IMAGE:-laila-node:dev}
+    profiles: [app] # omit this in a copy that `docker compose up` should start
+    healthcheck: {disable: true} # the check in laila's image is for nodes
+    networks: [peers, default] # `default` is for published ports, your other services and the internet
+    secrets: [{source: laila_write_credential, target: laila_secret}] # or laila_read_credential
+    security_opt: ["no-new-privileges:true"]
+    user: "10001:0" # any user, but the group of the nodes, so that each can change the other's files
     volumes: ["shared:/mnt/shared"]
+    environment:
+      LAILA_SECRET_FILE: /run/secrets/laila_secret
+      LAILA_STATE_DIR: /tmp/state
 
 networks:
   peers:

@@ -69,12 +69,14 @@ services:
       LAILA_ADVERTISE: node3:7400
       LAILA_PEERS: node1:7400,node2:7400
   app: # a pattern for your own services; `docker compose run app ARGUMENTS` runs `laila ARGUMENTS` in it
-    <<: *node
-    profiles: [app]
-    restart: "no"
-    healthcheck: {disable: true}
+    image: ${LAILA_IMAGE:-laila-node:dev}
+    profiles: [app] # omit this in a copy that `docker compose up` should start
+    healthcheck: {disable: true} # the check in laila's image is for nodes
+    networks: [peers, default] # `default` is for published ports, your other services and the internet
     secrets: [{source: laila_write_credential, target: laila_secret}] # or laila_read_credential
+    security_opt: ["no-new-privileges:true"]
     environment:
+      LAILA_SECRET_FILE: /run/secrets/laila_secret
       LAILA_STATE_DIR: /tmp/state
 
 networks:

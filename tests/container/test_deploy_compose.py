@@ -1,102 +1,280 @@
-"""docs/operate/compose.md as a new user would follow it, with the commands as written: first start, back up, restore,
-another secret.
-
-An upgrade is walked through by hand; tests/docs/test_blocks.py looks at the text of all of it.
-"""
+"""docs/operate/compose.md as an operator follows it: with the commands as written, and with steps that fail."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
 import subprocess
+import urllib.request
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
+import yaml
 
+from tests.locks.servers import DurablePostgresServer, running
 from tests.support import pages
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 IMAGE = f"laila-node:{os.environ.get('LAILA_IMAGE_TAG', 'dev')}"
-Walk = Callable[..., str]
-pytestmark = [pytest.mark.container, pytest.mark.thorough, pytest.mark.usefixtures("engine")]
+pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 
-
-def commands(stage: str) -> str:
-    """Of one stage; what makes the environment and the image has been done. There is no terminal here, hence -T."""
-    shell = re.sub(r"^tools/.*$", "", pages.commands("compose.md", stage), flags=re.MULTILINE)
-    return shell.replace("compose exec node", "compose exec -T node")
-
-
-SAVE = """
-from laila import ReplicatedStore
-from laila.maif import create_maif
-import os
-with ReplicatedStore(os.environ["LAILA_REPLICATED"].split(",")) as store:
-    artifact = create_maif("walk")
-    artifact.add_text("kept")
-    store.save("kept", artifact)
+ANSWER = "docker compose exec node2 laila remember --nickname answer --pool cluster"
+MEMBERS = "docker compose exec node1 laila replicas members"
+WITH_STORE = """docker compose exec -T node2 python3 -c '
+import os, laila, laila.maif
+artifact = laila.maif.create_maif("operator")
+artifact.add_text("kept")
+with laila.ReplicatedStore(os.environ["LAILA_REPLICATED"].split(",")) as store:
+    print({})'"""
+SAVE = WITH_STORE.format('store.save("plan", artifact)')
+LOAD = WITH_STORE.format('store.load("plan").get_content_list()[0]["text"]')
+# A real build takes minutes, so tools/image applies the Dockerfile instruction in CHANGE to the tested image.
+BUILD = f"""#!/bin/sh -e
+container=$(docker create {IMAGE})
+docker commit --change "LABEL test=$COMPOSE_PROJECT_NAME" --change "$CHANGE" "$container" "$LAILA_IMAGE"
+docker rm "$container"
 """
-LOAD = """
-from laila import ReplicatedStore
-import os
-with ReplicatedStore(os.environ["LAILA_REPLICATED"].split(",")) as store:
-    print("content:", store.load("kept").get_content_list()[0]["text"])
-"""
+BAD_IMAGE = "export CHANGE='ENV LAILA_LIMITS=renamed=1'"
+GOOD_IMAGE = "export CHANGE='ENV RELEASE=next'"
+
+
+class Operator:
+    """A bash session in a clone with its own project and image. Like a terminal, it continues after a failure."""
+
+    def __init__(self, directory: Path) -> None:
+        self.name = f"laila-test-{uuid.uuid4().hex[:8]}"
+        self.upstream = directory / "upstream"
+        self.checkout = directory / "checkout"
+        self.checkout.mkdir()
+        shutil.copytree(
+            ROOT / "compose", self.upstream / "compose", ignore=shutil.ignore_patterns("*.txt", ".env")
+        )
+        (self.upstream / ".venv").symlink_to(ROOT / ".venv")
+        (self.upstream / "tools").mkdir()
+        for name, text in (("setup", "#!/bin/sh\n"), ("image", BUILD)):
+            (self.upstream / "tools" / name).write_text(text)
+            (self.upstream / "tools" / name).chmod(0o755)
+        (directory / "session").write_text(f"""
+            export COMPOSE_PROJECT_NAME={self.name} LAILA_IMAGE={self.name}:dev COMPOSE_PROGRESS=quiet
+            export XDG_STATE_HOME=$PWD/state GIT_CONFIG_GLOBAL=/dev/null
+            export GIT_{{AUTHOR,COMMITTER}}_{{NAME=test,EMAIL=test@example.org}}""")
+        self.run(f"""
+            (cd ../upstream && git init && git add --force . && git commit -m first) &&
+            git clone ../upstream . && docker tag {IMAGE} "$LAILA_IMAGE" """)
+
+    def run(self, script: str, *, fails: bool = False) -> str:
+        """Return the script's stdout, or its stderr if it is expected to fail."""
+        resume = "source ../session; trap '{ export -p; declare -f; } >../session' EXIT\n"
+        done = subprocess.run(
+            ["bash", "-c", resume + script], cwd=self.checkout, capture_output=True, text=True, timeout=900,
+            stdin=subprocess.DEVNULL, check=False,
+        )  # fmt: skip
+        assert bool(done.returncode) == fails, f"{script}\n{done.stdout}{done.stderr}"
+        return done.stderr if fails else done.stdout
+
+    def follow(self, section: str, block: int = 0, *, fails: bool = False) -> str:
+        texts = [each.text for each in pages.blocks("docs/operate/compose.md") if each.section == section]
+        return self.run(texts[block].replace("laila-node:", f"{self.name}:"), fails=fails)
+
+    def prepare(self, file: str) -> None:
+        """Do the steps of the first start that precede `up`, for any compose file."""
+        steps = pages.commands("compose.md", "First start").partition("docker compose up")[0]
+        self.run(steps.replace("replicated", file))
+
+    def containers(self) -> dict[str, str]:
+        lines = self.run("docker compose ps --all --format '{{.Service}} {{.ID}}'").splitlines()
+        return dict(line.split() for line in lines)
+
+    def replaced_since(self, before: dict[str, str]) -> set[str]:
+        return {name for name, _ in before.items() - self.containers().items()}
+
+    def image(self) -> str:
+        """Wait until all nodes are healthy, and return the one image that they run."""
+        (image,) = self.run(
+            "docker compose up -d --no-recreate --wait && docker compose images --quiet"
+        ).split()
+        return image
 
 
 @pytest.fixture
-def walked(tmp_path: Path) -> Iterator[Walk]:
-    """Walks through a script in a checkout of its own; what it starts is gone afterwards."""
-    shutil.copytree(ROOT / "compose", tmp_path / "compose", ignore=shutil.ignore_patterns("*.txt", ".env"))
-    (tmp_path / ".venv").symlink_to(ROOT / ".venv")
-    environ = os.environ | {
-        "COMPOSE_PROJECT_NAME": f"laila-test-{uuid.uuid4().hex[:8]}",
-        "LAILA_IMAGE": IMAGE,
-        "XDG_STATE_HOME": str(tmp_path / "state"),
-        "COMPOSE_PROGRESS": "quiet",
-        "SAVE": SAVE,
-        "LOAD": LOAD,
-    }
+def operator(tmp_path: Path) -> Iterator[Operator]:
+    session = Operator(tmp_path)
+    yield session
+    session.run(f"""
+        unset COMPOSE_FILE
+        docker compose --project-name {session.name} down --volumes --remove-orphans --timeout 0
+        docker rmi --force {session.name}:{{dev,before}}
+        docker images --all --quiet --filter label=test={session.name} | xargs -r docker rmi""")
 
-    def run(*argv: str, timeout: float) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            argv, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=timeout,
-            stdin=subprocess.DEVNULL, check=False,
-        )  # fmt: skip
 
-    def walk(*steps: str) -> str:
-        done = run("bash", "-c", "set -eu\n" + "\n".join(steps), timeout=500)
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+@pytest.fixture
+def postgres_url(engine: Any) -> Iterator[str]:
+    """The address of a server on this machine that containers can reach."""
+    gateway = engine.networks.get("bridge").attrs["IPAM"]["Config"][0]["Gateway"]
 
-    yield walk
-    run(
-        "docker",
-        "compose",
-        "-f",
-        "compose/replicated.yaml",
-        "down",
-        "--volumes",
-        "--timeout",
-        "5",
-        timeout=120,
+    class Server(DurablePostgresServer):
+        def command(self) -> list[str]:
+            (self.folder / "data/pg_hba.conf").write_text("host all all all scram-sha-256\n")
+            return [*super().command(), "-c", f"listen_addresses=127.0.0.1,{gateway}"]
+
+    for server in running(Server):
+        yield server.url.replace("127.0.0.1", gateway)
+
+
+@pytest.mark.thorough(but=["replicated"])
+@pytest.mark.parametrize("file", ["replicated", "shared-volume", "stateless"])
+def test_a_copy_of_app_publishes_its_port_and_builds_nothing(operator: Operator, file: str) -> None:
+    path = operator.checkout / f"compose/{file}.yaml"
+    config = yaml.safe_load(path.read_text())
+    own = {"entrypoint": ["python3", "-m", "http.server"], "ports": ["127.0.0.1::8000"]}
+    config["services"]["web"] = config["services"]["app"] | own
+    del config["services"]["web"]["profiles"]
+    path.write_text(yaml.safe_dump(config))
+    operator.run(f"export COMPOSE_FILE=compose/{file}.yaml; touch compose/write-credential.txt")
+    web = json.loads(operator.run("docker compose config --format json"))["services"]["web"]
+    assert "build" not in web
+    assert "peers" in web["networks"]
+    assert "LAILA_SECRET_FILE" in web["environment"]  # only laila's image sets it
+    address = operator.run("docker compose up -d web && docker compose port web 8000").strip()
+
+    def answers() -> bool:
+        try:
+            with urllib.request.urlopen(f"http://{address}", timeout=60):
+                return True
+        except OSError:
+            return False
+
+    wait_until(answers, "the published port")
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("file", ["replicated", "shared-volume"])
+def test_a_bad_image_stops_one_node_and_is_rolled_back(operator: Operator, file: str) -> None:
+    operator.prepare(file)
+    image = operator.image()
+    before = operator.containers()
+    operator.follow("Upgrade")
+    operator.run(BAD_IMAGE)
+    for _ in range(2):  # the second attempt must not tag the bad image for the rollback
+        operator.follow("Upgrade", 1, fails=True)
+        assert operator.replaced_since(before) == {"node1"}
+    operator.follow("Roll back")
+    assert operator.image() == image
+
+
+@pytest.mark.thorough
+def test_an_upgrade_fails_halfway_and_succeeds_after_a_fix(operator: Operator) -> None:
+    operator.follow("First start")
+    image = operator.image()
+    before = operator.containers()
+    path = operator.upstream / "compose/replicated.yaml"
+    path.write_text(path.read_text().replace("NAME: node2", "NAME: node2\n      LAILA_LIMITS: renamed=1"))
+    operator.run(f"{GOOD_IMAGE}; git -C ../upstream commit -am 'A bad setting'")
+    operator.follow("Upgrade")
+    operator.follow("Upgrade", 1, fails=True)
+    assert operator.replaced_since(before) == {"node1", "node2"}
+    operator.follow("Roll back")  # node1 may not stop until node2 is back
+    assert operator.image() == image
+
+    operator.run("git -C ../upstream revert --no-edit HEAD")
+    operator.follow("Upgrade", 1)
+    assert operator.image() != image
+    assert operator.run(ANSWER) == "42\n"
+
+    operator.run("docker compose kill")  # the new version fails later, on all nodes
+    operator.follow("Roll back", fails=True)
+    operator.run("docker compose up -d")
+    wait_until(
+        lambda: operator.run("docker compose ps --format '{{.Health}}'") == "healthy\n" * 3, timeout=300
     )
+    assert operator.image() == image
+    assert operator.run(ANSWER) == "42\n"
 
 
-def test_from_nothing_to_a_cluster_and_back_from_a_backup(walked: Walk) -> None:
-    output = walked(*map(commands, ("First start", "Back up", "Restore")))
-    assert output.splitlines().count("42") == 2, "before the backup, and after it was restored"
+@pytest.mark.thorough
+def test_scale(operator: Operator) -> None:
+    operator.follow("First start")
+    before = operator.containers()
+    operator.follow("Scale")
+    assert operator.run(MEMBERS).count("laila://") == 5
+    operator.run("docker compose stop node1")
+    operator.follow("Scale", 1, fails=True)
+    assert len(operator.containers()) == 5
+    operator.run("docker compose up -d --wait node1")
+    operator.follow("Scale", 1)
+    assert operator.containers() == before
+    assert operator.run(MEMBERS).count("laila://") == 3
+    assert operator.run(ANSWER) == "42\n"
 
 
-def test_another_secret_and_what_was_signed_under_the_old_one(walked: Walk, tmp_path: Path) -> None:
-    python = 'docker compose exec -T -e LAILA_SECRET_FILE=/run/secrets/laila_secret node2 python3 -c "${}"'
-    before = "cp compose/secret.txt before"
-    steps = [commands("First start"), commands("Connect"), before, python.format("{SAVE}")]
+@pytest.mark.thorough
+def test_back_up_rotate_and_restore(operator: Operator) -> None:
+    secret = operator.checkout / "compose/secret.txt"
+    backup = operator.checkout / "laila.backup"
+    assert '{"hello": "world"}' in operator.follow("First start")
+    first_secret = secret.read_text()
+    operator.prepare("replicated")
+    assert secret.read_text() == first_secret
+    operator.follow("Connect")
+    operator.run(SAVE)
+    operator.follow("Back up")
+    good = backup.read_bytes()
+    before = operator.containers()
+
+    backup.write_bytes(good[:-1])
+    assert "truncated" in operator.follow("Restore", fails=True)
+    backup.write_bytes(good)
+
+    operator.follow("Rotate the secret")
+    assert secret.read_text() != first_secret
+    assert operator.run(LOAD) == "kept\n"
     app = "docker compose run --rm -T app remember --nickname seven --node node1:7400 --pool durable"
-    output = walked(*steps, commands("Rotate the secret"), python.format("{LOAD}"), app)
-    assert "content: kept" in output
-    assert "7" in output.splitlines(), "the application's credential was rotated too"
-    assert (tmp_path / "before").read_text() != (tmp_path / "compose/secret.txt").read_text()
+    assert operator.run(app) == "7\n"
+    assert "--trust" in operator.follow("Restore", fails=True)  # although node1 trusts its own signature
+    assert operator.containers() == before
+
+    operator.run("docker compose stop")
+    operator.follow("Back up", fails=True)
+    assert backup.read_bytes() == good
+    rotated = secret.read_text()
+    operator.follow("Rotate the secret", fails=True)
+    assert secret.read_text() == rotated
+
+    own_service = {"services": {"db": {"image": IMAGE, "volumes": ["db:/db"]}}, "volumes": {"db": {}}}
+    (operator.checkout / "own.yaml").write_text(yaml.safe_dump(own_service))
+    operator.run("COMPOSE_FILE+=:own.yaml; docker compose run --rm -T db version")
+    operator.run("export OLD_SECRET_FILE=$(find state/laila/old-secrets -type f)")
+    (signer,) = re.findall(r"signer: (\w+)", operator.follow("Restore", 1))
+    operator.run(f"export SIGNER={signer}")
+    restored = operator.follow("Restore")
+    assert " 0 unchanged" in restored
+    assert restored.endswith("\n42\n")
+    assert operator.run(LOAD) == "kept\n"
+    operator.run(f"docker volume inspect {operator.name}_db")
+
+
+@pytest.mark.thorough
+def test_a_lost_cluster_is_restored_and_moves_to_stateless_nodes(
+    operator: Operator, postgres_url: str
+) -> None:
+    section = "Stateless nodes on PostgreSQL or S3"
+    operator.follow("First start")
+    larger_than_tmp = (
+        'artifact.add_binary(os.urandom(9 << 20)), [store.save(name, artifact.copy()) for name in "abcdefgh"]'
+    )
+    operator.run(WITH_STORE.format(larger_than_tmp))
+    operator.follow("Back up")
+    assert (operator.checkout / "laila.backup").stat().st_size > 64 << 20
+    operator.run("docker compose down --volumes")
+    assert operator.follow("Restore").endswith("\n42\n")
+    operator.run("docker compose down --volumes; COMPOSE_FILE=compose/stateless.yaml")
+    assert "server.txt" in operator.follow(section, fails=True)
+    operator.run(f"echo {postgres_url} >compose/server.txt && chmod 644 compose/server.txt")
+    operator.follow(section)
+    assert operator.run(ANSWER) == "42\n"

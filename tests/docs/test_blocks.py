@@ -44,7 +44,7 @@ BLOCKS = pages.every_block()
 OPTIONAL = ("torch", "pandas", "polars", "pyarrow", "jax", "xarray", "scipy")
 IN_ORDER = ("run", "background until", "file", "output")
 MADE_BY_THE_READER = re.compile(
-    r"compose/(.*secret\.txt|.*-credential\.txt|server\.txt|old|\.env)|k8s/overlays/mine.*"
+    r"compose/(.*secret\.txt|.*-credential\.txt|server\.txt|more-nodes\.yaml|old|\.env)|k8s/overlays/mine.*"
 )
 
 
@@ -298,6 +298,7 @@ def test_the_named_test_reads_the_section(block: Block) -> None:
 
 def laila_commands(shell: str) -> Iterator[list[str]]:
     """The arguments of each `laila` in a script, also behind `kubectl exec` or `ssh`, and inside quotes."""
+    shell = re.sub(r"\$\{\w+:\+(.*?)\}", r"\1", shell)  # optional arguments are checked too
     lexer = shlex.shlex(shell.replace("\\\n", " ").replace("\n", "\n;"), posix=True, punctuation_chars=True)
     lexer.whitespace_split = True
     words = [*lexer, ";"]
