@@ -32,6 +32,48 @@ def test_each_stage_of_a_clusters_life_has_commands(page: str) -> None:
         assert pages.commands(page, stage)
 
 
+@pytest.mark.parametrize(
+    ("page", "section", "failing", "harmful"),
+    [
+        ("compose.md", "Upgrade", "--force-recreate*node1", "--force-recreate.*node2"),
+        ("compose.md", "Upgrade", "may-stop", "--force-recreate"),
+        ("compose.md", "Upgrade", "git pull", "--force-recreate"),
+        ("compose.md", "Scale", "members set", "down"),
+        ("compose.md", "Back up", "--verify-only", "mv"),
+        ("compose.md", "Restore", "--verify-only", "down"),
+        ("kubernetes.md", "First start", "set-context", "helm install"),
+        ("kubernetes.md", "Scale", "replicaCount=5", "replicaCount=3"),
+        ("kubernetes.md", "Back up", "replicas backup", "mv"),
+        ("kubernetes.md", "Back up", "--verify-only", "mv"),
+        ("kubernetes.md", "Back up", "create job", "wait"),  # an earlier Job would pass for this one
+        ("kubernetes.md", "Restore", "create -f", "wait"),
+        ("kubernetes.md", "Lost volumes", "condition=Ready", "delete pvc"),
+        ("kubernetes.md", "Stateless nodes on PostgreSQL or S3", "helm install", "restore"),
+        ("kubernetes.md", "Kustomize", "secret credential", "generic laila-(read|write)"),
+    ],
+)
+def test_a_procedure_stops_at_a_step_that_fails(
+    page: str, section: str, failing: str, harmful: str, tmp_path: Path
+) -> None:
+    """This checks only the shell's control flow. Other tests run the same sections with the real programs."""
+    (tmp_path / "compose").mkdir()
+    (tmp_path / "laila.backup").touch()
+    script = "".join(
+        f'{name}() {{ echo "{name} $*" >>calls; [[ "{name} $*" != *$FAILING* ]]; }}\n'
+        for name in ("docker", "git", "tools/image", "kubectl", "helm", "mv", "sleep")
+    )
+
+    def calls(pattern: str) -> str:
+        (tmp_path / "calls").write_text("")
+        environ = os.environ | {"FAILING": pattern, "NODES": "node1 node2 node3"}
+        argv = ["bash", "-c", script + pages.commands(page, section)]
+        subprocess.run(argv, cwd=tmp_path, env=environ, timeout=60, check=False)
+        return (tmp_path / "calls").read_text()
+
+    assert re.search(harmful, calls("nothing"))
+    assert not re.search(harmful, calls(failing))
+
+
 def test_the_configuration_for_machines_is_accepted(tmp_path: Path) -> None:
     found = re.search(r"<<TOML\n(.*?)TOML\n", blocks("ssh.md"), re.DOTALL)
     assert found is not None

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.k8s_manifests.rendering import ROOT, helm
-from tests.support.pages import blocks
+from tests.support.pages import CHECK_STATUS, blocks
 
 IMAGE = os.environ.get("LAILA_TEST_IMAGE", "laila-node:dev")
 INSTALL = 'helm install laila k8s/chart --set image.repository="$IMAGE" --set image.tag="$TAG"'
@@ -43,7 +43,7 @@ class UserShell:
     def follow(self, section: str) -> str:
         """Run the commands of a section of docs/operate/kubernetes.md that need nothing but a cluster."""
         script = "".join(
-            block.text
+            block.text + CHECK_STATUS
             for block in blocks("docs/operate/kubernetes.md")
             if block.section == section and "test_deploy_kubernetes.py" in block.comment
         )

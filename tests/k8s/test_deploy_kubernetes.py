@@ -61,6 +61,24 @@ class TestOneRelease:
         assert piped[0] == job[1] != "0"
         assert "hello" in shell.run(READ)
 
+    @pytest.mark.thorough
+    def test_a_restore_after_a_rotation(self, shell: UserShell) -> None:
+        printed = shell.follow("Back up")
+        shell.environ["BACKUP"] = re.findall(r"/backups/(\S+)", printed)[0]
+        shell.follow("Rotate the secret")
+        # The Job's signer. The pod signed the other backup, and still trusts its own key.
+        shell.environ["SIGNER"] = re.findall(r"signer: (\w+)", printed)[-1]
+        assert shell.follow("Restore").count(" 0 restored") == 2
+
+    @pytest.mark.thorough
+    def test_a_bad_image_stops_one_pod_and_is_rolled_back(self, shell: UserShell) -> None:
+        bad_image = "--set image.tag=missing --set image.pullPolicy=Never"
+        shell.run(f"{UPGRADE} {bad_image} --wait --timeout 60s", fails=True)
+        shell.wait_for("ErrImageNeverPull", "kubectl get pod laila-2 -o json")
+        assert "hello" in shell.run(READ)
+        shell.run("helm rollback laila; kubectl delete pod laila-2 --ignore-not-found")
+        shell.run("kubectl rollout status statefulset laila")
+
     def test_a_shared_volume_release_in_the_same_namespace(self, shell: UserShell) -> None:
         assert "Succeeded" in shell.follow("Shared volume")
         assert "files-laila" not in shell.run("kubectl exec laila-0 -- laila peers")

@@ -16,6 +16,8 @@ from markdown_it import MarkdownIt
 ROOT = Path(__file__).parents[2]
 PAGES = ["README.md", *sorted(str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md"))]
 PROGRAMS = ("python", "sh")
+CHECK_STATUS = '[ "$?" = 0 ] || exit 1\n'
+"""Ends a script if the block before it failed. `set -e` ignores a failure in the middle of an && list."""
 MARKS = {  # a mark, what follows it, and the languages that may have it
     "run": ("", PROGRAMS),
     "background until": (r" (.+)", ("sh",)),
