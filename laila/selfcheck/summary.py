@@ -18,10 +18,11 @@ def summarize(findings: Findings, nodes: Sequence[str], events: Iterable[Finding
 
 def _sentence(findings: Findings, count: int, judged: bool) -> str:
     nodes = f"{count} nodes peer with each other"
-    if "damage" in findings and judged:
+    if "volume" in findings and judged:
+        damage = ", nothing damaged served" if "damage" in findings else ""
         return (
-            f"{nodes} and share one volume: one holder at a time, nothing lost, nothing stale, nothing damaged "
-            "served; every fault healed."
+            f"{nodes} and share one volume: one holder at a time, nothing lost, nothing stale{damage}; "
+            "every fault healed."
         )
     if "replica_damage" in findings:
         return (

@@ -135,7 +135,7 @@ def make_it_ours(table: Table, directory: Path) -> None:
         volumes = ["/srv/team"]
         replicas.main = "{STATE}/main"
         pools.kept = {{kind = "sqlite", path = "{STATE}/kept.sqlite"}}
-        pools.all = {{kind = "replicated", replica = "main", initial_members = {json.dumps(addresses)}}}
+        pools.all = {{kind = "replicated", replica = "main", initial_members = {json.dumps(addresses[:3])}}}
         """)
     (directory / "team").mkdir()
     (directory / "team").chmod(0o777)

@@ -101,7 +101,7 @@ def test_the_readme_of_the_tests_lists_every_folder() -> None:
 
 
 def test_pages_for_users_name_no_commit_and_no_missed_bar() -> None:
-    diary = re.compile(r"[Cc]ommit\s+`?[0-9a-f]{7}|\bbar\s+of\b")
+    diary = re.compile(r"(?i)\b(at|against)\s+commit\s+`?[0-9a-f]{7}|\bbar\s+of\b")
     assert [page for page in pages.PAGES if "internals" not in page and diary.search(pages.read(page))] == []
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from laila.lab.run.plan import plan_check
 from laila.selfcheck.steps import MEMBERSHIP_STEPS, REPLICA_STEPS
-from laila.selfcheck.topologies import promises, replicated, shared_volume
+from laila.selfcheck.topologies import replicated, shared_volume
 from tests.support.labs import check_steps, with_node
 
 KEYS = tuple(step.key for step in (*REPLICA_STEPS, *MEMBERSHIP_STEPS))
@@ -24,4 +24,4 @@ def test_the_long_check_aims_at_the_leader() -> None:
     ]
     assert aimed == ["kill", "pause", "isolate", "power-loss"]
     assert list(replicated().roles) == ["leader"]
-    assert not any(topology.roles for topology in (replicated(2), shared_volume(), promises()))
+    assert not any(topology.roles for topology in (replicated(2), shared_volume()))

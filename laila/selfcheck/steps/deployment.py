@@ -12,9 +12,11 @@ from functools import partial
 from typing import Any
 
 from laila.errors import LabError
+from laila.lab.topology import ComposeSpec
 from laila.selfcheck.commands import run_directory
-from laila.selfcheck.nodes import inventories
+from laila.selfcheck.nodes import MIN_REPLICAS, inventories, store_of
 from laila.selfcheck.session import LailaSession
+from laila.selfcheck.steps import replicas
 from laila.system.concurrency import wait_until
 
 _POLL_INTERVAL = 0.5
@@ -75,8 +77,34 @@ def replicas_form_one_store(session: LailaSession) -> str:
         ],
     )
     _require_same_pools(session)
+    added = _add_later_members(session)
     nodes_are_ready(session)
-    return f"{len(nodes)} nodes keep `{served[session.names[0]]}` on persistent storage"
+    joined = f"; the lab added {', '.join(added)} to the initial members" if added else ""
+    return f"{len(nodes)} nodes keep `{served[session.names[0]]}` on persistent storage{joined}"
+
+
+def _add_later_members(session: LailaSession) -> list[str]:
+    """Repeat the command with which an operator has scaled a compose project, and return the nodes that it added.
+
+    Such a file still lists the members with which the store began. Pods join by themselves.
+    """
+    topology = session.topology
+    store = store_of(topology)
+    pools = inventories(topology)[session.names[0]].pools.values()
+    initial = max((len(pool.initial_members) for pool in pools if pool.replica == store), default=0)
+    is_own_project = isinstance(topology.source, ComposeSpec) and not topology.source.borrowed
+    if not is_own_project or not MIN_REPLICAS <= initial < len(session.names):
+        return []
+    members = wait_until(
+        lambda: [node for node in session.names if session.must(node, "status")["status"]["ready"]],
+        session.thresholds.ready_within,
+        interval=_POLL_INTERVAL,
+        done=lambda ready: len(ready) >= initial,
+    )
+    later = [node for node in session.names if node not in members] if len(members) >= initial else []
+    for node in later:
+        replicas.must(session, members[0], "add_member", node=node)
+    return later
 
 
 def _require_same_pools(session: LailaSession) -> None:

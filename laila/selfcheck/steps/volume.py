@@ -78,7 +78,7 @@ def locks_exclude(session: LailaSession) -> str:
     spec = session.volume
     nodes = session.each(lambda node: ProgramNode(session, node))
     verdict = check.run(
-        nodes[session.names[0]].path,
+        volume_directory(session.driver, session.names[0], spec.name),
         list(nodes.values()),
         seconds=session.thresholds.volume_check_duration,
         progress=lambda line: session.set_status(line.strip()),

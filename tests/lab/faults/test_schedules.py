@@ -393,7 +393,7 @@ def test_a_topology_has_a_schedule_roles_and_hooks() -> None:
     assert topology_file.from_dict(shape.to_dict()) == shape
 
     def trial_of(*arguments: Any) -> Plan:
-        return replace(plan_check(*arguments)[1], steps=(), final_steps=())
+        return replace(plan_check(*arguments)[1], steps=(), final_steps=(), promises=())
 
     assert trial_of(shape) == Plan(faults=shape.faults)
     assert trial_of(shape, Plan(seconds=5)) == Plan(faults=shape.faults, seconds=5)
