@@ -184,3 +184,12 @@ def _write_keys(found: Machines) -> None:
     path.write_bytes(found.key.private)
     lines = [f"{machine.address} {machine.host_key.public.decode()}\n" for machine in found.each]
     found.known_hosts.write_text("".join(lines))
+
+
+@contextmanager
+def appended(machine: Machine, file: str, line: str) -> Iterator[None]:
+    machine.run("sh", "-c", 'touch "$1"; cp -p "$1" "$1.before"; echo "$2" >>"$1"', "sh", file, line)
+    try:
+        yield
+    finally:
+        machine.run("mv", f"{file}.before", file)

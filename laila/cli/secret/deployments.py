@@ -18,15 +18,17 @@ import shlex
 import subprocess
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 from laila.cli.output import address_of
 from laila.cli.secret.report import TOO_OLD, SecretReport, node_report
-from laila.errors import BadConfig, ProtocolError, Unreachable, VersionMismatch
+from laila.errors import BadConfig, DeadlineExceeded, ProtocolError, Unreachable, VersionMismatch
+from laila.system import ssh
 from laila.system.files.durable_files import fsync, reported
+from laila.system.line_channel import run_to_end
 from laila.system.secret import read_secrets
 
 COMMAND_TIMEOUT = 60.0
@@ -46,17 +48,34 @@ def run_tool(*argv: str, stdin: str = "", hide: Sequence[str] = ()) -> str:
         raise Unreachable(f"{argv[0]} did not finish in {COMMAND_TIMEOUT:g} s") from None
     if done.returncode == 0:
         return done.stdout
-    text = done.stderr.strip() or f"{argv[0]} exited with {done.returncode}"
+    raise _failure(done.stderr.strip() or f"{argv[0]} exited with {done.returncode}", hide)
+
+
+def run_on_host(host: str, script: str, *, stdin: str = "", hide: Sequence[str] = ()) -> str:
+    """Run a script over SSH and return its output. Raises Unreachable with its error text, without those in `hide`."""
+    program = ssh.start(host, script)
+    with contextlib.suppress(OSError):  # it has already exited; its stderr says why
+        program.send(stdin.encode())
+    try:
+        done = run_to_end(program, COMMAND_TIMEOUT, f"a command on {host}")
+    except DeadlineExceeded as error:
+        raise Unreachable(str(error)) from None
+    if done.code == 0:
+        return done.stdout.decode(errors="replace")
+    raise _failure(done.stderr.decode(errors="replace").strip() or f"ssh exited with {done.code}", hide)
+
+
+def _failure(text: str, hide: Sequence[str]) -> Unreachable:
     with contextlib.suppress(ValueError, LookupError, TypeError):
         text = json.loads(text.splitlines()[0])["error"]["message"]  # an error of laila itself
     for secret in filter(None, hide):
         text = text.replace(secret, "[secret]")
-    raise Unreachable(text)
+    return Unreachable(text)
 
 
-def _remote_report(*argv: str) -> SecretReport:
+def _remote_report(run: Callable[..., str], *arguments: str) -> SecretReport:
     try:
-        report: SecretReport = json.loads(run_tool(*argv).splitlines()[-1])  # a login script may print too
+        report: SecretReport = json.loads(run(*arguments).splitlines()[-1])  # a wrapper may print too
     except Unreachable as error:
         if "invalid choice: 'status'" in str(error):
             raise VersionMismatch(TOO_OLD) from None
@@ -64,10 +83,6 @@ def _remote_report(*argv: str) -> SecretReport:
     except (ValueError, IndexError):
         raise ProtocolError("`laila secret status` printed no report there") from None
     return report
-
-
-def _ssh(host: str, script: str) -> tuple[str, ...]:
-    return "ssh", "-o", "BatchMode=yes", "-o", "ConnectTimeout=10", "--", host, script
 
 
 def _lines(secrets: Sequence[str]) -> str:
@@ -114,7 +129,7 @@ class RemoteSecretFile(SecretCopy):
         return f"{self.host}:{self.path}"
 
     def read(self) -> Sequence[str]:
-        return run_tool(*_ssh(self.host, f"cat -- {shlex.quote(self.path)}")).split()
+        return run_on_host(self.host, f"cat -- {shlex.quote(self.path)}").split()
 
     def write(self, secrets: Sequence[str]) -> None:
         text = _lines(secrets)
@@ -124,7 +139,7 @@ class RemoteSecretFile(SecretCopy):
             """trap 'rm -f "$new"' EXIT; cp -p "$file" "$new"; cat >"$new"; """
             f'[ $(wc -c <"$new") -eq {len(text.encode())} ]; sync "$new"; mv "$new" "$file"; sync "${{file%/*}}/"'
         )
-        run_tool(*_ssh(self.host, script), stdin=text, hide=secrets)
+        run_on_host(self.host, script, stdin=text, hide=secrets)
 
 
 class DeployedNodes(ABC):
@@ -187,7 +202,7 @@ class SshDeployment(DeployedNodes):
 
     def report(self, node: str) -> SecretReport:
         laila = self.laila or 'PATH="$PATH:/opt/laila/bin" laila'
-        return _remote_report(*_ssh(node, " ".join([laila, *_STATUS[1:]])))
+        return _remote_report(run_on_host, node, " ".join([laila, *_STATUS[1:]]))
 
     def copy_of(self, node: str, files: Sequence[str]) -> SecretCopy:
         return RemoteSecretFile(node, _reloadable(node, files[0]))
@@ -219,7 +234,7 @@ class ComposeDeployment(DeployedNodes):
         return sorted(self._mounts)
 
     def report(self, node: str) -> SecretReport:
-        return _remote_report("docker", "exec", node, *_STATUS)
+        return _remote_report(run_tool, "docker", "exec", node, *_STATUS)
 
     def copy_of(self, node: str, files: Sequence[str]) -> SecretCopy:
         file = PurePosixPath(files[0])
@@ -315,7 +330,7 @@ class KubernetesDeployment(DeployedNodes):
         return [f"{self._name}-{first + number}" for number in range(count)]
 
     def report(self, node: str) -> SecretReport:
-        return _remote_report(*self._kubectl.argv("exec", "--quiet", node, "--", *_STATUS))
+        return _remote_report(run_tool, *self._kubectl.argv("exec", "--quiet", node, "--", *_STATUS))
 
     def copy_of(self, node: str, files: Sequence[str]) -> SecretCopy:
         spec = self._kubectl.get("pod", node)["spec"]

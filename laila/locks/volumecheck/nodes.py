@@ -28,6 +28,7 @@ from laila.errors import (
     RemoteError,
     StorageError,
 )
+from laila.system import ssh
 from laila.system.closable import Closable
 from laila.system.host_port import split_address
 from laila.system.keyring import Secret
@@ -38,11 +39,6 @@ if TYPE_CHECKING:
     from laila.peering.policy import Policy
 
 PROBE = ("laila", "volume", "probe")
-LAUNCHERS = {
-    "docker": ("docker", "exec", "-i"),
-    "ssh": ("ssh", "-o", "BatchMode=yes", "-o", "ConnectTimeout=10"),
-}
-"""How an agent is started in a container or on a host, without its name."""
 LOCAL = (sys.executable, "-m", "laila.cli.main", "volume", "probe")
 SERVICE = "volume"
 EXAMPLE = "docker:CONTAINER, ssh:HOST, exec:COMMAND, local or HOST:PORT"
@@ -82,13 +78,15 @@ class AgentNode(NodeLink):
     """A process with the protocol of `laila volume probe`, here or at the other end of docker, kubectl or ssh.
 
     It runs in a session of its own, so that Ctrl-C reaches only the coordinator, which then shuts it down cleanly.
-    Raises BadConfig when the program cannot be started.
+    With `host`, it runs there over SSH. Raises BadConfig when the program cannot be started, and Unreachable.
     """
 
-    def __init__(self, argv: Sequence[str] = LOCAL, *, name: str = "", path: str | None = None) -> None:
+    def __init__(
+        self, argv: Sequence[str] = LOCAL, *, name: str = "", path: str | None = None, host: str = ""
+    ) -> None:
         self.name, self.path = name or argv[0], path
         try:
-            self._program = LocalProgram(argv, os.environ)
+            self._program = ssh.start(host, shlex.join(argv)) if host else LocalProgram(argv, os.environ)
         except LabError as error:
             raise BadConfig(f"{self.name}: {error}; is it installed?") from error
         self._channel = LineChannel(self._program)
@@ -152,11 +150,13 @@ class ParticipantSpec:
 
     `text` is its display name. `argv` is the command that starts an agent on the node, or empty for a peer at the
     address `text`. `path` is the volume's path on that node, or None if it is the same as on the others.
+    `host` is where the command runs over SSH, or empty for this machine.
     """
 
     text: str
     argv: tuple[str, ...]
     path: str | None = None
+    host: str = ""
 
     @classmethod
     def parse(cls, text: str) -> ParticipantSpec:
@@ -171,10 +171,13 @@ class ParticipantSpec:
         kind, _, target = node.partition(":")
         if node == "local":
             return cls(node, LOCAL, path)
-        if kind in LAUNCHERS and target and not target.startswith("-"):
-            return cls(node, (*LAUNCHERS[kind], target, *PROBE), path)
+        if target and not target.startswith("-"):
+            if kind == "docker":
+                return cls(node, ("docker", "exec", "-i", target, *PROBE), path)
+            if kind == "ssh":
+                return cls(node, PROBE, path, target)
         with suppress(BadConfig):
-            if kind not in LAUNCHERS and split_address(node):
+            if kind not in ("docker", "ssh") and split_address(node):
                 return cls(node, (), path)
         raise BadConfig(
             f"--with {text!r} is not a node; use {EXAMPLE}, followed by =/PATH if its path differs"
@@ -227,7 +230,7 @@ class NodeLinks(ExitStack):
         """Connect to the node. Raises BadConfig, LinkError, AuthenticationFailed."""
         name = unique_name(spec.text, self._names)
         if spec.argv:
-            link: NodeLink = AgentNode(spec.argv, name=name, path=spec.path)
+            link: NodeLink = AgentNode(spec.argv, name=name, path=spec.path, host=spec.host)
         else:
             link = PeerNode(self._dial(spec.text), name=name, path=spec.path)
         self._names.append(name)

@@ -17,7 +17,7 @@ from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.ssh_engine import ssh_command
 from laila.testing import Lab
 from tests.support.compose_projects import IMAGE, engine_access, write
-from tests.support.ssh_machines import MAX_SESSIONS, Machines, machines, need_image
+from tests.support.ssh_machines import MAX_SESSIONS, Machines, appended, machines, need_image
 
 
 @pytest.fixture(scope="module")
@@ -63,6 +63,13 @@ class TestOverSsh:
             assert [channel.close(30) for channel in channels] == [0] * len(channels)
         with closing(engine.connect()) as client:
             assert list(engine.labelled(client, f"{engine.RUN_LABEL}={driver.run.run_id}")) == []
+
+    def test_output_of_the_login_shell_is_skipped(self, server: Machines) -> None:
+        with (
+            appended(server.each[0], "/root/.bashrc", "echo Welcome; printf 'no newline'"),
+            closing(engine.connect()) as client,
+        ):
+            assert client.ping()
 
     @pytest.mark.thorough
     def test_a_check_of_lailas_own_nodes(self, tmp_path: Path) -> None:

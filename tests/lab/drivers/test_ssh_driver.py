@@ -16,7 +16,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, ClassVar
@@ -33,6 +33,7 @@ from laila.lab.drivers.capabilities import Agents, Clocks, Disks, Links, Mounts,
 from laila.lab.drivers.linux import clock_shift
 from laila.lab.drivers.process_id import ProcessId
 from laila.lab.drivers.ssh import connection
+from laila.lab.drivers.ssh.host import SshHost
 from laila.lab.drivers.supervised import AGENT_LEASE as LEASE
 from laila.lab.faults import healing
 from laila.lab.run import persistent_labs
@@ -40,7 +41,7 @@ from laila.lab.topology import HostSpec, Topology, VolumeSpec
 from laila.selfcheck.steps import READY
 from laila.selfcheck.system import PACKAGE
 from laila.selfcheck.topologies import replicated
-from laila.system.line_channel import MAX_LINE, Output
+from laila.system.line_channel import MAX_LINE, Output, run_to_end
 from laila.testing import topologies
 from tests.support import fault_holder, forked
 from tests.support.driver_conformance import DriverConformance
@@ -48,7 +49,7 @@ from tests.support.effort import amount
 from tests.support.fault_conformance import FaultConformance, holding
 from tests.support.killed_controller import DIAL, breaking, collected, kill_when, run_of
 from tests.support.labs import collects, open_client, run_check, secret_file, states
-from tests.support.ssh_machines import CHECKOUT, MAX_SESSIONS, Key, Machine, Machines, machines
+from tests.support.ssh_machines import CHECKOUT, MAX_SESSIONS, Key, Machine, Machines, appended, machines
 from tests.support.waiting import wait_until
 
 CONTROLLER = """
@@ -381,6 +382,50 @@ def covered(machine: Machine) -> bool:
 
 
 @pytest.mark.container
+class TestConnection:
+    ECHO = ("-c", "print(input())")
+
+    @pytest.mark.parametrize("message", ["eof", "data"])
+    def test_no_message_follows_the_close_of_its_channel(
+        self, hosts: Machines, monkeypatch: pytest.MonkeyPatch, message: str
+    ) -> None:
+        with closing(SshHost(hosts.host(0), "late")) as host:
+            other = host.python({}, *self.ECHO)
+            ending: Any = host.python({}, "-c", "import signal; signal.pause()", "ends-first")
+            ending.raw.get_transport().set_keepalive(0)
+            gate = ending.raw.get_transport().clear_to_send
+
+            def overtaken(timeout: float) -> None:
+                """paramiko waits here between building a message and sending it."""
+                patch.undo()
+                hosts.each[0].run("pkill", "-f", "ends-first")
+                wait_until(lambda: ending.raw.closed, "the host to close the channel")
+                with ThreadPoolExecutor() as thread:  # after a round trip, the host has forgotten the channel
+                    thread.submit(ending.raw.get_transport().global_request, "ping").result()
+
+            with monkeypatch.context() as patch:
+                patch.setattr(gate, "wait", overtaken)
+                ending.end_input() if message == "eof" else ending.send(b"late\n")
+            other.send(b"alive\n")
+            assert run_to_end(other, 60, "the other program") == Output(0, b"alive\n", b"")
+
+    def test_a_connection_that_breaks_during_a_write_is_named(
+        self, hosts: Machines, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        def broken(*_: object) -> None:
+            raise EOFError  # as paramiko does for every error of the socket
+
+        with closing(SshHost(hosts.host(0), "lost")) as host:
+            program: Any = host.python({}, *self.ECHO)
+            program.raw.get_transport().set_keepalive(0)
+            monkeypatch.setattr(program.raw.get_transport().packetizer, "write_all", broken)
+            with pytest.raises(LabError, match="the connection to root@.* was lost"):
+                program.send(b"line\n")
+            program.end_input()
+            program.close()
+
+
+@pytest.mark.container
 class TestUnreachableHosts:
     """An unusable host is named, with what to do, and nothing is left anywhere."""
 
@@ -532,15 +577,6 @@ class TestOtherUsers:
             context.close_agents()
 
 
-@contextmanager
-def appended(machine: Machine, file: str, line: str) -> Iterator[None]:
-    machine.run("sh", "-c", 'touch "$1"; cp -p "$1" "$1.before"; echo "$2" >>"$1"', "sh", file, line)
-    try:
-        yield
-    finally:
-        machine.run("mv", f"{file}.before", file)
-
-
 def log_in(host: HostSpec) -> None:
     """Raises LabError unless the lab can."""
     connection.Connector(host).connect().close()
@@ -578,7 +614,7 @@ class TestWhatOpenSshAccepts:
     def test_a_login_shell_that_runs_no_command_is_named(self, hosts: Machines) -> None:
         with appended(hosts.each[0], "/root/.bashrc", "echo This account is closed; exit 1"):
             message = refused(hosts.topology(1))
-        assert "did not run the lab's command (This account is closed)" in message
+        assert "did not run the command (This account is closed)" in message
 
     def test_the_last_of_eight_keys_in_the_agent(
         self, hosts: Machines, ssh_agent: Callable[[bytes], None]

@@ -25,13 +25,12 @@ from laila.system.keyring import command_keyring
 
 pytestmark = pytest.mark.real
 
-SSH = ("ssh", "-o", "BatchMode=yes", "-o", "ConnectTimeout=10")
 WRITTEN = {
     "local": ParticipantSpec("local", LOCAL),
     "local=/mnt/x": ParticipantSpec("local", LOCAL, "/mnt/x"),
     "docker:n1": ParticipantSpec("docker:n1", ("docker", "exec", "-i", "n1", *PROBE)),
     "docker:n1=/a=b": ParticipantSpec("docker:n1", ("docker", "exec", "-i", "n1", *PROBE), "/a=b"),
-    "ssh:me@host": ParticipantSpec("ssh:me@host", (*SSH, "me@host", *PROBE)),
+    "ssh:me@host": ParticipantSpec("ssh:me@host", PROBE, host="me@host"),
     "exec:a 'b c', d": ParticipantSpec("exec:a 'b c', d", ("a", "b c,", "d")),
     "exec:a --b=/c =/d": ParticipantSpec("exec:a --b=/c =/d", ("a", "--b=/c"), "/d"),
     "host:7400": ParticipantSpec("host:7400", ()),

@@ -13,8 +13,8 @@ import socket
 import subprocess
 import tempfile
 import threading
-from contextlib import closing, suppress
-from http.client import HTTPException, HTTPResponse
+from contextlib import suppress
+from http.client import HTTPException, parse_headers
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
@@ -23,20 +23,13 @@ from urllib3.connection import HTTPConnection
 from urllib3.connectionpool import HTTPConnectionPool
 
 from laila.lab.remote.supervisor import last_line
+from laila.system.ssh import LOGIN_TIMEOUT, ssh_argv
 
-LOGIN_TIMEOUT = 30
-"""Seconds for the login and the engine's first answer."""
 MAX_LOGINS = 4
 """The maximum number of concurrent logins. By default sshd begins to drop connections at ten (`MaxStartups`)."""
 MAX_IDLE = 16
 """Connections that are kept for later requests."""
-_OPTIONS = (
-    "BatchMode=yes",
-    f"ConnectTimeout={LOGIN_TIMEOUT}",
-    "ServerAliveInterval=5",
-    "ServerAliveCountMax=6",
-)
-_PING = b"GET /_ping HTTP/1.1\r\nHost: docker\r\n\r\n"
+_PING = b"HEAD /_ping HTTP/1.1\r\nHost: docker\r\n\r\n"
 
 
 def ssh_command(url: str) -> list[str]:
@@ -46,13 +39,10 @@ def ssh_command(url: str) -> list[str]:
     host = parts.netloc.rpartition("@")[2].removesuffix(f":{parts.port}").strip("[]")
     if not host:
         raise ValueError("the address has no host")
-    argv = ["ssh", "-T", *(argument for option in _OPTIONS for argument in ("-o", option))]
-    if parts.username:
-        argv += ["-l", unquote(parts.username)]
-    if parts.port:
-        argv += ["-p", str(parts.port)]
+    user = ["-l", unquote(parts.username)] if parts.username else []
+    port = ["-p", str(parts.port)] if parts.port else []
     engine = ["--host", f"unix://{parts.path}"] if parts.path.strip("/") else []
-    return [*argv, "--", host, shlex.join(["docker", *engine, "system", "dial-stdio"])]
+    return ssh_argv(host, shlex.join(["docker", *engine, "system", "dial-stdio"]), *user, *port)
 
 
 class SshDialer:
@@ -107,12 +97,17 @@ class SshDialer:
 
 
 def _ping(connection: socket.socket) -> None:
+    """Wait for the engine's first response, and discard what the login prints before it.
+
+    The command prints no marker for that, because a key may be restricted to exactly the command that `docker` sends.
+    """
     connection.settimeout(LOGIN_TIMEOUT)
     with suppress(ConnectionError):  # ssh has ended, and reading shows that too
         connection.sendall(_PING)
-    with closing(HTTPResponse(connection)) as response:
-        response.begin()
-        response.read()
+    with connection.makefile("rb") as output:
+        if not any(b"HTTP/1." in line for line in output):
+            raise ConnectionError("it has no HTTP status line")
+        parse_headers(output)
 
 
 class _HttpOverSsh(HTTPConnection):

@@ -113,8 +113,12 @@ class Connector:
 
 def _handshake(spec: HostSpec, known: KnownKeys) -> Any:
     """Open an encrypted connection, and verify the host key. Does not log in."""
+    from laila.lab.drivers.ssh.packetizer import (
+        OrderedPacketizer,  # it imports paramiko, which may be missing
+    )
+
     sock = socket.create_connection((spec.address, spec.port), CONNECT_TIMEOUT)
-    transport = library().Transport(sock)
+    transport = library().Transport(sock, packetizer_class=OrderedPacketizer)
     try:
         _enable_keepalive(sock)
         # Otherwise the second of two small messages waits for a delayed ACK, which takes 40 ms.

@@ -24,16 +24,15 @@ from laila.lab.drivers.remote_program import remote_program
 from laila.lab.drivers.ssh import connection
 from laila.lab.drivers.supervised import AGENT_LEASE, SupervisorClient, with_marks
 from laila.lab.remote.program import ARCHIVE, FAULT_AGENT, OPTIONS, SUPERVISOR
-from laila.lab.remote.supervisor import HELPER, RUN, TOKEN, last_line
+from laila.lab.remote.supervisor import HELPER, RUN, TOKEN
 from laila.lab.topology import HostSpec, Topology, VolumeSpec
+from laila.system import ssh
 from laila.system.line_channel import STDERR, STDOUT, Program
 
 T = TypeVar("T")
 OLDEST_PYTHON = (3, 11)
 SHARED_VOLUME_TIMEOUT = 10.0
 """Seconds within which one host must see what another one has written on a shared volume."""
-LOGIN_TIMEOUT = 30.0
-"""Seconds that the start-up files of the login shell may take."""
 _HOME = re.compile(r"~[\w.-]*")
 _MAX_PARALLEL = 16
 _RETRY_AFTER = 3.0
@@ -64,15 +63,31 @@ class SshProgram(Program):
         for buffer in (raw.in_buffer, raw.in_stderr_buffer):
             buffer.set_event(SimpleNamespace(set=self._output_arrived.set, clear=lambda: None))
 
+    @contextlib.contextmanager
+    def _connected(self) -> Iterator[None]:
+        """Turn the errors that paramiko raises for a lost connection into LabError."""
+        try:
+            yield
+        except (EOFError, connection.library().SSHException) as error:
+            raise self._lost() from error
+
+    def _lost(self) -> LabError:
+        return LabError(f"the connection to {self._where} was lost")
+
+    def _call(self, method: Callable[..., T], *arguments: Any) -> T:
+        """Call a method of the channel that may send a message. Reading does too: it adjusts the window."""
+        with self._connected(), self.raw.get_transport().packetizer.while_open(self.raw):
+            return method(*arguments)
+
     def send(self, data: bytes) -> None:
         while data:
-            if not (sent := self.raw.send(data)):
+            if not (sent := self._call(self.raw.send, data)):
                 raise BrokenPipeError
             data = data[sent:]
 
     def end_input(self) -> bool:
-        with contextlib.suppress(OSError):  # it has already exited
-            self.raw.shutdown_write()
+        with contextlib.suppress(OSError, LabError):  # the reader reports a lost connection
+            self._call(self.raw.shutdown_write)
         return True
 
     def receive(self) -> tuple[int, bytes]:
@@ -80,14 +95,14 @@ class SshProgram(Program):
             self._output_arrived.clear()
             finished = self.raw.eof_received or self.raw.closed  # first, so that the last output is read too
             if self.raw.recv_stderr_ready():
-                return STDERR, self.raw.recv_stderr(_BLOCK)
+                return STDERR, self._call(self.raw.recv_stderr, _BLOCK)
             if self.raw.recv_ready():
-                return STDOUT, self.raw.recv(_BLOCK)
+                return STDOUT, self._call(self.raw.recv, _BLOCK)
             if finished:
                 break
             self._output_arrived.wait(_POLL_INTERVAL)
         if self.raw.exit_status == -1 and not self.raw.get_transport().is_active():
-            raise LabError(f"the connection to {self._where} was lost")
+            raise self._lost()
         return STDOUT, b""
 
     def wait(self, timeout: float) -> bool:
@@ -95,11 +110,12 @@ class SshProgram(Program):
 
     def code(self) -> int:
         if self.raw.exit_status == -1:
-            raise LabError(f"the connection to {self._where} was lost")
+            raise self._lost()
         return int(self.raw.exit_status)
 
     def unblock(self) -> None:
-        self.raw.close()
+        with contextlib.suppress(OSError, LabError), self._connected():
+            self.raw.close()
 
 
 class SshHost:
@@ -174,25 +190,17 @@ class SshHost:
 
     def _start(self, script: str, token: str) -> Program:
         """Run a script, discarding what the user's login files print. Raises LabError."""
-        marker = f"laila-{secrets.token_hex(8)}"
-        program = self._execute(f"echo {marker}; echo {marker} >&2; {script}", token)
+        program = SshProgram(self._session(), self.where, lambda: self._end(token))
         try:
-            _skip_login_output(program, f"{marker}\n".encode(), self.where)
+            try:
+                program.raw.exec_command(ssh.remote_command(script))
+            except Exception as error:  # errors of paramiko and of sockets
+                raise LabError(f"{self.where} did not run a command: {_reason(error)}") from error
+            ssh.skip_login_output(program, self.where)
         except BaseException:
-            program.unblock()
             program.close()
             raise
         return program
-
-    def _execute(self, script: str, token: str) -> Program:
-        """Run a script with /bin/sh, whatever the user's login shell is."""
-        raw = self._session()
-        try:
-            raw.exec_command(f"exec /bin/sh -c {shlex.quote(script)}")
-        except Exception as error:  # errors of paramiko and of sockets
-            raw.close()
-            raise LabError(f"{self.where} refused to run a command: {error}") from error
-        return SshProgram(raw, self.where, lambda: self._end(token))
 
     def _end(self, token: str) -> None:
         if token:
@@ -211,7 +219,7 @@ class SshHost:
         try:
             return transport.open_session(timeout=connection.CONNECT_TIMEOUT)
         except Exception as error:  # as above
-            raise LabError(f"{self.where} refused to open a session: {error}") from error
+            raise LabError(f"{self.where} did not open a session: {_reason(error)}") from error
 
     def _transport(self, *, fresh: bool) -> Any:
         with self._connect_lock:
@@ -244,27 +252,8 @@ def _quoted_path(path: str) -> str:
     return home + slash + shlex.quote(rest) if slash and _HOME.fullmatch(home) else shlex.quote(path)
 
 
-def _skip_login_output(program: Program, marker: bytes, where: str) -> None:
-    """Discard both outputs of a program up to a marker. Raises LabError when the marker does not appear."""
-    timer = threading.Timer(LOGIN_TIMEOUT, program.unblock)
-    timer.daemon = True
-    timer.start()
-    output = {STDOUT: b"", STDERR: b""}
-    try:
-        while not all(marker in data for data in output.values()):
-            stream, data = program.read()
-            if not data:
-                text = (output[STDOUT] + output[STDERR]).replace(marker, b"").decode("utf-8", "replace")
-                detail = last_line(text, "it printed nothing")
-                raise LabError(
-                    f"the login shell of {where} did not run the lab's command ({detail}); it must run commands "
-                    "without a terminal, and its start-up files must not wait for input"
-                )
-            output[stream] = (output[stream] if marker in output[stream] else output[stream][-_BLOCK:]) + data
-    finally:
-        timer.cancel()
-    rest = [(stream, output[stream].partition(marker)[2]) for stream in (STDERR, STDOUT)]
-    program.unread = [read for read in rest if read[1]]
+def _reason(error: Exception) -> str:
+    return str(error) or "the connection was lost"  # paramiko's EOFError has no text
 
 
 class SshHosts:
