@@ -75,10 +75,15 @@ def run_of(controller: subprocess.Popen[str]) -> run_registry.Run:
 
 
 def kill_when(
-    controller: subprocess.Popen[str], run: run_registry.Run, faults: int, broken: Callable[[], bool]
+    controller: subprocess.Popen[str],
+    run: run_registry.Run,
+    faults: int,
+    broken: Callable[[], bool],
+    *,
+    watched: bool = False,
 ) -> None:
     """-9 in the very moment in which so many faults are in the ledger and all is `broken`: it stands still while that
-    is looked at.
+    is looked at. A run that is `watched` has a watchdog, which begins to heal at once.
     """
     deadline = time.monotonic() + 120
     while True:
@@ -100,8 +105,9 @@ def kill_when(
     controller.kill()
     controller.communicate()
     assert controller.returncode == -signal.SIGKILL
-    assert len(fault_journal.open_entries(run)) >= faults
-    assert broken(), "it was undone without gc"
+    if not watched:
+        assert len(fault_journal.open_entries(run)) >= faults
+        assert broken(), "it was undone without gc"
 
 
 def collected(*words: str) -> list[dict[str, object]]:

@@ -90,7 +90,7 @@ class Driver(abc.ABC):
     """The kinds of volumes that a topology may have."""
     limitations: ClassVar[tuple[str, ...]] = ()
     """How the nodes differ from a real deployment, one sentence each, for the report."""
-    needs_watchdog: ClassVar[bool] = False
+    needs_watchdog: bool = False
     """Whether a crashed run is removed at once, because others would suffer from it until `laila lab gc`."""
     borrowed: bool = False
     """Whether the nodes' machines or containers outlive the run, along with any fault that could not be undone."""
@@ -177,6 +177,9 @@ class Driver(abc.ABC):
 
     def refresh(self, name: str) -> None:  # noqa: B027  most drivers cache no state
         """Forget the cached state of a node, which another process may have changed."""
+
+    def on_loss(self, name: str, fault: str, argv: Sequence[str]) -> None:  # noqa: B027  most machines cannot tell
+        """Have a node's machine end a fault with this command if it loses the controller. An empty one cancels that."""
 
     def local_pid(self, name: str) -> int:
         """Return the pid of a node's main process if this process can see it in /proc, and otherwise 0."""

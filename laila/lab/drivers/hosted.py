@@ -234,4 +234,4 @@ class HostedClocks(Clocks):
         return clock_shift.no_shift_reason(self._driver.run, self._driver.topology)
 
     def shift(self, name: str, shift: bytes) -> None:
-        self._request(name, "put", path="clock", data=base64.b64encode(shift).decode())
+        self._request(name, "shift_clock", data=base64.b64encode(shift).decode())

@@ -17,13 +17,11 @@ from laila.errors import DeadlineExceeded, LabError
 from laila.lab.drivers.base import ALIVE, Driver, ExitStatus, Files, NodeState, require_state
 from laila.lab.drivers.capabilities import Pausing
 from laila.lab.drivers.client_connection import RemoteClient
-from laila.lab.remote.supervisor import NODE, RUN, SIGNAL_TIMEOUT, TOKEN, last_line
+from laila.lab.remote.supervisor import LEASE, NODE, RUN, SIGNAL_TIMEOUT, TOKEN, last_line
 from laila.lab.topology import VolumeSpec
 from laila.system.concurrency import wait_until
 from laila.system.line_channel import LineChannel, Output, Program, run_to_end
 
-AGENT_LEASE = 10.0
-"""Seconds after which a fault agent undoes its faults, unless its controller renews the lease."""
 _CHUNK = 1 << 19
 """Bytes of a file per message. A line of a channel holds at most 1 MiB."""
 _HELLO_TIMEOUT = 30.0
@@ -52,6 +50,7 @@ class SupervisorClient:
         self._client: RemoteClient | None = None
         self._hello: dict[str, Any] = {}
         self._lock = threading.Lock()
+        self._disconnected = threading.Event()
 
     def request(self, op: str, *, timeout: float = 30.0, **fields: Any) -> dict[str, Any]:
         """Send a request and return its result. Raises SupervisorGone, or LabError with the supervisor's message."""
@@ -72,8 +71,10 @@ class SupervisorClient:
             return self._hello
 
     def close(self) -> None:
-        """Close the connection, which makes the supervisor exit."""
+        """Close the connection, which makes the supervisor exit. Unlike a lost connection, this ends no fault."""
         with self._lock:
+            if self._client is not None:
+                self._client.call("release")
             self._disconnect()
 
     def _connect(self) -> RemoteClient:
@@ -99,13 +100,23 @@ class SupervisorClient:
             self._disconnect()
             raise SupervisorGone(why)
         self._client, self._hello = client, hello.result
+        self._disconnected = threading.Event()
+        threading.Thread(
+            target=_renew, args=(client, self._disconnected), name=f"lease of {self.where}", daemon=True
+        ).start()
         return client
 
     def _disconnect(self) -> None:
+        self._disconnected.set()
         program, self._program, self._client = self._program, None, None
         if program is not None:
             program.unblock()
             program.close()
+
+
+def _renew(client: RemoteClient, disconnected: threading.Event) -> None:
+    while not disconnected.wait(LEASE / 4) and not client.gone:
+        client.call("renew", timeout=LEASE / 4)
 
 
 def with_marks(marks: Mapping[str, str], argv: Sequence[str]) -> list[str]:

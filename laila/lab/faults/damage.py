@@ -24,7 +24,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Pausing
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, Option, missing_shell
-from laila.lab.faults.probes import run_script
+from laila.lab.faults.probes import run_script, shell_argv
 from laila.lab.faults.schedule import FaultSpec
 from laila.system.concurrency import wait_until
 
@@ -199,6 +199,12 @@ class Damage(NodeFault):
     def _facts(self) -> dict[str, Any]:
         return {"fault": self.id}
 
+    def _inject_all(self) -> None:
+        for name in self.nodes:
+            args = (self.driver.files.state_path(name), f"{KEPT}/{self.id}")
+            self.driver.on_loss(name, self.id, shell_argv(_BEGIN + _RESTORE, args))
+        super()._inject_all()
+
     def _inject_into(self, name: str) -> None:
         """Choose files and damage them. If they are too short-lived, pause the node while it has some."""
         if self.driver.state(name) is NodeState.EXITED:
@@ -320,6 +326,7 @@ class Damage(NodeFault):
         for name in facts.get("nodes", ()):
             if driver.state(name) is not NodeState.ABSENT:
                 _run_script(driver, name, _RESTORE, f"{KEPT}/{facts['fault']}")
+                driver.on_loss(name, facts["fault"], ())
 
 
 class Flip(Damage, kind="flip"):

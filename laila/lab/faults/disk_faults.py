@@ -120,6 +120,7 @@ class DiskFull(NodeFault, kind="disk-full"):
             self._ballast[name] = f"{directory}/.lab-ballast-{secrets.token_hex(4)}"
         self.save_facts(ballast=self._ballast, volume=self.volume, nodes=list(self.nodes))
         for name in self._fillers:
+            self.driver.on_loss(name, self._ballast[name], ["rm", "-f", self._ballast[name]])
             self._fill(name)
 
     def _prove_node(self, name: str) -> str:
@@ -161,6 +162,7 @@ class DiskFull(NodeFault, kind="disk-full"):
             ]
             if running:
                 run_script(driver, running[0], f"remove the ballast {path}", 'rm -f "$1"', path)
+                driver.on_loss(name, path, ())
             elif (
                 not volume and state(name) is NodeState.EXITED and not unsupported_reason(driver, StateDisks)
             ):

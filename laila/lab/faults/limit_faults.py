@@ -29,7 +29,16 @@ from laila.lab.faults.base import (
     Option,
     missing_shell,
 )
-from laila.lab.faults.probes import KILLED, exit_message, incarnation, process_tree, reason, run_script, shell
+from laila.lab.faults.probes import (
+    KILLED,
+    exit_message,
+    incarnation,
+    process_tree,
+    reason,
+    run_script,
+    shell,
+    shell_argv,
+)
 from laila.lab.faults.process_faults import NodeProcesses, restart_exited
 from laila.lab.faults.schedule import FaultSpec
 from laila.system.concurrency import in_parallel, wait_until
@@ -272,6 +281,15 @@ class NoFiles(NodeFault, kind="nofile"):
             }
         }
 
+    def _inject_all(self) -> None:
+        for name in self.nodes:
+            self._restore_on_loss(name, self._baseline[name])
+        super()._inject_all()
+
+    def _restore_on_loss(self, name: str, processes: Iterable[OpenFiles]) -> None:
+        args = [str(word) for files in processes for word in (files.pid, files.soft, files.hard)]
+        self.driver.on_loss(name, self.kind, shell_argv(_SET_FILES, args))
+
     def _inject_into(self, name: str) -> None:
         """Lower the limits until no descriptor below them is free, even as files are being closed and opened."""
         for _ in range(5):
@@ -281,6 +299,7 @@ class NoFiles(NodeFault, kind="nofile"):
 
     def _reinject(self, name: str) -> bool:
         self._processes.ports.pop(name, None)  # the node may have another address now
+        self._restore_on_loss(name, open_files(self.driver, name))
         self._inject_into(name)
         return True
 
@@ -345,6 +364,7 @@ class NoFiles(NodeFault, kind="nofile"):
                     (files, was.get(files.id, max(files.soft, main))) for files in open_files(driver, name)
                 ]
                 _limit_files(driver, name, [(files, soft) for files, soft in wanted if soft != files.soft])
+            driver.on_loss(name, cls.kind, ())
 
 
 def open_files(driver: Driver, name: str) -> list[OpenFiles]:

@@ -53,10 +53,10 @@ _EVERY_STAT = (
 
 def shell(driver: Driver, node: str, script: str, *args: str, timeout: float = EXEC_TIMEOUT) -> Output:
     """Run a shell script on the node, with messages in English; `args` are $1, $2 …"""
-    return driver.exec(node, _shell_argv(script, args), timeout=timeout)
+    return driver.exec(node, shell_argv(script, args), timeout=timeout)
 
 
-def _shell_argv(script: str, args: Sequence[str]) -> list[str]:
+def shell_argv(script: str, args: Sequence[str]) -> list[str]:
     return ["env", "LC_ALL=C", "sh", "-c", script, "sh", *args]
 
 
@@ -69,7 +69,7 @@ def run_script(
     """
     stopped = at_state and driver.state(node) is not NodeState.RUNNING
     run = driver.files.exec_offline if stopped else driver.exec
-    output = run(node, _shell_argv(script, args), timeout=DISK_TIMEOUT)
+    output = run(node, shell_argv(script, args), timeout=DISK_TIMEOUT)
     if output.code:
         raise LabError(f"cannot {action} on {node}: {reason(output)}")
     return output.stdout.decode("utf-8", "surrogateescape").splitlines()

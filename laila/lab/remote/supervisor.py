@@ -6,6 +6,8 @@ It starts, signals, reads and removes a run's processes and files there. It need
 starts a node, waits for it and records its exit code, so nodes keep running without `serve`. `beside` executes a
 program in a node's environment. `end` stops fault agents, for callers that need root to do so.
 
+When `serve` loses its controller, it undoes what that controller has done to the nodes: see `Host.recover`.
+
 Everything that a run starts has marks in its environment: the run's id, the node's name, and a token for each extra
 program on a node. That is how it is found again, including its forks. A process is identified by its pid, start time
 and boot.
@@ -20,6 +22,7 @@ import functools
 import json
 import os
 import re
+import select
 import shutil
 import signal
 import socket
@@ -27,7 +30,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -42,6 +45,8 @@ RUN, NODE, TOKEN, HELPER = "LAILA_LAB_RUN", "LAILA_LAB_NODE", "LAILA_LAB_TOKEN",
 FOLDER = "laila-lab"
 IDLE_TIMEOUT = 900
 """Seconds without a request after which `serve` exits, assuming that its connection was silently lost."""
+LEASE = 10.0
+"""Seconds after which a supervisor or a fault agent undoes its faults, unless its controller renews the lease."""
 INHERITED = ("HOME", "LANG", "LC_ALL", "LOGNAME", "PATH", "TMPDIR", "TZ", "USER")
 WATCHED = {signal.SIGCHLD, signal.SIGTERM, signal.SIGINT}
 PORT_OFFSETS = 80
@@ -184,6 +189,17 @@ def read_json(path: Path) -> dict[str, Any]:
         return dict(json.loads(path.read_text(encoding="utf-8")))
     except (OSError, ValueError):
         return {}
+
+
+@contextlib.contextmanager
+def locked(directory: Path) -> Iterator[None]:
+    lock = os.open(directory, os.O_RDONLY)
+    try:
+        with contextlib.suppress(OSError):  # some network file systems do not lock directories
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(lock)
 
 
 def part(path: Path, offset: int, limit: int) -> dict[str, Any]:
@@ -416,12 +432,12 @@ class Supervisor:
         with target.open("wb" if first else "ab") as file:
             file.write(base64.b64decode(data))
 
-    def op_put(self, path: str, data: str, node: str = "") -> None:
-        """Replace a file of the run, or one next to a node's state directory.
+    def op_put(self, path: str, data: str) -> None:
+        """Replace a file of the run. A program that has the old file open keeps seeing it."""
+        write_whole(self.root / path, base64.b64decode(data))
 
-        A program that has the old file open keeps seeing it.
-        """
-        write_whole((self.node(node) if node else self.root) / path, base64.b64decode(data))
+    def op_shift_clock(self, node: str, data: str) -> None:
+        write_whole(self.node(node) / "clock", base64.b64decode(data))
 
     def op_read(self, node: str, path: str, offset: int, limit: int) -> dict[str, Any]:
         return part(self.inside(node, path), offset, limit)
@@ -442,6 +458,68 @@ class Host(Supervisor):
         super().__init__(root)
         self._held: list[socket.socket] = []
         """Sockets that are bound and never listen. They reserve the nodes' ports as long as this program runs."""
+        self._undo: dict[tuple[str, str], Callable[[], object]] = {}
+        """What ends each of the controller's faults, by node and fault."""
+
+    # -- faults end when the controller is lost
+
+    def recover(self) -> None:
+        """End the controller's faults, newest first. Stopped nodes start last, when their files are intact again."""
+        for key in sorted(reversed(self._undo), key=lambda key: key[1] == "stop"):
+            # One failure must not keep the other faults. `laila lab gc` tries again, and reports it.
+            with contextlib.suppress(SupervisorError, OSError):
+                self._undo.pop(key)()
+
+    def op_renew(self) -> None:
+        """Do nothing. Every request renews the lease."""
+
+    def op_release(self) -> None:
+        """Let the current faults outlive the controller."""
+        self._undo.clear()
+
+    def op_on_loss(self, node: str, fault: str, argv: list[str]) -> None:
+        """Set the command that ends a fault. An empty one means that the fault is over."""
+        self._undo.pop((node, fault), None)
+        if argv:
+            self._undo[node, fault] = lambda: self.op_run(node, argv, 60)
+
+    def op_shift_clock(self, node: str, data: str) -> None:
+        no_shift = bytes(len(base64.b64decode(data)))
+        self._undo[node, "clock"] = lambda: write_whole(self.node(node) / "clock", no_shift)
+        super().op_shift_clock(node, data)
+
+    def op_pause(self, node: str) -> dict[str, Any]:
+        self._undo[node, "pause"] = lambda: self.op_resume(node)
+        return super().op_pause(node)
+
+    def op_resume(self, node: str) -> None:
+        super().op_resume(node)
+        self._undo.pop((node, "pause"), None)
+
+    def op_terminate(self, node: str) -> None:
+        self._restart_on_loss(node)
+        super().op_terminate(node)
+
+    def op_kill(self, node: str) -> dict[str, Any]:
+        self._restart_on_loss(node)
+        return super().op_kill(node)
+
+    def _restart_on_loss(self, node: str) -> None:
+        def restart() -> None:
+            until(lambda: self.state(node) == "exited", SIGNAL_TIMEOUT)  # it may still be shutting down
+            if last_start := read_json(self.node(node) / "start"):
+                self.op_start(node, **last_start)
+
+        self._undo[node, "stop"] = restart
+
+    def op_start(self, node: str, argv: list[str], environment: dict[str, str]) -> None:
+        self._undo.pop((node, "stop"), None)
+        # The supervisor of a lost controller and that of `laila lab gc` may both start the node.
+        with locked(self.node(node)):
+            write_whole(self.node(node) / "start", json.dumps({"argv": argv, "environment": environment}))
+            super().op_start(node, argv, environment)
+
+    # -- the run
 
     def op_version(self, name: str, arguments: list[str]) -> dict[str, Any]:
         """Return the version of a Python package: the second word that Python prints with these arguments."""
@@ -479,6 +557,7 @@ class Host(Supervisor):
 
     def op_end_all(self, sudo: bool) -> dict[str, Any]:
         """End every process of this run here. Fault agents first undo their faults."""
+        self._undo.clear()
         end_agents(self.run)
         self.end_agents_as_root(sudo, "")
         undo_faults(self.root)
@@ -498,18 +577,13 @@ class Host(Supervisor):
 
     def _choose_ports(self, declared: dict[str, list[int]], ipv6: bool) -> dict[str, list[int]]:
         chosen: dict[str, list[int]] = {}
-        lock = os.open(self.root.parent, os.O_RDONLY)
-        try:
-            with contextlib.suppress(OSError):  # some network file systems do not lock directories
-                fcntl.flock(lock, fcntl.LOCK_EX)
+        with locked(self.root.parent):
             files = self.root.parent.glob("*/nodes/*/ports")
             taken = {port for file in files for port in read_json(file).get("ports", [])}
             for name, ports in declared.items():
                 chosen[name] = self._free_ports(ports, taken, ipv6)
                 taken.update(chosen[name])
                 write_whole(self.node(name) / "ports", json.dumps({"ports": chosen[name]}))
-        finally:
-            os.close(lock)
         return chosen
 
     def _free_ports(self, declared: list[int], taken: set[int], ipv6: bool) -> list[int]:
@@ -618,15 +692,19 @@ def undo_faults(root: Path) -> None:
 # -- the modes of this program
 
 
-def serve(nodes: Supervisor) -> None:
-    """Answer requests until the input ends."""
-
-    def execute(request: dict[str, Any]) -> dict[str, Any]:
-        signal.alarm(IDLE_TIMEOUT)
-        return nodes.execute(request)
-
-    signal.alarm(IDLE_TIMEOUT)
-    LineServer(execute, describe, max_line=_MAX_REQUEST).serve()
+def serve(host: Host) -> None:
+    """Answer requests until the input ends. End the controller's faults then, and whenever its lease expires."""
+    server = LineServer(host.execute, describe, max_line=_MAX_REQUEST)
+    try:
+        while True:
+            signal.alarm(IDLE_TIMEOUT)
+            if not select.select([0], [], [], LEASE)[0]:
+                host.recover()
+            if not (data := os.read(0, 1 << 16)):
+                return
+            server.feed(data)
+    finally:
+        host.recover()
 
 
 def describe(error: Exception) -> dict[str, Any]:

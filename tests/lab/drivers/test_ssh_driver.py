@@ -29,13 +29,22 @@ from laila.errors import BadConfig, DeadlineExceeded, LabError
 from laila.lab import drivers
 from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
-from laila.lab.drivers.capabilities import Agents, Clocks, Disks, Links, Mounts, Packets, ResourceLimits
+from laila.lab.drivers.capabilities import (
+    Agents,
+    Clocks,
+    Disks,
+    Links,
+    Mounts,
+    Packets,
+    Pausing,
+    ResourceLimits,
+)
 from laila.lab.drivers.linux import clock_shift
 from laila.lab.drivers.process_id import ProcessId
 from laila.lab.drivers.ssh import connection
 from laila.lab.drivers.ssh.host import SshHost
-from laila.lab.drivers.supervised import AGENT_LEASE as LEASE
 from laila.lab.faults import healing
+from laila.lab.remote.supervisor import LEASE
 from laila.lab.run import persistent_labs
 from laila.lab.topology import HostSpec, Topology, VolumeSpec
 from laila.selfcheck.steps import READY
@@ -210,7 +219,9 @@ class TestSshDriver(DriverConformance):
         "then[kill",
         "then[flip",
         "ends_with_its_controller",
+        "node_faults[killed",
         "own_address",
+        "controller_on_a_node",
         "removal_undoes",
     ]
 )
@@ -278,6 +289,38 @@ class TestSshFaults(FaultConformance):
             wait_until(lambda: not any(map(chains, self.hosts.each)), "no rule to be left", LEASE + 60)
         assert healing.heal_all(driver) == []
 
+    @pytest.mark.parametrize(
+        ("faults", "number"),
+        [
+            pytest.param("flip:files=probe/*@node2+pause@node2+kill@node3", signal.SIGKILL, id="killed"),
+            pytest.param("clock@node1+nofile@node2+pause@node3", signal.SIGSTOP, id="silent"),
+        ],
+    )
+    def test_the_hosts_end_node_faults(self, driver: Driver, faults: str, number: int) -> None:
+        """A stopped controller closes no connection, like one whose machine has lost power."""
+
+        def healed() -> bool:
+            with suppress(LabError):
+                self.healed(driver, faults)
+                return True
+            return False
+
+        with holding(driver, faults) as holder:
+            holder.send_signal(number)
+            wait_until(healed, "the hosts to end the faults", LEASE + 120)
+        assert healing.heal_all(driver) == []
+
+    @pytest.mark.thorough
+    def test_a_node_stays_paused_while_its_controller_lives_and_after_it_has_left(
+        self, driver: Driver
+    ) -> None:
+        with persistent_labs.attached(driver.run) as other:
+            other.require(Pausing).pause("node1")
+            time.sleep(LEASE * 1.5)
+        time.sleep(2)
+        assert driver.state("node1") is NodeState.PAUSED
+        driver.require(Pausing).resume("node1")
+
     @pytest.mark.thorough
     def test_a_partition_ends_when_the_connection_is_lost_without_a_word(self, driver: Driver) -> None:
         """Only the lease can tell the agent; the controller is told too, and works with the machine again later."""
@@ -323,6 +366,21 @@ class TestSshFaults(FaultConformance):
         agent.must("clear", fault="own")
         socket.create_connection((address.host, address.port), 3.0).close()
         context.close_agents()
+
+    def test_a_controller_on_a_node_reaches_the_other_hosts(self, driver: Driver) -> None:
+        """The first machine stands for the controller's: its connections to the second are on record."""
+        first, second = self.hosts.each[:2]
+        assert driver.run.facts["connections"] == [
+            f"{self.hosts.gateway},{machine.address},22" for machine in self.hosts.each
+        ]
+        facts = {**driver.run.facts, "connections": [f"{first.address},{second.address},22"]}
+        with persistent_labs.attached(replace(driver.run, facts=facts)) as on_first:
+            context = fault_holder.context_of(on_first, 1)
+            rules = [f"{end} {second.address} -j DROP" for end in ("-s", "-d")]
+            context.agent("node1").must("filter", fault="near", rules=rules)
+            first.run("timeout", "30", "bash", "-c", f"exec 3<>/dev/tcp/{second.address}/22")
+            assert first.run("python3", "-c", DIAL, second.address, "23") == "silence\n"
+            context.close_agents()
 
     def test_removal_undoes_what_killed_agents_left(self, hosts: Machines) -> None:
         with on(hosts.topology(1)) as driver:

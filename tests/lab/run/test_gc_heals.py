@@ -19,6 +19,7 @@ from tests.support.fault_holder import is_ready
 from tests.support.killed_controller import breaking, collected, kill_when, run_of, silent
 from tests.support.labs import collects, lab, processes_of
 from tests.support.tiny_labs import tiny_toml
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -125,9 +126,10 @@ def test_a_project_of_somebody_is_as_it_was_before_a_check_that_was_killed(tmp_p
                     run,
                     2,
                     lambda: driver.state("c") is NodeState.PAUSED and silent(driver, "a", "b"),
+                    watched=True,
                 )
-                (done,) = collected()
-                assert (done["run_id"], done["left"]) == (run.run_id, [])
+                wait_until(lambda: not run.path.exists(), "the watchdog to remove the run", 120)
+                driver.refresh("c")
                 assert not silent(driver, "a", "b")
                 assert not silent(driver, "b", "a")
                 assert driver.state("c") is NodeState.RUNNING

@@ -76,6 +76,7 @@ class ComposeDriver(Driver):
         else:
             self._source = OwnedServices(self._project, self._nodes)
         self.borrowed = isinstance(self._source, attached.AttachedContainers)
+        self.needs_watchdog = self.borrowed
         self._capabilities = container_capabilities(
             self._nodes, self._project.storage, self._source.restart_by_policy
         )

@@ -12,7 +12,7 @@ from laila.lab.drivers.kubernetes.clients import ClientPod
 from laila.lab.drivers.kubernetes.forwarding import PortForwards
 from laila.lab.drivers.kubernetes.machines import POLICY_PERMISSIONS, PROCESS_AGENT, MachineHelpers
 from laila.lab.drivers.kubernetes.pods import NodePods
-from laila.lab.drivers.supervised import AGENT_LEASE
+from laila.lab.remote.supervisor import LEASE
 from laila.lab.topology import Topology
 from laila.system.line_channel import LineChannel
 
@@ -122,7 +122,7 @@ class PodAgents(Agents):
             pod.metadata.uid,
             ips[0],
             "--lease",
-            f"{AGENT_LEASE:g}",
+            f"{LEASE:g}",
         ]
         return LineChannel(self._machines.helpers.spawn(helper, argv))
 

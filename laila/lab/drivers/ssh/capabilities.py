@@ -27,7 +27,8 @@ class SshAgents(Agents):
             raise LabError(f"no fault agent for {name}: {reason}")
         if host.privileges()["sudo"] and not self._driver.run.facts.get("sudo"):
             record(self._driver, sudo=True)  # `remove` then needs sudo to stop the agent
-        return LineChannel(host.agent(root, mounts=host.privileges()["mounts"]))
+        connections = self._driver.run.facts["connections"]
+        return LineChannel(host.agent(root, connections, mounts=host.privileges()["mounts"]))
 
     def can_reach(self, name: str) -> bool:
         """Faults are applied to the node's machine, which outlives the node."""

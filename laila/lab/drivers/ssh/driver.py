@@ -2,8 +2,8 @@
 
 Each node runs as the login user on the host that the topology names for it. On every host, all files of a run are in
 `<home>/laila-lab/<run id>/`: the nodes' files, state and logs, and their process ids. A later command therefore needs
-only the run's record, which names the hosts. Nodes keep running when the connection closes. Fault agents undo their
-faults when it closes, or when their lease has not been renewed for ten seconds.
+only the run's record, which names the hosts. Nodes keep running when the connection closes. Supervisors and fault
+agents undo their faults when it is lost, or when their lease has not been renewed for ten seconds.
 """
 
 from __future__ import annotations
@@ -70,7 +70,11 @@ class SshDriver(HostedDriver):
 
     def prepare(self) -> None:
         self._hosts.on_all(self._check_host)  # check every host before anything is created
-        record(self, roots={name: self._hosts.of(name).root for name in self.topology.all_names})
+        record(
+            self,
+            roots={name: self._hosts.of(name).root for name in self.topology.all_names},
+            connections=[ends for host in self._hosts for ends in host.connections()],
+        )
         files = self._node_files()
         results = self._hosts.on_all(lambda host: self._prepare_host(host, files)).values()
         record(
@@ -168,6 +172,9 @@ class SshDriver(HostedDriver):
 
     def peer_address(self, name: str, seen_from: str = "") -> str:
         return format_address(self._hosts.peer_host(name), self.address(name).port)
+
+    def on_loss(self, name: str, fault: str, argv: Sequence[str]) -> None:
+        self._request(name, "on_loss", fault=fault, argv=list(argv))
 
     # -- the hooks of HostedDriver
 

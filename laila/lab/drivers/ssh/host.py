@@ -22,9 +22,9 @@ from typing import Any, ClassVar, TypeVar
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.remote_program import remote_program
 from laila.lab.drivers.ssh import connection
-from laila.lab.drivers.supervised import AGENT_LEASE, SupervisorClient, with_marks
+from laila.lab.drivers.supervised import SupervisorClient, with_marks
 from laila.lab.remote.program import ARCHIVE, FAULT_AGENT, OPTIONS, SUPERVISOR
-from laila.lab.remote.supervisor import HELPER, RUN, TOKEN
+from laila.lab.remote.supervisor import HELPER, LEASE, RUN, TOKEN
 from laila.lab.topology import HostSpec, Topology, VolumeSpec
 from laila.system import ssh
 from laila.system.line_channel import STDERR, STDOUT, Program
@@ -160,20 +160,44 @@ class SshHost:
             self._privileges = self.request("powers", timeout=90)
         return self._privileges
 
+    def connections(self) -> list[str]:
+        """Describe the controller's connections to this host for packet filters, each as `CLIENT,SERVER,PORT`.
+
+        With NAT or a tunnel, the two ends see different addresses, and a filter in between sees some of each.
+        """
+        try:
+            sock = self._transport(fresh=False).sock
+            clients = {sock.getsockname()[0]}
+            servers = {sock.getpeername()[:2]}
+        except OSError as error:
+            raise LabError(f"the connection to {self.where} was lost") from error
+        if len(seen_there := self.hello()["connection"]) == 4:
+            clients.add(seen_there[0])
+            servers.add((seen_there[2], int(seen_there[3])))
+        return sorted(
+            f"{client.partition('%')[0]},{server.partition('%')[0]},{port}"
+            for client in clients
+            for server, port in servers
+            if (":" in client) == (":" in server)
+        )
+
     # -- other programs
 
-    def agent(self, root: str, *, mounts: bool) -> Program:
-        """Start a fault agent as root, with a lease of AGENT_LEASE seconds.
+    def agent(self, root: str, connections: Iterable[str], *, mounts: bool) -> Program:
+        """Start a fault agent as root, with a lease of LEASE seconds.
 
-        No fault affects the controller's connections to sshd. The agent records its faults for later cleanup.
+        No fault affects the controller's connections to this host, or its `connections` to the others, which matter
+        if it runs on this host. The agent records its faults for later cleanup.
         """
-        privileges, ours = self.privileges(), self.hello()["connection"]
+        privileges = self.privileges()
         marks = {RUN: self._run, HELPER: "agent", TOKEN: secrets.token_hex(8)}
-        spare = ["--spare", f"{ours[0]},{ours[3]}"] if len(ours) == 4 else []
+        spare = [f"--spare={ends}" for ends in sorted({*connections, *self.connections()})]
         python = self.hello()["python"]  # sudo has another PATH and another home directory
         arguments = [python, OPTIONS, f"{root}/{ARCHIVE}", FAULT_AGENT, "--book", f"{root}/faults", *spare]
         # The agent enters the shell above it: that is in the host's namespaces, and lives as long as the agent.
-        script = f"{shlex.join([*arguments, '--lease', f'{AGENT_LEASE:g}'])} {'--pid $$' if mounts else ''}; exit $?"
+        script = (
+            f"{shlex.join([*arguments, '--lease', f'{LEASE:g}'])} {'--pid $$' if mounts else ''}; exit $?"
+        )
         # sudo clears the environment, so `env` comes after it.
         sudo = ["sudo", "-n"] if privileges["sudo"] else []
         return self._start(shlex.join([*sudo, *with_marks(marks, ["/bin/sh", "-c", script])]), marks[TOKEN])

@@ -65,13 +65,15 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     for name, default, text in (
         ("--pid", 0, "work in the namespaces of this process"),
         ("--lease", 0.0, "seconds after which all faults are undone unless renewed"),
-        ("--spare", "", "ADDRESS,PORT: no fault affects these connections to this machine"),
         ("--book", "", "record the names of all faults in this directory"),
         ("--child", "", argparse.SUPPRESS),
     ):
         parser.add_argument(name, type=type(default), default=default, help=text)
     parser.add_argument(
         "--try", dest="probe", action="store_true", help="print the faults that work here, and exit"
+    )
+    parser.add_argument(
+        "--spare", action="append", default=[], help="CLIENT,SERVER,PORT: no fault affects these connections"
     )
     parser.add_argument("--clear", action="store_true", help="undo the recorded faults and exit")
     parser.add_argument("--measure-only", action="store_true", help="change nothing; this needs no root")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from laila.lab.remote.fault_agent.system import (
@@ -22,17 +22,20 @@ TABLES = {4: "iptables", 6: "ip6tables"}
 class Tables:
     """Manages iptables rules, and ip6tables rules for IPv6 peers, with one chain per fault and table.
 
-    No chain affects connections of `spare`, an address and a port of this machine (`ADDRESS,PORT`). `journal` is a
+    No chain affects the TCP connections in `spare`, each of which is `CLIENT,SERVER,PORT`. `journal` is a
     directory with an empty file named after each fault, so that another program can clear them. With `disabled`,
     iptables is never run.
     """
 
-    def __init__(self, spare: str = "", journal: str = "", disabled: bool = False) -> None:
-        address, _, port = spare.rpartition(",")
+    def __init__(self, spare: Sequence[str] = (), journal: str = "", disabled: bool = False) -> None:
         self._journal = journal
-        self._exempt_rules = (ipaddress.ip_address(address).version if address else 0, [
-            f"-p tcp -s {address} --dport {port} {EXEMPT}", f"-p tcp -d {address} --sport {port} {EXEMPT}"
-        ])  # fmt: skip
+        self._exempt_rules: dict[int, list[str]] = {version: [] for version in TABLES}
+        for ends in spare:
+            client, server, port = ends.split(",")
+            self._exempt_rules[ipaddress.ip_address(client).version] += [
+                f"-p tcp -s {client} -d {server} --dport {port} {EXEMPT}",
+                f"-p tcp -s {server} -d {client} --sport {port} {EXEMPT}",
+            ]
         self._programs = {
             version: find_program(name, f"{name}-nft", f"{name}-legacy")
             for version, name in TABLES.items()
@@ -70,9 +73,7 @@ class Tables:
                 continue
             if not program:
                 raise AgentError(f"{TABLES[version]} is not installed; install iptables")
-            if version == self._exempt_rules[0]:
-                mine = [*self._exempt_rules[1], *mine]
-            lines = [f"-A {chain} {rule}" for rule in mine]
+            lines = [f"-A {chain} {rule}" for rule in (*self._exempt_rules[version], *mine)]
             if (program, table) in existing:
                 lines = [f"-F {chain}", *lines]
             else:
