@@ -137,6 +137,68 @@ def test_no_round_ends_without_evidence(
     assert read_secrets(files[0])[0] == OLD
 
 
+def go_down(monkeypatch: pytest.MonkeyPatch, file: Path, *, after: int = 0, with_host: bool = False) -> None:
+    """Let the node of this file stop after so many reports. `with_host`, its file cannot be read either."""
+    report = InstantNodes.report
+    read = LocalSecretFile.read
+    asked = []
+
+    def failing_report(self: InstantNodes, node: str) -> SecretReport:
+        if node == str(file):
+            asked.append(node)
+            if len(asked) > after:
+                raise Unreachable("it is down")
+        return report(self, node)
+
+    def failing_read(self: LocalSecretFile) -> Sequence[str]:
+        if with_host and self.path == file and len(asked) > after:
+            raise Unreachable("no route to host")
+        return read(self)
+
+    monkeypatch.setattr(InstantNodes, "report", failing_report)
+    monkeypatch.setattr(InstantNodes, "copy_of", lambda self, node, files: LocalSecretFile(Path(node)))
+    monkeypatch.setattr(LocalSecretFile, "read", failing_read)
+
+
+@pytest.mark.parametrize("with_host", [False, True])
+@pytest.mark.parametrize("after", range(3))
+def test_force_continues_without_a_node_that_is_down(
+    files: list[Path], monkeypatch: pytest.MonkeyPatch, after: int, with_host: bool
+) -> None:
+    go_down(monkeypatch, files[1], after=after, with_host=with_host)
+    result = rotate(files, force=True)
+    (new,) = read_secrets(files[0])
+    assert new != OLD
+    assert (result["nodes"], result["down"]) == ([str(files[0])], [str(files[1])])
+    assert result["written"] == [str(file) for file in files if read_secrets(file) == [new]]
+    assert len(result["written"]) == (1 if with_host else 2)
+
+
+def test_a_node_that_missed_a_rotation_does_not_prevent_the_next(
+    files: list[Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files[0].write_text(leaked := rotation.successor(OLD))
+    go_down(monkeypatch, files[1])
+    rotate(files, force=True)
+    assert leaked not in read_secrets(files[0])
+
+
+def test_skipping_a_node_needs_force_a_majority_and_the_old_secret(
+    files: list[Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    go_down(monkeypatch, files[1])
+    with pytest.raises(Unreachable, match="without --force every node"):
+        rotate(files)
+    store = {"store": "s", "number": 1, "member": "a", "members": {"a": "laila://a", "b": "laila://b"}}
+    for overrides in ({"stores": [store]}, {"reasons": ["no quorum"]}):
+        with pytest.raises(Unreachable, match="only a minority"):
+            rotate(files, overrides, force=True)
+    files[0].with_name("old").symlink_to("/dev/null")
+    with pytest.raises(BadConfig, match="needs a file in --save-old"):
+        rotate(files, force=True)
+    assert list(map(read_secrets, files)) == [[OLD]] * 2
+
+
 def test_force_warns_before_it_makes_a_volume_unreadable(files: list[Path]) -> None:
     warnings = []
     result = rotate(

@@ -118,7 +118,27 @@ def test_it_refuses_without_every_member(nodes: Nodes) -> None:
     assert f"the member {places(cluster)[1]} is not among these nodes" in rotate(cluster[:1], code=1)
     cluster[1].kill()
     assert f"every node must take part: 127.0.0.1:{cluster[1].status_port}" in rotate(cluster, code=1)
+    assert "only a minority" in rotate(cluster, "--force", code=1)
     assert nodes.secret_file.read_text() == nodes.secret
+
+
+@pytest.mark.thorough
+def test_force_rotates_without_a_node_that_rejoins_later(nodes: Nodes) -> None:
+    cluster = start(nodes, 3)
+    with open_store(cluster, nodes.secret) as store:
+        store.save("before", text("before"))
+    cluster[2].kill()
+    with open_store(cluster, nodes.secret) as store:
+        store.save("after an election", text("after"))
+    for node in cluster[:2]:
+        node.ready()
+    assert f"NOT confirmed on 127.0.0.1:{cluster[2].status_port}" in rotate(cluster, "--force")
+    cluster[2].start().ready()
+    for node in cluster:
+        with Policy() as thief, pytest.raises(AuthenticationFailed):
+            thief.add_peer(node.address, nodes.secret)
+    with open_store(cluster) as store:
+        assert [row["valid"] for row in store.verify_replicas("before").values()] == [True] * 3
 
 
 def test_replicas_and_volumes_survive_a_secret_that_is_simply_overwritten(

@@ -24,7 +24,8 @@ Replace the secret of a running cluster, without a restart or a failed call. The
 everyone accepts the new secret too, then uses it, then drops the old one. A round ends when every node
 has loaded it and has certified the signers of its artifacts, and every connected program has followed.
 
-All nodes must be ready. After an interruption or a timeout, run the same command again to continue."""
+All nodes must be ready, or with --force a majority of each store. After an interruption or a timeout,
+run the same command again to continue."""
 
 _ROTATE_EXAMPLES = """\
 examples:
@@ -158,7 +159,8 @@ def _deployment_options(parser: argparse.ArgumentParser) -> None:
     timeout_option(300.0, "time to wait in each round"),
     option(
         "--force",
-        "after the timeout, continue without the programs and volumes that have not followed; "
+        "continue without the nodes that are down, and after the timeout without the programs and volumes that have "
+        "not followed; "
         "artifacts on such a volume are unreadable until `laila secret renew` is run on it",
     ),
     summary="replace the secret of a running cluster",
@@ -213,6 +215,9 @@ def _rotation_lines(result: dict[str, Any]) -> Iterator[str]:
     yield from (f"skipped: {reason}" for reason in result["skipped"])
     yield f"rotated the secret of {', '.join(result['nodes'])} in {result['seconds']:g} s"
     yield f"the new secret is in {', '.join(result['written'])}; back it up"
+    if result["down"]:
+        yield f"NOT confirmed on {', '.join(result['down'])}: if its secret file is not named above, replace that file"
+        yield "  until then such a node cannot rejoin, and accepts the old secret whenever it runs"
     if result["credentials"]:
         yield f"the new credentials are in {', '.join(result['credentials'])}"
     yield f"the old secret, under which earlier backups are signed, was written to {result['old_secret_file']}"

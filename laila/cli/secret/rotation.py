@@ -14,7 +14,7 @@ import hmac
 import os
 import shlex
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from itertools import permutations
@@ -23,13 +23,22 @@ from typing import Any
 
 from laila.cli.secret.deployments import DeployedNodes, LocalSecretFile, SecretCopy
 from laila.cli.secret.report import SecretReport, fingerprints
-from laila.errors import BadConfig, ConditionFailed, DeadlineExceeded, LailaError, Unreachable
+from laila.errors import (
+    BadConfig,
+    ConditionFailed,
+    DeadlineExceeded,
+    LailaError,
+    StorageError,
+    Unreachable,
+    VersionMismatch,
+)
 from laila.peering.transport.authorities import credential
 from laila.system.files.durable_files import fsync, reported
 from laila.system.files.home import expanded
 from laila.system.keyring import Role, role_of
 from laila.system.secret import new_secret, weakness
 
+Contents = Mapping[SecretCopy, tuple[str, ...]]
 ROUNDS = ("accept the new secret too", "use the new secret", "retire the old secret")
 POLL_INTERVAL = 1.0
 HASTEN_INTERVAL = 5.0
@@ -60,10 +69,13 @@ def _stages(old: str, new: str, role: Role = Role.NODE) -> list[tuple[str, ...]]
     return [(old,), (old, new), (new, old), (new,)]
 
 
-def _position(
-    contents: Mapping[SecretCopy, tuple[str, ...]], roles: Mapping[SecretCopy, Role]
-) -> tuple[str, str, int]:
+def _roles(contents: Contents) -> dict[SecretCopy, Role]:
+    return {copy: role_of(content[0]) if content else Role.NODE for copy, content in contents.items()}
+
+
+def _position(contents: Contents) -> tuple[str, str, int]:
     """Return the old secret, the new one, and the last round that was begun. Raises BadConfig."""
+    roles = _roles(contents)
     old, new, begun = _secret_position(
         {copy: content for copy, content in contents.items() if roles[copy] is Role.NODE}
     )
@@ -78,7 +90,7 @@ def _position(
     return old, new, begun
 
 
-def _secret_position(contents: Mapping[SecretCopy, tuple[str, ...]]) -> tuple[str, str, int]:
+def _secret_position(contents: Contents) -> tuple[str, str, int]:
     distinct = set(contents.values())
     secrets = {secret for content in distinct for secret in content}
     if len(secrets) == len(distinct) == 1:
@@ -111,20 +123,32 @@ class SecretRotation:
     warn: Callable[[str], None]
     _uncertified: list[str] = field(default_factory=list, init=False)
     """The volumes on which a node could not certify the signers, at the last survey."""
+    _down: dict[str, str] = field(default_factory=dict, init=False)
+    """The nodes and members that `force` has left out, each with its reason. No round waits for them."""
+    _files: dict[str, Sequence[str]] = field(default_factory=dict, init=False)
+    """The secret files of each node that has answered."""
 
     def run(self) -> dict[str, Any]:
         """Begin or continue the rotation, and return a summary. Raises LailaError, after which it can be run again."""
         started = time.monotonic()
-        reports, problems = self._survey()
+        reports, problems = self._survey(leave_out=self.force)
         if problems:
-            raise Unreachable(
-                f"nothing was changed, because every node must take part: {'; '.join(problems)}"
+            rule = (
+                "--force can skip only a minority that is down"
+                if self.force
+                else "without --force every node must take part"
             )
+            raise Unreachable(f"nothing was changed, because {rule}: {'; '.join(problems)}")
         own = {node: self.deployment.copy_of(node, report["files"]) for node, report in reports.items()}
         copies = list(dict.fromkeys([*own.values(), *self.other_copies, *self.deployment.credentials()]))
         contents = {copy: _read(copy) for copy in copies}
-        roles = {copy: role_of(content[0]) if content else Role.NODE for copy, content in contents.items()}
-        old, new, begun = _position(contents, roles)
+        for node in self.deployment.nodes():
+            if node in self._down and (found := self._copy_of_down_node(node, contents)):
+                own[node] = found[0]
+                contents.update([found])
+        copies = list(contents)
+        roles = _roles(contents)
+        old, new, begun = _position(contents)
         stages = _stages(old, new)
         if begun:
             self.progress(f"continuing the rotation that stopped in round {begun}")
@@ -134,24 +158,58 @@ class SecretRotation:
         if self.save_old is not None and self.save_old.resolve() in rewritten:
             raise BadConfig(f"--save-old: the rotation rewrites {self.save_old}; name a new file")
         saved = self._save(old)
+        if self._down and not saved.is_file():
+            raise BadConfig(
+                f"nothing was changed: artifacts on {', '.join(self._down)} may need the old secret, "
+                "so --force needs a file in --save-old"
+            )
         skipped: list[str] = []
         for number in range(begun or 1, len(stages)):
             self.progress(f"round {number} of {len(ROUNDS)}: {ROUNDS[number - 1]}")
             # To continue after an interruption, each credential must be derivable from a secret that is still stored.
             for copy in sorted(copies, key=roles.__getitem__, reverse=number == 1):
                 held = _stages(old, new, roles[copy])
-                _write(copy, held[number], expected=held[: number + 1])
+                if not self._advance(copy, held[: number + 1], own):
+                    copies.remove(copy)
             skipped += self._wait(stages[number], skipped, saved)
         return {
-            "nodes": list(reports),
+            "nodes": [node for node in reports if node not in self._down],
+            "down": list(self._down),
             "written": [str(copy) for copy in copies if roles[copy] is Role.NODE],
             "credentials": [str(copy) for copy in copies if roles[copy] is not Role.NODE],
             "old_secret_file": str(saved),
             "resumed": bool(begun),
-            "skipped": skipped,
+            "skipped": [*self._down.values(), *skipped],
             "repair": self._repair(saved) if self._uncertified else None,
             "seconds": round(time.monotonic() - started, 1),
         }
+
+    def _copy_of_down_node(self, node: str, others: Contents) -> tuple[SecretCopy, tuple[str, ...]] | None:
+        """Return a node's copy and its content, if it can be read and belongs to the same rotation as the others.
+
+        A node that has not answered is assumed to have its files where another node has them.
+        """
+        try:
+            copy = self.deployment.copy_of(node, self._files.get(node) or next(iter(self._files.values())))
+            content = _read(copy)
+            old, _, _ = _position({**others, copy: content})
+        except LailaError:
+            return None
+        # A copy that has missed the last rotation would turn this run into the end of that one, with no new secret.
+        return (copy, content) if old == _position(others)[0] else None
+
+    def _advance(
+        self, copy: SecretCopy, stages: Sequence[tuple[str, ...]], own: Mapping[str, SecretCopy]
+    ) -> bool:
+        """Write the last of the stages. Returns False if that fails, and only nodes that are down read the copy."""
+        try:
+            _write(copy, stages[-1], expected=stages)
+        except (Unreachable, StorageError):
+            readers = {node for node in own if own[node] == copy}
+            if not readers or readers - self._down.keys():
+                raise
+            return False
+        return True
 
     def _require_settled(
         self, reports: Mapping[str, SecretReport], copies: Mapping[str, SecretCopy], secret: str
@@ -185,23 +243,46 @@ class SecretRotation:
                     fsync(file.fileno())
         return path
 
-    def _survey(self) -> tuple[dict[str, SecretReport], list[str]]:
-        """Return the reports of the nodes, and why any node or member cannot take part."""
+    def _survey(self, *, leave_out: bool = False) -> tuple[dict[str, SecretReport], list[str]]:
+        """Return the reports of the ready nodes, and why any node or member cannot take part.
+
+        With `leave_out`, those that are down or not ready are no obstacle, as long as each store keeps a majority.
+        """
+        nodes = [node for node in self.deployment.nodes() if node not in self._down]
         with ThreadPoolExecutor(8) as threads:
-            asked = {node: threads.submit(self.deployment.report, node) for node in self.deployment.nodes()}
-        reports, problems = {}, []
+            asked = {node: threads.submit(self.deployment.report, node) for node in nodes}
+        reports = {}
+        down = {}
+        problems = []
         for node, answer in asked.items():
             try:
-                report = reports[node] = answer.result()
+                report = answer.result()
             except BadConfig:
                 raise
-            except LailaError as error:
+            except VersionMismatch as error:
                 problems.append(f"{node}: {error}")
-                continue
-            problems += [f"{node} is not ready: {reason}" for reason in report["reasons"]]
-            if report["error"]:
-                problems.append(f"{node}: {report['error']}")
-        return reports, problems or list(_missing_members(reports))
+            except LailaError as error:
+                down[node] = f"{node}: {error}"
+            else:
+                self._files[node] = report["files"]
+                if report["reasons"]:
+                    down[node] = f"{node} is not ready: {'; '.join(report['reasons'])}"
+                else:
+                    reports[node] = report
+        problems += [f"{node}: {report['error']}" for node, report in reports.items() if report["error"]]
+        missing, majority = _missing_members(reports)
+        # A node that is down cannot say which member it serves, so members are named only if nothing explains them.
+        if not (problems or down or self._down):
+            down = {
+                where: f"the member {where} is not among these nodes; include it, or remove it from the store"
+                for where in missing
+            }
+        if leave_out and reports and majority and not problems:
+            for reason in down.values():
+                self.progress(f"continuing without a node: {reason}")
+            self._down |= down
+            return reports, []
+        return reports, [*problems, *down.values()]
 
     def _wait(self, secrets: Sequence[str], skipped: Sequence[str], saved: Path | None) -> list[str]:
         """Wait until everyone has these secrets. Return what `force` skipped, or raise DeadlineExceeded.
@@ -217,7 +298,9 @@ class SecretRotation:
                     self.deployment.hasten()
                 hasten_at = time.monotonic() + HASTEN_INTERVAL
             time.sleep(POLL_INTERVAL)
-            required, optional = self._pending(secrets)
+            overdue = time.monotonic() - started >= self.timeout
+            leave_out = self.force and overdue and saved is not None and saved.is_file()
+            required, optional = self._pending(secrets, leave_out=leave_out)
             optional = [candidate for candidate in optional if candidate not in skipped]
             waited, pending = time.monotonic() - started, "; ".join(required or optional)
             may_skip = self.force and not required
@@ -226,10 +309,10 @@ class SecretRotation:
                 if may_skip and optional and not warned:
                     self.warn(self._volume_advice(saved, retired=last))
                     warned = True
-            if not pending or (waited >= self.timeout and may_skip):
+            if not pending or (overdue and may_skip):
                 time.sleep(0 if last else max(0.0, self.min_round - waited))
                 return optional
-            if waited >= self.timeout:
+            if overdue:
                 advice = self.deployment.advice if required else _PROGRAM_ADVICE
                 if self._uncertified and saved and not required:
                     advice = self._volume_advice(saved, retired=last)
@@ -259,10 +342,10 @@ class SecretRotation:
             return f"{remedy}. --force would make {artifacts} unreadable for ever, so it needs a file in --save-old"
         return f"{remedy}. Otherwise --force makes {artifacts} UNREADABLE until {repair}"
 
-    def _pending(self, secrets: Sequence[str]) -> tuple[list[str], list[str]]:
+    def _pending(self, secrets: Sequence[str], *, leave_out: bool) -> tuple[list[str], list[str]]:
         """Return what the nodes still have to do, and what else is missing, which `force` may skip."""
         try:
-            reports, required = self._survey()
+            reports, required = self._survey(leave_out=leave_out)
         except Unreachable as error:
             return [str(error)], []
         optional = []
@@ -277,22 +360,29 @@ class SecretRotation:
             elif not report["certified"]:
                 required.append(f"{node} is certifying signers")
             optional += [f"{peer}, connected to {node}, has not followed" for peer in report["behind"]]
-            optional += [f"{node} cannot reach its peer {peer}" for peer in report["unreachable"]]
+            if len(report["unreachable"]) > len(self._down):
+                optional += [f"{node} cannot reach its peer {peer}" for peer in report["unreachable"]]
             optional += [
                 f"{node} cannot certify a volume: {error}" for error in report["volume_errors"].values()
             ]
         return required, optional
 
 
-def _missing_members(reports: Mapping[str, SecretReport]) -> Iterator[str]:
-    """Yield a problem for each member of a store that is served by none of these nodes."""
+def _missing_members(reports: Mapping[str, SecretReport]) -> tuple[list[str], bool]:
+    """Return the members of stores that none of these nodes serves, and whether each store has a majority left."""
     stores = [store for report in reports.values() for store in report["stores"]]
     present = {store["member"] for store in stores}
     newest = {store["store"]: store for store in sorted(stores, key=lambda store: store["number"])}
+    missing = []
+    majority = True
     for store in newest.values():
-        for member, where in store["members"].items():
-            if member not in present and where.startswith("laila://"):
-                yield f"the member {where} is not among these nodes; include it, or remove it from the store"
+        members = store["members"]
+        absent = [
+            where for id, where in members.items() if id not in present and where.startswith("laila://")
+        ]
+        missing += absent
+        majority &= 2 * len(absent) < len(members)
+    return missing, majority
 
 
 def _read(copy: SecretCopy) -> tuple[str, ...]:
