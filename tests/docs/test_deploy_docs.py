@@ -80,7 +80,7 @@ def test_the_configuration_for_machines_is_accepted(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_text(laila.new_secret())
     secret.chmod(0o600)
-    text = found[1].replace("$host", "node1").replace("${peers%, }", '"node2:7400"')
+    text = found[1].replace("$1", "node1").replace("${peers%, }", '"node2:7400"')
     text = text.replace("/etc/laila/secret", str(secret)).replace("/var/lib/laila", str(tmp_path))
     (tmp_path / "node.toml").write_text(text)
     argv = [
@@ -106,7 +106,7 @@ def test_the_unit_runs_what_the_page_installs() -> None:
     unit.read(DEPLOY / "laila.service")
     service = unit["Service"]
     assert service["ExecStart"] == "/opt/laila/bin/laila node --config /etc/laila/node.toml"
-    assert "/opt/laila/bin/pip" in blocks("ssh.md")
+    assert "$2 /opt/laila &&" in blocks("ssh.md")
     assert "/etc/laila/node.toml" in blocks("ssh.md")
     assert (service["User"], service["StateDirectory"]) == ("laila", "laila")
     assert int(service["TimeoutStopSec"]) > 10, "longer than the node's own grace"

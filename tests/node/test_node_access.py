@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import re
+import shlex
+
 import pytest
 
 from tests.node.replicated_nodes import configure, run
+from tests.support import pages
 from tests.support.running_nodes import Nodes, laila
 from tests.support.waiting import wait_until
 
@@ -13,15 +17,22 @@ pytestmark = pytest.mark.real
 
 def test_commands_pass_rules_by_id_with_their_own_key(nodes: Nodes) -> None:
     cluster, key = configure(nodes), nodes.folder / "backup-key"
-    ids = [run(nodes, "id", str(directory)).strip() for directory in (key, *(node.state for node in cluster))]
-    rules = ";".join(["deny * *", *(f"allow {id} read,write *" for id in ids)])
+    script = pages.commands("node.md", "Configuration")
+    script = script.replace("/var/lib/laila-backup", str(key)).replace(
+        "/backups/", f"{nodes.folder}/backups/"
+    )
+    print_id, back_up = (shlex.split(line, comments=True)[1:] for line in script.splitlines())
+    job = run(nodes, *print_id).strip()
+    ids = [run(nodes, "id", str(node.state)).strip() for node in cluster]
+    of_job = [*re.findall("allow [^;\n]+", script.replace("ID", job)), f"allow {job} read,write alpha"]
+    rules = ";".join(["deny * *", *of_job, *(f"allow {id} read,write *" for id in ids)])
     for node in cluster:
         node.start("--access", rules)
     first, *_ = [node.ready() for node in cluster]
     run(nodes, "memorize", "1", "--node", first.address, "--identity-dir", str(key))
 
     backup = ("replicas", "backup", f"{nodes.folder}/backups/", "--replica", f"laila://{first.address}/store")
-    assert "entries: 1," in run(nodes, *backup, "--identity-dir", str(key))
+    assert "entries: 1," in run(nodes, *back_up, *backup[-2:])
     settings = {"LAILA_SECRET_FILE": str(nodes.secret_file), "LAILA_STATE_DIR": str(first.state)}
     assert laila(*backup, env=settings | {"LAILA_IDENTITY_DIR": str(key)}).returncode == 0
     assert b"--identity-dir" in laila(*backup, env=settings).stderr

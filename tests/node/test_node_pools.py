@@ -189,3 +189,18 @@ def test_a_node_with_a_pool_in_a_server_that_comes_and_goes(nodes: Nodes, server
     pages += [checked.stdout.decode(), checked.stderr.decode()]
     assert node.stop() == 0
     assert PASSWORD not in "".join(pages) + node.log_text()
+
+
+@pytest.mark.real
+@pytest.mark.thorough
+def test_a_changed_password_needs_a_restart(nodes: Nodes, server: RedisServer) -> None:
+    """The procedure of docs/operate/servers.md."""
+    address = nodes.file("address", server.at(pool="kept"))
+    node = nodes.node("n1", "--pools", f"kept=redis:{address}").start().ready()
+    server.stop()
+    server.password = f"{PASSWORD}-changed"
+    server.start()
+    nodes.file("address", server.at(pool="kept"))
+    wait_until(lambda: node.get("/readyz").status == 503, "the node to be refused")
+    assert node.stop() == 0
+    node.start().ready()

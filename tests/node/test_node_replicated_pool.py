@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -25,6 +27,7 @@ from tests.node.replicated_nodes import (
     start,
     wait_for_reason,
 )
+from tests.support import pages
 from tests.support.running_nodes import Nodes, Running, laila_with
 from tests.support.waiting import wait_until
 
@@ -162,3 +165,17 @@ def test_a_stopping_node_finishes_its_calls(cluster: list[Running], client: Poli
 def test_invalid_settings_are_refused(pools: str, replicas: str, message: str) -> None:
     with pytest.raises(BadConfig, match=message):
         load({"secret_file": "secret", "pools": pools, "replicas": replicas}, {})
+
+
+@pytest.mark.real
+@pytest.mark.thorough
+def test_the_documented_client_of_a_load_balancer(nodes: Nodes, cluster: list[Running]) -> None:
+    (program,) = (
+        block.text
+        for block in pages.blocks("docs/operate/node.md")
+        if (block.section, block.language) == ("Configuration", "python")
+    )
+    with closing(Balancer(cluster)) as balancer:
+        program = program.replace("balancer:7400", balancer.address).replace('"cluster"', '"alpha"')
+        subprocess.run([sys.executable], input=f"secret = {nodes.secret!r}\n{program}", text=True, check=True)
+    assert run(nodes, "remember", "--nickname", "answer", "--node", cluster[2].address) == "42\n"

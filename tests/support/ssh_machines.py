@@ -36,6 +36,22 @@ CHECKOUT = "/opt/checkout"
 MAX_SESSIONS = 3
 """The sessions that sshd allows on one connection. Its default of 10 takes many programs to exceed."""
 USERS = ("root", "lab")
+_SSHD = ["/usr/sbin/sshd", "-D", "-e", "-o", f"MaxSessions={MAX_SESSIONS}"]
+_BOOT = """
+mount -t tmpfs tmpfs /run
+mkdir /run/sshd
+umount --recursive /sys/fs/cgroup
+mount -t cgroup2 cgroup2 /sys/fs/cgroup
+for unit in sysinit.target basic.target multi-user.target; do
+    for wanted in /usr/lib/systemd/system/$unit.wants/* /etc/systemd/system/$unit.wants/*; do
+        case $wanted in *journald* | *laila*) ;; *) rm -f "$wanted" ;; esac
+    done
+done
+[ -s /etc/machine-id ] || systemd-id128 new >/etc/machine-id
+(until [ -S /run/systemd/private ]; do sleep 0.1; done; exec "$@") &
+exec env container=docker /usr/lib/systemd/systemd --unit=multi-user.target
+"""
+"""Starts systemd in the container's own control group, without the services that would configure the kernel."""
 
 
 def need_image() -> None:
@@ -104,8 +120,10 @@ class Machines:
 
 
 @contextmanager
-def machines(folder: Path, count: int = 3, mounts: dict[str, Any] | None = None) -> Iterator[Machines]:
-    """`mounts` are further volumes of each machine, in the form of the Docker SDK."""
+def machines(
+    folder: Path, count: int = 3, mounts: dict[str, Any] | None = None, *, systemd: bool = False
+) -> Iterator[Machines]:
+    """`mounts` are further volumes of each machine, in the form of the Docker SDK. `systemd` makes it their init."""
     need_image()
     run_id = run_registry.new_run_id()
     labels = {RUN_LABEL: run_id, MODE_LABEL: "check", CONTROLLER_LABEL: str(ProcessId.of(os.getpid()))}
@@ -118,7 +136,9 @@ def machines(folder: Path, count: int = 3, mounts: dict[str, Any] | None = None)
         network.reload()
         found = Machines(folder, network.attrs["IPAM"]["Config"][0]["Gateway"])
         for number in range(count):
-            key.append(_create(client, f"laila-{run_id}-machine{number + 1}", network.name, volumes, labels))
+            key.append(
+                _create(client, f"laila-{run_id}-machine{number + 1}", network.name, volumes, labels, systemd)
+            )
             found.each.append(Machine(key[-1], Key.make()))
         key[0].put_archive(CHECKOUT, _package())
         for machine in found.each:
@@ -133,10 +153,13 @@ def machines(folder: Path, count: int = 3, mounts: dict[str, Any] | None = None)
         client.close()
 
 
-def _create(client: Any, name: str, network: str, volumes: dict[str, Any], labels: dict[str, str]) -> Any:
+def _create(
+    client: Any, name: str, network: str, volumes: dict[str, Any], labels: dict[str, str], systemd: bool
+) -> Any:
+    init = {"entrypoint": ["sh", "-ec", _BOOT, "boot"], "cgroupns": "private"} if systemd else {}
     return client.containers.create(
         IMAGE,
-        ["/usr/sbin/sshd", "-D", "-e", "-o", f"MaxSessions={MAX_SESSIONS}"],
+        _SSHD,
         name=name,
         hostname=name.rpartition("-")[2],
         network=network,
@@ -144,6 +167,7 @@ def _create(client: Any, name: str, network: str, volumes: dict[str, Any], label
         volumes=volumes,
         cap_add=["NET_ADMIN", "SYS_ADMIN"],  # what root on a machine of its own may do too
         security_opt=["apparmor=unconfined"],
+        **init,
     )
 
 
