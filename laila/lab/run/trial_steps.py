@@ -199,7 +199,10 @@ def _stopped_by_fault(context: StepContext, fault_context: FaultContext, node: s
 
 
 def _can_run_clients(context: StepContext, node: str) -> bool:
-    return node == context.topology.test_name or (node not in context.down and context.is_running(node))
+    try:
+        return node == context.topology.test_name or (node not in context.down and context.is_running(node))
+    except LabError:  # its machine cannot be reached, which the trial reports; this is a client's thread
+        return False
 
 
 def make_fault_context(context: StepContext, plan: Plan) -> FaultContext:

@@ -43,7 +43,7 @@ from laila.lab.drivers.linux import clock_shift
 from laila.lab.drivers.process_id import ProcessId
 from laila.lab.drivers.ssh import connection
 from laila.lab.drivers.ssh.host import SshHost
-from laila.lab.faults import healing
+from laila.lab.faults import fault_journal, healing
 from laila.lab.remote.supervisor import LEASE
 from laila.lab.run import persistent_labs
 from laila.lab.topology import HostSpec, Topology, VolumeSpec
@@ -416,6 +416,23 @@ def test_machines_are_as_they_were_before_a_check_that_was_killed(hosts: Machine
     for machine in hosts.each[:2]:
         wait_until(lambda: run.run_id not in machine.run("ps", "-ef"), "its last program there to end")  # noqa: B023  asked at once
         assert "laila-lab" not in machine.run("ls", "/root")
+
+
+@pytest.mark.container
+@pytest.mark.thorough
+def test_a_check_that_loses_a_host_names_it_without_a_traceback(hosts: Machines, tmp_path: Path) -> None:
+    file = tmp_path / "hosts.toml"
+    file.write_text(as_toml(hosts.topology(2)))
+    options = ("--faults", "pause@node2", "--workloads", "peering", "--time", "20", "--out", str(tmp_path))
+    with breaking("check", str(file), *options) as controller:
+        run = run_of(controller)
+        wait_until(lambda: fault_journal.open_entries(run), "the fault", 300)
+        reset = ("-p", "tcp", "--dport", "22", "-j", "REJECT", "--reject-with", "tcp-reset")
+        with rule(hosts.each[1], "INPUT", *reset):
+            output, _ = controller.communicate(timeout=300)
+    persistent_labs.down(run_registry.load(run.run_id))
+    assert hosts.each[1].address in output.partition("UNKNOWN")[2]
+    assert "Traceback" not in output
 
 
 def as_toml(shape: Topology) -> str:
