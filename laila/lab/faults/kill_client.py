@@ -140,6 +140,7 @@ class KillClient(Fault, kind="kill-client"):
         victim = Victim(name, node, process)
         if victim != self._recorded:
             self.save_facts(name=name, node=node, pid=pid, started=str(process.started))
+            self.driver.on_loss(node, self.kind, ["sh", "-c", f"kill -CONT {pid}"])
             self._recorded, self._recorded_at = victim, time.monotonic()
         if not self._stop(node, pid) or self._targets().get(name) != (node, pid):
             send(_CONTINUE, pid)
@@ -183,8 +184,11 @@ class KillClient(Fault, kind="kill-client"):
         """Close the shells, and start the nodes that died. The trial starts new clients."""
         for signals in self._signals.values():
             signals.close()
+        nodes = list(self._signals)
         self._signals.clear()
         super().heal()
+        for name in nodes:
+            self.driver.on_loss(name, self.kind, ())
         for name in self.facts.get("nodes", ()):
             self.context.wait_ready(name)
 
