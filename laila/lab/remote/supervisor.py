@@ -116,6 +116,16 @@ def marked(*marks: tuple[str, str]) -> list[int]:
     return sorted(pids)
 
 
+def group_of(leader: int | None) -> list[int]:
+    """Return the pids of the live processes in the process group of `leader`; none without a leader."""
+    pids = []
+    for name in os.listdir(PROC) if leader else ():  # noqa: PTH208  as in `marked`
+        with contextlib.suppress(OSError):  # it ended
+            if name.isdigit() and os.getpgid(int(name)) == leader and process_info(int(name)):
+                pids.append(int(name))
+    return pids
+
+
 def signal_all(pids: list[int], number: int) -> None:
     for pid in pids:
         with contextlib.suppress(ProcessLookupError, PermissionError):
@@ -295,7 +305,10 @@ class Supervisor:
     def end_all(self) -> list[int]:
         """End every process of this run here, keepers before their nodes. Returns the pids that are left."""
         end(lambda: marked((RUN, self.run), (HELPER, "1")))
-        return end(lambda: marked((RUN, self.run)))
+        nodes = [directory.name for directory in self.root.glob("nodes/*")]
+        return end(
+            lambda: sorted(set(marked((RUN, self.run))).union(*(group_of(self.pid(name)) for name in nodes)))
+        )
 
     def node(self, name: str) -> Path:
         return self.root / "nodes" / name
@@ -328,7 +341,8 @@ class Supervisor:
 
     def processes_of(self, name: str) -> list[int]:
         """The pids of the node and of every program on it."""
-        return marked((RUN, self.run), (NODE, name))
+        # Servers such as Redis and nginx overwrite their environment, and so the marks, with a process title.
+        return sorted({*marked((RUN, self.run), (NODE, name)), *group_of(self.pid(name))})
 
     def op_hello(self) -> dict[str, Any]:
         return {
