@@ -517,6 +517,7 @@ def test_an_unsigned_prefix_is_not_continued_as_ones_own(
     assert path.read_bytes() == forged
 
 
+@pytest.mark.thorough
 def test_many_threads_verify_one_mapped_file(tmp_path: Path, me: Identity) -> None:
     """Blocks are verified where they lie while pages are given back: no good block may be called bad."""
     artifact = create_maif("many")

@@ -189,6 +189,7 @@ def network(torch: Any) -> Any:
     return model
 
 
+@pytest.mark.thorough
 def test_training_continues_from_a_checkpoint_at_a_peer(torch: Any, tmp_path: Path) -> None:
     def trainer() -> list[Any]:
         model = network(torch)

@@ -129,6 +129,7 @@ def test_nothing_to_build_with_is_left(engine: Any) -> None:
 
 
 @pytest.mark.parametrize("image", ["node", "volumes"])
+@pytest.mark.thorough(but=["node"])
 def test_nothing_is_compiled_at_a_start(engine: Any, image: str, request: pytest.FixtureRequest) -> None:
     """The root is read-only: without valid bytecode it is compiled at every start of every program in the container."""
     told = engine.containers.run(

@@ -60,6 +60,7 @@ def test_the_reference_has_every_public_name_and_every_command(site: Path) -> No
 
 
 @pytest.mark.real
+@pytest.mark.thorough
 def test_a_broken_link_a_broken_anchor_and_an_unlisted_page_fail_the_build(tmp_path: Path) -> None:
     docs = tmp_path / "docs"
     shutil.copytree(ROOT / "docs/site", docs / "site")

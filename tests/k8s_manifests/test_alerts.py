@@ -36,7 +36,7 @@ from tests.node.replicated_nodes import (
 from tests.support.running_nodes import Nodes, Running
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.thorough]
+pytestmark = [pytest.mark.real, pytest.mark.thorough(but=["vanish_from_the_targets", "one_cut_link"])]
 
 Scrape = dict[str, float]
 """The value of each time series."""

@@ -138,6 +138,7 @@ def test_a_project_that_runs_already_is_left_as_it_was(checks: dict[str, Future[
     assert checks["attached"].result().left == ("redis", "kept")
 
 
+@pytest.mark.thorough
 def test_a_server_that_forgets_what_it_acknowledged_is_illegal(checks: dict[str, Future[Checked]]) -> None:
     """After the kill it is asked for what was written, and has nothing."""
     found = checks["forgets"].result()

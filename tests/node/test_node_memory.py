@@ -82,6 +82,7 @@ def test_no_request_takes_much_more_than_twice_max_body(kind: str, node: Running
 
 
 @pytest.mark.parametrize("kind", ["replicated"])
+@pytest.mark.thorough
 def test_ids_count_toward_the_memory_of_a_transaction(node: Running, nodes: Nodes) -> None:
     keys = [f"{number:060000}" for number in range(83)]
     with Policy() as client:
@@ -92,7 +93,7 @@ def test_ids_count_toward_the_memory_of_a_transaction(node: Running, nodes: Node
         assert isinstance(peer.forget(keys, missing_ok=True).exception, LimitExceeded)
 
 
-@pytest.mark.thorough(but=["[memory-30000]"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(("kind", "size"), [("memory", 30_000), ("sqlite", 30_000), ("sqlite", 900_000)])
 def test_many_links_that_do_not_read_take_bounded_memory(node: Running, nodes: Nodes, size: int) -> None:
     with Policy() as client, contextlib.ExitStack() as stack:

@@ -73,6 +73,7 @@ def test_a_rolling_restart_fails_no_call(nodes: Nodes, cluster: list[Running], p
         assert waiting.result().data
 
 
+@pytest.mark.thorough
 def test_opening_and_saving_wait_for_a_majority_that_is_starting(nodes: Nodes, program: Policy) -> None:
     cluster = [nodes.node(name, "--replicas", f"store={nodes.folder / name}") for name in ("n1", "n2", "n3")]
     first, second, third = cluster

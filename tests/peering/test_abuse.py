@@ -241,6 +241,7 @@ def test_a_body_of_which_nothing_comes_keeps_nobody_waiting() -> None:
 
 
 @pytest.mark.linux
+@pytest.mark.thorough
 def test_a_flood_of_tiny_frames() -> None:
     """Cancels of nothing, and requests whose answers are read: in little memory."""
     with watched() as (_, port):

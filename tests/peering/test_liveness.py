@@ -95,6 +95,7 @@ def test_a_link_heals_by_itself_and_acknowledged_entries_are_there(tmp_path: Pat
             assert peer.remember(ids, pool_nickname="durable").data == list(acknowledged.values())
 
 
+@pytest.mark.thorough(but=["epoll"])
 def test_one_dead_peer_does_not_disturb_the_others() -> None:
     """Calls to others are answered while it is still waited for."""
     long_timeouts = Limits(request_timeout=3600.0, ping_interval=0.2, dead_after=3600.0)
@@ -168,6 +169,7 @@ def test_closing_says_goodbye() -> None:
 
 
 @pytest.mark.one_poller
+@pytest.mark.thorough
 def test_calls_flat_in_memory() -> None:
     """10,000 calls leave nothing behind: not six bytes each."""
     import gc

@@ -408,7 +408,7 @@ SERVED = {
         pytest.param("s3", 1, marks=[pytest.mark.real, pytest.mark.thorough, pytest.mark.xdist_group("s3")]),
     ],
 )
-@pytest.mark.thorough(but=["memory", "sqlite", "replicas", "relay"])
+@pytest.mark.thorough(but=["memory", "replicas"])
 def test_a_pool_follows_the_model(
     kind: str, sequences: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

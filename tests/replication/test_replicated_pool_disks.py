@@ -108,6 +108,7 @@ def test_long_keys_among_short_ones_can_expire_on_a_full_disk(
 
 
 @pytest.mark.parametrize(("rows", "size"), [(100, 60_000), (3000, 1500)])
+@pytest.mark.thorough(but=["100-60000"])
 def test_a_full_disk_can_hold_and_release_the_rows_of_a_keeper(
     client: Client, monkeypatch: pytest.MonkeyPatch, rows: int, size: int
 ) -> None:

@@ -59,7 +59,7 @@ def test_a_write_whose_reply_is_lost_takes_effect_once(kind: str, tmp_path: Path
 
 
 @pytest.mark.real
-@pytest.mark.thorough(but=["postgres"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["postgres", "redis"], indirect=True)
 def test_a_condition_that_is_not_atomic_is_caught(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -93,6 +93,7 @@ def test_a_program_on_the_clusters_network_finds_all_members(cluster: LailaClust
     assert b"laila://node3:7400/store" in output
 
 
+@pytest.mark.thorough
 def test_a_replica_that_the_test_cannot_reach_gets_its_writes(cluster: LailaCluster, tmp_path: Path) -> None:
     with cluster.get_store() as store, Lab.adopt(cluster.nodes, out=tmp_path) as lab:
         save(store, "before")

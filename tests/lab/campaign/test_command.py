@@ -299,6 +299,7 @@ volumes:
 
 @pytest.mark.container
 @pytest.mark.usefixtures("project")
+@pytest.mark.thorough
 def test_a_port_that_is_taken_is_named(capsys: pytest.CaptureFixture[str]) -> None:
     port = int(os.environ["API"].partition(":")[2])
     with socket.create_server(("127.0.0.1", port)):

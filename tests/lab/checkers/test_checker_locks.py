@@ -247,6 +247,7 @@ def test_holds_in_turn_need_no_search() -> None:
         (Bounds(seconds=0.1, points=10**9), "gave up after 0.1 s of CPU time"),
     ],
 )
+@pytest.mark.thorough(but=["bounds1"])
 def test_forty_holds_at_once_that_nobody_let_go_of_do_not_run_away(bounds: Bounds, given_up: str) -> None:
     """Each of them can have come before the one that lasted but the last, and that takes all orders to know."""
     holds = [[acquire(0, 10, f"node1/{number}")] for number in range(39)]

@@ -80,6 +80,7 @@ def in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("runner", ["unittest", "pytest", "pytest -p xdist -n 2"])
+@pytest.mark.thorough(but=["[unittest]", "[pytest]"])
 def test_a_python_runner_stays_alive_for_the_next_test(runner: str) -> None:
     Path("test_shop.py").write_text(PYTHON)
     command = [sys.executable, "-m", *runner.split()]

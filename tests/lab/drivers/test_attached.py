@@ -230,6 +230,7 @@ def test_advice_fits_containers_without_a_topology(lab: Lab) -> None:
 
 
 @pytest.mark.usefixtures("containers")
+@pytest.mark.thorough
 def test_a_container_that_would_vanish_is_not_killed_and_its_owner_may_remove_it(tmp_path: Path) -> None:
     from testcontainers.core.container import DockerContainer
 

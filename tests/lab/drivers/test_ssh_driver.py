@@ -143,6 +143,7 @@ class TestSshDriver(DriverConformance):
     def make(cls) -> Driver:
         return on(cls.hosts.place(replicated(2)))
 
+    @pytest.mark.thorough
     def test_runs_at_once_have_their_own_ports_also_while_a_node_is_down(
         self, driver: Driver, node: str
     ) -> None:
@@ -382,6 +383,7 @@ class TestSshFaults(FaultConformance):
             assert first.run("python3", "-c", DIAL, second.address, "23") == "silence\n"
             context.close_agents()
 
+    @pytest.mark.thorough
     def test_removal_undoes_what_killed_agents_left(self, hosts: Machines) -> None:
         with on(hosts.topology(1)) as driver:
             driver.prepare()
@@ -797,6 +799,7 @@ class TestVolumes:
 
 
 @pytest.mark.container
+@pytest.mark.thorough
 def test_machines_peer(hosts: Machines, tmp_path: Path) -> None:
     result, _ = run_check(hosts.place(replicated(amount(2, 3))), "ssh", tmp_path, steps=READY)
     assert set(states(result).values()) == {"ok"}, result

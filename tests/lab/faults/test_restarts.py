@@ -118,6 +118,7 @@ class TestContainers:
             lab
         )
 
+    @pytest.mark.thorough
     def test_a_fault_whose_rules_are_gone_is_an_error(self, lab: Lab) -> None:
         """As when an agent dies or its lease expires. A later restart of the other end must not hide it."""
         error = "could not be proven again at its end: .*its rules are gone from the network of a"

@@ -221,7 +221,7 @@ def test_a_lock_that_sqlite_ignores_is_no_finding(use, races, monkeypatch):
     ],
 )
 @pytest.mark.parametrize("fixed", ["", "1"])
-@pytest.mark.thorough(but=["[-mysql", "[-postgresql+psycopg2", "[-postgresql+asyncpg", "[-sqlite+aiosqlite"])
+@pytest.mark.thorough(but=["[-postgresql+psycopg2", "[-postgresql+asyncpg"])
 def test_sqlalchemy(use, races, monkeypatch, scheme, command, fixed):
     use(scheme)
     monkeypatch.setenv("FIXED", fixed)
@@ -252,6 +252,7 @@ def test_pools_helpers_branches_and_overrides(use, races):
     assert {"POST /step1", "POST /step2", "POST /once"} < set(result["routes"]["raced"])
 
 
+@pytest.mark.thorough
 def test_no_write_and_no_setting_is_overlooked(use, races):
     use("psycopg2")
     result = races("--", *UNITTEST, "hidden_tests")
@@ -475,6 +476,7 @@ def test_a_statement_for_the_whole_server_is_not_sent(use, races, driver, statem
     assert "beyond the temporary database" in races("--", *PLAIN)["reasons"]["POST /points"]
 
 
+@pytest.mark.thorough
 def test_a_string_or_a_column_that_looks_like_another_database_is_allowed(use, races, request):
     database = use("pymysql")
     database.execute("CREATE DATABASE members")
@@ -510,7 +512,7 @@ def test_an_engine_that_ignores_the_name_of_the_shadow_is_not_used(use, races):
     ("driver", "revoke"),
     [("psycopg", "ALTER ROLE {} NOCREATEDB"), ("pymysql", r"REVOKE ALL ON `laila\_shadow\_%`.* FROM {}")],
 )
-@pytest.mark.thorough(but=["psycopg"])
+@pytest.mark.thorough
 def test_the_error_says_what_to_grant(use, races, driver, revoke):
     database = use(driver)
     database.execute(revoke.format(database.name))
@@ -562,6 +564,7 @@ def test_the_shadow_is_removed(use, races, request, driver, ending):
             races("--", *PLAIN)
 
 
+@pytest.mark.thorough
 def test_a_failing_test_is_reported_and_its_requests_are_raced(use, races, monkeypatch):
     use("sqlite3")
     edit("plain_tests.py", "== 1", "== 2")

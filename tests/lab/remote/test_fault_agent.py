@@ -433,6 +433,7 @@ def break_all(agent: Agent, peer: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["end of input", "SIGTERM", "SIGHUP", "SIGINT", "lease"])
+@pytest.mark.thorough(but=["end of input", "SIGTERM", "lease"])
 def test_everything_is_undone_at_its_end(places: list[Place], clean: None, how: str) -> None:
     agent = Agent(places[0], lease=60.0 if how == "lease" else 0.0)
     break_all(agent, places[1].ip)

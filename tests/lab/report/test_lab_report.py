@@ -128,6 +128,7 @@ def test_columns_tell_every_operation_exactly() -> None:
     assert reported == [("", '["v1",2]'), ("v1", ""), ("v2", "no answer")]
 
 
+@pytest.mark.thorough
 def test_a_hundred_thousand_operations_are_a_page_of_a_few_megabytes(tmp_path: Path) -> None:
     ops = [
         Op(

@@ -107,6 +107,7 @@ def test_postgres_does_not_keep_the_next_level(
 
 
 @pytest.mark.real
+@pytest.mark.thorough
 def test_a_bank_in_postgres_needs_repeatable_read(postgres: PostgresServer, tmp_path: Path) -> None:
     assert_ok(trials(tmp_path, of_postgres(postgres, "bank", "repeatable read"), "bank"))
     start = of_postgres(postgres, "bank", "read committed")

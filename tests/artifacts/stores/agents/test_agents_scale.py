@@ -20,6 +20,7 @@ def written() -> int:
     return int(next(line for line in lines if line.startswith("wchar:")).split()[1])
 
 
+@pytest.mark.thorough
 def test_many_agents_and_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """All are listed, and a late one costs what an early one did."""
     monkeypatch.setattr(summary, "IMMEDIATE_LIMIT", summary.IMMEDIATE_LIMIT * AGENTS // 500)

@@ -131,6 +131,7 @@ def cut_table(place: Path) -> None:
     [wipe, cut_table, lambda place: shutil.rmtree(place / ".laila/log")],
     ids=["blank", "table", "log"],
 )
+@pytest.mark.thorough(but=["table"])
 def test_members_that_lose_their_data_in_turn_are_rebuilt(
     places: list[Path], fault: Callable[[Path], None]
 ) -> None:

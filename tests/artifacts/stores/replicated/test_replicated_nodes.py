@@ -57,6 +57,7 @@ def test_one_claim_wins_across_the_rebuild_of_the_leader(cluster: Cluster) -> No
     assert [value[0] == "second" for value in laila.remember(keys, pool=second).data] == late
 
 
+@pytest.mark.thorough
 def test_idle_clients_follow_a_replacement_of_all_members(cluster: Cluster) -> None:
     new = [cluster.node(name).start() for name in "def"]
     idle, store, old = cluster.start().pool(), cluster.store(), cluster.members

@@ -261,7 +261,7 @@ def test_a_variable_keeps_only_the_rows_of_its_history(pool: ReplicatedPool) -> 
 
 
 @pytest.mark.parametrize("kind", ["entry", "variable", "artifact"])
-@pytest.mark.thorough(but=["[entry]"])
+@pytest.mark.thorough
 def test_a_large_write_and_small_ones_of_the_same_name_do_not_starve(cluster: Cluster, kind: str) -> None:
     def writer() -> Callable[[bytes], object]:
         if kind == "artifact":
@@ -340,7 +340,7 @@ def test_credentials_limit_what_a_program_may_do(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("size", [60_000, 100_000], ids=["several pages", "large values"])
-@pytest.mark.thorough(but=["direct-several", "node-large"])
+@pytest.mark.thorough(but=["node-large"])
 def test_a_long_list_is_read_at_one_revision(cluster: Cluster, api: MemoryApi, size: int) -> None:
     names, writer = (
         [f"layer-{number}" for number in range(40 if size < 1 << 16 else 4)],
