@@ -88,7 +88,6 @@ def test_refused_writes_do_not_give_away_the_space_for_removals(
         del pool["200000-0"]
 
 
-@pytest.mark.thorough
 def test_a_sqlite_pool_removes_a_large_value(tmp_path: Path, mounts: Callable[..., None]) -> None:  # noqa: F811  # the fixture
     (disk := tmp_path / "disk").mkdir()
     mounts("-t", "tmpfs", "-o", "size=800m", "tmpfs", disk)
