@@ -42,3 +42,5 @@ class Inventory:
     volumes: tuple[str, ...]
     pools: Mapping[str, PoolInventory]
     replicas: Mapping[str, ReplicaInventory]
+    advertise: str = ""
+    """The address that it gives to its peers, if one is configured."""

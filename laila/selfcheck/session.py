@@ -9,10 +9,12 @@ import json
 import operator
 import secrets
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 from laila.errors import LabError
 from laila.lab.drivers.client_connection import Outcome, RemoteClient
+from laila.lab.drivers.compose import stand_ins
 from laila.lab.report.result import Summary
 from laila.lab.run.client import Client, ProgramClient
 from laila.lab.run.client_programs import START_TIMEOUT, ProgramKey
@@ -120,7 +122,15 @@ class LailaSession(SystemSession):
         return UNSAFE if self._volume_is_unsafe and kind in NEED_SAFE_VOLUME else ""
 
     def summary(self) -> Summary:
-        return summarize(self.findings, self.names, self.history.events, bool(self.context.trial.judgements))
+        summary = summarize(
+            self.findings, self.names, self.history.events, bool(self.context.trial.judgements)
+        )
+        if replaced := self.driver.run.facts.get(stand_ins.REPLACED):
+            caveat = (
+                f"To spare their data, local directories stood in for these volumes: {', '.join(replaced)}"
+            )
+            return replace(summary, caveat=caveat)
+        return summary
 
     def close(self) -> None:
         super().close()

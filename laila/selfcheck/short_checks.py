@@ -87,6 +87,8 @@ class DeploymentSystem(PromisesSystem):
     """
 
     is_deployment: ClassVar[bool] = True
+    secret_name: str = SECRET_FILE
+    """The secret of a compose project that holds the cluster's secret, if it has none of the usual name."""
 
     def is_known(self, topology: Topology) -> bool:
         return bool(self.inventories)
@@ -110,11 +112,12 @@ class DeploymentSystem(PromisesSystem):
 
     def compose_secrets(self, names: Collection[str], token: Callable[[str], str]) -> Mapping[str, str]:
         """With a secret of the run's own, these nodes cannot join the real ones. Applications get its credentials."""
-        if SECRET_FILE not in names:
+        name = SECRET_FILE if SECRET_FILE in names else self.secret_name
+        if name not in names:
             return {}
         secret = token("main")
         return {
-            SECRET_FILE: secret,
+            name: secret,
             "laila_write_credential": credential(secret, Role.WRITE),
             "laila_read_credential": credential(secret, Role.READ),
         }

@@ -147,7 +147,7 @@ class LailaSystem(System):
             user=topology.user or UID,
             package=PACKAGE,
             compose_variables={
-                "LAILA_SECRET_FILE": "{random:main}",
+                **({} if self.is_deployment else {"LAILA_SECRET_FILE": "{random:main}"}),
                 "LAILA_IMAGE": "{image}",
                 **topology.compose_variables,
             },

@@ -24,7 +24,15 @@ from laila.lab.topology import (
 )
 from laila.selfcheck.file_server.session import SERVER_KINDS
 from laila.selfcheck.file_server.system import file_server
-from laila.selfcheck.nodes import DEFAULT_POOLS, MIN_REPLICAS, PORTS, STORE, LailaNode, ReplicaSpec
+from laila.selfcheck.nodes import (
+    DEFAULT_POOLS,
+    MIN_REPLICAS,
+    PORTS,
+    SECRET_FILE,
+    STORE,
+    LailaNode,
+    ReplicaSpec,
+)
 from laila.selfcheck.services import is_node
 from laila.selfcheck.short_checks import SHORT_DEAD_AFTER, DeploymentSystem, PromisesSystem
 from laila.selfcheck.stateless.system import KINDS, stateless
@@ -129,20 +137,32 @@ def from_table(table: Table, services: Table, source: str) -> Topology:
         fields["extra_nodes"] = [_lab_keys({"name": STRANGER, **stranger}, {})]
     topology = topology_file.from_dict(fields, source=source)
     if services:
-        image = services.get(_service_name(fields["nodes"][0]), {}).get("image", "")
-        if image == _DEFAULT_IMAGE:  # the lab builds it, perhaps with another tag
-            image = ""
-        topology = replace(topology, image=topology.image or image).prepared(spares_data=True)
-        return deployment(topology, _settings({**dataclasses.asdict(_STRANGER), **stranger}, source))
+        first = services.get(_service_name(fields["nodes"][0]), {})
+        return _of_services(topology, first, _settings({**dataclasses.asdict(_STRANGER), **stranger}, source))
     if topology.name in SHIPPED and topology.source == Commands():
         topology = replace(topology, source=SHIPPED[topology.name](MIN_REPLICAS).source)
     system = LailaSystem(nodes=settings, stranger=_settings({"secret": STRANGER, **stranger}, source))
     return replace(topology, system=system).completed()
 
 
-def deployment(topology: Topology, stranger: LailaNode = _STRANGER) -> Topology:
+def deployment(topology: Topology) -> Topology:
     """Return a topology of services, pods or containers as one of laila nodes that someone else has configured."""
-    return replace(topology, system=DeploymentSystem(stranger=stranger)).completed()
+    return replace(topology, system=DeploymentSystem()).completed()
+
+
+def _of_services(topology: Topology, first: Table, stranger: LailaNode) -> Topology:
+    """Return the deployment of a compose file, with the image and the secret of its `first` node's service."""
+    if (
+        not topology.image and first.get("image") != _DEFAULT_IMAGE
+    ):  # the lab builds that one, perhaps with another tag
+        topology = replace(topology, image=first.get("image", ""))
+    file = Path(first.get("environment", {}).get("LAILA_SECRET_FILE") or SECRET_FILE).name
+    secrets = {
+        Path(secret.get("target") or secret["source"]).name: secret["source"]
+        for secret in first.get("secrets", ())
+    }
+    system = DeploymentSystem(stranger=stranger, secret_name=secrets.get(file, SECRET_FILE))
+    return replace(topology.prepared(spares_data=True), system=system).completed()
 
 
 def _laila_services(services: Table) -> dict[str, Any]:
@@ -160,6 +180,12 @@ def _settings(node: Table, source: str) -> LailaNode:
         raise BadConfig(str(error)) from error
 
 
+def _port_of(address: str) -> int:
+    """Return the port of an address, or 0. The node itself says what is wrong with an invalid one."""
+    port = address.rpartition(":")[2]
+    return int(port) if port.isdecimal() else 0
+
+
 def _lab_keys(node: Any, services: Table) -> Any:
     """Return a node's table without laila's keys, and with the ports and paths that its service configures."""
     if not isinstance(node, dict):
@@ -169,7 +195,7 @@ def _lab_keys(node: Any, services: Table) -> Any:
         return own
     environment = service["environment"]
     ports = {
-        name: int((environment.get(variable) or "").rpartition(":")[2] or PORTS[name])
+        name: _port_of(environment.get(variable) or "") or PORTS[name]
         for name, variable in (("peers", "LAILA_LISTEN"), ("status", "LAILA_STATUS"))
     }
     state, advertise = (environment.get(name) or "" for name in ("LAILA_STATE_DIR", "LAILA_ADVERTISE"))

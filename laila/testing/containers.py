@@ -26,6 +26,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.endpoint import EngineEndpoint
 from laila.lab.drivers.docker.images import ImageBuilder
+from laila.replication.pool import ReplicatedPool
 from laila.selfcheck.images import NODE
 from laila.selfcheck.nodes import DEFAULT_POOLS, STATE_DIR, STORE
 from laila.system.host_port import format_address
@@ -70,7 +71,7 @@ class LailaContainer(DockerContainer):
         super().__init__(image, **kwargs)
         self.env = {
             "LAILA_REPLICAS": f"{STORE}={STATE_DIR}/replica",
-            **_store_settings(["127.0.0.1"]),
+            **_SINGLE_NODE,
             **self.env,
         }
         self.with_exposed_ports(_PEER_PORT, _STATUS_PORT)
@@ -87,7 +88,15 @@ class LailaContainer(DockerContainer):
         """
         _ensure_images(self.image)
         super().start()
+        if self.env.get("LAILA_POOLS") == _SINGLE_NODE["LAILA_POOLS"] and not self.env.get("LAILA_PEERS"):
+            self._create_store()
         return self
+
+    def _create_store(self) -> None:
+        """Create the store of a node that has no peers. A node creates one only together with others."""
+        _Ready().wait_until_ready(self)
+        ReplicatedPool([self.get_replica_url()], secret=self.secret).close()
+        _Ready().wait_until_ready(self)
 
     def get_connection_url(self) -> str:
         """Return the node's address for `laila.add_peer`, such as `tcp://localhost:32768`."""
@@ -204,10 +213,16 @@ def _store_settings(hosts: Collection[str]) -> dict[str, str]:
     """Return the variables for the pools of compose/replicated.yaml, with a store whose members are these hosts."""
     members = [f"{host}:{_PEER_PORT}" for host in hosts]
     pools = [pool.text({"state": STATE_DIR}) for pool in DEFAULT_POOLS]
+    initial = (
+        f"@{'+'.join(members)}" if len(members) > 1 else ""
+    )  # `start` creates the store of a single node
     return {
-        "LAILA_POOLS": ",".join([*pools, f"cluster=replicated:{STORE}@{'+'.join(members)}"]),
+        "LAILA_POOLS": ",".join([*pools, f"cluster=replicated:{STORE}{initial}"]),
         "LAILA_REPLICATED": ",".join(f"laila://{member}/{STORE}" for member in members),
     }
+
+
+_SINGLE_NODE = _store_settings(["127.0.0.1"])
 
 
 def _ensure_images(image: str) -> None:

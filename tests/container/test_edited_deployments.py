@@ -71,6 +71,14 @@ def in_the_container(table: Table, directory: Path) -> None:
     table["services"]["node2"] |= {"volumes": [], "read_only": False}
 
 
+def anonymous(table: Table, directory: Path) -> None:
+    del mount_at(STATE, table["services"]["node2"])["source"]
+
+
+def same_address(table: Table, directory: Path) -> None:
+    table["services"]["node3"]["environment"]["LAILA_ADVERTISE"] = "node2:7400"
+
+
 def other_secret(table: Table, directory: Path) -> None:
     file = directory / "other.txt"
     file.write_text(laila.new_secret())
@@ -80,7 +88,7 @@ def other_secret(table: Table, directory: Path) -> None:
 
 
 def own_store(table: Table, directory: Path) -> None:
-    replace_in_settings(table["services"]["node3"], "@node1:7400+node2:7400+", "@")
+    replace_in_settings(table["services"]["node3"], "@node1:7400+node2:7400+", "@node8:7400+node9:7400+")
 
 
 def renamed_store(table: Table, directory: Path) -> None:
@@ -88,6 +96,8 @@ def renamed_store(table: Table, directory: Path) -> None:
 
 
 MISTAKES = {
+    anonymous: ("replicated", "replica consistency +FAILED +the replica of node2 is on an anonymous volume"),
+    same_address: ("replicated", "symmetric peering +FAILED +node2 and node3 both advertise node2:7400"),
     own_volume: ("shared-volume", "file locking +FAILED +node3 has a volume of its own at /mnt/shared"),
     nothing_shared: ("shared-volume", "file locking +FAILED +node1 has a volume of its own"),
     read_only: ("shared-volume", "file locking +FAILED +on node2, .* it is mounted read-only"),
@@ -126,7 +136,7 @@ time.sleep(3600)
 
 
 def make_it_ours(table: Table, directory: Path) -> None:
-    """Other names, ports and paths in a configuration file, a directory of the host, and an application."""
+    """Other names, ports and paths in a configuration file, storage with real data, and an application."""
     names = [f"db_{number}" for number in range(1, amount(3, 5) + 1)]
     addresses = [f"{name}:7411" for name in names]
     (directory / "node.toml").write_text(f"""
@@ -145,10 +155,17 @@ def make_it_ours(table: Table, directory: Path) -> None:
             **model,
             "command": f"node --config /etc/node.toml --advertise {name}:7411",
             "environment": {"LAILA_LISTEN": ""},  # the image sets it
-            "volumes": [STATE, "./team:/srv/team", "./node.toml:/etc/node.toml:ro"],
+            "volumes": [
+                {"type": "volume", "source": "real", "target": STATE, "volume": {"subpath": name}},
+                "./team:/srv/team",
+                "./node.toml:/etc/node.toml:ro",
+            ],
         }
         for name in names
     }
+    table["volumes"]["real"] = {"external": True, "name": "laila-test-never-created"}
+    table["secrets"]["alias"] = table["secrets"]["laila_secret"]
+    table["services"]["db_2"]["secrets"] = [{"source": "alias", "target": "laila_secret"}]
     table["secrets"]["laila_write_credential"] = {"file": "./write-credential.txt"}
     table["services"]["app"] = {
         **model,
@@ -168,6 +185,7 @@ def test_a_sound_deployment_keeps_all_promises_and_its_data(tmp_path: Path) -> N
     assert re.search(
         "^symmetric peering +OK .*\nfile locking +OK .*\nreplica consistency +OK", output, re.MULTILINE
     )
+    assert "local directories stood in for these volumes: real" in output
     (log,) = tmp_path.glob("runs/*/logs/app*")
     assert "connected" in log.read_text()
     assert list((tmp_path / "team").iterdir()) == []

@@ -138,6 +138,13 @@ def test_an_invalid_setting_is_reported_and_nothing_is_left() -> None:
     assert leftovers(cluster) == []
 
 
+def test_a_single_node_has_the_pool_cluster_too() -> None:
+    with LailaContainer(IMAGE) as node, laila.Policy() as policy, laila.using(policy):
+        peer = laila.add_peer(node.get_connection_url(), node.secret)
+        laila.memorize(laila.constant(7, nickname="seven"), policy=peer, pool="cluster").wait()
+        assert laila.remember(nickname="seven", policy=peer, pool="cluster").data == 7
+
+
 def test_invalid_arguments() -> None:
     with pytest.raises(BadConfig, match="at least 1, not 0"):
         LailaCluster(0)

@@ -97,12 +97,14 @@ class Summary:
         tiles: Numbers for the top of the page.
         details: Measurements by name, as JSON. They are saved in `result.json`.
         finding: Describes a failed run. If it is empty, the step that has failed does.
+        caveat: A sentence, without its full stop, that qualifies an ok verdict.
     """
 
     sentence: str = ""
     tiles: tuple[Tile, ...] = ()
     details: Mapping[str, Any] = field(default_factory=dict)
     finding: str = ""
+    caveat: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -265,7 +267,12 @@ class RunResult:
     @property
     def _caveats(self) -> str:
         """The sentences that qualify an ok verdict."""
-        caveats = [self.exits, *self.unaffected_volumes, idle_links.caveat(self.idle_links)]
+        caveats = [
+            self.summary.caveat,
+            self.exits,
+            *self.unaffected_volumes,
+            idle_links.caveat(self.idle_links),
+        ]
         if count := sum(count_excused(judgement.get("excuses", "")) for judgement in self.judgements):
             caveats.append(f"The report explains {quantity(count, 'inconclusive result')}")
         if excused := [step.title for step in self.steps if step.excused]:

@@ -91,7 +91,7 @@ class Preparation:
     for_command: bool = False
     """Whether a compose project keeps its fixed host ports, and gets its own of everything that it could write to."""
     spares_data: bool = False
-    """Whether a compose project gets its own of everything that it could write to, but for volumes that nodes share."""
+    """Whether a compose project gets its own of everything that it could write to, because it may hold real data."""
     test_service: str = ""
     """The service that the command runs. It is not started with the others."""
     one_shots: tuple[str, ...] = ()

@@ -48,6 +48,7 @@ def take_inventory(salt: str) -> Inventory:
     message = f"laila lab inventory\0{salt}".encode()
     return Inventory(
         name=config.name,
+        advertise=str(config.advertise or ""),
         ports={"peers": config.listen.port, "status": config.status.port},
         dead_after=config.limits.dead_after,
         secret_digests=tuple(hmac.digest(secret.encode(), message, "sha256").hex() for secret in secrets),

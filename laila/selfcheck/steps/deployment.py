@@ -9,11 +9,14 @@ import operator
 from collections import defaultdict
 from collections.abc import Mapping
 from functools import partial
+from pathlib import PurePosixPath
 from typing import Any
 
 from laila.errors import LabError
+from laila.lab.drivers.compose import stand_ins
 from laila.lab.topology import ComposeSpec
 from laila.selfcheck.commands import run_directory
+from laila.selfcheck.inventory import ReplicaInventory
 from laila.selfcheck.nodes import MIN_REPLICAS, inventories, store_of
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.steps import replicas
@@ -68,12 +71,11 @@ def replicas_form_one_store(session: LailaSession) -> str:
     _fail_on(
         session,
         [
-            f"the replica of {node} is on {replica.ephemeral_storage}, so acknowledged writes are lost with the "
+            f"the replica of {node} is on {storage}, so acknowledged writes are lost with the "
             f"containers; mount a persistent volume at {replica.path} or above it"
             for node, inventory in nodes.items()
             for replica in inventory.replicas.values()
-            if replica.ephemeral_storage
-            and session.topology.source.defines_nodes  # not a test's own containers
+            if (storage := _ephemeral_storage(session, node, replica))
         ],
     )
     _require_same_pools(session)
@@ -81,6 +83,15 @@ def replicas_form_one_store(session: LailaSession) -> str:
     nodes_are_ready(session)
     joined = f"; the lab added {', '.join(added)} to the initial members" if added else ""
     return f"{len(nodes)} nodes keep `{served[session.names[0]]}` on persistent storage{joined}"
+
+
+def _ephemeral_storage(session: LailaSession, node: str, replica: ReplicaInventory) -> str:
+    """Name the storage of a replica if it is not persistent, as far as the node or the driver can tell."""
+    if not session.topology.source.defines_nodes:  # a test's own containers need not outlive it
+        return ""
+    mounts: dict[str, str] = session.driver.run.facts.get(stand_ins.STORAGE, {}).get(node, {})
+    above = [point for point in mounts if PurePosixPath(replica.path).is_relative_to(point)]
+    return replica.ephemeral_storage or mounts.get(max(above, key=len, default=""), "")
 
 
 def _add_later_members(session: LailaSession) -> list[str]:

@@ -51,6 +51,10 @@ def _require_compatible(session: LailaSession) -> None:
             session.fail(
                 f"{one} and {other} both call themselves {nodes[one].name}; give each its own `name`"
             )
+        if nodes[one].advertise and nodes[one].advertise == nodes[other].advertise:
+            session.fail(
+                f"{one} and {other} both advertise {nodes[one].advertise}; give each its own address"
+            )
 
 
 def peer_lists_agree(session: LailaSession) -> str:

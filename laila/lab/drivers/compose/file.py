@@ -308,8 +308,8 @@ def adapt(
     return adapted
 
 
-def detach_resources(table: Table, kept: Collection[str] = ()) -> None:
-    """Replace the volumes and networks that another project may use too with new ones, but for the `kept` volumes.
+def detach_resources(table: Table) -> None:
+    """Replace the volumes and networks that another project may use too with new ones.
 
     A volume that binds a directory becomes the bind mount that it stands for, which `bind_mounts` then protects.
 
@@ -332,17 +332,11 @@ def detach_resources(table: Table, kept: Collection[str] = ()) -> None:
             source = Path(options["device"], mount.pop("volume", {}).get("subpath", ""))
             mount |= {"type": "bind", "source": str(source)}
     for name, volume in (table.get("volumes") or {}).items():
-        if volume and name not in kept and (volume.get("driver_opts") or {}).get("type") != "tmpfs":
+        if volume and (volume.get("driver_opts") or {}).get("type") != "tmpfs":
             table["volumes"][name] = {}
     for name, network in (table.get("networks") or {}).items():
         if network and network.get("external"):
             table["networks"][name] = {}
-
-
-def shared_volumes(table: Table, services: Collection[str]) -> list[str]:
-    """Return the volumes that several of these services mount."""
-    mounted = [{mount.get("source") for mount in table["services"][name]["volumes"]} for name in services]
-    return [volume for volume in table["volumes"] if sum(volume in sources for sources in mounted) > 1]
 
 
 def is_bind(options: Mapping[str, str]) -> bool:

@@ -8,6 +8,7 @@ the first node. It gets neither the variables nor the mounts of that one, which 
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from pathlib import Path
 
 from laila.errors import BadConfig
@@ -98,10 +99,16 @@ class NodeServices:
         if (system := self._topology.system) is None:
             return
         contents = system.compose_secrets(secrets, lambda name: self._files.token(name).data.decode().strip())
-        for name in contents.keys() & secrets.keys():
-            secrets[name] = {
-                "file": self._write(f"secret.{name}", launch.NodeFile(f"{contents[name]}\n".encode()))
-            }
+        identities = {name: _identity(name, secret) for name, secret in secrets.items()}
+        # Secrets that were equal stay equal.
+        new = {
+            identities[name]: content for name, content in reversed(list(contents.items())) if name in secrets
+        }
+        for name, identity in identities.items():
+            if content := contents.get(name) or new.get(identity):
+                secrets[name] = {
+                    "file": self._write(f"secret.{name}", launch.NodeFile(f"{content}\n".encode()))
+                }
 
     def _add_service(self, table: Table, node: NodeSpec, model: Table) -> None:
         service: Table = {key: model[key] for key in _COPIED if key in model}
@@ -150,6 +157,13 @@ class NodeServices:
             path.write_bytes(file.data)
             path.chmod(0o555 if file.executable else 0o444)
         return str(path)
+
+
+def _identity(name: str, secret: Table) -> bytes | str:
+    """Return a value that is equal for secrets with the same content."""
+    with suppress(KeyError, OSError):
+        return Path(secret["file"]).read_bytes().strip()
+    return str(secret.get("file") or secret.get("environment") or name)
 
 
 def _literal(text: str) -> str:

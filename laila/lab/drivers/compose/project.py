@@ -23,7 +23,7 @@ from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.capabilities import DataDirectory
 from laila.lab.drivers.compose import disks as compose_disks
 from laila.lab.drivers.compose import file as compose_file
-from laila.lab.drivers.compose import health
+from laila.lab.drivers.compose import health, stand_ins
 from laila.lab.drivers.compose import ports as compose_ports
 from laila.lab.drivers.compose.file import PROJECT_LABEL, SERVICE_LABEL, Table
 from laila.lab.drivers.compose.nodes import NodeServices, compose_files
@@ -277,7 +277,7 @@ class ComposeProject:
             compose_file.add_on_demand(table, everything, topology.preparation.test_service)
             compose_file.detach_resources(table)
         elif topology.preparation.spares_data:
-            compose_file.detach_resources(table, kept=compose_file.shared_volumes(table, names))
+            self._spare_data(table, names)
         keep = bool(self._host_reference) or topology.preparation.for_command
         adapted = compose_file.adapt(table, self.name, engine.labels(), labels, publish, keep_ports=keep)
         self._add_disks(adapted, names)
@@ -288,6 +288,12 @@ class ComposeProject:
         adapt_to_engine(adapted, engine.client)
         self._share_files(adapted)
         return adapted
+
+    def _spare_data(self, table: Table, names: Mapping[str, str]) -> None:
+        storage = stand_ins.ephemeral_storage(table, names, is_local=not self._engine.remote_reason)
+        replaced = stand_ins.replace_volumes(table, names, self._driver.run.path / "volumes")
+        record(self._driver, **{stand_ins.STORAGE: storage, stand_ins.REPLACED: replaced})
+        compose_file.detach_resources(table)
 
     def _share_files(self, table: Table) -> None:
         """Make bind-mounted files visible to an engine that may not see this process's file system.
