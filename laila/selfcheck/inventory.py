@@ -44,3 +44,4 @@ class Inventory:
     replicas: Mapping[str, ReplicaInventory]
     advertise: str = ""
     """The address that it gives to its peers, if one is configured."""
+    has_access_rules: bool = False

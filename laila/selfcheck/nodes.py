@@ -152,6 +152,14 @@ def inventories(topology: Topology) -> Mapping[str, Inventory]:
     return laila_system(topology).inventories
 
 
+def restricts_pools(topology: Topology) -> bool:
+    """Whether a deployment has access rules, which may rightly keep the lab's clients out of its pools."""
+    system = laila_system(topology)
+    return system.is_deployment and any(
+        inventory.has_access_rules for inventory in system.inventories.values()
+    )
+
+
 def pools_of(topology: Topology, name: str) -> dict[str, str]:
     """Return the kind of each pool that a check may write to. Those in a server belong to the user."""
     if inventory := inventories(topology).get(name):
@@ -166,7 +174,9 @@ def pools_of(topology: Topology, name: str) -> dict[str, str]:
 
 
 def durable_pool(topology: Topology) -> str:
-    """Return the name of a pool that should survive a crash on every node, or '' if there is none."""
+    """Return the name of a pool that should survive a crash on every node, or '' if a check can use none."""
+    if restricts_pools(topology):
+        return ""
     first, *others = (pools_of(topology, name) for name in topology.names)
     common = [pool for pool in first if all(pool in pools for pools in others)]
     return next((pool for pool in common if pool == "durable" or first[pool] in _DURABLE_KINDS), "")

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from laila.lab.report.result import Promise
 from laila.lab.topology import Topology
-from laila.selfcheck.nodes import MIN_REPLICAS, inventories, replicas_of, store_of
+from laila.selfcheck.nodes import MIN_REPLICAS, inventories, replicas_of, restricts_pools, store_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,9 @@ def promises_of(
         f"the store {name}" for name in replicas_of(topology, first) if name != store_of(topology)
     ]
     return (
-        promise(_PEERING),
+        promise(
+            _PEERING, left_out=["the pools, which have access rules"] if restricts_pools(topology) else ()
+        ),
         promise(_LOCKING, _no_volume(topology), other_volumes),
         promise(_REPLICAS, _no_store(topology), other_stores),
     )

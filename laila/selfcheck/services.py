@@ -12,11 +12,13 @@ _NODE_VARIABLES = ("LAILA_PEERS", "LAILA_CONFIG", "LAILA_ADVERTISE")
 
 
 def is_node(service: Mapping[str, Any]) -> bool:
-    """Whether a service runs `laila node`, judging by its `entrypoint`, `command`, `image` and `environment`."""
+    """Whether a service runs `laila node`, judging by its command, image, variables and secrets."""
     entrypoint = service.get("entrypoint") or []
     command = service.get("command") or []
     if _RUNS_NODE.search(" ".join([*entrypoint, *command])):
         return True
+    if any(secret["source"].endswith("_credential") for secret in service.get("secrets", ())):
+        return False  # a node needs the secret itself
     has_settings = any(service["environment"].get(name) for name in _NODE_VARIABLES)
     if entrypoint:  # it may be a script that starts the node
         return has_settings

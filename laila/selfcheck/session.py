@@ -25,7 +25,7 @@ from laila.lab.workloads.base import ClientId, Workload
 from laila.selfcheck.commands import client_argv, command, common_options, run_directory
 from laila.selfcheck.inventory import Inventory
 from laila.selfcheck.link_monitor import LinkMonitor
-from laila.selfcheck.nodes import durable_pool, inventories, laila_system, peer_names
+from laila.selfcheck.nodes import durable_pool, inventories, laila_system, peer_names, restricts_pools
 from laila.selfcheck.summary import summarize
 from laila.selfcheck.thresholds import LailaThresholds
 from laila.system.concurrency import in_parallel, wait_until
@@ -207,6 +207,10 @@ class LailaSession(SystemSession):
     def must(self, client: str | ProgramClient, op: str, **fields: Any) -> dict[str, Any]:
         """Return the result of an operation that must succeed; the step fails if it does not."""
         outcome = self.op(client, op, **fields)
+        if outcome.error == "AccessDenied" and restricts_pools(self.topology):
+            raise LabError(
+                f"the nodes' access rules deny `{op}` to the lab's clients; check a copy without `access`"
+            )
         if not outcome.ok:
             name, at = client if isinstance(client, str) else client.name, fields.get("at")
             self.fail(f"{op} by {name}{f' on {at}' if at else ''} failed: {outcome}")

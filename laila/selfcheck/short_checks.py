@@ -20,7 +20,7 @@ from laila.lab.topology import KubernetesSpec, Topology, VolumeSpec
 from laila.peering.transport.authorities import credential
 from laila.selfcheck import steps
 from laila.selfcheck.inventory import Inventory
-from laila.selfcheck.nodes import SECRET_FILE, durable_pool, store_of
+from laila.selfcheck.nodes import SECRET_FILE, durable_pool, restricts_pools, store_of
 from laila.selfcheck.promises import undecided_promises
 from laila.selfcheck.system import DETECTION_MARGIN, LailaSystem
 from laila.selfcheck.thresholds import SHORT, LailaThresholds
@@ -51,10 +51,10 @@ class PromisesSystem(LailaSystem):
         return self.fixed_thresholds or SHORT
 
     def steps(self, topology: Topology) -> Sequence[Step]:
-        keys = ["lists", "memory"]
+        keys = ["lists"] if restricts_pools(topology) else ["lists", "memory"]
         if topology.common_volume is not None:
             keys.append("volume")
-        if self.is_deployment and topology.extra_nodes:
+        if self.is_deployment and topology.extra_nodes and "memory" in keys:
             keys.append("stranger")
         if self.is_deployment and durable_pool(topology):
             keys += ["crash", "durable"]

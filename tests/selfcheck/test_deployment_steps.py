@@ -52,6 +52,12 @@ def test_a_deployment_keeps_its_members_and_its_disks() -> None:
     assert [step.key for step in plan.steps] == ["store", "lists", "memory"]
 
 
+def test_pools_with_access_rules_are_left_out_and_named() -> None:
+    _, plan = plan_check(surveyed(pools={"durable": PoolInventory("sqlite")}, has_access_rules=True))
+    assert [step.key for step in plan.steps] == ["usable", "lists"]
+    assert plan.promises[0].statement.endswith("the pools, which have access rules")
+
+
 def test_a_verdict_claims_only_what_was_tested() -> None:
     _, plan = plan_check(surveyed(volumes=("/a", "/b"), replicas=REPLICA), Plan(("lock", "register")))
     assert [step.key for step in plan.steps] == ["mounts", "store"]
@@ -68,6 +74,7 @@ def test_a_verdict_claims_only_what_was_tested() -> None:
         ({"entrypoint": ["sh", "-c", "sleep 1; exec /opt/bin/laila node"]}, True),
         ({"environment": {"LAILA_NAME": "app", "LAILA_SECRET_FILE": "/credential"}}, False),
         ({"command": ["node", "server.js"], "environment": {"LAILA_PEERS": "b:7400"}}, False),
+        ({"environment": {"LAILA_PEERS": "b:7400"}, "secrets": [{"source": "laila_read_credential"}]}, False),
         ({"image": "laila-node:1", "command": ["replicas", "backup", "-"]}, False),
     ],
 )

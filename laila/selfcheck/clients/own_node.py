@@ -26,7 +26,11 @@ def inherit_settings() -> None:
     A program that is started in a container gets its variables, but neither the node's flags and configuration file,
     nor what an entrypoint has exported. Raises LabError if no node runs, and BadConfig.
     """
-    (process, *_) = wait_until(_node_processes, START_TIMEOUT, what="`laila node` to run in this container")
+    (process, *_) = wait_until(
+        _node_processes,
+        START_TIMEOUT,
+        what="`laila node` to run here; if this service is no node, list the nodes in a topology file",
+    )
     variables = (item.partition("=") for item in _strings(process / "environ"))
     os.environ.update({name: value for name, _, value in variables if name.startswith("LAILA_")})
     os.chdir(process / "cwd")
@@ -48,6 +52,7 @@ def take_inventory(salt: str) -> Inventory:
     message = f"laila lab inventory\0{salt}".encode()
     return Inventory(
         name=config.name,
+        has_access_rules=bool(config.access),
         advertise=str(config.advertise or ""),
         ports={"peers": config.listen.port, "status": config.status.port},
         dead_after=config.limits.dead_after,

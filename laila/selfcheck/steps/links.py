@@ -15,7 +15,7 @@ from typing import Any
 from laila.errors import LabError
 from laila.lab.topology import Topology
 from laila.selfcheck import values
-from laila.selfcheck.nodes import inventories, pools_of
+from laila.selfcheck.nodes import inventories, pools_of, restricts_pools
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.thresholds import LailaThresholds
 
@@ -34,6 +34,8 @@ def all_links_connect(session: LailaSession) -> str:
 def _require_compatible(session: LailaSession) -> None:
     """Fail at once, and with the cause, where waiting for the links would only show that they are missing."""
     nodes = inventories(session.topology)
+    if restricts_pools(session.topology):
+        session.each(lambda node: session.must(node, "peers"))
     refusing = {
         node: [
             other for other in nodes if set(inventory.secret_digests).isdisjoint(nodes[other].secret_digests)
