@@ -45,3 +45,4 @@ class Inventory:
     advertise: str = ""
     """The address that it gives to its peers, if one is configured."""
     has_access_rules: bool = False
+    listens_on_loopback: bool = False

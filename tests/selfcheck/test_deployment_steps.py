@@ -99,6 +99,7 @@ def cluster(*members: str) -> dict[str, PoolInventory]:
         ({"secret_digests": ("other",)}, "node1 has another secret than node2"),
         ({"replicas": {"store": ReplicaInventory("/data", "tmpfs")}}, "the replica of node2 is on tmpfs"),
         ({"replicas": {"mine": REPLICA["store"]}}, "different stores (node1: store; node2: mine)"),
+        ({"pools": {}}, "node2: no such pool"),
         ({"pools": cluster("b:1")}, "a store of its own"),
         ({"pools": {"cluster": PoolInventory("memory")}}, "the pool cluster is not in one store"),
     ],

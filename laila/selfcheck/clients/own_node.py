@@ -52,6 +52,7 @@ def take_inventory(salt: str) -> Inventory:
     message = f"laila lab inventory\0{salt}".encode()
     return Inventory(
         name=config.name,
+        listens_on_loopback=config.listen.host in ("127.0.0.1", "::1", "localhost"),
         has_access_rules=bool(config.access),
         advertise=str(config.advertise or ""),
         ports={"peers": config.listen.port, "status": config.status.port},

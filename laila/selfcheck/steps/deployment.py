@@ -16,7 +16,7 @@ from laila.errors import LabError
 from laila.lab.drivers.compose import stand_ins
 from laila.lab.topology import ComposeSpec
 from laila.selfcheck.commands import run_directory
-from laila.selfcheck.inventory import ReplicaInventory
+from laila.selfcheck.inventory import PoolInventory, ReplicaInventory
 from laila.selfcheck.nodes import MIN_REPLICAS, inventories, store_of
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.steps import replicas
@@ -124,7 +124,10 @@ def _require_same_pools(session: LailaSession) -> None:
         name for inventory in nodes.values() for name, pool in inventory.pools.items() if pool.replica
     }
     for name in sorted(replicated):
-        pools = {node: inventory.pools[name] for node, inventory in nodes.items() if name in inventory.pools}
+        pools = {
+            node: inventory.pools.get(name, PoolInventory("no such pool"))
+            for node, inventory in nodes.items()
+        }
         kinds = {node: f"{pool.kind}:{pool.replica}".rstrip(":") for node, pool in pools.items()}
         _require_equal(session, kinds, f"the pool {name} is not in one store", "define it alike on all nodes")
         # With different lists, the order of the starts decides whether there will be one store.

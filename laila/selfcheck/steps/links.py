@@ -15,7 +15,7 @@ from typing import Any
 from laila.errors import LabError
 from laila.lab.topology import Topology
 from laila.selfcheck import values
-from laila.selfcheck.nodes import inventories, pools_of, restricts_pools
+from laila.selfcheck.nodes import inventories, laila_system, pools_of, restricts_pools
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.thresholds import LailaThresholds
 
@@ -48,6 +48,11 @@ def _require_compatible(session: LailaSession) -> None:
             f"{odd} has another secret than {', '.join(refusing[odd])}, so they refuse each other; give all nodes "
             "the same secret file"
         )
+    for node, inventory in nodes.items():
+        if inventory.listens_on_loopback and laila_system(session.topology).is_deployment:
+            session.fail(
+                f"{node} listens only on loopback, so its peers cannot dial it; set `listen` to 0.0.0.0:PORT"
+            )
     for one, other in itertools.combinations(nodes, 2):
         if nodes[one].name == nodes[other].name:
             session.fail(
