@@ -11,6 +11,16 @@ _NODE_VARIABLES = ("LAILA_PEERS", "LAILA_CONFIG", "LAILA_ADVERTISE")
 """Variables that only a node has. An application has a name and a secret too, and may copy the nodes' common ones."""
 
 
+def node_services(services: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the services that are nodes. One that the others dial is meant to be a node, whatever it runs."""
+    dialed = {
+        peer.strip().rpartition(":")[0]
+        for service in filter(is_node, services.values())
+        for peer in (service["environment"].get("LAILA_PEERS") or "").split(",")
+    }
+    return {name: service for name, service in services.items() if name in dialed or is_node(service)}
+
+
 def is_node(service: Mapping[str, Any]) -> bool:
     """Whether a service runs `laila node`, judging by its command, image, variables and secrets."""
     entrypoint = service.get("entrypoint") or []

@@ -33,7 +33,7 @@ from laila.selfcheck.nodes import (
     LailaNode,
     ReplicaSpec,
 )
-from laila.selfcheck.services import is_node
+from laila.selfcheck.services import node_services
 from laila.selfcheck.short_checks import SHORT_DEAD_AFTER, DeploymentSystem, PromisesSystem
 from laila.selfcheck.stateless.system import KINDS, stateless
 from laila.selfcheck.system import STRANGER, LailaSystem
@@ -96,7 +96,7 @@ def runs_laila(table: Table, services: Table) -> bool:
     """Whether any service that the table names as a node, or any service if it names none, is a laila node."""
     nodes = table.get("nodes") or ()
     named = [_service_name(node) for node in nodes if isinstance(node, dict)]
-    return any(name in _laila_services(services) for name in named or services)
+    return any(name in node_services(services) for name in named or services)
 
 
 def from_table(table: Table, services: Table, source: str) -> Topology:
@@ -106,7 +106,7 @@ def from_table(table: Table, services: Table, source: str) -> Topology:
     """
     fields = dict(table)
     if services and not fields.get("nodes"):
-        fields["nodes"] = topology_file.nodes_of(_laila_services(services))
+        fields["nodes"] = topology_file.nodes_of(node_services(services))
     stranger = fields.pop("stranger", {})
     if not isinstance(stranger, dict):
         raise BadConfig(f"{source}: [stranger] must be a table, not {stranger!r}")
@@ -163,10 +163,6 @@ def _of_services(topology: Topology, first: Table, stranger: LailaNode) -> Topol
     }
     system = DeploymentSystem(stranger=stranger, secret_name=secrets.get(file, SECRET_FILE))
     return replace(topology.prepared(spares_data=True), system=system).completed()
-
-
-def _laila_services(services: Table) -> dict[str, Any]:
-    return {name: service for name, service in services.items() if is_node(service)}
 
 
 def _service_name(node: Table) -> str:

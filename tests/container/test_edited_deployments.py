@@ -122,6 +122,17 @@ def test_a_mistake_is_named_in_the_verdict(edit: Edit, tmp_path: Path) -> None:
     assert re.search(f"^{verdict}", output, re.MULTILINE), output
 
 
+@pytest.mark.thorough
+def test_a_secret_that_the_nodes_cannot_read_is_not_hidden(tmp_path: Path) -> None:
+    def private_secret(table: Table, directory: Path) -> None:
+        (directory / "secret.txt").touch(0o600)
+        table["secrets"]["laila_secret"] = {"file": "./secret.txt"}
+
+    code, output = check("replicated", private_secret, tmp_path)
+    assert code == 2, output
+    assert "/run/secrets/laila_secret" in output
+
+
 APPLICATION = """
 import time, laila
 while True:
@@ -164,6 +175,7 @@ def make_it_ours(table: Table, directory: Path) -> None:
         for name in names
     }
     table["volumes"]["real"] = {"external": True, "name": "laila-test-never-created"}
+    table["services"]["db_3"]["user"] = "4242:0"
     table["secrets"]["alias"] = table["secrets"]["laila_secret"]
     table["services"]["db_2"]["secrets"] = [{"source": "alias", "target": "laila_secret"}]
     table["secrets"]["laila_write_credential"] = {"file": "./write-credential.txt"}

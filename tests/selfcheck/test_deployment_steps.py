@@ -13,7 +13,7 @@ from laila.lab.topology import ComposeSpec, NodeSpec, Topology
 from laila.selfcheck import steps
 from laila.selfcheck.inventory import Inventory, PoolInventory, ReplicaInventory
 from laila.selfcheck.nodes import inventories, laila_system
-from laila.selfcheck.services import is_node
+from laila.selfcheck.services import is_node, node_services
 from laila.selfcheck.topologies import deployment
 from laila.testing import Lab
 
@@ -80,6 +80,12 @@ def test_a_verdict_claims_only_what_was_tested() -> None:
 )
 def test_nodes_are_told_from_applications(service: dict[str, Any], expected: bool) -> None:
     assert is_node({"image": "theirs", "environment": {}, **service}) is expected
+
+
+def test_a_node_with_a_wrong_command_is_not_left_out() -> None:
+    other = {"environment": {}, "command": ["--log-level", "debug"]}
+    services = {"a": {"environment": {"LAILA_PEERS": "b:7400"}}, "b": other, "app": other}
+    assert list(node_services(services)) == ["a", "b"]
 
 
 @pytest.fixture(scope="module")

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import stat
 import threading
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -90,8 +92,10 @@ class LocksClient(ClientBase):
         self._fsync = options.get("fsync") == "yes"
         if "values" in options:
             self._values.mkdir(parents=True, exist_ok=True)
+            _share_with_group(self._values)
         else:
             self.ops = ("acquire", "release")
+        self._shared: set[Path] = set()
         self._holds: dict[str, Hold] = {}
         self.resources.callback(self._release_all)
         self._lock = threading.Lock()
@@ -135,6 +139,9 @@ class LocksClient(ClientBase):
         data = json.dumps(request.get("value")).encode().ljust(_LENGTH)
         path = self._values / encode_name(string_field(request, "key"))
         with closing(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666)) as file:
+            if path not in self._shared:  # only once, because it refreshes the cache of a network volume
+                _share_with_group(path)
+                self._shared.add(path)
             os.write(file, data)
             if self._fsync:
                 os.fsync(file)
@@ -144,6 +151,13 @@ class LocksClient(ClientBase):
     def _release_all(self) -> None:
         for hold in self._holds.values():
             hold.release()
+
+
+def _share_with_group(path: Path) -> None:
+    """Let nodes that run as other users of the same group write there too."""
+    with suppress(PermissionError):  # it belongs to one of them
+        if not (mode := path.stat().st_mode) & stat.S_IWGRP:
+            path.chmod(mode | stat.S_IWGRP)
 
 
 class AgentsClient(ClientBase):

@@ -7,6 +7,7 @@ the first node. It gets neither the variables nor the mounts of that one, which 
 
 from __future__ import annotations
 
+import os
 import re
 from contextlib import suppress
 from pathlib import Path
@@ -106,9 +107,14 @@ class NodeServices:
         }
         for name, identity in identities.items():
             if content := contents.get(name) or new.get(identity):
-                secrets[name] = {
-                    "file": self._write(f"secret.{name}", launch.NodeFile(f"{content}\n".encode()))
-                }
+                path = self._write(f"secret.{name}", launch.NodeFile(f"{content}\n".encode()))
+                with suppress(
+                    KeyError, OSError
+                ):  # a service that cannot read the real file must fail here too
+                    original = Path(secrets[name]["file"]).stat()
+                    os.chown(path, original.st_uid, original.st_gid)
+                    Path(path).chmod(original.st_mode)
+                secrets[name] = {"file": path}
 
     def _add_service(self, table: Table, node: NodeSpec, model: Table) -> None:
         service: Table = {key: model[key] for key in _COPIED if key in model}
