@@ -10,6 +10,7 @@ import socket
 import ssl
 import time
 import uuid
+from dataclasses import replace
 
 import pytest
 
@@ -107,8 +108,10 @@ def test_an_identity_that_was_not_proved_is_refused(monkeypatch: pytest.MonkeyPa
 
 def test_a_copied_identity_is_refused_while_the_first_lives(tmp_path: object) -> None:
     """Two processes with one state directory: the second is told, the first is undisturbed."""
+    # After a few ping intervals of silence, the second would count as a restart of the first.
+    patient = replace(FAST, ping_interval=300.0, dead_after=900.0)
     with (
-        node("a") as (a, at_a),
+        node("a", limits=patient) as (a, at_a),
         DefaultPolicy(name="one", identity_dir=f"{tmp_path}/s", limits=FAST) as one,
         DefaultPolicy(name="two", identity_dir=f"{tmp_path}/s", limits=FAST) as two,
     ):
