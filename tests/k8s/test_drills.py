@@ -21,6 +21,7 @@ import pytest
 
 from laila import Policy, ReplicatedStore, constant
 from laila.maif import create_maif
+from laila.peering.limits import Limits
 from laila.selfcheck.chart import image_values
 from tests.k8s.drills.release import (
     IMAGE,
@@ -155,7 +156,7 @@ def test_100_mib_through_every_pod(release: Release) -> None:
     value, before = os.urandom(100 << 20), containers(release)
 
     def transfer() -> None:
-        with Policy() as app:
+        with Policy(limits=Limits(request_timeout=TIMEOUT)) as app:
             addresses = [release.lab.nodes[pod].address(7400) for pod in THREE]
             peers = [app.peers[app.add_peer(address, secret_of(release))] for address in addresses]
             peers[0].memorize(constant(value, nickname="model"), pool="cluster").wait(TIMEOUT)
