@@ -115,7 +115,7 @@ MISTAKES = {
 @pytest.mark.thorough(but=["own_volume"])
 @pytest.mark.parametrize("edit", MISTAKES)
 def test_a_mistake_is_named_in_the_verdict(edit: Edit, tmp_path: Path) -> None:
-    """tests/selfcheck/test_deployment_steps.py has the other mistakes in every run, on processes."""
+    """tests/selfcheck/test_deployment_steps.py checks secrets and replicas in every run, on edited inventories."""
     name, verdict = MISTAKES[edit]
     code, output = check(name, edit, tmp_path)
     assert code == 1, output

@@ -7,6 +7,7 @@ state, in which the counters keep growing as they did between two scrapes. An ap
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import socket
 import subprocess
@@ -159,7 +160,8 @@ def assert_alerts(
 @pytest.fixture(autouse=True)
 def promtool() -> None:
     if shutil.which("promtool") is None:
-        pytest.skip("there is no promtool on PATH; Debian's package prometheus has it")
+        absent = pytest.fail if os.environ.get("CI") else pytest.skip
+        absent("there is no promtool on PATH; Debian's package prometheus has it")
 
 
 @pytest.fixture
