@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import json
 import os
 import shutil
 import signal
 import socket
+import subprocess
 import sys
 import tempfile
 import time
@@ -115,6 +117,23 @@ def window(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
     found = Browser(tmp_path_factory.mktemp("browser"))
     yield found
     found.close()
+
+
+@pytest.fixture(scope="session")
+def postgres_for_containers() -> Iterator[str]:
+    """The address of a PostgreSQL server on this machine that containers can reach. It needs a running engine."""
+    from tests.locks.servers import DurablePostgresServer, running
+
+    (bridge,) = json.loads(subprocess.check_output(["docker", "network", "inspect", "bridge"]))
+    gateway = bridge["IPAM"]["Config"][0]["Gateway"]
+
+    class Server(DurablePostgresServer):
+        def command(self) -> list[str]:
+            (self.folder / "data/pg_hba.conf").write_text("host all all all scram-sha-256\n")
+            return [*super().command(), "-c", f"listen_addresses=127.0.0.1,{gateway}"]
+
+    for server in running(Server):
+        yield server.url.replace("127.0.0.1", gateway)
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ not depend on whether the node was configured by variables, flags or a file.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,3 +46,18 @@ class Inventory:
     """The address that it gives to its peers, if one is configured."""
     has_access_rules: bool = False
     listens_on_loopback: bool = False
+
+
+def with_aligned_volumes(inventories: Mapping[str, Inventory]) -> dict[str, Inventory]:
+    """Order the volumes so that each position means the same volume on every node.
+
+    The paths that all nodes have come first. The others correspond in the order in which they are configured.
+    """
+    first, *others = (inventory.volumes for inventory in inventories.values())
+    common = [path for path in first if all(path in volumes for volumes in others)]
+    return {
+        node: replace(
+            inventory, volumes=(*common, *(path for path in inventory.volumes if path not in common))
+        )
+        for node, inventory in inventories.items()
+    }

@@ -19,7 +19,7 @@ from laila.lab.run.system import Defaults
 from laila.lab.topology import KubernetesSpec, Topology, VolumeSpec
 from laila.peering.transport.authorities import credential
 from laila.selfcheck import steps
-from laila.selfcheck.inventory import Inventory
+from laila.selfcheck.inventory import Inventory, with_aligned_volumes
 from laila.selfcheck.nodes import SECRET_FILE, durable_pool, restricts_pools, store_of
 from laila.selfcheck.promises import undecided_promises
 from laila.selfcheck.system import DETECTION_MARGIN, LailaSystem
@@ -94,6 +94,7 @@ class DeploymentSystem(PromisesSystem):
         return bool(self.inventories)
 
     def surveyed(self, topology: Topology, inventories: Mapping[str, Inventory]) -> Topology:
+        inventories = with_aligned_volumes(inventories)
         volumes = topology.volumes
         if not volumes and all(inventory.volumes for inventory in inventories.values()):
             volumes = (VolumeSpec("shared", inventories[topology.names[0]].volumes[0], topology.names),)

@@ -11,12 +11,10 @@ import urllib.request
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
 
-from tests.locks.servers import DurablePostgresServer, running
 from tests.support import pages
 from tests.support.waiting import wait_until
 
@@ -111,20 +109,6 @@ def operator(tmp_path: Path) -> Iterator[Operator]:
         docker compose --project-name {session.name} down --volumes --remove-orphans --timeout 0
         docker rmi --force {session.name}:{{dev,before}}
         docker images --all --quiet --filter label=test={session.name} | xargs -r docker rmi""")
-
-
-@pytest.fixture
-def postgres_url(engine: Any) -> Iterator[str]:
-    """The address of a server on this machine that containers can reach."""
-    gateway = engine.networks.get("bridge").attrs["IPAM"]["Config"][0]["Gateway"]
-
-    class Server(DurablePostgresServer):
-        def command(self) -> list[str]:
-            (self.folder / "data/pg_hba.conf").write_text("host all all all scram-sha-256\n")
-            return [*super().command(), "-c", f"listen_addresses=127.0.0.1,{gateway}"]
-
-    for server in running(Server):
-        yield server.url.replace("127.0.0.1", gateway)
 
 
 @pytest.mark.thorough(but=["replicated"])
@@ -261,7 +245,7 @@ def test_back_up_rotate_and_restore(operator: Operator) -> None:
 
 @pytest.mark.thorough
 def test_a_lost_cluster_is_restored_and_moves_to_stateless_nodes(
-    operator: Operator, postgres_url: str
+    operator: Operator, postgres_for_containers: str
 ) -> None:
     section = "Stateless nodes on PostgreSQL or S3"
     operator.follow("First start")
@@ -275,6 +259,6 @@ def test_a_lost_cluster_is_restored_and_moves_to_stateless_nodes(
     assert operator.follow("Restore").endswith("\n42\n")
     operator.run("docker compose down --volumes; COMPOSE_FILE=compose/stateless.yaml")
     assert "server.txt" in operator.follow(section, fails=True)
-    operator.run(f"echo {postgres_url} >compose/server.txt && chmod 644 compose/server.txt")
+    operator.run(f"echo {postgres_for_containers} >compose/server.txt && chmod 644 compose/server.txt")
     operator.follow(section)
     assert operator.run(ANSWER) == "42\n"

@@ -79,6 +79,10 @@ def same_address(table: Table, directory: Path) -> None:
     table["services"]["node3"]["environment"]["LAILA_ADVERTISE"] = "node2:7400"
 
 
+def on_loopback(table: Table, directory: Path) -> None:
+    table["services"]["node3"]["environment"]["LAILA_LISTEN"] = "127.0.0.1:7400"
+
+
 def other_secret(table: Table, directory: Path) -> None:
     file = directory / "other.txt"
     file.write_text(laila.new_secret())
@@ -98,6 +102,7 @@ def renamed_store(table: Table, directory: Path) -> None:
 MISTAKES = {
     anonymous: ("replicated", "replica consistency +FAILED +the replica of node2 is on an anonymous volume"),
     same_address: ("replicated", "symmetric peering +FAILED +node2 and node3 both advertise node2:7400"),
+    on_loopback: ("replicated", "symmetric peering +FAILED +node3 listens only on loopback"),
     own_volume: ("shared-volume", "file locking +FAILED +node3 has a volume of its own at /mnt/shared"),
     nothing_shared: ("shared-volume", "file locking +FAILED +node1 has a volume of its own"),
     read_only: ("shared-volume", "file locking +FAILED +on node2, .* it is mounted read-only"),

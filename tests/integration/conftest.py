@@ -38,6 +38,7 @@ DEPLOYMENTS = (
     Deployment("processes", "process", "promises", (PEERING, LOCKING, REPLICAS)),
     Deployment("compose-replicated", "compose", "compose/replicated.yaml", (PEERING, REPLICAS)),
     Deployment("compose-shared-volume", "compose", "compose/shared-volume.yaml", (PEERING, LOCKING)),
+    Deployment("compose-stateless", "compose", "compose/stateless.yaml", (PEERING,)),
     Deployment("LailaCluster", "testcontainers", "", (PEERING, REPLICAS)),
     Deployment("chart-replicated", "kubernetes", "k8s/lab/chart-replicated.toml", (PEERING, REPLICAS)),
     Deployment("chart-shared-volume", "kubernetes", "k8s/lab/chart-shared-volume.toml", (PEERING, LOCKING)),
@@ -80,7 +81,9 @@ def lab(deployment: Deployment, request: pytest.FixtureRequest) -> Lab:
     if deployment.driver == "testcontainers":
         return request.getfixturevalue("adopted_cluster")
     topology = deployment.topology
-    if deployment.driver == "compose":
+    if deployment.name == "compose-stateless":
+        topology = request.getfixturevalue("project_with_server") / topology
+    elif deployment.driver == "compose":
         topology = ROOT / topology
     elif deployment.driver == "kubernetes":
         topology = request.getfixturevalue("manifests") / topology
@@ -103,6 +106,16 @@ def engine() -> None:
         return
     if not shutil.which("docker") or subprocess.run(["docker", "version"], capture_output=True).returncode:
         pytest.skip("needs a container engine: run ./tools/setup")
+
+
+@pytest.fixture(scope="session")
+def project_with_server(postgres_for_containers: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with a copy of compose/ that has the address of a PostgreSQL server, as an operator's copy would."""
+    directory = tmp_path_factory.mktemp("project")
+    address = shutil.copytree(ROOT / "compose", directory / "compose") / "server.txt"
+    address.write_text(postgres_for_containers)
+    address.chmod(0o644)
+    return directory
 
 
 @pytest.fixture(scope="session")

@@ -58,6 +58,15 @@ def test_pools_with_access_rules_are_left_out_and_named() -> None:
     assert plan.promises[0].statement.endswith("the pools, which have access rules")
 
 
+def test_volumes_correspond_by_their_paths_or_else_by_their_order() -> None:
+    topology = surveyed()
+    offered = {"a": ("/a", "/b", "/all"), "b": ("/all", "/z", "/y"), "c": ("/a", "/all", "/b")}
+    answers = {node: replace(BARE, volumes=volumes) for node, volumes in offered.items()}
+    learned = inventories(laila_system(topology).surveyed(topology, answers))
+    assert learned["a"].volumes == learned["c"].volumes == ("/all", "/a", "/b")
+    assert learned["b"].volumes == ("/all", "/z", "/y")
+
+
 def test_a_verdict_claims_only_what_was_tested() -> None:
     _, plan = plan_check(surveyed(volumes=("/a", "/b"), replicas=REPLICA), Plan(("lock", "register")))
     assert [step.key for step in plan.steps] == ["mounts", "store"]

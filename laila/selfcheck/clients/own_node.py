@@ -58,7 +58,7 @@ def take_inventory(salt: str) -> Inventory:
         ports={"peers": config.listen.port, "status": config.status.port},
         dead_after=config.limits.dead_after,
         secret_digests=tuple(hmac.digest(secret.encode(), message, "sha256").hex() for secret in secrets),
-        volumes=tuple(sorted(map(str, config.volumes))),
+        volumes=tuple(map(str, config.volumes)),
         pools={
             pool.name: PoolInventory(
                 pool.kind, pool.replica or "", tuple(sorted(map(str, pool.initial_members)))
