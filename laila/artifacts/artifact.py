@@ -33,18 +33,19 @@ from typing import Any, ParamSpec, Self, TypeVar
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from laila.artifacts import contents, layout, provenance
-from laila.artifacts.canonical import parse_metadata
+from laila.artifacts.canonical import MerkleTree, parse_metadata
 from laila.artifacts.contents import Metadata, PendingBlock, Title
 from laila.artifacts.encryption import CIPHER, PRIVATE, ItemKey, check_bool, key_id_of
 from laila.artifacts.file_writer import FileIdentity, FileOutput, FileWriter, Saved
 from laila.artifacts.input_buffer import READ_UP_TO, InputBuffer
 from laila.artifacts.layout import Version, Versioned
-from laila.artifacts.reading import ParsedFile, read
+from laila.artifacts.reading import ParsedFile, certificate_of, read
 from laila.artifacts.signing import Signer, ascii_agent_id, check_agent_id, default_identity
 from laila.artifacts.trust import TrustSet
 from laila.artifacts.verification import UNSIGNED, Finding, Verification, raise_for, untrusted, verify
 from laila.errors import ArtifactCorrupt, ArtifactError, BadValue, UnsupportedType
 from laila.peering.transport.identity import Identity
+from laila.system.keyring import cluster_keyring
 from laila.system.secret import check_secret
 
 P = ParamSpec("P")
@@ -252,6 +253,17 @@ class Artifact(Versioned):
         return None if key is None else key.hex()
 
     @property
+    def certificate(self) -> bytes | None:
+        """The certificate that the signer had from its cluster, or None. Only a `TrustSet` verifies it."""
+        if (document := self._document) is None:
+            return None
+        try:
+            version = document.newest()
+        except ValueError:  # `check` reports it
+            version = None
+        return certificate_of(document.security, version)
+
+    @property
     def signer_id(self) -> str | None:
         """The id that the signer recorded in the file, or None."""
         if self._document is None or self.signer is None:
@@ -292,6 +304,12 @@ class Artifact(Versioned):
             and all(draft.source is None for draft in self._drafts)
             and provenance.is_plain_agent_id(self.agent_id)
         )
+
+    @property
+    def is_writable(self) -> bool:
+        """False if another program named the agent in a form that laila cannot write. A `copy` can be saved."""
+        own = layout.DID_PREFIX + ascii_agent_id(self.agent_id)
+        return self._document is None or self._document.header.did.rstrip(b"\0") == own.encode()
 
     def __repr__(self) -> str:
         try:
@@ -761,6 +779,20 @@ class Artifact(Versioned):
         other._document, other._findings, other._unusual = self._document, self._findings, self._unusual
         return other
 
+    def file_bytes(self) -> memoryview:
+        """Return the file last loaded or saved, with the signatures that it has. For stores."""
+        assert self._document is not None
+        return self._document.source.view(0, self._document.source.size)
+
+    def had_root(self, root: str) -> bool:
+        """Return whether the file had this Merkle root, in hex, after one of its blocks. For stores."""
+        tree = MerkleTree()
+        for block in () if self._document is None else self._document.blocks:
+            tree.add(block.content_hash)
+            if tree.root.hex() == root:
+                return True
+        return False
+
     def snapshot(self) -> Artifact:
         """Return a second object in the same state, which can be saved without changing this one. For stores."""
         with self._lock:
@@ -792,12 +824,8 @@ class Artifact(Versioned):
         if any(finding.kind == UNSIGNED for finding in findings):
             return findings
         key, signer_id = document.public_key, document.security.get("signer_id")
-        try:
-            version = document.newest()
-        except ValueError:
-            version = None
         return findings + untrusted(
-            trust, key, version, document.header.security_at, f"{str(signer_id)[:80]!r} with "
+            trust, key, self.certificate, document.header.security_at, f"{str(signer_id)[:80]!r} with "
         )
 
     @property
@@ -869,7 +897,8 @@ class Artifact(Versioned):
             path: The file to write.
             sign: If False, write only hashes and issue an UnsignedWarning. Hashes detect accidental damage but not
                 tampering, the author is unknown, and `verify` returns False.
-            key: The signing key. Defaults to the identity of this node or user.
+            key: The signing key. Defaults to the identity of this node or user, certified with the secret in
+                LAILA_SECRET_FILE if that is set, so that the cluster's stores trust the file.
             durable: If False, skip fsync. After a power failure the file may then be missing or incomplete, which
                 `verify` detects.
             before_publish: Called just before the rename. If it raises, the old file is kept.
@@ -893,8 +922,7 @@ class Artifact(Versioned):
             added, requested = len(self._drafts), self._next_version
             writer = self._make_writer(signer)
             if writer is None:
-                assert self._document is not None
-                output.write_at(0, [self._document.source.view(0, self._document.source.size)])
+                output.write_at(0, [self.file_bytes()])
             else:
                 written = read(writer.write(output))  # before it replaces the old version: it may be damaged
             output.publish(durable=durable, before=before_publish)
@@ -920,7 +948,9 @@ class Artifact(Versioned):
 
     def _signer(self, sign: bool, key: Key | None, stacklevel: int = 3) -> Signer | None:
         if sign:
-            return key if isinstance(key, Signer) else Signer(default_identity() if key is None else key)
+            if key is None:
+                return Signer.of(default_identity(), cluster_keyring())
+            return key if isinstance(key, Signer) else Signer(key)
         if key is not None:
             raise BadValue("a key cannot be combined with sign=False; omit one of them")
         warnings.warn(
@@ -941,14 +971,15 @@ class Artifact(Versioned):
         )
         drafts = [*self._drafts]
         version = self._version(signer)
+        certificate = signer.certificate if signer is not None and version is None else None
         if old is not None:
             if same_signer and self._findings is None:  # its blocks are copied with their signatures
                 self._raise_for_damage(Verification(old).content())
             else:
                 self._require_verified()
-            if same_signer and not drafts and version is None:
+            if same_signer and not drafts and version is None and certificate in (None, self.certificate):
                 return None
-            if old.header.did.rstrip(b"\0") != (layout.DID_PREFIX + ascii_agent_id(self.agent_id)).encode():
+            if not self.is_writable:
                 raise BadValue(
                     f"{self.path or 'this artifact'} belongs to {self.agent_id!r}, which another program wrote in a "
                     "form that laila can read but not write; continue with a copy()"
@@ -957,7 +988,8 @@ class Artifact(Versioned):
             drafts.append(
                 PendingBlock(b"META", version.encode(), layout.LINEAGE, uuid.uuid4().bytes, now_us())
             )
-        return FileWriter(self._identity, signer, drafts, old, sign_again=old is not None and not same_signer)
+        sign_again = old is not None and not same_signer
+        return FileWriter(self._identity, signer, drafts, old, sign_again, certificate)
 
     def _version(self, signer: Signer | None) -> Version | None:
         version, before = self._next_version, self.version

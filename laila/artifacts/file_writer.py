@@ -33,7 +33,7 @@ from laila.artifacts.contents import PendingBlock, check_size
 from laila.artifacts.input_buffer import READ_UP_TO, InputBuffer, private_map
 from laila.artifacts.layout import FILE_HEADER, FOOTER, NO_HASH, NO_SIGNATURE, Block, FileHeader
 from laila.artifacts.provenance import Chain, sign_again
-from laila.artifacts.reading import MAX_PROVENANCE, ParsedFile
+from laila.artifacts.reading import MAX_PROVENANCE, SECURITY_CERTIFICATE, ParsedFile
 from laila.artifacts.signing import SIGNATURE_COST, Signer, did_of, run_jobs
 from laila.codec import Buffer
 from laila.errors import ArtifactCorrupt, BadValue
@@ -197,6 +197,8 @@ class FileWriter:
     drafts: Sequence[PendingBlock]
     old: ParsedFile | None = None
     sign_again: bool = False
+    certificate: bytes | None = None
+    """The signer's certificate, if no new lineage block has it."""
     blocks: list[PendingBlock] = field(default_factory=list)
     """The blocks to sign: `drafts`, and with `sign_again` the old ones before them."""
     body_end: int = 0
@@ -377,6 +379,8 @@ class FileWriter:
             "signature_algorithm": algorithm,
             "signed_at": 0 if self.signer is None else now,
         }
+        if self.certificate is not None:
+            section[SECURITY_CERTIFICATE] = self.certificate.hex()
         return json.dumps(section).encode("ascii")
 
     def _file_header(self, now: int, sections: Sequence[bytes]) -> bytes:

@@ -25,7 +25,7 @@ from laila.artifacts.layout import (
     Version,
     Versioned,
 )
-from laila.artifacts.reading import MAX_PROVENANCE, MAX_SECURITY, check_header, public_key_of
+from laila.artifacts.reading import MAX_PROVENANCE, MAX_SECURITY, certificate_of, check_header, public_key_of
 from laila.artifacts.signing import verify_signature
 from laila.artifacts.trust import TrustSet
 from laila.artifacts.verification import Finding, raise_for, untrusted
@@ -57,6 +57,7 @@ class Head(Versioned):
         version: The latest version in the lineage, or None.
         signer: The public key that the file names, in hex, or None.
         end: The last entries of the provenance, as raw bytes.
+        certificate: The signer's certificate from its cluster, or None.
     """
 
     header: bytes
@@ -68,6 +69,7 @@ class Head(Versioned):
     version: Version | None = field(compare=False)
     signer: str | None = field(compare=False)
     end: bytes = field(default=b"", compare=False)
+    certificate: bytes | None = field(default=None, compare=False)
 
     @property
     def digest(self) -> str:
@@ -89,7 +91,7 @@ class Head(Versioned):
                 Finding("signature", "the head", "was not signed by the key that the file names", SIGNED_PART)
             )
         else:
-            findings = untrusted(trust, key, self.version)
+            findings = untrusted(trust, key, self.certificate)
         raise_for(findings, self.path, key)
 
     def _signed(self, key: bytes) -> bool:
@@ -142,14 +144,18 @@ def read_head(path: str | os.PathLike[str]) -> Head:
         tail = _end_of_provenance(descriptor, header)
         last = end[:INDEX_ENTRY] if header.blocks else b""
         meta = _lineage_block(descriptor, last, header) if last else b""
-        key = public_key_of(load_object(section[4:]))
+        security = load_object(section[4:])
+        key = public_key_of(security)
         version = layout.decode_version(_data_of(meta), header.root.hex()) if meta else None
     except (ValueError, struct.error) as error:  # even when the file is truncated during the read
         raise ArtifactCorrupt(f"{name} is damaged: its head cannot be read: {error}", path=name) from error
     finally:
         os.close(descriptor)
     signer = None if key is None else key.hex()
-    return Head(raw_header, end[-FOOTER:], meta, name, size, header.root.hex(), version, signer, tail)
+    certificate = certificate_of(security, version)
+    return Head(
+        raw_header, end[-FOOTER:], meta, name, size, header.root.hex(), version, signer, tail, certificate
+    )
 
 
 def _end_of_provenance(descriptor: int, header: layout.FileHeader) -> bytes:

@@ -6,6 +6,7 @@ after they were compared with the file's own size.
 
 from __future__ import annotations
 
+import re
 import struct
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
@@ -22,6 +23,7 @@ MAX_PROVENANCE = 64 << 20
 """In bytes; about 90,000 entries. JSON takes ten times its size in memory."""
 _WINDOW = 64 << 10
 """Bytes that are read at once to find block headers: each read of a mapped file costs a system call."""
+SECURITY_CERTIFICATE = "laila_certificate"
 _U32 = struct.Struct(">I")
 
 
@@ -125,6 +127,14 @@ def public_key_of(security: dict[str, Any]) -> bytes | None:
     except ValueError:
         return None
     return raw if len(raw) == 32 else None
+
+
+def certificate_of(security: dict[str, Any], version: Version | None) -> bytes | None:
+    """The signer's certificate, unverified: from the security section, or else from the file's latest version."""
+    text = security.get(SECURITY_CERTIFICATE)
+    if type(text) is str and re.fullmatch("[0-9a-f]{128}", text):
+        return bytes.fromhex(text)
+    return None if version is None else version.certificate
 
 
 def read(source: InputBuffer) -> ParsedFile:

@@ -19,6 +19,7 @@ import functools
 import os
 import threading
 from collections.abc import Callable, Container, Iterable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
@@ -94,6 +95,24 @@ class KeyCertificates:
         """All keys with their certificates, sorted."""
         with self._lock:
             return sorted((key, certificate) for key, known in self._pairs.items() for certificate in known)
+
+
+@dataclass(frozen=True, slots=True)
+class Renewed:
+    """The result of a renewal of certificates: counts of a store's artifacts and of their signers."""
+
+    files: int
+    """Artifacts whose signer is trusted."""
+    untrusted: int
+    """Artifacts that are damaged, unsigned, or signed by a key that no secret makes trusted."""
+    signers: int
+    """Keys that are certified under every secret now."""
+
+    def __str__(self) -> str:
+        others = (
+            f"; {self.untrusted} others have no trusted signature, or are damaged" if self.untrusted else ""
+        )
+        return f"{self.signers} signers of {self.files} artifacts are certified under every secret{others}"
 
 
 def pack_certificates(pairs: Iterable[CertifiedKey]) -> bytes:
@@ -203,13 +222,14 @@ class TrustSet:
                 )
             return (
                 f"neither its signer nor this program has the secret of a cluster{self._missing_file_hint()}: name "
-                "the same secret's file in LAILA_SECRET_FILE for both, or add the key to the trust set"
+                "the same secret's file in LAILA_SECRET_FILE for both and save it again, or add the key to the "
+                "trust set"
             )
         if self.authorities:
             return (
                 "its signer and this program use different secrets: give both the same one; while a cluster rotates "
                 "its secret, name the file of the old one in LAILA_ALSO_ACCEPT. If the secret has been replaced, "
-                "repair a shared store with `laila secret renew DIRECTORY --also-accept OLD_SECRET_FILE`"
+                "repair the store with `laila secret renew STORE --also-accept OLD_SECRET_FILE`"
             )
         return (
             f"its signer belongs to a cluster, and this program does not have its secret{self._missing_file_hint()}: "

@@ -19,7 +19,7 @@ from typing import Any
 from laila.artifacts import layout, provenance
 from laila.artifacts.canonical import content_hash, parse_metadata
 from laila.artifacts.input_buffer import JOINED_UP_TO
-from laila.artifacts.layout import FILE_HEADER, FOOTER, SIGNED_PART, TYPES, Version
+from laila.artifacts.layout import FILE_HEADER, FOOTER, SIGNED_PART, TYPES
 from laila.artifacts.reading import ParsedFile
 from laila.artifacts.signing import SIGNATURE_COST, did_of, run_jobs, split_by_cores, verify_signature
 from laila.artifacts.trust import TrustSet
@@ -352,12 +352,11 @@ def digest(doc: ParsedFile) -> bytes:
 def untrusted(
     trust: TrustSet | None,
     key: bytes | None,
-    version: Version | None,
+    certificate: bytes | None,
     offset: int = 0,
     signer_label: str = "",
 ) -> list[Finding]:
-    """Return a finding if `trust` is given and does not trust the key that signed this version."""
-    certificate = None if version is None else version.certificate
+    """Return a finding if `trust` is given and does not trust the key with this certificate."""
     if trust is None or (key is not None and trust.trusts(key, certificate)):
         return []
     name = "no key" if key is None else f"{signer_label}key {key.hex()[:16]}…"

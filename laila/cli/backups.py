@@ -9,7 +9,7 @@ import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -18,7 +18,13 @@ from typing import IO, Any, NamedTuple
 from laila.artifacts import Signer, TrustSet, default_identity
 from laila.artifacts.stores.replicated.backup.archive import BackupSummary, VerifiedBackup
 from laila.artifacts.stores.replicated.backup.dump import dump
-from laila.artifacts.stores.replicated.backup.locations import backups_in, generated_name, open_folder, prune
+from laila.artifacts.stores.replicated.backup.locations import (
+    BackupFolder,
+    backups_in,
+    generated_name,
+    open_folder,
+    prune,
+)
 from laila.artifacts.stores.replicated.backup.restore import (
     OnConflict,
     RestoreReport,
@@ -26,7 +32,7 @@ from laila.artifacts.stores.replicated.backup.restore import (
     restore_entries,
 )
 from laila.cli.output import ProgressBar, print_result, when
-from laila.errors import BadConfig, BadValue
+from laila.errors import AlreadyPublished, ArtifactError, BadConfig, BadValue
 from laila.node.pools import open_pool, pools
 from laila.replication.client import Client
 from laila.system.display.formatting import plain, size
@@ -50,6 +56,7 @@ _KEEP_USAGE = (
     "--keep needs a number of at least 1, and a directory or an S3 address with a final / as the target"
 )
 _MAX_LISTED = 20
+_INCOMPLETE = ".incomplete"
 
 
 def back_up(arguments: argparse.Namespace, open_store: OpenStore) -> int:
@@ -63,7 +70,18 @@ def back_up(arguments: argparse.Namespace, open_store: OpenStore) -> int:
     lines += [f"deleted {name}" for name in result["deleted"]]
     with contextlib.redirect_stdout(sys.stderr if to_pipe else sys.stdout):
         print_result(arguments, result, "\n".join(lines))
+    if result["missing"]:
+        raise ArtifactError(
+            f"the backup is incomplete: it lacks {_listed(result['missing'])}. "
+            "Pass --trust KEY for each signer that you trust, run `laila secret renew` for those of an earlier secret, "
+            "and forget the other names"
+        )
     return 0
+
+
+def _listed(names: Collection[str]) -> str:
+    more = f" and {len(names) - _MAX_LISTED:,} more" if len(names) > _MAX_LISTED else ""
+    return plain(", ".join(list(names)[:_MAX_LISTED])) + more
 
 
 def _to_pipe(open_store: OpenStore) -> dict[str, Any]:
@@ -88,11 +106,23 @@ def _to_folder(open_store: OpenStore, target: str, keep: int | None) -> dict[str
             raise BadConfig(_KEEP_USAGE)
         with open_store() as store:
             name = name or generated_name(store.client.transport.store)
-            verify = partial(_verified, location=folder.location(name), trust=TrustSet([default_identity()]))
-            with folder.create(name, verify) as write, ProgressBar("backing up") as bar:
-                summary = _dump(store, write, bar)
-        deleted = prune(folder, summary.store, name, keep) if keep else []
+            try:
+                summary = _to_file(store, folder, name)
+            except AlreadyPublished:
+                name += _INCOMPLETE
+                summary = _to_file(store, folder, name)
+        deleted = prune(folder, summary.store, name, keep) if keep and not summary.missing else []
         return _described(summary, folder.location(name)) | {"deleted": deleted}
+
+
+def _to_file(store: OpenedStore, folder: BackupFolder, name: str) -> BackupSummary:
+    """Raises AlreadyPublished instead of replacing a backup that may have the only copy of a missing artifact."""
+    verify = partial(_verified, location=folder.location(name), trust=TrustSet([default_identity()]))
+    with folder.create(name, verify) as write, ProgressBar("backing up") as bar:
+        summary = _dump(store, write, bar)
+        if summary.missing and not name.endswith(_INCOMPLETE) and name in folder.names():
+            raise AlreadyPublished(f"{folder.location(name)} exists")
+    return summary
 
 
 def _dump(store: OpenedStore, write: Callable[[Any], object], bar: ProgressBar) -> BackupSummary:
@@ -193,7 +223,7 @@ def _prepare_process() -> None:
 
 
 def _described(summary: BackupSummary, location: str) -> dict[str, Any]:
-    fields = ("store", "revision", "started", "artifacts", "entries", "bytes", "signer")
+    fields = ("store", "revision", "started", "artifacts", "entries", "bytes", "signer", "missing")
     return {"location": location} | {name: getattr(summary, name) for name in fields}
 
 
@@ -203,4 +233,5 @@ def _summary_lines(verb: str, summary: dict[str, Any]) -> list[str]:
         f"artifacts: {summary['artifacts']:,}, entries: {summary['entries']:,}, size: {size(summary['bytes'])}",
         f"store: {summary['store'][:8]}, revision: {summary['revision']}, backup started: {when(summary['started'])}",
         f"signer: {summary['signer']}",
+        *(plain(f"MISSING {name}: {reason}") for name, reason in summary["missing"].items()),
     ]

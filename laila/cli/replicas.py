@@ -123,8 +123,10 @@ def verify(arguments: argparse.Namespace) -> int:
 @_action(
     "write all artifacts and entries of a running store to a file or to S3",
     "Write a signed backup while the store is in use. It is the store at one revision, and needs a quorum. A file\n"
-    "or S3 object appears only when it is complete, and is read back and verified. The backup is not encrypted.",
-    ("the backup is complete", "there is no store, or verification failed"),
+    "or S3 object appears only when it is finished, and is read back and verified. The backup is not encrypted.\n"
+    "Untrusted artifacts are left out and named. Such a backup deletes no other, and gets the suffix .incomplete\n"
+    "if its name is taken.",
+    ("the backup is complete", "it lacks names, there is no store, or verification failed"),
     "examples:\n  laila replicas backup laila.backup\n  laila replicas backup /backups/ --keep 14\n"
     "  laila replicas backup 's3://bucket/laila/?endpoint=https://s3.example.org&region=us-east-1'\n"
     "  kubectl exec laila-0 -- laila replicas backup - >laila.backup",

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from laila.errors import BadConfig, LailaError
+from laila.errors import BadConfig
 from laila.node.http import Route
 from laila.node.status import json_response
 from laila.peering.dialer import DialerState
@@ -189,22 +189,20 @@ def _certify_replica(served: ServedReplica, trusted: Keyring, secrets: Sequence[
     from laila.artifacts import TrustSet  # few nodes need these
     from laila.artifacts.stores.replicated.rows import renew_certificates
 
-    if served.client.transport.store and (
-        keys := renew_certificates(served.client, TrustSet(secret=trusted), secrets)
-    ):
-        log.info("certified signers under every secret", extra={"replica": served.name, "keys": keys})
+    if served.client.transport.store:
+        renewed = renew_certificates(served.client, TrustSet(secret=trusted), secrets)
+        log.debug(
+            "certified signers under every secret", extra={"replica": served.name, "keys": renewed.signers}
+        )
 
 
 def _certify_volume(volume: Path, secrets: Sequence[str]) -> str:
     """Certify the signers of every store on a volume, and return the errors, if any."""
-    from laila.artifacts.stores.shared.certificate_file import renew, store_directories
+    from laila.artifacts.stores.renewal import renew_directories
+    from laila.artifacts.stores.shared.certificate_file import store_directories
 
     errors: list[Exception] = []
-    for directory in store_directories(volume, errors.append):
-        try:
-            renew(directory, secrets)
-        except LailaError as error:
-            errors.append(error)
+    renew_directories(store_directories(volume, errors.append), secrets, errors.append, skip_nodes=True)
     for failure in errors:
         log.warning("could not certify signers", extra={"volume": str(volume), "reason": str(failure)})
     return "; ".join(map(str, errors))

@@ -94,6 +94,25 @@ def test_timestamped_backups_are_pruned_listed_and_restored(nodes: Nodes, folder
     assert b"2 restored" in run(nodes, "new", "restore", folder.format(name)).stdout
 
 
+def test_an_untrusted_artifact_is_named_and_the_rest_is_saved(nodes: Nodes, tmp_path: Path) -> None:
+    file = tmp_path / "backups/laila.backup"
+    run(nodes, "old", "backup", str(file))
+    complete = file.read_bytes()
+    with ReplicatedStore([tmp_path / "old"], identity=Identity.ephemeral(), secret=new_secret()) as stranger:
+        stranger.save("theirs", theirs := create_maif("stranger"))
+        older = file.with_name(f"laila-20200101T000000Z-{stranger.admin.status()['store'][:8]}.backup")
+    done = run(nodes, "old", "backup", str(file), code=1)
+    assert b"it lacks theirs" in done.stderr
+    assert theirs.signer.encode() in done.stdout
+    assert file.read_bytes() == complete
+    restored = json.loads(run(nodes, "new", "restore", f"{file}.incomplete", "--json").stdout)
+    assert (restored["restored"], list(restored["missing"])) == (1, ["theirs"])
+    file.rename(older)
+    run(nodes, "old", "backup", str(file.parent), "--keep", "1", code=1)
+    assert older.exists()
+    assert b"artifacts: 2" in run(nodes, "old", "backup", str(file), "--trust", theirs.signer).stdout
+
+
 def test_a_failed_backup_leaves_no_file(folder: str) -> None:
     def refuse(file: Any) -> None:
         raise Corrupt(file.read().decode())

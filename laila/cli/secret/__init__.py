@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from laila.cli.command import UsageError, command, group, option, timeout_option
+from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import address_of, print_result
 from laila.cli.secret.report import SecretReport, node_report
 from laila.errors import BadConfig, LailaError, StorageError
@@ -82,42 +83,54 @@ def credential(arguments: argparse.Namespace) -> None:
 
 @command(
     "Keep existing artifacts trusted when the secret is rotated. Each signer that is trusted under one\n"
-    "of the secrets is certified under all of them. Run this on the directories of shared stores and\n"
+    "of the secrets is certified under all of them. Run this on the directories of stores and\n"
     "agents that no node can write; nodes do it automatically for their replicas and `volumes`.\n"
-    "The certificates are written to DIRECTORY/.laila/vouchers, which is not confidential.",
+    "The certificates are kept in the store, and are not confidential.",
     "examples:\n  laila secret renew /shared --secret-file new --also-accept old\n"
     "  LAILA_SECRET_FILE=new LAILA_ALSO_ACCEPT=old laila secret renew /shared /agents",
     option(
-        "DIRECTORY...", "the directory of a shared store, of agents or of a replica, or a volume with several"
+        "STORE...",
+        "the directory of a shared store, of agents or of a replica, a volume with several, or laila://HOST:PORT/STORE",
     ),
+    IDENTITY_OPTION,
     option("--secret-file FILE", "the secret of the cluster (or LAILA_SECRET_FILE)"),
     option("--also-accept FILE[,FILE…]", "additional secrets, such as the old one (or LAILA_ALSO_ACCEPT)"),
     summary="keep artifacts signed under an old secret trusted under the new one",
-    json="print one JSON object per directory",
+    json="print one JSON object per directory or address",
 )
 def renew(arguments: argparse.Namespace) -> None:
     from dataclasses import asdict
 
-    from laila.artifacts.stores.shared import certificate_file
+    from laila.artifacts.stores.renewal import renew_directories, renew_replicas
+    from laila.artifacts.stores.shared.certificate_file import store_directories
+    from laila.replication.addresses import is_node
 
     secrets = command_keyring(arguments.secret_file, arguments.also_accept).secrets
     if len(secrets) == 1:
         raise BadConfig(
             "only one secret is known, so there is nothing to renew; pass the old one with --also-accept"
         )
-    directories = [Path(item) for item in arguments.directory]
+    addresses = list(filter(is_node, arguments.store))
+    directories = [Path(item) for item in arguments.store if item not in addresses]
     if missing := next((item for item in directories if not item.is_dir()), None):
         raise BadConfig(f"{missing} is not a directory; specify the directory that contains the artifacts")
     errors: list[Exception] = []
-    for directory in directories:
-        # A store reads only its own certificates, not those of the volume above it.
-        for store in list(certificate_file.store_directories(directory, errors.append)) or [directory]:
-            try:
-                renewal = certificate_file.renew(store, secrets)
-            except LailaError as error:
-                errors.append(error)
-            else:
-                print_result(arguments, {"directory": str(store), **asdict(renewal)}, f"{store}: {renewal}")
+    # A store reads only its own certificates, not those of the volume above it.
+    stores = [
+        store
+        for directory in directories
+        for store in list(store_directories(directory, errors.append)) or [directory]
+    ]
+    for store, renewal in renew_directories(stores, secrets, errors.append).items():
+        print_result(arguments, {"directory": str(store), **asdict(renewal)}, f"{store}: {renewal}")
+    for address in addresses:
+        try:
+            with command_policy(arguments) as policy:
+                renewal = renew_replicas([address], secrets, policy)
+        except LailaError as error:
+            errors.append(error)
+        else:
+            print_result(arguments, {"address": address, **asdict(renewal)}, f"{address}: {renewal}")
     if errors:
         raise StorageError(f"not everything was renewed: {'; '.join(map(str, errors))}")
 

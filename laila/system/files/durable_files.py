@@ -86,7 +86,9 @@ def make_directory(path: Path, *, private: bool = False, below: Path | None = No
             if not private:
                 share(directory, directory.parent)
         sync_directory(directory.parent)
-    if not path.is_dir():
+    if not stat.S_ISDIR(
+        path.stat().st_mode
+    ):  # unlike `is_dir`, this tells a file from a directory that has vanished
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
 
 
@@ -414,7 +416,8 @@ def private_directory(base: Path, name: str) -> Path:
         make_directory(base, private=True)
         _require_private(base, base.stat(), allow_sticky=True)
         directory = base / name
-        directory.mkdir(mode=0o700, exist_ok=True)
+        with contextlib.suppress(FileExistsError):
+            directory.mkdir(mode=0o700)
         status = directory.lstat()
     if not stat.S_ISDIR(status.st_mode):
         raise StorageError(

@@ -207,9 +207,12 @@ class Staging:
             raise
 
     @contextlib.contextmanager
-    def guarding(self, path: Path) -> Iterator[None]:
-        """Make `rename` publish to `path` through this directory, in whichever code the block calls it."""
-        guard = _Guard(path, self, threading.get_ident())
+    def guarding(self, path: Path, publish: Callable[[Path], None] | None = None) -> Iterator[None]:
+        """Make `rename` publish to `path` through this directory, in whichever code the block calls it.
+
+        With `publish`, `rename` passes its source to that function instead. A thread's innermost block counts.
+        """
+        guard = _Guard(path, self, threading.get_ident(), publish)
         _guards.append(guard)
         try:
             yield
@@ -470,6 +473,7 @@ class _Guard:
     path: Path
     staging: Staging
     thread: int
+    publish: Callable[[Path], None] | None
 
     def covers(self, target: Path) -> bool:
         if target.name != self.path.name:
@@ -490,8 +494,10 @@ def rename(source: Path, target: Path) -> None:
     if not guards:
         source.replace(target)
         return
-    staging = next((guard for guard in guards if guard.thread == threading.get_ident()), guards[-1]).staging
-    if os.path.lexists(target):
-        staging.replace(source, target)
-    elif not staging.create(source, target):
+    guard = next((guard for guard in reversed(guards) if guard.thread == threading.get_ident()), guards[-1])
+    if guard.publish is not None:
+        guard.publish(source)
+    elif os.path.lexists(target):
+        guard.staging.replace(source, target)
+    elif not guard.staging.create(source, target):
         raise LockLost(f"{target} was missing, but another process has created it; load it and redo the work")

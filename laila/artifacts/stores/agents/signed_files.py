@@ -221,7 +221,12 @@ class AgentFiles(StoreDirectory):
         key, version = bytes.fromhex(known.signer), known.version
         if not untrusted_ok:
             raise_for(
-                untrusted(self.trust, key, version, signer_label=f"node {known.node_id} with "),
+                untrusted(
+                    self.trust,
+                    key,
+                    version and version.certificate,
+                    signer_label=f"node {known.node_id} with ",
+                ),
                 str(path),
                 key,
             )

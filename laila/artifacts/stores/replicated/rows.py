@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import mmap
 import tempfile
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -17,7 +18,7 @@ import msgspec
 
 from laila.artifacts import Artifact, Signer, TrustSet
 from laila.artifacts.signing import certify
-from laila.artifacts.trust import KEY_SIZE, CertifiedKey, unpack_certificates
+from laila.artifacts.trust import KEY_SIZE, CertifiedKey, Renewed, unpack_certificates
 from laila.codec import Buffer
 from laila.errors import ArtifactCorrupt, RolledBack
 from laila.replication.client import Batch, Client, Value
@@ -41,8 +42,9 @@ class VersionSummary(NamedTuple):
 
     @classmethod
     def of(cls, artifact: Artifact) -> VersionSummary:
-        certificate = None if artifact.version is None else artifact.version.certificate
-        return cls(artifact.sequence, artifact.root, artifact.digest, artifact.signer or "", certificate)
+        return cls(
+            artifact.sequence, artifact.root, artifact.digest, artifact.signer or "", artifact.certificate
+        )
 
     @classmethod
     def in_row(cls, row: Row) -> VersionSummary:
@@ -114,8 +116,8 @@ def certificates(client: Client) -> list[CertifiedKey]:
     ]
 
 
-def add_certificates(client: Client, keys: Iterable[bytes], secrets: Sequence[str]) -> int:
-    """Certify these keys under each secret, and return how many needed it."""
+def add_certificates(client: Client, keys: Iterable[bytes], secrets: Sequence[str]) -> None:
+    """Certify these keys under each secret."""
     batch, known = Batch(), set(certificates(client))
     missing = [
         pair for key in keys for secret in secrets if (pair := (key, certify(secret, key))) not in known
@@ -124,16 +126,17 @@ def add_certificates(client: Client, keys: Iterable[bytes], secrets: Sequence[st
         batch.put(_CERTIFICATE + (key + certificate).hex().encode(), Value([]), summary=key + certificate)
     if missing:
         client.commit(batch, frees_space=True)
-    return len({key for key, _ in missing})
 
 
-def renew_certificates(client: Client, trust: TrustSet, secrets: Sequence[str]) -> int:
-    """Certify the trusted signers of all artifacts under each secret, and return how many needed it."""
+def renew_certificates(client: Client, trust: TrustSet, secrets: Sequence[str]) -> Renewed:
+    """Certify the trusted signers of all artifacts under each secret."""
     trust.learn(certificates(client))
-    signers = set(filter(None, client.scan(FILE, _signer_of)))
-    return add_certificates(
-        client, {key for key, certificate in signers if trust.trusts(key, certificate)}, secrets
-    )
+    artifacts = Counter(client.scan(FILE, _signer_of))
+    trusted = [signer for signer in artifacts if signer and trust.trusts(*signer)]
+    keys = {key for key, _ in trusted}
+    add_certificates(client, keys, secrets)
+    files = sum(artifacts[signer] for signer in trusted)
+    return Renewed(files, artifacts.total() - files, len(keys))
 
 
 def _signer_of(row: Row) -> tuple[bytes, bytes | None] | None:

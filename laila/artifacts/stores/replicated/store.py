@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 import os
 import threading
@@ -15,33 +14,32 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequen
 from functools import partial, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
-from weakref import WeakKeyDictionary
 
-from laila.artifacts import Artifact, Signer, TrustSet, Version, create_maif, default_identity
+from laila.artifacts import Artifact, TrustSet, Version, create_maif
 from laila.artifacts.artifact import require_artifact
 from laila.artifacts.signing import agent_id_of
+from laila.artifacts.stores import lineage
+from laila.artifacts.stores.keys import StoreKeys
 from laila.artifacts.stores.replicated import rows
+from laila.artifacts.stores.replicated.adoption import adopt_files
 from laila.artifacts.stores.replicated.lease import Lease, await_free
 from laila.artifacts.stores.replicated.rows import VersionSummary, key_of
 from laila.errors import (
     AlreadyPublished,
-    ArtifactError,
     ArtifactNotFound,
-    BadValue,
     LailaError,
     OutcomeUnknown,
     QuorumLost,
-    UntrustedSigner,
 )
 from laila.locks.callers import in_thread
 from laila.pools.subscriptions import Subscriptions
 from laila.replication.addresses import Location, address_of, is_node
 from laila.replication.admin import Admin
-from laila.replication.client import Batch, Client, Value
+from laila.replication.client import Batch, Client
 from laila.replication.commands import ABSENT, FILE, Row
 from laila.replication.opening import ForkSafeClient
 from laila.system.closable import Closable
-from laila.system.keyring import Secret, cluster_keyring
+from laila.system.keyring import Secret
 from laila.system.name_rules import check_name, refuse_case_clash
 
 if TYPE_CHECKING:
@@ -50,13 +48,9 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
-log = logging.getLogger("laila.artifacts.stores.replicated")
 
 _EDIT, _TURN = b"l", b"t"
 """Begin the keys of an artifact's leases: that of an edit, and that of a save which others have overtaken."""
-_ADOPTED = b"a"
-_origins = WeakKeyDictionary[Artifact, tuple[str, str]]()
-"""For artifacts that were loaded from a store or saved to it: the store's id, and the digest that they had there."""
 
 
 def _for_coroutines(method: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
@@ -93,8 +87,8 @@ class ReplicatedStore(Closable):
 
     Args:
         replicas: Directories, or addresses like `laila://node1:7400/store`. If all are blank, they become the members
-            of a new store, which adopts the trusted `.maif` files in the directories. Otherwise one member is enough to
-            find the others.
+            of a new store, which adopts the trusted `.maif` files in the directories; where those differ, the majority
+            wins. Otherwise one member is enough to find the others.
         identity: The identity that signs saved versions. Defaults to that of this node or user.
         trust: The signers whose versions are accepted. Defaults to `identity` and the cluster's writers.
         secret: The cluster's secret, or a credential. It authenticates connections to nodes, and makes the processes
@@ -118,16 +112,14 @@ class ReplicatedStore(Closable):
         policy: Policy | None = None,
         timeout: float | None = None,
     ) -> None:
-        identity, secret = identity or default_identity(), cluster_keyring(secret)
-        self._signer = Signer.of(identity, secret)
-        self._client = ForkSafeClient(replicas, secret, policy, timeout)
-        trust = trust or TrustSet.default(identity, secret)
-        self._trust = trust.with_certificate_source(lambda: rows.certificates(self._client()))
+        self._keys = StoreKeys(identity, trust, secret, lambda: rows.certificates(self._client()))
+        self._client = ForkSafeClient(replicas, self._keys.secret, policy, timeout)
         self._subscriptions = Subscriptions()
         listed = () if isinstance(replicas, Client) else replicas
         self._labels = {address_of(location): os.fspath(location) for location in listed}
+        self._directories = [Path(address) for address in self._labels if not is_node(address)]
         try:
-            self._adopt_files([Path(address) for address in self._labels if not is_node(address)])
+            adopt_files(self._client(), self._directories, self._keys)
         except BaseException:
             self.close()
             raise
@@ -157,6 +149,7 @@ class ReplicatedStore(Closable):
             BadName: The name is invalid.
             BadValue: `artifact` is not an artifact, or is a version of another name.
             UntrustedSigner: The store's trust set does not include its own identity.
+            Denied: This process lacks the cluster's secret, so other nodes could not read the new version.
             ArtifactCorrupt: The artifact is damaged.
             StorageError: The replicas are full, or the temporary file of a large artifact cannot be written.
         """
@@ -308,10 +301,9 @@ class ReplicatedStore(Closable):
 
     def _save(self, name: str, artifact: Artifact, *, if_absent: bool) -> Version:
         require_artifact("save", artifact)
-        self._require_savable(name, artifact)
+        lineage.require_name(name, artifact)
         client, before, turn = self._client(), artifact.snapshot(), _TURN + name.encode()
-        origin = _origins.get(artifact, ("", ""))
-        loaded = origin[1] if origin[0] == client.transport.store else ""
+        loaded = lineage.origin_digest(artifact, client.transport.store, name)
         with contextlib.ExitStack() as stack:
             has_turn = False
             while True:
@@ -330,29 +322,15 @@ class ReplicatedStore(Closable):
                     before.version is None and not has_turn
                 ):  # or small saves could overtake a large one for ever
                     has_turn = stack.enter_context(Lease(client, turn)) is None
-        _origins[artifact] = client.transport.store, artifact.digest
+        lineage.note_origin(artifact, client.transport.store, name)
         assert artifact.version is not None
         return artifact.version
 
-    def _require_savable(self, name: str, artifact: Artifact) -> None:
-        version, key = artifact.version, self._signer.public_key
-        if version is not None and version.name != name:
-            raise BadValue(
-                f"this artifact is version {version.sequence} of {version.name!r}, and cannot be saved as {name!r}: "
-                "save a copy() of it"
-            )
-        if version is not None and version.tombstone:
-            raise BadValue(f"this is the tombstone of {name!r}; create a new artifact, or use forget()")
-        if self._trust.trusts(key, self._signer.certificate) is None:
-            raise UntrustedSigner(
-                f"this process signs with key {key.hex()[:16]}…, which is not in its own trust set, so it would not "
-                "trust its own versions: add the key to the trust set, or pass `identity`",
-                path=name,
-                signer=key.hex(),
-            )
+    def _files(self, name: str) -> list[Path]:
+        return [directory / f"{name}.maif" for directory in self._directories]
 
     def _refuse_case_clash(self, name: str) -> None:
-        for path in (Path(address, f"{name}.maif") for address in self._labels if not is_node(address)):
+        for path in self._files(name):
             for other in self.names() if path.exists() else ():
                 refuse_case_clash(path, name, other)
 
@@ -361,29 +339,37 @@ class ReplicatedStore(Closable):
     ) -> Artifact | None:
         """Name an artifact as the version after `current`, or return None if it has been saved already."""
         version = artifact.version
-        changes = artifact.changed or artifact.signer != self._signer.public_key.hex()
-        if current is None:
-            overtaken = bool(loaded)
-        else:
-            overtaken = (
-                bool(version or loaded) and current.digest != loaded and not _descends_from(artifact, current)
-            )
-        if overtaken:
-            if current and not changes and loaded != artifact.digest and self._has_in_history(name, artifact):
+        signer = self._keys.signer
+        self._keys.require_readable(name, None if current is None else current.certificate)
+        changes = artifact.changed or artifact.signer != signer.public_key.hex()
+        if current is None and loaded:
+            raise lineage.stale_error(name, artifact, None)
+        if (
+            current is not None
+            and current.digest != loaded
+            and self._is_stale(name, artifact, current, loaded)
+        ):
+            if version and not changes and loaded != artifact.digest and self._has_in_history(name, artifact):
                 return None  # an earlier save ended without an answer, but took effect
-            what = "it was forgotten" if current is None else f"version {current.sequence} was saved"
-            raise AlreadyPublished(
-                f"this artifact is version {artifact.sequence} of {name!r}, and {what} since: load it again and add to "
-                "that, or save a copy() of this one in its place"
-            )
+            raise lineage.stale_error(name, artifact, current.sequence)
         if version is None:
             sequence, parent = (0, "") if current is None else current[:2]
             artifact.name_as(name, sequence=sequence + 1, parent=parent)
         elif changes:
             artifact.name_as(name, sequence=version.sequence + 1, parent=version.root, fence=version.fence)
-        elif current is not None and current.digest == artifact.digest:
+        elif (
+            current is not None
+            and current.digest == artifact.digest
+            and signer.certificate in (None, current.certificate)
+        ):
             return None
         return artifact
+
+    def _is_stale(self, name: str, artifact: Artifact, current: VersionSummary, loaded: str) -> bool:
+        was_stored = bool(loaded) or lineage.was_read_from(artifact, self._files(name))
+        return lineage.is_stale(
+            artifact, current.sequence, current.root, lambda: self.load(name), was_stored=was_stored
+        )
 
     def _has_in_history(self, name: str, artifact: Artifact) -> bool:
         return any(artifact.root in (version.root, version.parent) for version in self.history(name))
@@ -394,7 +380,7 @@ class ReplicatedStore(Closable):
         """Replace `row` with a version. Unless that certainly fails, the caller's artifact becomes that version."""
         batch = Batch()
         batch.require(key_of(name), ABSENT if row is None else row.revision)
-        rows.put_artifact(batch, name, version, rows.signed(version, self._signer))
+        rows.put_artifact(batch, name, version, rows.signed(version, self._keys.signer))
         try:
             committed = self._client().commit(batch) is not None
         except (QuorumLost, OutcomeUnknown) as error:
@@ -405,41 +391,12 @@ class ReplicatedStore(Closable):
             artifact.continue_from(version, before)
         return committed
 
-    def _adopt_files(self, directories: list[Path]) -> None:
-        """Once for a store of directories: store the newest trusted version of each file that was there before."""
-        client = self._client()
-        if not directories or client.get([_ADOPTED], values=False) != [None]:
-            return
-        paths: dict[str, list[Path]] = {}
-        for path in (path for directory in directories for path in directory.glob("*.maif")):
-            paths.setdefault(path.stem, []).append(path)
-        for name in paths.keys() - set(self.names()):
-            if versions := list(filter(None, (self._adoptable(name, path) for path in paths[name]))):
-                batch = Batch()
-                rows.put_artifact(
-                    batch, name, *max(versions, key=lambda pair: pair[0].sequence), replace=False
-                )
-                client.commit(batch)
-        batch = Batch()
-        batch.put(_ADOPTED, Value([]))
-        client.commit(batch, frees_space=True)
-
-    def _adoptable(self, name: str, path: Path) -> tuple[Artifact, bytes] | None:
-        try:
-            data = path.read_bytes()
-            artifact = rows.verified(check_name("artifact", name), data, self._trust)
-        except (ArtifactError, BadValue, OSError) as error:
-            log.warning("%s stays as it is, and is not part of the store: %s", path, error)
-            return None
-        return None if artifact.version and artifact.version.tombstone else (artifact, data)
-
     # -- reading --
 
     def _artifact_in(self, row: Row) -> Artifact:
         assert row.value is not None
-        artifact = rows.verified(rows.name_of(row.key), row.value, self._trust)
-        _origins[artifact] = self._client.store, artifact.digest
-        return artifact
+        name = rows.name_of(row.key)
+        return lineage.note_origin(rows.verified(name, row.value, self._keys.trust), self._client.store, name)
 
     def _verdict(self, answer: tuple[Row | None, str] | LailaError, newest: Row | None) -> dict[str, Any]:
         verdict: dict[str, Any] = {
@@ -455,8 +412,8 @@ class ReplicatedStore(Closable):
         if row is None or newest is None:
             return verdict | {"error": "it does not have the artifact"}
         summary = VersionSummary.in_row(row)
-        if not error and self._trust.trusts(bytes.fromhex(summary.signer), summary.certificate) is None:
-            error = f"its signer is not trusted: {self._trust.advice(summary.certificate)}"
+        if not error and self._keys.trust.trusts(bytes.fromhex(summary.signer), summary.certificate) is None:
+            error = f"its signer is not trusted: {self._keys.trust.advice(summary.certificate)}"
         lag = max(0, VersionSummary.in_row(newest).sequence - summary.sequence)
         verdict = {"exists": "missing" not in error, "valid": not error, "version": summary.sequence}
         behind = "it has an earlier version" if row.revision < newest.revision else ""
@@ -482,12 +439,3 @@ class ReplicatedStore(Closable):
                     written.wait(min(left, self._client().timeout))
         finally:
             self._subscriptions.remove(name, written.set)
-
-
-def _descends_from(artifact: Artifact, current: VersionSummary) -> bool:
-    """Return whether the current version is this artifact's own, in its history, or its predecessor."""
-    if (artifact.sequence, artifact.root) == (current.sequence, current.root):
-        return artifact.digest == current.digest
-    if current.sequence >= artifact.sequence:
-        return False
-    return any(current.root in (version.root, version.parent) for version in artifact.history)

@@ -6,14 +6,17 @@ counts as unchanged by its fingerprint. It is hashed again when the fingerprint 
 after a change, and in each new process.
 
     artifacts/<digest>.maif    a verified copy, mode 0400
-    used/<digest>              an empty file; its mtime says when the copy was last used
+    used/<digest>              an empty file; its mtime says when the copy was last used again
+    usage                      has one byte for each 4 KiB of copies; all processes append to it
     new/…                      copies that are being written; locked while their creator is alive
 
 Rules
 - A copy gets its name by rename, when it has that hash, and each process that uses it verifies it under that name: the
   bytes that were checked are the bytes that are served.
-- When the copies exceed `capacity` bytes, the least recently used are removed. Copies that this process has
-  open stay, and so do copies that another process has created and not yet read: they are locked until then.
+- When the copies exceed `capacity` bytes or `MAX_COPIES`, the least recently used are removed until a tenth is free.
+  Only then is the directory listed. Copies that this process has mapped stay, and so do copies that another process
+  has created and not yet read: they are locked until then.
+- Any part of the directory may vanish at any moment.
 """
 
 from __future__ import annotations
@@ -21,12 +24,13 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import logging
+import math
 import os
 import threading
 import time
 import weakref
 from collections import Counter, OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from laila.artifacts import Artifact, Head, TrustSet, read_head
@@ -35,6 +39,8 @@ from laila.artifacts.stores.shared.store_directory import SETTLE_TIME, Fingerpri
 from laila.errors import ArtifactCorrupt, ArtifactError, StorageError
 from laila.system.files.durable_files import (
     AtomicWrite,
+    closing,
+    private_directory,
     remove_unlocked,
     reported,
     reported_unless_missing,
@@ -59,11 +65,22 @@ def _copy(source: int, directory: Path, stack: contextlib.ExitStack) -> tuple[Pa
     return copy.path, digest.hexdigest()
 
 
+@contextlib.contextmanager
+def _unless_vanished() -> Iterator[None]:
+    """End the block quietly if a part of the cache is removed while it runs."""
+    try:
+        yield
+    except StorageError as error:
+        if error.reason != "ENOENT":
+            raise
+
+
 log = logging.getLogger("laila.artifacts.stores.shared")
 
 _MAX_FINGERPRINTS = 4096  # copies whose fingerprints are kept in memory
 _FILL_ATTEMPTS = 3  # attempts to copy a version when the copy is evicted before it is read
-_RECOUNT_INTERVAL = 256  # fills after which the directory is measured again: other processes fill it too
+MAX_COPIES = 10_000  # bounds the inodes, and the time of one eviction
+_KEPT_SHARE = 0.9  # of the capacity, after an eviction
 _TOUCH_INTERVAL = 60.0  # seconds between two updates of a copy's last use
 _MIN_FILE_SIZE = 4096  # bytes that a small file takes
 _READ_UP_TO = 1 << 20  # larger copies are mapped: other users cannot truncate them here
@@ -89,10 +106,17 @@ class Cache:
         self._verified: OrderedDict[str, tuple[Head, Fingerprint]] = OrderedDict()
         self._in_use: weakref.WeakKeyDictionary[Artifact, str] = weakref.WeakKeyDictionary()
         self._touched: dict[str, float] = {}
-        self._total = self._until_recount = 0
-        with reported_unless_missing(f"make the cache {directory}"):
+        self._usage = directory / "usage"
+        with _unless_vanished():
+            self.prepare()
+
+    def prepare(self) -> None:
+        """Create the directories that are missing. Raises StorageError, and BadConfig if they are not private."""
+        private_directory(self.directory.parent, self.directory.name)
+        with reported(f"make the cache {self.directory}"):
             for part in (self._copies, self._used, self._new):
-                part.mkdir(mode=0o700, exist_ok=True)
+                with contextlib.suppress(FileExistsError):  # `exist_ok` fails if it is gone a moment later
+                    part.mkdir(mode=0o700)
 
     def get(self, head: Head, trust: TrustSet, *, rehash: bool = False) -> Artifact | None:
         """Load this version from its copy, or return None if there is no valid copy. `rehash` forces a full check.
@@ -117,21 +141,22 @@ class Cache:
             self._discard(head.digest, str(error))
             return None
 
-    def fill(self, source: Path, check_version: Callable[[Head], None], trust: TrustSet) -> Artifact:
+    def fill(self, source: Path, check_version: Callable[[Head], None], trust: TrustSet) -> Artifact | None:
         """Copy `source` into the cache, verify the copy, and load it. `check_version` may reject the copied version.
 
-        Raises the errors of `check_version` and `Artifact.load`, OSError if `source` cannot be read, and StorageError
-        if the copy cannot be written or keeps being removed. A FileNotFoundError always refers to `source`, never to
-        the copy.
+        Returns None if the copies keep vanishing. Raises the errors of `check_version` and `Artifact.load`, OSError if
+        `source` cannot be read, and StorageError if the copy cannot be written. A FileNotFoundError always refers to
+        `source`, never to the copy.
         """
         for _ in range(_FILL_ATTEMPTS):
-            artifact = self._fill(source, check_version, trust)
-            if artifact is not None:
-                return artifact
-        raise StorageError(
-            f"copies in {self.directory} vanish as fast as they are made: its disk is full, or another program clears "
-            "it; free space there, or use a dedicated local_cache"
+            with _unless_vanished():
+                self.prepare()
+                if artifact := self._fill(source, check_version, trust):
+                    return artifact
+        log.warning(
+            "%s is read without the cache %s, which another program keeps clearing", source, self.directory
         )
+        return None
 
     def _fill(self, source: Path, check_version: Callable[[Head], None], trust: TrustSet) -> Artifact | None:
         """One attempt of `fill`. None when another process evicted the copy before it could be read."""
@@ -140,18 +165,23 @@ class Cache:
             os.fdopen(os.open(source, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK), "rb") as original,
             contextlib.ExitStack() as stack,
         ):
+            size = os.fstat(original.fileno()).st_size
             try:
+                self._make_room(size)
                 copy, digest = _copy(original.fileno(), self._new, stack)
             except StorageError as error:
                 if error.reason not in ("ENOSPC", "EDQUOT"):
                     raise
                 stack.close()
                 self._evict(0)
+                self._make_room(size)
                 copy, digest = _copy(original.fileno(), self._new, stack)
-            head = read_head(copy)
+            with reported(f"read {copy}"):
+                head = read_head(copy)
             check_version(head)
             if digest != head.digest:  # before the rename, which could replace a valid copy
-                Artifact.load(copy, trust=trust)
+                with reported(f"read {copy}"):
+                    Artifact.load(copy, trust=trust)
                 raise ArtifactCorrupt(
                     f"{source} was changed while being copied; load it again", path=str(source)
                 )
@@ -174,7 +204,6 @@ class Cache:
             raise StorageError(
                 f"another program is changing {path}; use a local_cache that no other program uses"
             )
-        self._account_for(head)
         return self._mark_used(head.digest, artifact, "fills")
 
     # -- serving -----------------------------------------------------------------------------------------
@@ -217,37 +246,50 @@ class Cache:
     def _mark_used(self, digest: str, artifact: Artifact, counter: str) -> Artifact:
         now = time.monotonic()
         with self._mutex:
-            self._in_use[artifact] = digest
+            if artifact.estimated_size > _READ_UP_TO:
+                self._in_use[artifact] = digest
             self.counts[counter] += 1
             touch = now - self._touched.get(digest, -_TOUCH_INTERVAL) >= _TOUCH_INTERVAL
             if touch:
+                if len(self._touched) >= MAX_COPIES:
+                    self._touched.clear()
                 self._touched[digest] = now
-        if touch:
-            with contextlib.suppress(FileNotFoundError):  # the directory was removed
+        if touch and counter != "fills":
+            with contextlib.suppress(
+                OSError
+            ):  # the directory has vanished or is full; the copy is evicted sooner
                 (self._used / digest).touch(mode=0o600)
         return artifact
 
     def _path(self, digest: str) -> Path:
         return self._copies / f"{digest}.maif"
 
-    def _account_for(self, head: Head) -> None:
-        with self._mutex:
-            self._total += max(head.size, _MIN_FILE_SIZE)
-            self._until_recount -= 1
-            needs_eviction = self._total > self.capacity or self._until_recount < 0
-        if needs_eviction:
-            self._evict(self.capacity, keep=head.digest)
-
     # -- making room -------------------------------------------------------------------------------------
 
-    def _evict(self, max_bytes: int, keep: str = "") -> None:
+    def _charge(self, size: int) -> int:
+        """The bytes that a copy counts as: whole blocks, and enough to keep the copies below `MAX_COPIES`."""
+        return math.ceil(max(size, self.capacity / MAX_COPIES) / _MIN_FILE_SIZE) * _MIN_FILE_SIZE
+
+    def _make_room(self, size: int) -> None:
+        """Account for a copy before it is made, so that a crash leaves the usage too high rather than too low."""
+        charge = self._charge(size)
+        flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
+        with reported(f"write {self._usage}"), closing(os.open(self._usage, flags, 0o600)) as usage:
+            used = os.fstat(usage).st_size * _MIN_FILE_SIZE
+            if not used or used + charge > self.capacity:  # an empty file may have replaced one that vanished
+                self._evict(int(self.capacity * _KEPT_SHARE) - charge)
+            else:
+                sweep(self._new, suffix="")
+            os.write(usage, bytes(charge // _MIN_FILE_SIZE))
+
+    def _evict(self, max_bytes: int) -> None:
         """Evict copies until at most `max_bytes` bytes are left, and remove unfinished copies of killed processes."""
-        with reported_unless_missing(f"make room in the cache {self.directory}"):
+        with reported(f"make room in the cache {self.directory}"):
             sweep(self._new, suffix="")
             copies = sorted(self._list_copies())
             total = sum(size for _, size, _ in copies)
             with self._mutex:
-                in_use = {keep, *self._in_use.values()}
+                in_use = set(self._in_use.values())
             for _, size, digest in copies:
                 if total <= max_bytes:
                     break
@@ -264,8 +306,10 @@ class Cache:
                     self._verified.pop(digest, None)
                     self._touched.pop(digest, None)
                     self.counts["evicted"] += 1
-        with self._mutex:
-            self._total, self._until_recount = total, _RECOUNT_INTERVAL
+            for digest in {path.name for path in self._used.iterdir()} - {digest for _, _, digest in copies}:
+                (self._used / digest).unlink(missing_ok=True)
+            self._usage.touch(mode=0o600)
+            os.truncate(self._usage, total // _MIN_FILE_SIZE)
 
     def _list_copies(self) -> list[tuple[float, int, str]]:
         """(last use, bytes, digest) of every copy."""
@@ -276,5 +320,5 @@ class Cache:
                 used = status.st_mtime
                 with contextlib.suppress(FileNotFoundError):
                     used = (self._used / digest).stat().st_mtime
-                copies.append((used, max(status.st_size, _MIN_FILE_SIZE), digest))
+                copies.append((used, self._charge(status.st_size), digest))
         return copies

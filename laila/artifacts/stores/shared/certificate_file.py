@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 from laila.artifacts import TrustSet
@@ -19,6 +18,7 @@ from laila.artifacts.trust import (
     CERTIFIED_KEY_SIZE,
     MAX_CERTIFICATES,
     CertifiedKey,
+    Renewed,
     pack_certificates,
     unpack_certificates,
 )
@@ -64,24 +64,6 @@ class CertificateFile:
             replace_durably(self._path, pack_certificates(sorted(pairs)[:MAX_CERTIFICATES]))
 
 
-@dataclass(frozen=True, slots=True)
-class Renewed:
-    """The result of `renew`: counts of the artifacts below a directory and of their signers."""
-
-    files: int
-    """Artifacts whose signer is trusted."""
-    untrusted: int
-    """Artifacts that are damaged, unsigned, or signed by a key that no secret makes trusted."""
-    signers: int
-    """Keys that are certified under every secret now."""
-
-    def __str__(self) -> str:
-        others = (
-            f"; {self.untrusted} others have no trusted signature, or are damaged" if self.untrusted else ""
-        )
-        return f"{self.signers} signers of {self.files} artifacts are certified under every secret{others}"
-
-
 def renew(directory: Path, secrets: Sequence[str]) -> Renewed:
     """Certify every key that is trusted under any of the secrets under all of them, and drop other certificates.
 
@@ -120,7 +102,7 @@ def renew(directory: Path, secrets: Sequence[str]) -> Renewed:
 
 
 def store_directories(volume: Path, on_error: Callable[[OSError], object]) -> Iterator[Path]:
-    """Yield the directories of the shared stores and agents on a volume. Each has its own certificates."""
+    """Yield the directories of the stores and agents on a volume. Each has its own certificates."""
 
     def report(error: OSError) -> None:
         if not isinstance(error, FileNotFoundError):

@@ -17,26 +17,26 @@ version, so that the numbers continue when the name is used again.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
-from pathlib import Path
 
-from laila.artifacts import Artifact, Head, Signer, TrustSet, create_maif, read_head
+from laila.artifacts import Artifact, Head, Version, create_maif, read_head
 from laila.artifacts.signing import agent_id_of
+from laila.artifacts.stores import lineage
+from laila.artifacts.stores.keys import StoreKeys
 from laila.artifacts.stores.shared.rollback_guard import HighWaterMark, RollbackGuard
-from laila.artifacts.stores.shared.store_directory import Fingerprint, StoreDirectory
+from laila.artifacts.stores.shared.store_directory import SUFFIX, Fingerprint, StoreDirectory, names_in
 from laila.artifacts.stores.shared.store_locks import StoreLocks, WriterHold
 from laila.artifacts.stores.shared.version_reader import RESTORED, VersionReader, head_of
 from laila.errors import (
-    AlreadyPublished,
     ArtifactError,
     ArtifactNotFound,
-    BadValue,
     LailaError,
     LockLost,
     LockUnavailable,
-    RolledBack,
     StorageError,
+    UntrustedSigner,
 )
 from laila.system.files.durable_files import (
     make_directory,
@@ -44,7 +44,6 @@ from laila.system.files.durable_files import (
     share,
     storage_error,
     sync_directory,
-    sync_file,
 )
 from laila.system.files.reserve import is_full
 
@@ -68,10 +67,28 @@ class BaseVersion:
     fence: int = 0
     next_fence: int = 0
     """The fencing token of the next version: greater than `fence`, from `StoreLocks.claim`."""
+    removal: Version | None = None
+    """The version that removed the artifact, if that is the latest one."""
+
+    def require_fresh(
+        self, name: str, artifact: Artifact, load: Callable[[], Artifact], *, was_stored: bool
+    ) -> None:
+        """Raise AlreadyPublished if the artifact is stale. `load` returns this version; see `lineage.is_stale`."""
+        if self.current is not None:
+            if self.root and lineage.is_stale(
+                artifact, self.sequence, self.root, load, was_stored=was_stored
+            ):
+                raise lineage.stale_error(name, artifact, self.sequence)
+            return
+        was_removed = self.removal is not None and (
+            was_stored or lineage.was_replaced_by(artifact, self.removal)
+        )
+        if was_removed or 0 < artifact.sequence < self.sequence:
+            raise lineage.stale_error(name, artifact, None)
 
 
 class Publisher:
-    """Publishes new versions, signed by `signer`. It reads the current version through `reader`."""
+    """Publishes new versions. It reads the current version through `reader`."""
 
     def __init__(
         self,
@@ -79,15 +96,13 @@ class Publisher:
         locks: StoreLocks,
         reader: VersionReader,
         guard: RollbackGuard,
-        trust: TrustSet,
-        signer: Signer,
+        keys: StoreKeys,
     ) -> None:
         self._directory = directory
         self._locks = locks
         self._reader = reader
         self._guard = guard
-        self._trust = trust
-        self._signer = signer
+        self._keys = keys
         self._prepared = False
 
     def prepare(self) -> None:
@@ -113,25 +128,39 @@ class Publisher:
         """Hold the exclusive lock, and yield the hold and the base of the next version.
 
         Raises ArtifactError if the current file is damaged or untrusted, unless `accept_invalid` is true. Also raises
-        StorageError and the lock's errors.
+        StorageError, the lock's errors, and those of `StoreKeys.require_readable`.
         """
         bases: list[BaseVersion] = []
 
         def current_fence() -> int:
             try:
-                bases.append(self._read_base(name))
+                bases.append(self.read_base(name))
             except ArtifactError:
                 if not accept_invalid:
                     raise
-                bases.append(self._base_without_file(name, self._read_current(name)))
+                bases.append(self._base_without_file(name, self.read_current(name)))
             return bases[-1].fence
 
         hold = self._locks.claim(name, self._directory.artifact(name), purpose, current_fence)
         assert hold is not None
         with hold:
-            yield hold, replace(bases[-1], next_fence=hold.fence)
+            base = replace(bases[-1], next_fence=hold.fence)
+            current = base.current
+            self._keys.require_readable(name, current.certificate if isinstance(current, Head) else None)
+            yield hold, base
 
-    def _read_base(self, name: str) -> BaseVersion:
+    def require_same_cluster(self, current: Head | Fingerprint | None) -> None:
+        """Raise UntrustedSigner if the current file was signed under another secret: it is not damaged."""
+        if isinstance(current, Head) and current.certificate:
+            try:
+                current.require(self._keys.trust)
+            except UntrustedSigner:
+                raise
+            except ArtifactError:
+                return
+
+    def read_base(self, name: str) -> BaseVersion:
+        """Return the version that the next one must follow. Raises ArtifactError and StorageError."""
         self._directory.require()
         with (
             contextlib.suppress(FileNotFoundError),
@@ -160,52 +189,25 @@ class Publisher:
         version is kept.
         """
         hold.check()
-        self._save(name, artifact, self._base_for(name, artifact, base, hold), hold)
+        lineage.require_name(name, artifact)
+        was_stored = bool(
+            lineage.origin_digest(artifact, self._directory.key, name)
+        ) or lineage.was_read_from(artifact, [self._directory.artifact(name)])
+        base.require_fresh(name, artifact, lambda: self.load_base(name, base), was_stored=was_stored)
+        self.write_version(name, artifact, base, hold)
 
-    @contextlib.contextmanager
-    def publishing_in_place(self, name: str, base: BaseVersion, hold: WriterHold) -> Iterator[None]:
-        """Publish the file that the block leaves at the artifact's path as its next version, even if the block raises.
-
-        Raises ArtifactError if readers would reject the file, and the errors of `publish`.
-        """
-        path = self._directory.artifact(name)
-        before = _fingerprint(path)
-        try:
-            with hold.staging.guarding(path):
-                yield
-        except BaseException as error:
-            if _fingerprint(path) != before:
-                try:
-                    self._publish_in_place(name, base, hold)
-                except LailaError as publish_error:
-                    error.add_note(
-                        f"in addition, the file left at {path} is not a valid version: {publish_error}"
-                    )
-            raise
-        if _fingerprint(path) != before:
-            self._publish_in_place(name, base, hold)
-
-    def _publish_in_place(self, name: str, base: BaseVersion, hold: WriterHold) -> None:
-        path = self._directory.artifact(name)
-        current = self._read_current(name)
-        if current is None:
-            if base.current is not None:
-                self.write_tombstone(name, replace(base, current=None), hold)
-            return
-        with reported_unless_missing(f"read {path}"):
-            artifact = Artifact.load(path, trust=self._trust)
-        version = artifact.version
-        if version is not None and version.name == name and version.sequence > base.sequence:
-            _require_descent(artifact, base)
-            hold.check()
-            with reported_unless_missing(
-                f"make {path} durable"
-            ):  # another program may have written it without fsync
-                sync_file(path)
-                sync_directory(self._directory.root)
-            self._guard.record(name, HighWaterMark(version.sequence, version.root))
-            return
-        self.publish(name, artifact, replace(base, current=current), hold)
+    def write_version(self, name: str, artifact: Artifact, base: BaseVersion, hold: WriterHold) -> None:
+        """Publish an artifact that is not stale. Saves to other files may have taken its lineage beyond `base`."""
+        is_next_version = (
+            base.current is not None and artifact.sequence > base.sequence and not artifact.changed
+        )
+        if not is_next_version:
+            parent = artifact.version or base
+            fence = base.next_fence
+            if parent.fence > base.fence and parent.fence >= fence:  # another lock service issued that token
+                fence = self._locks.raise_offset(parent.fence, hold.token)
+            artifact.name_as(name, sequence=parent.sequence + 1, parent=parent.root, fence=fence)
+        self._save(name, artifact, base, hold)
 
     def remove(self, name: str) -> None:
         """Remove an artifact, if need be with the space of the reserve. Raises ArtifactNotFound, and like `publish`."""
@@ -232,35 +234,58 @@ class Publisher:
         """Remove the artifact, leaving a signed version that records the removal."""
         tombstone = create_maif(agent_id_of(name))
         tombstone.add_text(f"{name} was removed", title="Removed")
+        tombstone.name_as(name, sequence=base.sequence + 1, parent=base.root, fence=base.next_fence)
         with reported_unless_missing(f"remove {self._directory.artifact(name)}"):
             self._directory.make_tombstone_directory()
             self._directory.revalidate(self._directory.removed(name))
             self._save(name, tombstone, base, hold, tombstone=True)
 
     def write_restore_record(self) -> None:
-        """Write the signed record that a backup was restored, and apply it. Raises StorageError."""
-        before, known = self._reader.restore_record(), self._guard.highest(RESTORED)
-        sequence = max(0 if before is None else before.sequence, 0 if known is None else known.sequence)
+        """Write the signed record that a backup was restored, and apply it.
+
+        Raises StorageError, and Denied or UntrustedSigner if the cluster would ignore a record of this process.
+        """
+        self._require_member()
+        self._reader.apply_restore_record()
+        # The backup has brought an older record back too, so only the time exceeds the numbers that readers know.
+        sequence = max(self._guard.last_restore(), time.time_ns() // 1000)
         record = create_maif(RESTORED)
         record.add_text("older versions were put back on purpose", title="Restored")
         record.name_as(RESTORED, sequence=sequence + 1)
         with reported_unless_missing(f"write {self._directory.restored}"):
             make_directory(self._directory.restored.parent, below=self._directory.root)
-            record.save(self._directory.restored, key=self._signer)
+            record.save(self._directory.restored, key=self._keys.signer)
         self._reader.apply_restore_record()
 
     # -- steps -------------------------------------------------------------------------------------------
+
+    def _require_member(self) -> None:
+        """Raise unless this process trusts one of the cluster's artifacts, if there are any, and can sign like it."""
+        refusal = None
+        for name in names_in(self._directory.root, SUFFIX):
+            head = head_of(self._directory, self._directory.artifact(name))
+            if head is None or head.certificate is None:
+                continue
+            self._keys.require_readable(name, head.certificate)
+            try:
+                self.require_same_cluster(head)
+                return
+            except UntrustedSigner as error:
+                refusal = error
+        if refusal is not None:
+            raise refusal
 
     def _save(
         self, name: str, artifact: Artifact, base: BaseVersion, hold: WriterHold, *, tombstone: bool = False
     ) -> None:
         """Write the version after `base` and rename it, with the last check in between."""
-        artifact.name_as(name, sequence=base.sequence + 1, parent=base.root, fence=base.next_fence)
         path = self._directory.removed(name) if tombstone else self._directory.artifact(name)
         try:
             with hold.staging.guarding(path):
                 saved = artifact.save(
-                    path, key=self._signer, before_publish=lambda: self._check_before_rename(name, base, hold)
+                    path,
+                    key=self._keys.signer,
+                    before_publish=lambda: self._check_before_rename(name, base, hold),
                 )
         except StorageError as error:
             raise self._save_error(name, base, error) from error
@@ -276,12 +301,13 @@ class Publisher:
             return error
         publish_error = storage_error(f"publish {self._directory.artifact(name)}", error.__cause__)
         with contextlib.suppress(OSError, LailaError):  # if reading fails too, the first error says why
-            if self._read_current(name) != base.current:
+            if self.read_current(name) != base.current:
                 risk = "the new version is already in place, but may not survive a power failure"
                 return StorageError(f"{publish_error}; {risk}", reason=publish_error.reason)
         return publish_error
 
-    def _read_current(self, name: str) -> Head | Fingerprint | None:
+    def read_current(self, name: str) -> Head | Fingerprint | None:
+        """Return what is at the artifact's path now, unverified, as for `BaseVersion.current`."""
         path = self._directory.artifact(name)
         try:
             with reported_unless_missing(f"read {path}"):
@@ -293,39 +319,18 @@ class Publisher:
 
     def _base_without_file(self, name: str, current: Head | Fingerprint | None) -> BaseVersion:
         """The base when there is no valid current file: from the versions seen and the version that a removal left."""
+        self._reader.apply_restore_record()
         floor = self._guard.highest(name)
         known = BaseVersion(current) if floor is None else BaseVersion(current, floor.sequence, floor.root)
-        head = head_of(self._directory, self._directory.removed(name), self._trust)
-        if head is None or head.name != name or head.sequence <= known.sequence:
+        head = head_of(self._directory, self._directory.removed(name), self._keys.trust)
+        if head is None or head.name != name or head.sequence < known.sequence:
             return known
-        return BaseVersion(current, head.sequence, head.root, head.fence)
-
-    def _base_for(self, name: str, artifact: Artifact, base: BaseVersion, hold: WriterHold) -> BaseVersion:
-        """The base, or the artifact's own version when the name is new here and the artifact is from another store."""
-        version = artifact.version
-        if version is None:
-            return base
-        if version.name != name:
-            raise BadValue(
-                f"this artifact is version {version.sequence} of {version.name!r}, and cannot be one of {name!r}: "
-                "add its content to a new artifact"
-            )
-        if base.current is None and version.sequence >= base.sequence:
-            fence = base.next_fence
-            if fence <= version.fence:  # another lock service issued that token
-                fence = self._locks.raise_offset(version.fence, hold.token)
-            return BaseVersion(None, version.sequence, version.root, version.fence, fence)
-        if (version.sequence, version.root) != (base.sequence, base.root):
-            raise AlreadyPublished(
-                f"this artifact was loaded at version {version.sequence} of {name!r}, which is now at version "
-                f"{base.sequence}: load it again and add to that, or use edit()"
-            )
-        return base
+        return BaseVersion(current, head.sequence, head.root, head.fence, removal=head.version)
 
     def _check_before_rename(self, name: str, base: BaseVersion, hold: WriterHold) -> None:
         self._directory.require()
         hold.check()
-        now = self._read_current(name)
+        now = self.read_current(name)
         if now == base.current:
             return
         what = "nothing" if now is None else "another file"
@@ -336,23 +341,3 @@ class Publisher:
             "started: another holder overtook it, or a process is writing without the lock; load it again and redo "
             "the work"
         )
-
-
-def _require_descent(artifact: Artifact, base: BaseVersion) -> None:
-    """Raise RolledBack when the artifact's own lineage does not contain the base or follow it directly."""
-    history = artifact.history
-    first = history[0]
-    known = any((version.sequence, version.root) == (base.sequence, base.root) for version in history)
-    follows = first.sequence == base.sequence + 1 and first.parent == base.root
-    if base.sequence and not (known or follows):
-        raise RolledBack(
-            f"the file put at {artifact.path} is version {artifact.sequence} of {first.name!r}, but does not follow "
-            f"version {base.sequence}, which was there: load that and add to it",
-            path=artifact.path or "",
-        )
-
-
-def _fingerprint(path: Path) -> Fingerprint | None:
-    with contextlib.suppress(FileNotFoundError), reported_unless_missing(f"stat {path}"):
-        return Fingerprint.of(path.lstat())
-    return None

@@ -12,10 +12,15 @@ be right.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import re
+import secrets
+import shutil
 import threading
+import zlib
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -26,6 +31,14 @@ from laila.system.macos import IS_MACOS
 
 log = logging.getLogger("laila.artifacts.stores.shared")
 _MARK = re.compile(r"([1-9][0-9]{0,18})\.([0-9a-f]{8,128})", re.ASCII)
+_RESET = "reset."
+"""Begins the file that tells running processes that the versions of a name were forgotten."""
+_RESTORES = ".restores"
+"""The marks of restored backups are kept under this name, which no artifact can have."""
+_MAX_IN_MEMORY = 16_384
+MAX_REMOVED = 1024
+PRUNE_INTERVAL = 256
+"""The average number of new names between two searches for removed ones."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -37,11 +50,27 @@ class HighWaterMark:
 
 
 class RollbackGuard:
-    """The versions of one store that this user's processes have seen. Thread-safe and process-safe."""
+    """The versions of one store that this user's processes have seen. Thread-safe and process-safe.
 
-    def __init__(self, directory: Path) -> None:
+    Args:
+        directory: Where the versions are recorded.
+        prepare: Creates the parent of `directory` again after it has vanished.
+        existing: Returns the names that the store has now. Of the others, only the latest `MAX_REMOVED` are kept.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        prepare: Callable[[], object] = lambda: None,
+        existing: Callable[[], Iterable[str]] | None = None,
+    ) -> None:
         self.directory = directory
+        self._prepare = prepare
+        self._existing = existing
         self._highest: dict[str, HighWaterMark] = {}
+        """Outlasts the directory, and stands in for it on a full disk."""
+        self._resets: dict[str, str] = {}
+        self._applied_restore = 0
         self._mutex = unlocked_in_child(threading.Lock())
         self._warned = False
 
@@ -49,10 +78,9 @@ class RollbackGuard:
         """The newest version seen by any process that shares this record. Raises StorageError."""
         stored = max(self._stored(name), default=None)
         with self._mutex:
-            known = self._highest.get(name)
-            if stored is not None and (known is None or stored.sequence > known.sequence):
-                self._highest[name] = known = stored
-            return known
+            if stored is not None:
+                self._remember(name, stored)
+            return self._highest.get(name)
 
     def record(self, name: str, mark: HighWaterMark) -> None:
         """Remember a version that was verified. One older than the highest changes nothing.
@@ -86,26 +114,57 @@ class RollbackGuard:
                 log.warning("other programs will not detect a rollback to an older version: %s", error)
             self._warned = True
         with self._mutex:
-            known = self._highest.get(name)
-            if known is None or known.sequence < mark.sequence:
-                self._highest[name] = mark
+            self._remember(name, mark)
 
-    def forget(self, name: str | None = None) -> None:
-        """Forget the versions seen of one name, or of all names, after older versions were deliberately restored."""
+    def forget(self, name: str) -> None:
+        """Make all processes forget the versions seen of a name, after an older one was deliberately put back."""
         with reported(f"forget the versions seen in {self.directory}"):
-            for artifact in self.names() if name is None else [name]:
-                for mark in self._stored(artifact):
-                    self._file(artifact, mark).unlink(missing_ok=True)
+            self._erase(name)
+            self._create(self._directory_of(name) / f"{_RESET}{secrets.token_hex(8)}")
         with self._mutex:
-            if name is None:
-                self._highest.clear()
-            else:
-                self._highest.pop(name, None)
+            self._highest.pop(name, None)
+
+    def last_restore(self) -> int:
+        """The number of the newest restore that a process has applied, or 0. Raises StorageError."""
+        known = self.highest(_RESTORES)
+        return 0 if known is None else known.sequence
+
+    def apply_restore(self, record: HighWaterMark) -> None:
+        """Forget all versions seen: once in the directory, and once in each process. Raises StorageError."""
+        if record.sequence <= self._applied_restore:
+            return
+        if record.sequence > self.last_restore():
+            with reported(f"forget the versions seen in {self.directory}"):
+                for name in self.names():
+                    self._erase(name)
+            self.record(_RESTORES, record)
+        with self._mutex:
+            self._highest.clear()
+            self._applied_restore = record.sequence
 
     def names(self) -> list[str]:
         """Return the names of the artifacts for which a version has been seen. Raises StorageError."""
         with reported(f"read {self.directory}"):
-            return [name.replace("|", "") for name in os.listdir(self.directory)]  # noqa: PTH208  names are wanted
+            return [name.replace("|", "") for name in _files_in(self.directory) if name != _RESTORES]
+
+    def _remember(self, name: str, mark: HighWaterMark) -> None:
+        known = self._highest.pop(name, mark)
+        self._highest[name] = mark if mark.sequence > known.sequence else known
+        if len(self._highest) > _MAX_IN_MEMORY:
+            del self._highest[next(iter(self._highest))]
+
+    def _erase(self, name: str) -> None:
+        directory = self._directory_of(name)
+        for file in _files_in(directory):
+            (directory / file).unlink(missing_ok=True)
+
+    def _prune(self, existing: Iterable[str]) -> None:
+        removed = []
+        for name in set(self.names()).difference(existing):
+            with contextlib.suppress(FileNotFoundError):
+                removed.append((self._directory_of(name).stat().st_mtime_ns, name))
+        for _, name in sorted(removed, reverse=True)[MAX_REMOVED:]:
+            shutil.rmtree(self._directory_of(name), ignore_errors=True)
 
     def _directory_of(self, name: str) -> Path:
         if IS_MACOS:  # its disks ignore case, while the store's volume may not; no name has a `|`
@@ -119,21 +178,41 @@ class RollbackGuard:
 
     def _stored(self, name: str) -> list[HighWaterMark]:
         try:
-            files = os.listdir(self._directory_of(name))  # noqa: PTH208  # names are wanted, and often
-        except FileNotFoundError:
-            return []
+            files = _files_in(self._directory_of(name))
         except OSError as error:
             raise storage_error(f"read the versions seen of {name!r} in {self.directory}", error) from error
+        if reset := max((file for file in files if file.startswith(_RESET)), default=""):
+            with self._mutex:
+                if self._resets.get(name) != reset:
+                    self._resets[name] = reset
+                    self._highest.pop(name, None)
         matches = [_MARK.fullmatch(file) for file in files]
         return [HighWaterMark(int(match[1]), match[2]) for match in matches if match]
 
     def _store(self, name: str, mark: HighWaterMark, stored: list[HighWaterMark]) -> None:
-        file = self._file(name, mark)
-        file.parent.mkdir(mode=0o700, exist_ok=True)
-        file.touch(mode=0o600)
+        self._create(self._file(name, mark))
         for lower in stored:
             if lower.sequence < mark.sequence:
                 self._file(name, lower).unlink(missing_ok=True)
+        # A hash chooses the moment, because a counter would never get there in a short-lived process.
+        if not stored and self._existing is not None and zlib.crc32(name.encode()) % PRUNE_INTERVAL == 0:
+            self._prune(self._existing())
+
+    def _create(self, file: Path) -> None:
+        try:
+            file.parent.mkdir(mode=0o700, exist_ok=True)
+        except FileNotFoundError:
+            self._prepare()
+            self.directory.mkdir(mode=0o700, exist_ok=True)
+            file.parent.mkdir(mode=0o700, exist_ok=True)
+        file.touch(mode=0o600)
+
+
+def _files_in(directory: Path) -> list[str]:
+    try:
+        return os.listdir(directory)  # noqa: PTH208  # names are wanted, and often
+    except FileNotFoundError:
+        return []
 
 
 def fork_error(name: str, known: HighWaterMark, mark: HighWaterMark) -> RolledBack:

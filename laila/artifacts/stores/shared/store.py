@@ -10,14 +10,17 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from laila.artifacts import Artifact, Signer, TrustSet, Version, create_maif, default_identity
+from laila.artifacts import Artifact, TrustSet, Version, create_maif
 from laila.artifacts.artifact import require_artifact
 from laila.artifacts.signing import agent_id_of
+from laila.artifacts.stores.keys import StoreKeys
 from laila.artifacts.stores.shared.cache import Cache
 from laila.artifacts.stores.shared.certificate_file import CertificateFile
+from laila.artifacts.stores.shared.locked_file import LockedFile
 from laila.artifacts.stores.shared.publisher import Publisher
 from laila.artifacts.stores.shared.rollback_guard import RollbackGuard
 from laila.artifacts.stores.shared.store_directory import SUFFIX, StoreDirectory, names_in
@@ -26,10 +29,10 @@ from laila.artifacts.stores.shared.version_reader import VersionReader
 from laila.errors import AlreadyPublished, ArtifactNotFound, BadValue, Closed
 from laila.peering.limits import GIB
 from laila.system.closable import Closable
-from laila.system.files.durable_files import cache_home, private_directory, reported
+from laila.system.files.durable_files import cache_home, reported
 from laila.system.files.revalidation import SMB, await_current
 from laila.system.files.volume_verdict import VolumeGuard
-from laila.system.keyring import Secret, cluster_keyring
+from laila.system.keyring import Secret
 
 if TYPE_CHECKING:
     from laila.locks import Holder, LockService
@@ -66,7 +69,7 @@ class SharedArtifactStore(Closable):
         locks: A lock service, or a URL for `laila.locks.connect`. Defaults to flock on the volume.
         timeout: Seconds to wait for a lock, or None for no limit.
         node: This node's name in messages about locks.
-        cache_bytes: The maximum total size of the cached copies, in bytes.
+        cache_bytes: The maximum total size of the cached copies, in bytes. There are at most 10,000 of them.
 
     Raises:
         UnsafeVolume: Nodes are known to read stale files on the volume, or its locks are known not to work and `locks`
@@ -96,19 +99,15 @@ class SharedArtifactStore(Closable):
         example = 'SharedArtifactStore(path, locks="redis://HOST")'
         volume = VolumeGuard(directory.root, file_locks=locks is None, example=example)
         volume.admit()
-        private = private_directory(home, directory.cache_name)
-        self.local_cache = str(private)
-        self._cache = Cache(private, cache_bytes)
-        self._guard = RollbackGuard(private_directory(private, "seen"))
-        identity = identity or default_identity()
-        secret = cluster_keyring(secret)
-        trust = trust or TrustSet.default(identity, secret)
-        trust = trust.with_certificate_source(CertificateFile(directory.root).read)
+        self._cache = Cache(home / directory.cache_name, cache_bytes)
+        self.local_cache = str(self._cache.directory)
+        existing = partial(names_in, directory.root, SUFFIX)
+        self._guard = RollbackGuard(self._cache.directory / "seen", self._cache.prepare, existing)
+        self._keys = StoreKeys(identity, trust, secret, CertificateFile(directory.root).read)
         self._locks = StoreLocks(directory, volume, locks, timeout=timeout, node=node)
-        self._reader = VersionReader(directory, self._locks, self._cache, self._guard, trust)
+        self._reader = VersionReader(directory, self._locks, self._cache, self._guard, self._keys.trust)
         self._reader.apply_restore_record()
-        signer = Signer.of(identity, secret)
-        self._publisher = Publisher(directory, self._locks, self._reader, self._guard, trust, signer)
+        self._publisher = Publisher(directory, self._locks, self._reader, self._guard, self._keys)
         self._closed = False
 
     # -- the interface of the public MAIF library --------------------------------------------------------
@@ -117,9 +116,10 @@ class SharedArtifactStore(Closable):
     def locked_artifact(self, name: str, mode: str = "r") -> Iterator[str]:
         """Lock an artifact, and yield the path of its file.
 
-        A file written in a "w" block becomes the next version when the block ends, even if it ends with an exception,
-        because the path is the real one. Use `edit` for an all-or-nothing change. If the lock was lost, `Artifact.save`
-        to that path raises LockLost and changes nothing. Nothing can stop a write to it by other means.
+        In a "w" block, each `Artifact.save` to that path publishes the next version as `put` does, or raises and
+        changes nothing. Use `edit` for a change that an exception undoes. A file that is written there by other means
+        is published when the block ends, and replaced with the previous version if it is refused. Such a write is
+        not atomic, and nothing stops it after the lock was lost.
 
         Args:
             name: The artifact's name.
@@ -130,6 +130,7 @@ class SharedArtifactStore(Closable):
             LockTimeout: The lock was not free in time. The message names the holder.
             LockReentered: This thread already holds the lock.
             LockLost: The lock was lost before the version was published.
+            AlreadyPublished: The block wrote an artifact that does not contain the latest version.
             ArtifactError: The block left a file that readers would reject.
             BadName: `name` is not a valid name.
         """
@@ -144,11 +145,10 @@ class SharedArtifactStore(Closable):
                 yield str(path)
         elif mode == "w":
             self._publisher.prepare()
-            with (
-                self._publisher.exclusive(name, "writing", accept_invalid=True) as (hold, base),
-                self._publisher.publishing_in_place(name, base, hold),
-            ):
-                yield str(path)
+            with self._publisher.exclusive(name, "writing", accept_invalid=True) as (hold, base):
+                self._publisher.require_same_cluster(base.current)
+                with LockedFile(self._publisher, name, path, base, hold, self._keys.trust).publishing():
+                    yield str(path)
         else:
             raise BadValue(f"the mode of a locked artifact must be 'r' or 'w', not {mode!r}")
 
@@ -166,6 +166,7 @@ class SharedArtifactStore(Closable):
             LockTimeout: The lock was not free in time.
             LockLost: The lock was lost before the version was published.
             ArtifactError: The current version is damaged or untrusted.
+            Denied: This process lacks the cluster's secret, so other nodes could not read the new version.
             StorageError: The file could not be written. The old version is unchanged.
             BadName: `name` is not a valid name.
         """
@@ -294,7 +295,12 @@ class SharedArtifactStore(Closable):
     def restored(self) -> None:
         """Record that the volume was restored from a backup, so that every reader accepts the older versions.
 
-        This affects only readers that trust this store's identity. Raises StorageError.
+        This affects only readers that trust this store's identity.
+
+        Raises:
+            Denied: The artifacts belong to a cluster, and this process does not have its secret.
+            UntrustedSigner: This process has another secret than the artifacts' writers.
+            StorageError: The record could not be written.
         """
         self._require_open()
         self._publisher.write_restore_record()

@@ -135,7 +135,8 @@ class StoreDirectory:
 
     def _unmounted_error(self) -> StorageError:
         return StorageError(
-            f"{self.root} is unreachable: {self.mount} is no longer mounted there; mount it, then try again",
+            f"{self.root} is unreachable: {self.mount} is no longer mounted there; mount it, then try again. If the "
+            "directory was deleted, restore it, or open the store again to start over",
             reason="ESTALE",
         )
 

@@ -15,12 +15,14 @@ written. Write access to the volume is not enough to create a record, and an old
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
 from laila.artifacts import Artifact, Head, TrustSet, Version, read_head
 from laila.artifacts.input_buffer import READ_UP_TO
+from laila.artifacts.stores.lineage import note_origin
 from laila.artifacts.stores.shared.cache import Cache
 from laila.artifacts.stores.shared.rollback_guard import HighWaterMark, RollbackGuard, rollback_error
 from laila.artifacts.stores.shared.store_directory import StoreDirectory
@@ -62,11 +64,11 @@ class VersionReader:
 
     def load(self, name: str) -> Artifact:
         """Return the latest version, fully verified. Raises ArtifactNotFound, ArtifactError or StorageError."""
-        return self._read(name, self.load_once)
+        return note_origin(self._read(name, self.load_once), self._directory.key, name)
 
     def load_cached(self, name: str) -> Artifact:
         """Like `load`, but from the cache if it has that version."""
-        return self._read(name, self._load_from_cache)
+        return note_origin(self._read(name, self._load_from_cache), self._directory.key, name)
 
     def head(self, name: str) -> Head:
         """Like `load`, but read and verify only the head."""
@@ -87,8 +89,11 @@ class VersionReader:
         if path.stat().st_size > READ_UP_TO:
             # `Artifact.load` would map it, and truncating a mapped file on the volume kills this process.
             return self._load_from_cache(name, rehash=True)
+        return self._load_from_volume(name)
+
+    def _load_from_volume(self, name: str) -> Artifact:
         floor = self._guard.highest(name)  # read before the file is opened, so that the file cannot be older
-        artifact = Artifact.load(path)
+        artifact = Artifact.load(self._directory.artifact(name), read_up_to=sys.maxsize)
         artifact.require(self._trust)  # first: report damage as damage, not as another version
         self._check_version(name, floor, artifact)
         self._record_seen(name, artifact.version)
@@ -102,6 +107,8 @@ class VersionReader:
             artifact = self._cache.fill(
                 path, lambda copy: self._check_version(name, floor, copy), self._trust
             )
+        if artifact is None:
+            return self._load_from_volume(name)
         self._record_seen(name, artifact.version)
         return artifact
 
@@ -129,7 +136,8 @@ class VersionReader:
             )
         mark = HighWaterMark(loaded.sequence, loaded.root)
         error = rollback_error(name, floor, mark, str(path))
-        if error is not None and self.apply_restore_record():
+        if error is not None:
+            self.apply_restore_record()
             error = rollback_error(name, self._guard.highest(name), mark, str(path))
         if error is not None:
             raise error
@@ -147,31 +155,16 @@ class VersionReader:
         try:
             self._guard.record(name, mark)
         except RolledBack:
-            if not self.apply_restore_record():
-                raise
+            self.apply_restore_record()
             self._guard.record(name, mark)
 
-    def apply_restore_record(self) -> bool:
-        """Forget the versions seen before the newest record of a restored backup, once. Return whether it was new.
-
-        Raises StorageError.
-        """
-        record, known = self.restore_record(), self._guard.highest(RESTORED)
-        if record is None or (known and known.sequence >= record.sequence):
-            return False
-        if known is not None or self._guard.names():  # otherwise this reader is new and has seen no version
-            self._guard.forget()
-        self._guard.record(RESTORED, HighWaterMark(record.sequence, record.root))
-        return True
-
-    def restore_record(self) -> Artifact | None:
-        """The newest record of a restored backup; None when there is none, or it is damaged or untrusted."""
+    def apply_restore_record(self) -> None:
+        """Forget the versions seen before the newest trusted record of a restored backup. Raises StorageError."""
         path = self._directory.restored
         with contextlib.suppress(FileNotFoundError, ArtifactError), reported_unless_missing(f"read {path}"):
             record = self._directory.read_current(path, lambda: Artifact.load(path, trust=self._trust))
             if record.name == RESTORED:
-                return record
-        return None
+                self._guard.apply_restore(HighWaterMark(record.sequence, record.root))
 
     # -- more than one attempt ---------------------------------------------------------------------------
 

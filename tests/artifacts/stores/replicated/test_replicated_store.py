@@ -14,6 +14,7 @@ import laila
 from laila import ReplicatedPool, ReplicatedStore
 from laila.artifacts import TrustSet
 from laila.artifacts.stores.replicated import rows
+from laila.artifacts.trust import Renewed
 from laila.errors import (
     AlreadyPublished,
     ArtifactNotFound,
@@ -50,7 +51,7 @@ def test_everything_about_one_name(store: ReplicatedStore, places: list[Path]) -
         with pytest.raises(ArtifactNotFound):
             call("plan")
     store.forget("plan", missing_ok=True)
-    with pytest.raises(AlreadyPublished, match="it was forgotten"):
+    with pytest.raises(AlreadyPublished, match="removed since"):
         store.save("plan", plan)
 
 
@@ -268,7 +269,7 @@ def test_signers_are_trusted_under_a_new_secret_once_they_are_certified(places: 
         with pytest.raises(UntrustedSigner):
             new.load("ours")
         both = Keyring([NEW_SECRET, OLD_SECRET])
-        assert rows.renew_certificates(old._client(), TrustSet(secret=both), both.secrets) == 1
+        assert rows.renew_certificates(old._client(), TrustSet(secret=both), both.secrets) == Renewed(1, 1, 1)
     with opened(NEW_SECRET) as new:
         assert new.load("ours").texts == ["ours"]
         assert not any(row["valid"] for row in new.verify_replicas("theirs").values())

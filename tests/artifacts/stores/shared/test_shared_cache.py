@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import logging
 import os
+import shutil
 import threading
 import time
 from collections.abc import Callable
@@ -14,10 +15,10 @@ from typing import Any
 import pytest
 
 from laila.artifacts import Artifact, TrustSet, default_identity
-from laila.artifacts.stores.shared import SharedArtifactStore, version_reader
+from laila.artifacts.stores.shared import SharedArtifactStore, cache, rollback_guard, version_reader
 from laila.artifacts.stores.shared.cache import Cache
 from laila.artifacts.stores.shared.store_directory import COARSE_SETTLE_TIME, SETTLE_TIME, Fingerprint
-from laila.errors import ArtifactCorrupt, BadConfig, StorageError, UntrustedSigner
+from laila.errors import ArtifactCorrupt, BadConfig, RolledBack, StorageError, UntrustedSigner
 from laila.maif import create_maif, load_maif
 from laila.peering.transport.identity import Identity
 from laila.system.files.durable_files import cache_home, private_directory
@@ -235,8 +236,7 @@ def test_the_least_recently_used_copies_go(open_store: Open) -> None:
     for number in range(3):
         store.put(f"blob{number}", blob(number))
         store.load_cached(f"blob{number}")
-    used = Path(store.local_cache, "used")
-    for age, copy in enumerate(sorted(used.iterdir(), key=lambda path: path.stat().st_mtime_ns)):
+    for age, copy in enumerate(sorted(copies(store), key=lambda path: path.stat().st_mtime_ns)):
         os.utime(copy, (1000 + age, 1000 + age))
     store._cache._touched.clear()
     store.load_cached("blob0")  # used again
@@ -248,6 +248,68 @@ def test_the_least_recently_used_copies_go(open_store: Open) -> None:
     assert store._cache.counts["fills"] == fills
     assert first(store.load_cached("blob1")) == 1
     assert store._cache.counts["fills"] == fills + 1
+
+
+def test_all_processes_together_keep_the_number_of_copies_bounded(
+    open_store: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """And a full cache is listed once for each tenth of its size, even by processes that read only once."""
+    monkeypatch.setattr(cache, "MAX_COPIES", 40)
+    evictions = 0
+    for number in range(60):
+        with open_store(cache_bytes=40 * MIB) as store:
+            store.create("status", str(number))
+            store.load_cached("status")
+            evictions += bool(store._cache.counts["evicted"])
+            assert len(copies(store)) <= 40
+    assert evictions == 4
+
+
+def test_the_versions_seen_of_removed_names_are_bounded(
+    store: SharedArtifactStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rollback_guard, "MAX_REMOVED", 2)
+    monkeypatch.setattr(rollback_guard, "PRUNE_INTERVAL", 1)
+    store.create("kept", "text")
+    for number in range(6):
+        store.create(f"job-{number}", "text")
+        store.remove(f"job-{number}")
+    assert len(store._guard.names()) == 4
+    assert "kept" in store._guard.names()
+
+
+def test_the_cache_may_vanish_before_any_system_call(
+    open_store: Open, shared: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = open_store(None, tmp_path / "cache")
+    remaining = [-1]
+
+    def counted(function: Callable[..., Any]) -> Callable[..., Any]:
+        def call(path: Any, *arguments: Any, **options: Any) -> Any:
+            if str(path).startswith(str(tmp_path / "cache")):
+                remaining[0] -= 1
+                if remaining[0] == 0:
+                    shutil.rmtree(tmp_path / "cache", ignore_errors=True)
+            return function(path, *arguments, **options)
+
+        return call
+
+    for name in ("open", "stat", "mkdir", "listdir", "scandir", "replace", "chmod", "truncate"):
+        monkeypatch.setattr(os, name, counted(getattr(os, name)))
+    for moment in range(1, 1000):
+        store.create("doc", str(moment))
+        shutil.rmtree(tmp_path / "cache", ignore_errors=True)
+        remaining[0] = moment
+        assert store.load_cached("doc").texts == store.load_cached("doc").texts == [str(moment)]
+        if remaining[0] > 0:
+            break
+    remaining[0] = -1
+    assert len(copies(store)) == 1
+    older = store.load("doc")
+    store.add("doc", "newer")
+    older.save(shared / "doc.maif")
+    with pytest.raises(RolledBack):
+        open_store(None, tmp_path / "cache").load("doc")
 
 
 def test_copies_that_are_in_use_stay(open_store: Open) -> None:
@@ -409,7 +471,7 @@ def test_settling_takes_longer_than_the_clocks_step() -> None:
 def test_a_copy_that_is_evicted_before_it_is_read_is_made_again(
     store: SharedArtifactStore, monkeypatch: pytest.MonkeyPatch, evictions: int
 ) -> None:
-    """After three attempts the error names the cache: the artifact is not missing."""
+    """After three attempts it is read from the volume."""
     store.create("there", "text")
     load, left = Artifact.load, iter(range(evictions))
 
@@ -420,11 +482,8 @@ def test_a_copy_that_is_evicted_before_it_is_read_is_made_again(
         return load(path, **options)
 
     monkeypatch.setattr(Artifact, "load", evicted_first)
-    if evictions < 3:
-        assert store.load_cached("there").get_content_list()[0]["text"] == "text"
-    else:
-        with pytest.raises(StorageError, match="vanish as fast as they are made"):
-            store.load_cached("there")
+    assert store.load_cached("there").texts == ["text"]
+    assert len(copies(store)) == (evictions < 3)
 
 
 def test_copies_that_others_throw_away_are_no_missing_artifacts(open_store: Open) -> None:

@@ -152,7 +152,7 @@ def test_the_last_check_is_after_everything_was_written(
 def test_a_locked_block_says_that_it_was_overtaken(
     store: SharedArtifactStore, shared: Path, made: str
 ) -> None:
-    """Its successor has not written yet, so its save goes through; but it is told."""
+    """Even if its successor has not written yet."""
     store.create("doc", "first")
     with pytest.raises(LockLost), store.locked_artifact("doc", "w") as path:
         (shared / "doc.lock").unlink()

@@ -14,11 +14,11 @@ import pytest
 from laila.artifacts import TrustSet, UnsignedWarning, default_identity
 from laila.artifacts.stores.shared import SharedArtifactStore
 from laila.errors import (
+    AlreadyPublished,
     ArtifactCorrupt,
     ArtifactError,
     LailaError,
     NotAnArtifact,
-    RolledBack,
     Unsigned,
     UntrustedSigner,
 )
@@ -178,8 +178,7 @@ def test_a_locked_block_that_leaves_an_unsigned_file_says_so(store: SharedArtifa
         unsigned.add_text("anybody's")
         with pytest.warns(UnsignedWarning):
             unsigned.save(path, sign=False)
-    with pytest.raises(ArtifactError):
-        store.load("doc")
+    assert text(store.load("doc")) == "mine"
 
 
 def test_an_error_of_the_block_itself_comes_first(store: SharedArtifactStore) -> None:
@@ -253,7 +252,7 @@ def test_a_lineage_that_does_not_come_from_the_newest_version_is_refused(store: 
     stranger.add_text("two")
     stranger.name_as("doc", sequence=7, parent="ab" * 32)
     with (
-        pytest.raises(RolledBack, match="does not follow version 1"),
+        pytest.raises(AlreadyPublished, match="does not contain the stored version 1"),
         store.locked_artifact("doc", "w") as path,
     ):
         stranger.save(path)

@@ -23,7 +23,7 @@ def writes_in_place(module):
             if any(markers.glob(f"{name}.*")):
                 raise RequestRefused(f"{name} is torn")
             artifact.name_as(name, sequence=base.sequence + 1, parent=base.root, fence=base.next_fence)
-            data = artifact.to_bytes(key=self._publisher._signer)
+            data = artifact.to_bytes(key=self._keys.signer)
             middle = len(data) // 2
             with Path(path).open("wb", buffering=0) as file:
                 file.write(data[:middle])

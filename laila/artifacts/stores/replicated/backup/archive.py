@@ -73,6 +73,8 @@ class BackupSummary:
     sha256: str = ""
     certificate: str = ""
     """The certificate of `signer` in hex, if it has one."""
+    missing: dict[str, str] = field(default_factory=dict)
+    """The names that the store had, but that were untrusted or damaged, each with the reason."""
 
 
 class BackupWriter:

@@ -17,8 +17,9 @@ from laila.artifacts.stores.replicated.backup.archive import (
     no_progress,
 )
 from laila.codec import Buffer
+from laila.errors import ArtifactError, Corrupt, UntrustedSigner
 from laila.replication.client import Client
-from laila.replication.commands import FILE
+from laila.replication.commands import FILE, Row
 from laila.replication.pool import ENTRY, record_of
 
 
@@ -29,7 +30,7 @@ def dump(
     write: Callable[[Buffer], object],
     progress: OnProgress = no_progress,
 ) -> BackupSummary:
-    """Write a backup through `write`. Raises like `ReplicatedStore.load`."""
+    """Write a backup through `write`. What cannot be trusted is listed as `missing`. Raises QuorumLost."""
 
     def write_and_renew(data: Buffer) -> None:
         write(data)
@@ -40,11 +41,29 @@ def dump(
         writer = BackupWriter(write_and_renew, client.transport.store, header.revision, signer)
         summary, total = writer.summary, sum(header.totals.get(space, (0, 0))[0] for space in (ENTRY, FILE))
         for row in snapshot:
-            assert row.value is not None
-            if row.key.startswith(FILE):
-                name = rows.name_of(row.key)
-                writer.add_artifact(name, rows.verified(name, row.value, trust), row.value)
-            elif row.key.startswith(ENTRY):
-                writer.add_entry(row.key.removeprefix(ENTRY), record_of(row), row.revision)
-            progress(summary.artifacts + summary.entries, total, summary.bytes)
+            _add(writer, row, trust)
+            progress(summary.artifacts + summary.entries + len(summary.missing), total, summary.bytes)
         return writer.finish()
+
+
+def _add(writer: BackupWriter, row: Row, trust: TrustSet) -> None:
+    assert row.value is not None
+    missing = writer.summary.missing
+    if row.key.startswith(FILE):
+        name = rows.name_of(row.key)
+        try:
+            artifact = rows.verified(name, row.value, trust)
+        except UntrustedSigner as error:
+            missing[name] = f"its signer {error.signer} is not trusted"
+        except ArtifactError:
+            missing[name] = "it is not a valid artifact"
+        else:
+            writer.add_artifact(name, artifact, row.value)
+    elif row.key.startswith(ENTRY):
+        key = row.key.removeprefix(ENTRY)
+        try:
+            record = record_of(row)
+        except Corrupt:
+            missing[f"entry:{key.decode(errors='replace')}"] = "it is not a valid entry"
+        else:
+            writer.add_entry(key, record, row.revision)

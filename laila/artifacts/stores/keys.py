@@ -1,0 +1,54 @@
+"""The key with which a store signs, the keys that it trusts, and the check that its cluster can read what it writes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING
+
+from laila.artifacts import Signer, TrustSet, default_identity
+from laila.artifacts.trust import CertifiedKey
+from laila.errors import Denied, UntrustedSigner
+from laila.system.keyring import Secret, cluster_keyring
+
+if TYPE_CHECKING:
+    from laila.peering.transport.identity import Identity
+
+
+class StoreKeys:
+    """The `identity`, `trust` and `secret` of a store, with their defaults. `renewed` returns its certificates."""
+
+    def __init__(
+        self,
+        identity: Identity | None,
+        trust: TrustSet | None,
+        secret: Secret | None,
+        renewed: Callable[[], Iterable[CertifiedKey]],
+    ) -> None:
+        identity = identity or default_identity()
+        self.secret = cluster_keyring(secret)
+        self.signer = Signer.of(identity, self.secret)
+        self.trust = (trust or TrustSet.default(identity, self.secret)).with_certificate_source(renewed)
+        self._has_default_trust = trust is None
+
+    def require_readable(self, name: str, replaced: bytes | None = None) -> None:
+        """Refuse a write that readers would not trust. `replaced` is the certificate of the version before it.
+
+        Raises:
+            UntrustedSigner: The store would not trust its own signature.
+            Denied: The store belongs to a cluster, and this process cannot sign for that.
+        """
+        key = self.signer.public_key
+        certificate = self.signer.certificate
+        if self.trust.trusts(key, certificate) is None:
+            raise UntrustedSigner(
+                f"this process signs with key {key.hex()[:16]}…, which is not in its own trust set, so it would not "
+                "trust its own versions: add the key to the trust set, or pass `identity`",
+                path=name,
+                signer=key.hex(),
+            )
+        if certificate is None and self._has_default_trust and (replaced or self.secret):
+            has = "a read-only credential" if self.secret else "no secret"
+            raise Denied(
+                f"this process has {has}, so the cluster could not read its version of {name!r}: name the secret or "
+                "the read-write credential in LAILA_SECRET_FILE, or pass `trust` if the readers pin its key"
+            )

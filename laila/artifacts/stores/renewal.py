@@ -1,0 +1,67 @@
+"""Renewal of key certificates for every kind of store that a directory can hold, when the secret is rotated."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from laila.artifacts import TrustSet
+from laila.artifacts.stores.replicated import rows
+from laila.artifacts.stores.shared import certificate_file
+from laila.artifacts.trust import Renewed
+from laila.errors import LailaError
+from laila.replication.addresses import Location
+from laila.replication.opening import await_store, open_client
+from laila.replication.storage.directory import Directory
+from laila.system.keyring import Keyring
+
+if TYPE_CHECKING:
+    from laila.peering.policy import Policy
+
+
+def renew_directories(
+    directories: Iterable[Path],
+    secrets: Sequence[str],
+    on_error: Callable[[Exception], object],
+    *,
+    skip_nodes: bool = False,
+) -> dict[Path, Renewed]:
+    """Certify the trusted signers in each store's directory under every secret, and return the results.
+
+    The replica of a node can be changed only through that node. It is an error, unless `skip_nodes` is true.
+    """
+    results = {}
+    replicas: dict[str, list[Path]] = defaultdict(list)
+    for directory in directories:
+        try:
+            member = Directory(directory).stored_identity()
+            if member is None or not member.store:
+                results[directory] = certificate_file.renew(directory, secrets)
+            elif Path(member.place).is_absolute() or not skip_nodes:
+                replicas[member.store].append(directory)
+        except (LailaError, OSError) as error:
+            on_error(error)
+    for members in replicas.values():
+        try:
+            results |= dict.fromkeys(members, renew_replicas(members, secrets))
+        except LailaError as error:
+            on_error(error)
+    return results
+
+
+def renew_replicas(
+    replicas: Sequence[Location], secrets: Sequence[str], policy: Policy | None = None
+) -> Renewed:
+    """Certify the trusted signers of a replicated store, through its log. Raises like `ReplicatedStore`."""
+    keyring = Keyring(secrets)
+    client = open_client(replicas, secret=keyring, policy=policy)
+    with contextlib.closing(client.transport):
+        await_store(client, create=False)
+        renewed = rows.renew_certificates(client, TrustSet(secret=keyring), secrets)
+        for replica in replicas:
+            if isinstance(replica, Path):  # for `laila artifact verify`, which reads only the files
+                certificate_file.CertificateFile(replica).write(rows.certificates(client))
+        return renewed

@@ -1,0 +1,95 @@
+"""A new store of directories takes over the files that plain saves have left in them, as the seed's program does.
+
+Such directories differ if a save did not reach all of them. The file that most of them have wins, and in a tie the
+newest. Each replica moves a file that has lost to its quarantine.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Sequence
+from pathlib import Path
+
+from laila.artifacts import Artifact
+from laila.artifacts.stores.keys import StoreKeys
+from laila.artifacts.stores.replicated import rows
+from laila.artifacts.stores.shared.certificate_file import CertificateFile
+from laila.errors import ArtifactError, BadValue
+from laila.replication.client import Batch, Client, Value
+from laila.replication.commands import FILE
+from laila.system.name_rules import check_name
+
+log = logging.getLogger("laila.artifacts.stores.replicated")
+_ADOPTED = b"a"
+
+
+def adopt_files(client: Client, directories: Sequence[Path], keys: StoreKeys) -> None:
+    """Store the trusted files of these directories, unless that has been done. Raises like `ReplicatedStore.save`."""
+    if not directories or client.get([_ADOPTED], values=False) != [None]:
+        return
+    paths: dict[str, list[Path]] = defaultdict(list)
+    for directory in directories:
+        keys.trust.learn(CertificateFile(directory).read())  # it may have been a shared store
+        for path in directory.glob("*.maif"):
+            paths[path.stem].append(path)
+    for name in sorted(paths.keys() - set(client.scan(FILE, lambda row: rows.name_of(row.key)))):
+        _adopt(client, name, paths[name], keys)
+    batch = Batch()
+    batch.put(_ADOPTED, Value([]))
+    client.commit(batch, frees_space=True)
+
+
+def _adopt(client: Client, name: str, paths: Sequence[Path], keys: StoreKeys) -> None:
+    files = {path: artifact for path in paths if (artifact := _intact(name, path))}
+    if not files:
+        return
+    roots = [artifact.root for artifact in files.values()]
+    # Untrusted files vote too, or a stale copy of this program would replace the newer ones of another.
+    newest = max(files.values(), key=lambda file: (roots.count(file.root), file.sequence, file.modified))
+    winners = [path for path, artifact in files.items() if artifact.root == newest.root]
+    artifact = next((files[path] for path in winners if files[path].verify(keys.trust)), None)
+    if artifact is None:
+        log.warning(
+            "%s is not part of the store, because this program does not trust its signer; if you trust the file, "
+            "add it with store.save(%r, load_maif(%r))",
+            winners[0],
+            name,
+            str(winners[0]),
+        )
+        return
+    if artifact.version and artifact.version.tombstone:
+        return
+    if losers := [path for path in files if path not in winners]:
+        log.warning(
+            "the replicas have different files for %r: the store takes %s, and moves %s to .laila/quarantine; to use "
+            "one of those instead, save a copy() of it",
+            name,
+            ", ".join(map(str, winners)),
+            ", ".join(map(str, losers)),
+        )
+    batch = Batch()
+    if _needs_certificate(artifact, keys):
+        artifact = artifact if artifact.is_writable else artifact.copy()
+        data = rows.signed(artifact, keys.signer)
+    else:
+        data = artifact.file_bytes()
+    rows.put_artifact(batch, name, artifact, data, replace=False)
+    client.commit(batch)
+
+
+def _needs_certificate(artifact: Artifact, keys: StoreKeys) -> bool:
+    """Return whether this program trusts the file for a reason that the rest of its cluster does not have."""
+    key = bytes.fromhex(artifact.signer or "")
+    is_certified = artifact.certificate is not None and keys.trust.certifies(key, artifact.certificate)
+    return keys.signer.certificate is not None and not is_certified
+
+
+def _intact(name: str, path: Path) -> Artifact | None:
+    try:
+        artifact = rows.verified(check_name("artifact", name), path.read_bytes(), None)
+        artifact.require()
+    except (ArtifactError, BadValue, OSError) as error:
+        log.warning("%s is not part of the store: %s", path, error)
+        return None
+    return artifact

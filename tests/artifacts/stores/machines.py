@@ -1,0 +1,106 @@
+"""Machines with keys, caches and secrets of their own, which one process imitates by changing its environment."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import laila
+from laila import ReplicatedStore, SharedArtifactStore
+from laila.artifacts import Artifact
+from laila.cli.main import main
+from laila.maif import create_maif
+
+Store = SharedArtifactStore | ReplicatedStore
+KINDS = ("shared", "replicated")
+
+
+def artifact_with(*texts: str) -> Artifact:
+    artifact = create_maif("writer")
+    for text in texts:
+        artifact.add_text(text)
+    return artifact
+
+
+def put(store: Store, name: str, artifact: Artifact) -> None:
+    write = store.put if isinstance(store, SharedArtifactStore) else store.save
+    write(name, artifact)
+
+
+def add(store: Store, name: str, text: str) -> None:
+    with store.edit(name) as artifact:
+        artifact.add_text(text)
+
+
+def remove(store: Store, name: str) -> None:
+    delete = store.remove if isinstance(store, SharedArtifactStore) else store.forget
+    delete(name)
+
+
+def command(*words: object) -> int:
+    return main(list(map(str, words)))
+
+
+class Site:
+    """The directories of one store of this kind on a volume, and the files of the machines that use it."""
+
+    def __init__(self, root: Path, kind: str) -> None:
+        self.root = root
+        self.kind = kind
+        self.volume = root / "volume"
+        self.directories = [self.volume / name for name in ("a" if kind == "shared" else "abc")]
+        for directory in self.directories:
+            directory.mkdir(parents=True)
+
+    def secret(self, name: str) -> Path:
+        """Return the file of the secret with this name."""
+        file = self.root / f"secret-{name}"
+        if not file.exists():
+            file.touch(0o600)
+            file.write_text(laila.new_secret())
+        return file
+
+    @contextlib.contextmanager
+    def machine(self, name: str, secret: str | None = "first") -> Iterator[None]:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("LAILA_STATE_DIR", str(self.root / name))
+            patch.setenv("LAILA_SECRET_FILE", str(self.secret(secret)) if secret else "")
+            yield
+
+    def open(self, **options: Any) -> Store:
+        if self.kind == "shared":
+            return SharedArtifactStore(self.directories[0], **options)
+        return ReplicatedStore(self.directories, **options)
+
+    @contextlib.contextmanager
+    def store_on(self, machine: str, secret: str | None = "first", **options: Any) -> Iterator[Store]:
+        with self.machine(machine, secret), self.open(**options) as store:
+            yield store
+
+    def texts(self, name: str = "plan", secret: str | None = "first") -> list[str]:
+        """Return what a machine reads that has written nothing."""
+        with self.store_on("reader", secret) as store:
+            return store.load(name).texts
+
+    def file(self, name: str = "plan") -> Path:
+        return self.directories[0] / f"{name}.maif"
+
+    def save_plainly(self, artifact: Artifact, name: str = "plan") -> None:
+        """Write an artifact without a store, as the programs of the seeds do."""
+        for directory in self.directories:
+            artifact.save(directory / f"{name}.maif", sign=True)
+
+    def renew(self, old: str, new: str) -> int:
+        return command(
+            "secret",
+            "renew",
+            self.volume,
+            "--secret-file",
+            self.secret(new),
+            "--also-accept",
+            self.secret(old),
+        )
