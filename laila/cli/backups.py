@@ -32,7 +32,7 @@ from laila.artifacts.stores.replicated.backup.restore import (
     restore_entries,
 )
 from laila.cli.output import ProgressBar, print_result, when
-from laila.errors import AlreadyPublished, ArtifactError, BadConfig, BadValue
+from laila.errors import AlreadyPublished, BadConfig, BadValue
 from laila.node.pools import open_pool, pools
 from laila.replication.client import Client
 from laila.system.display.formatting import plain, size
@@ -71,11 +71,13 @@ def back_up(arguments: argparse.Namespace, open_store: OpenStore) -> int:
     with contextlib.redirect_stdout(sys.stderr if to_pipe else sys.stdout):
         print_result(arguments, result, "\n".join(lines))
     if result["missing"]:
-        raise ArtifactError(
-            f"the backup is incomplete: it lacks {_listed(result['missing'])}. "
+        print(
+            f"laila: the backup is incomplete: it lacks {_listed(result['missing'])}. "
             "Pass --trust KEY for each signer that you trust, run `laila secret renew` for those of an earlier secret, "
-            "and forget the other names"
+            "and forget the other names",
+            file=sys.stderr,
         )
+        return 1
     return 0
 
 

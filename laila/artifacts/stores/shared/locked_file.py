@@ -14,11 +14,12 @@ from pathlib import Path
 
 from laila.artifacts import Artifact, Head, TrustSet
 from laila.artifacts.file_writer import FileOutput
+from laila.artifacts.input_buffer import READ_UP_TO
 from laila.artifacts.stores import lineage
 from laila.artifacts.stores.shared.publisher import BaseVersion, Publisher
 from laila.artifacts.stores.shared.store_directory import Fingerprint
 from laila.artifacts.stores.shared.store_locks import WriterHold
-from laila.errors import ArtifactError, ArtifactNotFound, BadValue, LailaError
+from laila.errors import ArtifactError, ArtifactNotFound, BadValue, LailaError, LockLost
 from laila.system.files.durable_files import reported_unless_missing, share
 
 
@@ -41,6 +42,7 @@ class LockedFile:
         self._hold = hold
         self._trust = trust
         self._published = _fingerprint(path)
+        self._has_published = False
         self._previous: Artifact | None = None
         if isinstance(base.current, Head):
             with contextlib.suppress(ArtifactError):  # the block may be its repair
@@ -61,16 +63,28 @@ class LockedFile:
         self._publish_leftover()
 
     def _publish_saved(self, temporary: Path) -> None:
-        artifact = Artifact.load(temporary)
+        try:
+            artifact = Artifact.load(temporary)
+        except FileNotFoundError:
+            raise LockLost(
+                f"a later holder of the lock {self._name!r} has removed this save; load it again and redo the work"
+            ) from None
         artifact.require()  # any key will do: this process has signed it, and the store signs it again
         self._publish(artifact)
-        temporary.unlink()
+        temporary.unlink(missing_ok=True)
 
     def _publish_leftover(self) -> None:
         fingerprint = _fingerprint(self._path)
         if fingerprint == self._published:
             return
-        self._hold.check()
+        try:
+            self._hold.check()
+        except LockLost:
+            if (
+                self._has_published
+            ):  # its save has taken effect, and the next holder has changed the file since
+                return
+            raise
         if fingerprint is None:
             self._publisher.write_tombstone(self._name, replace(self._base, current=None), self._hold)
             return
@@ -89,9 +103,15 @@ class LockedFile:
         self._base.require_fresh(self._name, artifact, self._load_previous, was_stored=False)
         base = replace(self._base, current=publisher.read_current(self._name))
         publisher.write_version(self._name, artifact, base, self._hold)
-        self._base = replace(publisher.read_base(self._name), next_fence=max(base.next_fence, artifact.fence))
+        # The version is published, so nothing below may fail because the lock has been lost since.
+        self._has_published = True
         self._published = _fingerprint(self._path)
-        self._previous = publisher.load_base(self._name, self._base)
+        fence = max(base.next_fence, artifact.fence)
+        self._base = BaseVersion(self._published, artifact.sequence, artifact.root, artifact.fence, fence)
+        self._previous = artifact
+        if artifact.estimated_size > READ_UP_TO:  # it is mapped from the file that the block may overwrite
+            with contextlib.suppress(LailaError, OSError):
+                self._previous = publisher.load_base(self._name, self._base)
 
     def _load_previous(self) -> Artifact:
         if self._previous is None:

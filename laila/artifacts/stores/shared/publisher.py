@@ -134,7 +134,7 @@ class Publisher:
 
         def current_fence() -> int:
             try:
-                bases.append(self.read_base(name))
+                bases.append(self._read_base(name))
             except ArtifactError:
                 if not accept_invalid:
                     raise
@@ -159,7 +159,7 @@ class Publisher:
             except ArtifactError:
                 return
 
-    def read_base(self, name: str) -> BaseVersion:
+    def _read_base(self, name: str) -> BaseVersion:
         """Return the version that the next one must follow. Raises ArtifactError and StorageError."""
         self._directory.require()
         with (
