@@ -53,21 +53,15 @@ class InputBuffer:
         self._descriptor = descriptor
 
     @classmethod
-    def open(
-        cls, path: str | os.PathLike[str], *, read_up_to: int = READ_UP_TO, max_size: int = sys.maxsize
-    ) -> InputBuffer:
+    def open(cls, path: str | os.PathLike[str], *, read_up_to: int = READ_UP_TO) -> InputBuffer:
         """Read the file, or map it if it is larger than `read_up_to` bytes.
 
-        Raises OSError, NotAnArtifact if it is not a regular file, and ArtifactCorrupt if it exceeds `max_size` bytes.
+        Raises OSError, and NotAnArtifact if it is not a regular file.
         """
         name = os.fspath(path)
         descriptor = os.open(name, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
         try:
             size = regular_file_size(descriptor, name)
-            if size > max_size:
-                raise ArtifactCorrupt(
-                    f"{name} has {size} bytes; the limit is {max_size}: check where it came from", path=name
-                )
             if size > read_up_to:
                 if not mount_of(descriptor).one_kernel:
                     return cls(_mapped_copy(descriptor, size, name), name)
@@ -184,11 +178,15 @@ def private_map(descriptor: int, size: int) -> mmap.mmap:
     return mmap.mmap(descriptor, size, flags=flags, prot=mmap.PROT_READ | mmap.PROT_WRITE)
 
 
-def regular_file_size(descriptor: int, name: str) -> int:
-    """The size of an open file. Raises NotAnArtifact for pipes, devices and directories."""
+def regular_file_size(descriptor: int, name: str, max_size: int = sys.maxsize) -> int:
+    """The size of an open file. Raises NotAnArtifact unless it is regular, and ArtifactCorrupt if it is too large."""
     status = os.fstat(descriptor)
     if not stat.S_ISREG(status.st_mode):
         raise NotAnArtifact(f"{name} is not a regular file; pass the path of a .maif file", path=name)
+    if status.st_size > max_size:
+        raise ArtifactCorrupt(
+            f"{name} has {status.st_size} bytes; the limit is {max_size}: check where it came from", path=name
+        )
     return status.st_size
 
 

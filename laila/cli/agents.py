@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import argparse
 import json
+from collections import Counter
 from collections.abc import Callable
 from datetime import datetime
+from pathlib import Path
 from typing import Any
 
 from laila.artifacts import TrustSet
-from laila.artifacts.stores.agents.agent import AgentDirectory
+from laila.artifacts.stores.agents import DistributedAgent
+from laila.artifacts.stores.agents.directory import AgentDirectory
 from laila.cli.command import command, option, trust_options
 from laila.cli.output import print_result, trust_set, when
 from laila.errors import BadConfig, NotFound
@@ -22,6 +25,9 @@ Files from other signers are listed as untrusted, and their content is never pri
 
 exit codes: 0 success; 1 no such directory, or no trusted result; 2 invalid arguments."""
 _COMMON = (option("--store PATH", "the directory that the agents share", required=True), *trust_options())
+_REMOVABLE = {"finished": "tasks", "failed": "tasks", "expired": "agents"}
+_AGENT_HEAD = ["AGENT", "STATUS", "SEEN", "NODE", "CAPABILITIES", "SIGNED BY", "REGISTERED"]
+_TASK_HEAD = ["TASK", "STATUS", "HOLDER", "PID", "FAILURES", "LAST FAILURE"]
 _RESULT_HEAD = ["TASK", "AGENT", "STATUS", "SIGNED BY", "PUBLISHED"]
 
 
@@ -31,14 +37,60 @@ def _directory(arguments: argparse.Namespace) -> AgentDirectory:
 
 
 @command(
-    "List the agents that are registered in a shared directory, and which of them are alive.\n" + _TRUST_HELP,
+    "List the agents of a shared directory, who holds which task, and the tasks that have failed.\n"
+    + _TRUST_HELP,
     "examples:\n  laila agents --store /mnt/shared/coordination\n"
-    "  laila agents --store /mnt/shared/coordination --json",
+    "  laila agents --store /mnt/shared/coordination --remove finished --remove expired",
     *_COMMON,
+    option(
+        "--remove WHAT",
+        "instead of listing, remove `finished` tasks with their results, `failed` tasks, or `expired` agents; "
+        "may be repeated. A removed task can be claimed again",
+        action="append",
+        choices=list(_REMOVABLE),
+    ),
+    option("--locks URL", "with --remove: the agents' lock service, if they have one"),
 )
 def agents(arguments: argparse.Namespace) -> None:
-    head = ["AGENT", "STATUS", "SEEN", "NODE", "CAPABILITIES", "SIGNED BY", "REGISTERED"]
-    _list(arguments, "agent", _directory(arguments).agents(), head, _agent_row)
+    directory = _directory(arguments)
+    if arguments.remove:
+        _remove(arguments, directory.trust)
+        return
+    listed = directory.agents()
+    tasks = directory.tasks()
+    parts = [_table("agent", listed, _AGENT_HEAD, _agent_row)]
+    if unfinished := [task for task in tasks if task["status"] != "finished"]:
+        parts.append(_table("task", unfinished, _TASK_HEAD, _task_row))
+    if counts := Counter(task["status"] for task in tasks):
+        parts.append("tasks: " + ", ".join(f"{count} {status}" for status, count in sorted(counts.items())))
+    found = {"store": arguments.store, "count": len(listed), "agents": listed, "tasks": tasks}
+    print_result(arguments, found, "\n\n".join(parts))
+
+
+def _remove(arguments: argparse.Namespace, trust: TrustSet) -> None:
+    secret = Path(arguments.secret_file) if arguments.secret_file else None
+    with DistributedAgent(
+        "laila-agents", arguments.store, trust=trust, secret=secret, locks=arguments.locks
+    ) as agent:
+        removed = {
+            what: agent.remove_expired_agents() if what == "expired" else agent.remove_tasks(what)
+            for what in _REMOVABLE
+            if what in arguments.remove
+        }
+    lines = [f"{what} {_REMOVABLE[what]} removed: {len(names)}" for what, names in removed.items()]
+    print_result(arguments, {"store": arguments.store, "removed": removed}, "\n".join(lines))
+
+
+def _task_row(record: dict[str, Any]) -> list[str]:
+    failures = record["failures"]
+    return [
+        record["task_id"],
+        record["status"],
+        record["agent_id"] or "-",
+        str(record["pid"] or "-"),
+        str(len(failures)),
+        failures[-1] if failures else "-",
+    ]
 
 
 def _agent_row(record: dict[str, Any]) -> list[str]:
@@ -71,11 +123,11 @@ def results(arguments: argparse.Namespace) -> None:
         )
     directory = _directory(arguments)
     if arguments.task is None:
-        _list(arguments, "result", directory.results(), _RESULT_HEAD, _result_row)
+        _list_results(arguments, directory.results())
         return
     first = directory.wait_result(arguments.task, arguments.wait) if arguments.wait else None
     if arguments.all:
-        _list(arguments, "result", directory.get_results(arguments.task), _RESULT_HEAD, _result_row)
+        _list_results(arguments, directory.get_results(arguments.task))
         return
     result = first or directory.get_result(arguments.task)
     if result is None:
@@ -95,22 +147,22 @@ def _result_row(record: dict[str, Any]) -> list[str]:
     ]
 
 
-def _list(
-    arguments: argparse.Namespace,
-    kind: str,
-    listed: list[dict[str, Any]],
-    head: list[str],
-    row: Callable[[dict[str, Any]], list[str]],
-) -> None:
-    """Print a table of all items, followed by any problems."""
+def _list_results(arguments: argparse.Namespace, listed: list[dict[str, Any]]) -> None:
+    text = _table("result", listed, _RESULT_HEAD, _result_row)
+    print_result(arguments, {"store": arguments.store, "count": len(listed), "results": listed}, text)
+
+
+def _table(
+    kind: str, listed: list[dict[str, Any]], head: list[str], row: Callable[[dict[str, Any]], list[str]]
+) -> str:
+    """Format a table of all items, followed by any problems."""
     rows = [list(map(plain, row(record))) for record in listed]
     problems = [
         "\n" + f"{cells[0]}: {plain(record['problem'])}"
         for record, cells in zip(listed, rows, strict=True)
         if record.get("problem")
     ]
-    text = "\n".join([table(head, rows), *problems]) if listed else f"no {kind}s"
-    print_result(arguments, {"store": arguments.store, "count": len(listed), f"{kind}s": listed}, text)
+    return "\n".join([table(head, rows), *problems]) if listed else f"no {kind}s"
 
 
 def _node(record: dict[str, Any]) -> str:

@@ -45,7 +45,7 @@ COMMANDS = {
     "ls": ("laila.cli.entries.ls", "list the entries in a pool of a node"),
     "volume": ("laila.cli.volume.GROUP", "check whether locking works on a shared volume"),
     "artifact": ("laila.cli.artifact.GROUP", "show, verify and trace a signed artifact"),
-    "agents": ("laila.cli.agents.agents", "list the agents of a shared directory and their status"),
+    "agents": ("laila.cli.agents.agents", "list or clean up the agents and tasks of a shared directory"),
     "results": ("laila.cli.agents.results", "list or print the results of agents in a shared directory"),
     "replicas": (
         "laila.cli.replicas.GROUP",

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -181,3 +183,18 @@ def test_looking_writes_nothing(shop: Shop) -> None:
     shop.run("agents")
     shop.run("results")
     assert sorted((path, path.stat().st_mtime_ns) for path in shop.path.rglob("*")) == before
+
+
+def test_tasks_are_listed_and_removed(tmp_path: Path) -> None:
+    with contextlib.closing(Shop(tmp_path)) as shop:
+        shop.second.deregister()
+        assert shop.first.claim_task("held")
+        while shop.first.claim_task("poison"):
+            shop.first.release_task("poison", ValueError("bad input"))
+        lines = [" ".join(line.split()) for line in shop.run("agents").splitlines()]
+        assert f"held running worker-1 {os.getpid()} 0 -" in lines
+        assert "poison failed - - 5 agent 'worker-1' reported ValueError('bad input')" in lines
+        assert lines[-1] == "tasks: 1 failed, 1 finished, 1 open, 1 running"
+        found = json.loads(shop.run("agents", "--remove", "finished", "--remove", "expired", "--json"))
+        assert found["removed"] == {"finished": ["task-1"], "expired": ["worker-2"]}
+        assert [task["task_id"] for task in shop.first.tasks()] == ["held", "poison", "task-2"]

@@ -41,6 +41,25 @@ def test_the_program_of_the_seed_on_two_nodes(site: Site, classes: str) -> None:
     assert site.texts(name) == [*variables["artifact"].texts, "more"]
 
 
+@shared_only
+@pytest.mark.parametrize("classes", ["the seed's", "laila's"])
+def test_the_agents_of_the_seed_on_two_nodes(site: Site, classes: str) -> None:
+    definition, _ = (SEEDS / "multi_node.py").read_text().split("# Usage")
+    variables = {"DistributedAgent": laila.DistributedAgent}
+    if classes == "the seed's":
+        exec(definition, variables)  # noqa: S102  # the program under test
+    for machine in ("one", "two"):
+        with site.machine(machine):
+            agent = variables["DistributedAgent"](machine, str(site.volume))
+            agent.register()
+            agent.publish_result(f"task-{machine}", {"by": machine})
+    assert sorted(other["agent_id"] for other in agent.get_active_agents()) == ["one", "two"]
+    with site.machine("three"), laila.DistributedAgent("three", site.volume) as reader:
+        assert (
+            agent.get_result("task-one")["result"] == reader.get_result("task-one")["result"] == {"by": "one"}
+        )
+
+
 @pytest.mark.parametrize("source", ["store", "file", "local copy"])
 @pytest.mark.parametrize("meanwhile", ["added", "replaced"])
 def test_a_stale_plain_file_is_refused(site: Site, source: str, meanwhile: str) -> None:

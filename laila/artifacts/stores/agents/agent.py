@@ -1,6 +1,7 @@
 """Agents that find each other, and each other's results, in a shared directory.
 
-signed_files.py describes the files, and liveness.py the clock that determines which agents are alive.
+signed_files.py describes the files, tasks.py the rules for tasks, and liveness.py the clock that determines which
+agents are alive.
 """
 
 from __future__ import annotations
@@ -9,22 +10,23 @@ import contextlib
 import os
 import socket
 import threading
-import time
 import uuid
 import warnings
 import weakref
-from collections.abc import Iterable, Iterator, Mapping
-from operator import itemgetter
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Self
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from laila.artifacts import Signer, TrustSet, default_identity
 from laila.artifacts.signing import agent_id_of
-from laila.artifacts.stores.agents.claims import Claims
-from laila.artifacts.stores.agents.liveness import Heartbeat, HeartbeatThread, VolumeClock, write_in_place
+from laila.artifacts.stores.agents.directory import AgentDirectory
+from laila.artifacts.stores.agents.leases import Holdings
+from laila.artifacts.stores.agents.liveness import Heartbeat, HeartbeatThread, write_in_place
 from laila.artifacts.stores.agents.records import (
     ACTIVE,
+    MAX_ERROR,
     MAX_METADATA,
     MAX_RESULT,
     Claim,
@@ -34,12 +36,18 @@ from laila.artifacts.stores.agents.records import (
     check_capabilities,
     iso,
 )
-from laila.artifacts.stores.agents.registry import AgentRegistry
-from laila.artifacts.stores.agents.results import Results
-from laila.artifacts.stores.agents.signed_files import AgentFiles
-from laila.artifacts.stores.agents.summary import AgentSummary
+from laila.artifacts.stores.agents.tasks import Status
+from laila.artifacts.stores.agents.worker_process import WorkerProcess
 from laila.artifacts.stores.shared.store_locks import StoreLocks
-from laila.errors import ArtifactNotFound, BadValue, Closed, DeadlineExceeded, Denied
+from laila.errors import (
+    ArtifactError,
+    ArtifactNotFound,
+    BadValue,
+    Closed,
+    Denied,
+    LailaError,
+    UntrustedSigner,
+)
 from laila.peering.transport.identity import Identity
 from laila.system.clock import SYSTEM, Clock
 from laila.system.closable import Closable
@@ -56,158 +64,8 @@ DEFAULT_EXPIRY = 30.0
 _MIN_EXPIRY, _MAX_EXPIRY = 0.1, 30 * 86_400.0
 HEARTBEATS_PER_EXPIRY = 3
 """Heartbeats per expiry: two may be late or lost."""
-_FIRST_POLL, _POLL_FACTOR, _MAX_POLL = 0.002, 1.6, 0.25
-
-
-class AgentDirectory:
-    """A read-only view of a directory of agents. It needs no lock, key or write access, and is thread-safe.
-
-    Example:
-        >>> import tempfile
-        >>> from laila.artifacts import TrustSet
-        >>> AgentDirectory(tempfile.mkdtemp(), TrustSet()).agents()
-        []
-
-    Args:
-        shared_path: The directory that the agents share.
-        trust: The keys whose registrations and results are trusted.
-        clock: This process's clock. Tests can replace it.
-        create: Whether to create the directory if it is missing.
-
-    Raises:
-        ArtifactNotFound: The directory does not exist, and `create` is false.
-        StorageError: The directory cannot be used.
-    """
-
-    timeout = 30.0
-    """Seconds to wait for a result by default."""
-
-    def __init__(
-        self,
-        shared_path: str | os.PathLike[str],
-        trust: TrustSet,
-        *,
-        clock: Clock = SYSTEM,
-        create: bool = False,
-    ) -> None:
-        self.trust = trust
-        self._files = files = AgentFiles(shared_path, trust, create=create)
-        self._clock = VolumeClock(files.clock, clock, one_clock=files.mount.one_kernel, root=files.root)
-        self._registry = AgentRegistry(files, self._clock)
-        self._summary = AgentSummary(files, self._registry, self._clock)
-        self._results = Results(files, self._registry)
-
-    def _require_open(self) -> None:
-        """Raise StorageError if the directory has become unreachable. Every operation calls this first."""
-        self._files.require()
-
-    def get_active_agents(self, capability: str | None = None) -> list[dict[str, Any]]:
-        """Return the trusted agents whose last heartbeat is within their expiry.
-
-        Args:
-            capability: If given, return only the agents that have this capability.
-
-        Returns:
-            A dict for each agent, with the keys that public MAIF programs use (`agent_id`, `registered_at`, `status`)
-            and with `capabilities`, `metadata`, `last_seen`, `age` (in seconds, by the volume's clock), `expiry`,
-            `node`, `host`, `pid`, `signed_by` and `signer`. Agents registered by a public MAIF program send no
-            heartbeats, so their `last_seen` is None.
-
-        Raises:
-            StorageError: The directory cannot be read.
-        """
-        active = [agent for agent in self.agents() if agent["status"] == ACTIVE]
-        return [agent for agent in active if capability is None or capability in agent["capabilities"]]
-
-    def agents(self) -> list[dict[str, Any]]:
-        """Like `get_active_agents`, but return every agent, whatever its status.
-
-        `status` is "active", "expired" or "gone". For a registration that cannot be used it is "untrusted", "unsigned",
-        "damaged" or "rolled back", and `problem` explains why.
-        """
-        self._require_open()
-        known = self._registry.all()
-        known += self._summary.foreign_agents({agent["agent_id"] for agent in known})
-        return sorted(known, key=itemgetter("agent_id"))
-
-    def get_result(self, task_id: str) -> dict[str, Any] | None:
-        """Return the first trusted result of a task, or None if there is no result yet.
-
-        Returns:
-            A dict with the keys that public MAIF programs use (`task_id`, `agent_id`, `result`, `timestamp`) and with
-            `signed_by` (the node, and why it is trusted), `signer` (its key, in hex) and `registered` (whether the
-            agent is registered with that key).
-
-        Raises:
-            UntrustedSigner: There are results, but none is signed by a trusted key that may sign for its agent.
-            ArtifactCorrupt: There is no usable result, and the first one is damaged.
-            Unsigned: There is no usable result, and the first one is not signed.
-            StorageError: The directory cannot be read.
-            BadName: `task_id` is not a valid name.
-        """
-        self._require_open()
-        result = self._results.get(check_name("task", task_id))
-        return None if result is None else result.describe()
-
-    def get_results(self, task_id: str) -> list[dict[str, Any]]:
-        """Return every agent's result for a task, starting with the first one published.
-
-        Damaged and untrusted results are listed with `result` None, a `status` other than "ok", and a `problem`.
-        """
-        self._require_open()
-        return [result.describe() for result in self._results.of_task(check_name("task", task_id))]
-
-    def results(self) -> list[dict[str, Any]]:
-        """Return every result of every task, as `get_results` does but without the `result` key."""
-        self._require_open()
-        tasks = self._results.tasks()
-        described = [result.describe() for task_id in tasks for result in self._results.of_task(task_id)]
-        return [{name: value for name, value in result.items() if name != "result"} for result in described]
-
-    def wait_result(self, task_id: str, timeout: float | None = None) -> dict[str, Any]:
-        """Wait until a task has a result, and return it as `get_result` does. Polls at least every 0.25 seconds.
-
-        Args:
-            task_id: The task to wait for.
-            timeout: Seconds to wait. Defaults to `self.timeout`.
-
-        Raises:
-            DeadlineExceeded: No result appeared in time. The errors of `get_result` are raised too.
-        """
-        delays = self._poll_delays(task_id, timeout)
-        while (result := self._poll_result(task_id)) is None:
-            time.sleep(next(delays))
-        return result
-
-    async def wait_result_async(self, task_id: str, timeout: float | None = None) -> dict[str, Any]:
-        """`wait_result` for coroutines. It reads in a thread, so a slow volume does not block the event loop."""
-        import asyncio  # importing it costs more than this module, and only this method needs it
-
-        delays = self._poll_delays(task_id, timeout)
-        while (result := await asyncio.to_thread(self._poll_result, task_id)) is None:
-            await asyncio.sleep(next(delays))
-        return result
-
-    def _poll_delays(self, task_id: str, timeout: float | None) -> Iterator[float]:
-        """Yield the seconds to sleep between polls. Raises DeadlineExceeded at the end, BadValue for a bad timeout."""
-        timeout = self.timeout if timeout is None else timeout
-        if not isinstance(timeout, int | float) or not timeout >= 0:
-            raise BadValue(f"a timeout must be a non-negative number of seconds, not {timeout!r}")
-        end, pause = time.monotonic() + timeout, _FIRST_POLL
-        while (remaining := end - time.monotonic()) > 0:
-            yield min(pause, remaining)
-            pause = min(pause * _POLL_FACTOR, _MAX_POLL)
-        raise DeadlineExceeded(
-            f"waited {timeout:g} s for a result of task {task_id!r}; wait longer, or check that an agent is working "
-            "on it"
-        )
-
-    def _poll_result(self, task_id: str) -> dict[str, Any] | None:
-        # Opening a directory makes a network file system revalidate it with the server. Looking up a name in it may be
-        # answered from the client's cache.
-        with contextlib.suppress(OSError):  # reading the directory next reports the error
-            os.close(os.open(self._files.results, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
-        return self.get_result(task_id)
+_CLAIM_HEARTBEATS_PER_EXPIRY = 100
+"""The most heartbeats per expiry that `claim_task` sends."""
 
 
 class DistributedAgent(AgentDirectory, Closable):
@@ -235,6 +93,7 @@ class DistributedAgent(AgentDirectory, Closable):
         locks: A lock service, or a URL for `laila.locks.connect`. Defaults to flock on the volume.
         capabilities: Names of things that this agent can do, at most 256. Other agents can search by them.
         expiry: Seconds without a heartbeat after which the agent counts as dead.
+        max_attempts: How many attempts at a task may fail, by an error or a dead worker, before it is given up.
         timeout: Seconds to wait for a lock, and the default for `wait_result`.
         node: This node's name. Defaults to LAILA_NAME, or else the host name.
         clock: This process's clock. Tests can replace it.
@@ -258,6 +117,7 @@ class DistributedAgent(AgentDirectory, Closable):
         locks: LockService | str | None = None,
         capabilities: Iterable[str] = (),
         expiry: float = DEFAULT_EXPIRY,
+        max_attempts: int = 5,
         timeout: float = 30.0,
         node: str = "",
         clock: Clock = SYSTEM,
@@ -268,6 +128,9 @@ class DistributedAgent(AgentDirectory, Closable):
         self.expiry = _check_seconds("expiry", expiry, _MIN_EXPIRY, _MAX_EXPIRY)
         self.timeout = _check_seconds("timeout", timeout, 0.0, _MAX_EXPIRY)
         self.capabilities = check_capabilities(capabilities)
+        if type(max_attempts) is not int or max_attempts < 1:
+            raise BadValue(f"max_attempts must be a positive integer, not {max_attempts!r}")
+        self.max_attempts = max_attempts
         self._closed = False
         secret = cluster_keyring(secret)
         if not isinstance(identity, Signer):
@@ -280,15 +143,13 @@ class DistributedAgent(AgentDirectory, Closable):
         volume.admit()
         locking = StoreLocks(self._files, volume, locks, timeout=self.timeout, node=node)
         self._files.enable_writing(identity, locking, self._clock.now)
-        self._claims = Claims(self._files, self._registry, self._results)
-        self._registry.own_heartbeat = weakref.WeakMethod(self._beat_if_registered)
-        self._registration_lock, self._mutex = (
-            unlocked_in_child(threading.Lock()),
-            unlocked_in_child(threading.RLock()),
-        )
+        self._clock.own_heartbeat = weakref.WeakMethod(self._beat_if_registered)
+        self._registration_lock = unlocked_in_child(threading.RLock())
+        self._mutex = unlocked_in_child(threading.RLock())
         self._beat = Heartbeat(uuid.uuid4().hex, 0, 0)
-        self._registered = False
+        self._registration: Registration | None = None
         self._heartbeat_thread: HeartbeatThread | None = None
+        self._holdings = Holdings(self._files)
 
     # -- registration and heartbeats ---------------------------------------------------------------------
 
@@ -306,6 +167,7 @@ class DistributedAgent(AgentDirectory, Closable):
 
         Raises:
             Denied: Another key has registered this id, and that agent is alive.
+            UntrustedSigner: An agent of a cluster has registered this id, and this agent lacks the secret.
             LockError: The lock timed out, was lost or is unavailable. The registration may have been written, and it is
                 safe to register again.
             StorageError: The registration could not be written.
@@ -325,12 +187,7 @@ class DistributedAgent(AgentDirectory, Closable):
             host=socket.gethostname(),
             pid=os.getpid(),
         )
-        with self._registration_lock:
-            marker = self._registry.register(registration)
-            with self._mutex:
-                self._registered = True
-                self._write_beat(self._advance())
-        self._summary.merge(marker)
+        self._summary.merge(self._register(registration))
         stored = self._registry.find(self.agent_id, expected=True)
         if stored is None:
             raise ArtifactNotFound(
@@ -339,7 +196,9 @@ class DistributedAgent(AgentDirectory, Closable):
         return self._registry.describe([stored])[0]
 
     def heartbeat(self) -> None:
-        """Keep this agent alive for another `expiry` seconds.
+        """Keep this agent alive for another `expiry` seconds, and with it the claims of this process.
+
+        If its registration was removed, damaged or replaced by an older one, the agent registers again.
 
         Raises:
             ArtifactNotFound: The agent is not registered, or no longer.
@@ -347,13 +206,7 @@ class DistributedAgent(AgentDirectory, Closable):
             StorageError: The heartbeat could not be written.
         """
         self._require_open()
-        with self._mutex:
-            if not self._registered:
-                raise ArtifactNotFound(
-                    f"agent {self.agent_id!r} has not registered here; call register() first"
-                )
-            self._require_ownership()
-            self._write_beat(self._advance())
+        self._send_heartbeat()
         self._summary.merge_overdue()
 
     def start_heartbeat(self, interval: float | None = None) -> Self:
@@ -373,17 +226,19 @@ class DistributedAgent(AgentDirectory, Closable):
             else _check_seconds("interval", interval, 0.01, self.expiry)
         )
         self._require_open()
-        if not self._registered:
+        if self._registration is None:
             self.register()
         with self._mutex:
             if self._heartbeat_thread is None or not self._heartbeat_thread.running:
                 self._heartbeat_thread = HeartbeatThread(self.heartbeat, period, self.agent_id)
+                self._holdings.set_thread(self._heartbeat_thread.native_id)
         return self
 
     def stop_heartbeat(self) -> None:
         """Stop the background heartbeats, if they are running."""
         with self._mutex:
             thread, self._heartbeat_thread = self._heartbeat_thread, None
+            self._holdings.set_thread(0)
         if thread is not None:
             thread.stop(self.timeout)
 
@@ -394,7 +249,7 @@ class DistributedAgent(AgentDirectory, Closable):
         return None if thread is None else thread.last_error
 
     def deregister(self) -> None:
-        """Remove the registration, so that any key may register the id. Results are kept. Idempotent.
+        """Release all tasks and end the registration, so that any key may register the id. Results stay. Idempotent.
 
         Raises:
             ArtifactNotFound: The id has never been registered.
@@ -404,10 +259,15 @@ class DistributedAgent(AgentDirectory, Closable):
         """
         self._require_open()
         self.stop_heartbeat()
+        self._release_all()
         with self._registration_lock:
+            if self._registration is not None:
+                with contextlib.suppress(ArtifactNotFound, Denied):  # the next call handles both
+                    self._require_ownership()  # the registration may have been removed after it expired
             marker = self._registry.deregister(self.agent_id, self._advance())
             with self._mutex:
-                self._registered = False
+                self._registration = None
+                self._leases.revoke(self.agent_id)
                 with reported("remove the heartbeat file"):
                     self._files.beat(self.agent_id).unlink(missing_ok=True)
         if marker is not None:
@@ -415,11 +275,39 @@ class DistributedAgent(AgentDirectory, Closable):
 
     # -- tasks -------------------------------------------------------------------------------------------
 
+    def pending_tasks(self, task_ids: Iterable[str]) -> list[str]:
+        """Return the given tasks that have neither finished nor failed, in their order.
+
+        This is much faster than `get_result` for each task. It checks each result's checksum and whether its key is
+        trusted, but leaves the signature to the reader of the result.
+
+        Example:
+            >>> import tempfile
+            >>> from laila.artifacts.stores.agents import DistributedAgent
+            >>> with DistributedAgent("worker-1", tempfile.mkdtemp()) as agent:
+            ...     published = agent.publish_result("first", {})
+            ...     agent.pending_tasks(["first", "second"])
+            ['second']
+
+        Args:
+            task_ids: The names of the tasks.
+
+        Raises:
+            BadValue: `task_ids` is not a list of valid names.
+            StorageError: The directory cannot be read.
+        """
+        self._require_open()
+        if isinstance(task_ids, str):
+            raise BadValue("task_ids must be a list of names; wrap a single name in a list")
+        return self._tasks.pending([check_name("task", task_id) for task_id in task_ids])
+
     def claim_task(self, task_id: str) -> bool:
         """Try to become the one agent that runs a task. From then on, only its holder can publish its result.
 
-        The claim lasts until the agent publishes the result, calls `release_task`, deregisters or is restarted. If it
-        sends no heartbeat for `expiry` seconds, another agent's `claim_task` takes the task over.
+        The claim belongs to the calling process. It lasts until that publishes the result or calls `release_task`, or
+        until the agent is closed, deregistered or restarted. If the process sends no heartbeat for `expiry` seconds,
+        another one's `claim_task` takes the task over. A forked child starts its own heartbeat thread here, if its
+        parent had one.
 
         Example:
             >>> import tempfile
@@ -432,35 +320,70 @@ class DistributedAgent(AgentDirectory, Closable):
             task_id: The task's name.
 
         Returns:
-            Whether this call claimed the task. False if it has a result, or a live holder, which may be this agent.
+            Whether this call claimed the task. False if it has finished or failed, or has a live holder, which may be
+            this agent.
 
         Raises:
             ArtifactNotFound: The agent is not registered.
             Denied: Another process or key has registered this id since.
-            UntrustedSigner: The task's claim or result is signed by a key that this agent does not trust.
             BadName: `task_id` is not a valid name.
             StorageError: The directory cannot be used. The claim may have been written, so call `release_task`.
         """
         self._require_open()
-        if (number := self._claims.next_free(task_id)) is None:
+        if self._tasks.looks_finished(check_name("task", task_id)):
             return False
-        self.heartbeat()  # after a pause, the new claim would otherwise look abandoned at once
-        if self._require_ownership().instance != self._beat.instance:
+        if not self._tasks.claim(task_id, self._own_claim()):
+            return False
+        self._holdings.tasks.add(task_id)
+        if self._closed:  # by another thread or a signal handler, which has missed this task
+            self._release_all()
+            return False
+        return True
+
+    def release_task(self, task_id: str, error: BaseException | str | None = None) -> None:
+        """Give up a task without a result, so that any agent can claim it. Does nothing unless this process holds it.
+
+        Args:
+            task_id: The task's name.
+            error: Why the work failed. If given, the attempt counts towards `max_attempts`, and `tasks` lists it.
+
+        Raises:
+            BadName: `task_id` is not a valid name.
+            StorageError: The directory cannot be used.
+        """
+        if not self._closed:  # closing has released all tasks
+            self._release(check_name("task", task_id), error)
+
+    def _release(self, task_id: str, error: BaseException | str | None) -> None:
+        self._files.require()
+        if not self._tasks.looks_finished(task_id):
+            self._tasks.release(
+                task_id, self._holdings.leases, "" if error is None else repr(error)[:MAX_ERROR]
+            )
+        self._holdings.drop(task_id)
+
+    def _release_all(self, error: BaseException | None = None) -> None:
+        with contextlib.suppress(LailaError):  # the other claims end with the lease
+            for task_id in list(self._holdings.tasks):
+                self._release(task_id, error)
+        self._holdings.end_lease()
+
+    def _own_claim(self) -> Claim:
+        """Return the claim of this process, under a lease that was renewed just now."""
+        recently = self._clock.now() - self.expiry * 1000 / _CLAIM_HEARTBEATS_PER_EXPIRY
+        if (claim := self._holdings.claim_if_renewed_since(recently)) is not None:
+            return claim
+        instance = self._beat.instance
+        if self._send_heartbeat().instance != instance:
             raise Denied(
                 f"agent {self.agent_id!r} has been registered again elsewhere; give each worker its own id"
             )
-        return self._claims.append(number, self._own_claim(task_id))
-
-    def release_task(self, task_id: str) -> None:
-        """Give up a task without a result, so that any agent can claim it. Does nothing unless this agent holds it.
-
-        Raises UntrustedSigner, BadName and StorageError, like `claim_task`.
-        """
-        self._require_open()
-        self._claims.release(self._own_claim(task_id))
-
-    def _own_claim(self, task_id: str) -> Claim:
-        return Claim(task_id, self.agent_id, self._beat.instance)
+        if (thread := self._heartbeat_thread) is not None:
+            self.start_heartbeat(thread.interval)  # a forked child has no threads
+        claim = Claim(
+            self.agent_id, instance, uuid.uuid4().hex, WorkerProcess.current(), self.expiry, self.max_attempts
+        )
+        return self._holdings.take_lease(claim, self._beat.at)
 
     def publish_result(self, task_id: str, result: Mapping[str, Any]) -> dict[str, Any]:
         """Durably publish this agent's result for a task. It cannot be changed, but may be published again.
@@ -475,7 +398,7 @@ class DistributedAgent(AgentDirectory, Closable):
         Raises:
             AlreadyPublished: This agent has published a different result for the task.
             LockLost: The task has been claimed, and this agent does not hold it, or no longer. Nothing was published.
-            Denied: Another key has registered this id.
+            Denied: A live agent with another key has registered this id.
             UnsupportedType: `result` is not a JSON-serializable mapping.
             BadValue: `result` contains a value that JSON cannot represent, such as NaN.
             LimitExceeded: `result` is too large.
@@ -485,21 +408,89 @@ class DistributedAgent(AgentDirectory, Closable):
         self._require_open()
         check_name("task", task_id)
         value = as_json("a result", result, "max_result", MAX_RESULT)
-        self._clock.refresh()
+        claimed = task_id in self._holdings.tasks
+        if not claimed:
+            self._clock.refresh()
+            if (registered := self._registry.usable(self.agent_id)) is not None:
+                self._registry.require_available(registered)
         record = Result(task_id, self.agent_id, value, iso(self._clock.wall()))
-        return self._claims.publish(self._own_claim(task_id), record).describe()
+        stored = self._tasks.publish(record, self._holdings.leases, claimed=claimed)
+        self._holdings.drop(task_id)
+        return self._describe(stored)
+
+    # -- cleaning up -------------------------------------------------------------------------------------
+
+    def remove_tasks(self, status: str) -> list[str]:
+        """Durably remove all finished tasks with their results, or all failed ones. They can then be claimed again.
+
+        Example:
+            >>> import tempfile
+            >>> from laila.artifacts.stores.agents import DistributedAgent
+            >>> with DistributedAgent("worker-1", tempfile.mkdtemp()) as agent:
+            ...     published = agent.publish_result("task-001", {})
+            ...     agent.remove_tasks("finished")
+            ['task-001']
+
+        Args:
+            status: "finished" or "failed".
+
+        Returns:
+            The names of the removed tasks.
+
+        Raises:
+            BadValue: `status` is neither of the two.
+            LockError: The lock timed out, was lost or is unavailable. It is safe to call this again.
+            StorageError: The directory cannot be used.
+        """
+        self._require_open()
+        if status not in (Status.FINISHED, Status.FAILED):
+            raise BadValue(
+                f"the status of the tasks to remove must be 'finished' or 'failed', not {status!r}"
+            )
+        self._clock.refresh()
+        return [task_id for task_id in self._tasks.task_ids() if self._tasks.remove(task_id, Status(status))]
+
+    def remove_expired_agents(self) -> list[str]:
+        """Durably remove the trusted agents that have expired or deregistered, and hold no task.
+
+        Their results stay readable. An agent that was only paused registers again with its next heartbeat.
+
+        Returns:
+            The ids of the removed agents.
+
+        Raises:
+            LockError: The lock timed out, was lost or is unavailable. It is safe to call this again.
+            StorageError: The directory cannot be used.
+        """
+        holders = {task["agent_id"] for task in self.tasks()}
+        expiries = {agent["agent_id"]: agent["expiry"] for agent in self._registry.all() if agent["expiry"]}
+        self._leases.remove_expired(expiries, holders)
+        idle = sorted(expiries.keys() - holders)
+        removed = [agent_id for agent_id in idle if self._registry.remove_unless_active(agent_id)]
+        if removed:
+            self._summary.merge_all()
+        return removed
 
     # -- closing -----------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Stop the heartbeats and close the locks. The registration stays until it expires. Idempotent."""
-        self.stop_heartbeat()
+        """Release the tasks of this process, stop the heartbeats and close the locks. Idempotent.
+
+        The registration stays until it expires. If an exception ends a `with` block, the attempts count as failed.
+        """
         self._closed = True
+        self.stop_heartbeat()
+        self._release_all()
         self._files.locking.close()
+
+    def __exit__(self, *error: object) -> None:
+        if error and isinstance(error[1], Exception):
+            self._release_all(error[1])
+        self.close()
 
     def __repr__(self) -> str:
         thread = self._heartbeat_thread
-        state = "closed" if self._closed else "registered" if self._registered else "not registered"
+        state = "closed" if self._closed else "registered" if self._registration else "not registered"
         beating = ", beating" if thread is not None and thread.running else ""
         return f"<DistributedAgent {self.agent_id!r} in {self.shared_path}, {state}{beating}>"
 
@@ -517,13 +508,43 @@ class DistributedAgent(AgentDirectory, Closable):
             raise Closed(f"agent {self.agent_id!r} was closed; create a new DistributedAgent")
         super()._require_open()
 
+    def _register(self, registration: Registration, *, repair: bool = False) -> str:
+        """Write a registration, end the claims of earlier instances, and return the marker for the summary."""
+        with self._registration_lock:
+            marker = self._registry.register(registration, repair=repair)
+            self._registration = registration
+            self._beat_if_registered()
+            self._leases.revoke(self.agent_id, keep_instance=registration.instance)
+        return marker
+
+    def _send_heartbeat(self) -> Registration:
+        """Send a heartbeat, and return the stored registration."""
+        stored = self._require_ownership()
+        self._beat_if_registered()
+        return stored
+
     def _require_ownership(self) -> Registration:
-        stored = self._registry.find(self.agent_id, expected=True)
-        if stored is None or stored.registration.status != ACTIVE:
-            self._registered = False
+        """Return the stored registration, after writing it again if it was lost."""
+        if (own := self._registration) is None:
+            raise ArtifactNotFound(f"agent {self.agent_id!r} has not registered here; call register() first")
+        try:
+            stored = self._registry.find(self.agent_id, expected=True)
+        except UntrustedSigner:
+            raise  # two agents with different secrets would keep replacing each other
+        except ArtifactError:
+            stored = None
+        if stored is None or self._registry.is_superseded(stored):
+            with self._registration_lock:
+                if (
+                    self._registration is own
+                ):  # or else another thread has registered or deregistered meanwhile
+                    self._register(replace(own, at=self._advance()), repair=True)
+            return own
+        if stored.registration.status != ACTIVE:
+            self._registration = None
             raise ArtifactNotFound(f"agent {self.agent_id!r} is no longer registered; call register() again")
         if stored.signed.signer != self._files.own_key:
-            self._registered = False
+            self._registration = None
             raise Denied(
                 f"agent {self.agent_id!r} sent no heartbeat for {self.expiry:g} s, and node "
                 f"{stored.signed.node_id} took over the id; register under another id"
@@ -537,14 +558,12 @@ class DistributedAgent(AgentDirectory, Closable):
             self._registry.catch_up()
         return self._clock.advance()
 
-    def _write_beat(self, at: int) -> None:
-        self._beat = Heartbeat(self._beat.instance, self._beat.count + 1, at)
-        write_in_place(self._files.beat(self.agent_id), self._beat.encode())
-
     def _beat_if_registered(self) -> None:
         with self._mutex:
-            if self._registered:
-                self._write_beat(self._advance())
+            if self._registration is not None:
+                self._beat = Heartbeat(self._beat.instance, self._beat.count + 1, self._advance())
+                self._holdings.renew(self._beat.at)
+                write_in_place(self._files.beat(self.agent_id), self._beat.encode())
 
 
 def _check_seconds(name: str, value: float, minimum: float, maximum: float) -> float:

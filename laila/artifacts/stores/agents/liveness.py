@@ -36,8 +36,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from laila.errors import ArtifactNotFound, Denied, LailaError
-from laila.system.clock import Clock
+from laila.errors import ArtifactNotFound, Closed, Denied, LailaError
+from laila.system.clock import SYSTEM, Clock
 from laila.system.files.durable_files import (
     closing,
     make_directory,
@@ -65,7 +65,7 @@ class VolumeClock:
         self._clock = clock
         self.wall = clock.wall
         self._one_clock = one_clock
-        self._mutex = unlocked_in_child(threading.Lock())
+        self._mutex = unlocked_in_child(threading.RLock())  # a signal handler may close the agent
         self._first = True
         self._highest_seen = 0
         """The highest value that was ever seen on the volume."""
@@ -79,6 +79,8 @@ class VolumeClock:
         """The same by file times that may be wrong; below zero when they are certainly wrong. None: it is settled."""
         self.was_stopped = False
         """Whether `settle` found that the clock stood still, and moved it forward here by file times."""
+        self.own_heartbeat: Callable[[], Callable[[], None] | None] = lambda: None
+        """Returns the heartbeat of the agent in this process, which it must send when the clock had stood still."""
 
     def refresh(self) -> int:
         """Read the volume and return the current time in milliseconds. Raises StorageError."""
@@ -91,8 +93,11 @@ class VolumeClock:
                 self._estimate_stopped_time(top)
             elif top > self._highest_seen:
                 self._highest_seen, self._unconfirmed = top, None
-                if self._stopped_for or top > self._value_at(now):
+                was_estimated = self._stopped_for > 0
+                if was_estimated or top > self._value_at(now):
                     self._base, self._since, self._stopped_for = top, now, 0
+                if was_estimated and self._one_clock:  # the new value may be old by now too
+                    self._estimate_stopped_time(top)
             return self._value_at(now)
 
     def now(self) -> int:
@@ -116,6 +121,9 @@ class VolumeClock:
         """Read the clock and publish the new time. Return it in milliseconds. Raises StorageError."""
         now = max(self.refresh(), 1)
         with self._mutex:
+            # A time that goes into a heartbeat is final: `refresh` must not set the clock back behind it.
+            self._base += self._stopped_for
+            self._stopped_for = 0
             if self._listed and now < self._listed + RESOLUTION:
                 return now
             with reported(f"advance the clock {self._directory}"):
@@ -146,13 +154,30 @@ class VolumeClock:
         with self._mutex:  # no heartbeats: nothing contradicts the file times
             if self._unconfirmed is not None:
                 self._stopped_for, self._unconfirmed, self.was_stopped = max(self._unconfirmed, 0), None, True
+        if self.was_stopped and (beat := self.own_heartbeat()) is not None:
+            beat()
         return True
+
+    def written_within(self, path: Path, seconds: float) -> bool:
+        """Whether file times say that a file is younger than this.
+
+        A process that starts while the clock stands still, or after it was restored, lags behind older processes until
+        they publish their time. Meanwhile its heartbeats look old to them, and only file times can tell otherwise.
+        """
+        if self._clock is not SYSTEM:  # file times do not follow a replaced clock
+            return False
+        try:
+            now = _kernel_time() if self._one_clock else self._volume_time()
+            age = (now - path.stat().st_mtime_ns) / 1_000_000
+        except OSError:  # the file was removed, or the volume is read-only
+            return False
+        return -_MAX_SKEW < age < seconds * 1000
 
     def _value_at(self, now: float) -> int:
         return self._base + self._stopped_for + int((now - self._since) * 1000)
 
     def _estimate_stopped_time(self, top: int) -> None:
-        """At the first refresh, estimate from file times how long the clock has stood still."""
+        """Estimate from file times how long the clock has stood still."""
         if not top:
             return
         try:
@@ -214,6 +239,7 @@ class HeartbeatThread:
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"laila-heart-{name}", daemon=True)
         self._thread.start()
+        self.native_id = self._thread.native_id or 0
 
     @property
     def running(self) -> bool:
@@ -235,7 +261,7 @@ class HeartbeatThread:
                 self.last_error = None
             except LailaError as error:
                 self.last_error = error
-                if isinstance(error, Denied | ArtifactNotFound):
+                if isinstance(error, Denied | ArtifactNotFound | Closed):
                     return
             del beat  # otherwise this thread would keep the agent's object alive between heartbeats
 
@@ -249,8 +275,8 @@ def write_in_place(path: Path, data: bytes = b"", flags: int = 0) -> None:
         os.write(file, data)  # other clients of a network file system see it only after the close
 
 
-_LINE = re.compile(rb"laila beat 1 ([0-9a-f]{32}) ([0-9]{15}) ([0-9]{15}) ([0-9a-f]{8})\n")
-_SIZE = 87
+_LINE = re.compile(rb"laila beat 1 ([0-9a-f]{32}) ([0-9]{15}) ([0-9]{15}) ([0-9]{20}) ([0-9a-f]{8})\n")
+_SIZE = 108
 _ATTEMPTS = 4  # a line that is being rewritten is whole a moment later
 
 
@@ -259,15 +285,18 @@ class Heartbeat:
     """One heartbeat of an agent.
 
     `instance` identifies the agent's run (32 hex digits), `count` is the number of heartbeats so far, and `at` is the
-    time in milliseconds by the volume's clock.
+    time in milliseconds by the volume's clock. `thread` is the system's id of the heartbeat thread, or 0.
     """
 
     instance: str
     count: int
     at: int
+    thread: int = 0
 
     def encode(self) -> bytes:
-        line = f"laila beat 1 {self.instance} {self.count:015d} {self.at:015d}".encode("ascii")
+        line = f"laila beat 1 {self.instance} {self.count:015d} {self.at:015d} {self.thread:020d}".encode(
+            "ascii"
+        )
         return line + b" %08x\n" % zlib.crc32(line)
 
     @classmethod
@@ -285,6 +314,6 @@ class Heartbeat:
             match = _LINE.fullmatch(line)
             if match is None or int(match[3]) > MAX_TIME:
                 continue
-            if int(match[4], 16) == zlib.crc32(line[: match.start(4) - 1]):
-                return cls(match[1].decode(), int(match[2]), int(match[3]))
+            if int(match[5], 16) == zlib.crc32(line[: match.start(5) - 1]):
+                return cls(match[1].decode(), int(match[2]), int(match[3]), int(match[4]))
         return None

@@ -6,14 +6,17 @@ on them.
 
 from __future__ import annotations
 
+import functools
 import json
 import math
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
 from laila.artifacts.canonical import check_keys, json_bytes
+from laila.artifacts.stores.agents.worker_process import WorkerProcess
 from laila.errors import BadValue, LimitExceeded, UnsupportedType
 from laila.system.name_rules import check_name
 from laila.system.tables import build
@@ -22,8 +25,9 @@ ACTIVE, GONE = "active", "gone"
 REGISTRATION, CLAIM, RESULT = "Agent Registration", "Claim", "Result"
 """The beginnings of titles; the name follows after a colon."""
 MAX_CAPABILITIES, MAX_METADATA, MAX_RESULT = 256, 64 << 10, 16 << 20
-MAX_FORMER_KEYS = 64
-"""Maximum number of an agent's former keys whose results are still trusted."""
+MAX_ERROR = 1000
+"""Characters of a failed attempt's error that are kept."""
+_ID = re.compile("[0-9a-f]{32}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +51,6 @@ class Registration:
     node: str = ""
     host: str = ""
     pid: int = 0
-    former_keys: tuple[str, ...] = ()
 
     def text(self) -> str:
         return json.dumps(asdict(self), ensure_ascii=False)
@@ -88,21 +91,32 @@ class Result:
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """An agent's claim of a task, or its release. `instance` identifies the agent's run, as in its registration."""
+    """A process's claim of the task in whose log it is, or the release of that claim.
 
-    task_id: str
+    `instance` is that of the agent's registration, and `lease` the id of the process's lease. A release with an `error`
+    records a failed attempt.
+    """
+
     agent_id: str
     instance: str
+    lease: str
+    process: WorkerProcess
+    expiry: float
+    max_attempts: int
     released: bool = False
+    error: str = ""
 
     def text(self) -> str:
-        return json.dumps(asdict(self), ensure_ascii=False)
+        return json.dumps(asdict(self))
 
-    @classmethod
-    def parse(cls, text: str) -> Claim:
+    @staticmethod
+    @functools.lru_cache(maxsize=256)  # a process makes the same claim for all its tasks
+    def parse(text: str) -> Claim:
         """Parse a claim. Raises ValueError."""
-        claim = build(cls, _object(text), "the text", others=True)
+        claim = build(Claim, _object(text), "the text", others=True)
         check_name("agent", claim.agent_id)
+        if not (_ID.fullmatch(claim.instance) and _ID.fullmatch(claim.lease) and 0 < claim.expiry < math.inf):
+            raise ValueError("its instance, lease or expiry is invalid")
         return claim
 
 

@@ -7,13 +7,11 @@ Damaged and untrusted registrations are listed with that status, and not used.
 The first key that registers an agent owns the id while the agent is alive. A new agent needs no lock: its file gets its
 name by a hard link, which succeeds for exactly one of any number of writers. Replacing a registration needs the lock,
 because it depends on the current one: the same key may always replace it, another key only when the agent has
-deregistered or sent no heartbeat within its expiry. Earlier keys stay in the registration, so that results that they
-signed are still trusted.
+deregistered or sent no heartbeat within its expiry.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -23,12 +21,12 @@ from laila.artifacts.stores.agents.liveness import Heartbeat, VolumeClock, write
 from laila.artifacts.stores.agents.records import (
     ACTIVE,
     GONE,
-    MAX_FORMER_KEYS,
     REGISTRATION,
     Registration,
     iso,
 )
-from laila.artifacts.stores.agents.signed_files import BEAT_SUFFIX, AgentFiles, FencedHold, SignedFile
+from laila.artifacts.stores.agents.signatures import SignedFile, status_of
+from laila.artifacts.stores.agents.signed_files import BEAT_SUFFIX, AgentFiles, FencedHold
 from laila.artifacts.stores.shared.store_directory import SUFFIX, names_in
 from laila.errors import (
     ArtifactCorrupt,
@@ -38,8 +36,6 @@ from laila.errors import (
     Denied,
     RolledBack,
     StorageError,
-    Unsigned,
-    UntrustedSigner,
 )
 from laila.system.files.durable_files import reported, sync_directory
 from laila.system.files.revalidation import SMB
@@ -47,12 +43,8 @@ from laila.system.name_rules import refuse_case_clash
 
 _ATTEMPTS = 5  # another process may register after an invalid file was moved to quarantine
 EXPIRED = "expired"
-
-
-def status_of(error: ArtifactError) -> str:
-    """The status in a listing for a file that raised this error."""
-    kinds = {UntrustedSigner: "untrusted", Unsigned: "unsigned", RolledBack: "rolled back"}
-    return next((status for kind, status in kinds.items() if isinstance(error, kind)), "damaged")
+REMOVED = 0
+"""The sequence number in the marker of an agent that was removed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,9 +77,9 @@ class AgentRegistry:
     def __init__(self, files: AgentFiles, clock: VolumeClock) -> None:
         self._files = files
         self._clock = clock
-        self._seen: dict[str, int] = {}
-        self.own_heartbeat: Callable[[], Callable[[], None] | None] = lambda: None
-        """Returns the heartbeat of the agent in this process, which it must send when the clock had stood still."""
+        self._seen: dict[str, SignedRegistration] = {}
+        self._written = 0
+        """The sequence number of the last registration that this agent wrote."""
 
     def find(self, agent_id: str, *, expected: bool = False) -> SignedRegistration | None:
         """The registration of an agent; None when there is none.
@@ -96,38 +88,44 @@ class AgentRegistry:
         StorageError.
         """
         path = self._files.registration(agent_id)
+        seen = self._seen.get(agent_id)  # first, because another thread may see a newer one meanwhile
         signed = self._files.read(path, expected=expected)
         if signed is None:
             return None
+        if seen is not None and seen.signed == signed:
+            return seen
         registration, version = signed.record(Registration.parse, path), signed.version
         refuse_case_clash(path, agent_id, registration.agent_id)
         if version is None or (version.name, version.sequence) != (agent_id, registration.sequence):
             raise ArtifactCorrupt(f"{path} does not hold the registration of {agent_id!r}", path=str(path))
         if registration.agent_id != agent_id:
             raise ArtifactCorrupt(f"{path} is the registration of {registration.agent_id!r}", path=str(path))
-        if registration.sequence < self._seen.get(agent_id, 0):
+        # A new instance cannot know the sequence numbers of a directory that was deleted or restored.
+        last = registration if seen is None else seen.registration
+        if registration.instance == last.instance and registration.sequence < last.sequence:
             raise RolledBack(
                 f"{path} is an older registration of {agent_id!r} than one seen before; have the agent register again",
                 path=str(path),
             )
-        self._seen[agent_id] = registration.sequence
-        return SignedRegistration(registration, signed)
+        stored = SignedRegistration(registration, signed)
+        self._seen[agent_id] = stored
+        return stored
 
-    def keys(self, agent_id: str) -> frozenset[str]:
-        """The keys (hex) that may sign for an agent; none when it has no trusted registration."""
+    def usable(self, agent_id: str) -> SignedRegistration | None:
+        """The registration of an agent; None unless it is valid and trusted. Raises StorageError."""
         try:
-            stored = self.find(agent_id)
+            return self.find(agent_id)
         except (ArtifactError, BadName):  # public MAIF programs do not check names
-            return frozenset()
-        if stored is None:
-            return frozenset()
-        return frozenset((stored.signed.signer, *stored.registration.former_keys))
+            return None
 
     def all(self) -> list[dict[str, Any]]:
         """Every agent that has a registration of its own. Raises StorageError."""
         descriptions: list[dict[str, Any]] = []
         stored: list[SignedRegistration] = []
-        for agent_id in names_in(self._files.agents, SUFFIX):
+        agent_ids = names_in(self._files.agents, SUFFIX)
+        for removed in set(self._seen).difference(agent_ids):
+            self._seen.pop(removed, None)
+        for agent_id in agent_ids:
             try:
                 agent = self.find(agent_id, expected=True)
             except ArtifactError as error:
@@ -142,8 +140,6 @@ class AgentRegistry:
         not_gone = [agent.registration for agent in agents if agent.registration.status != GONE]
         expiries = [agent.expiry for agent in not_gone if ages[agent.agent_id] < agent.expiry]
         if expiries and self._clock.settle(max(expiries)):
-            if self._clock.was_stopped and (beat := self.own_heartbeat()) is not None:
-                beat()
             ages = self._ages(agents)
         descriptions, wall = [], self._clock.wall()
         for agent in agents:
@@ -156,10 +152,12 @@ class AgentRegistry:
 
     def _ages(self, agents: list[SignedRegistration]) -> dict[str, float]:
         """Seconds since each agent's last heartbeat."""
+        now = (
+            self._clock.refresh()
+        )  # before the heartbeats are read, in case this process is paused in between
         last = {agent.registration.agent_id: self._last_alive(agent.registration) for agent in agents}
-        self._clock.refresh()
-        self._clock.advance_to(max(last.values(), default=0))
-        now = self._clock.now()
+        now = max([now, *last.values()])
+        self._clock.advance_to(now)
         return {agent_id: max(0, now - at) / 1000 for agent_id, at in last.items()}
 
     def catch_up(self) -> None:
@@ -169,8 +167,7 @@ class AgentRegistry:
             self._clock.advance_to(0 if beat is None else beat.at)
 
     def _heartbeat(self, agent_id: str) -> Heartbeat | None:
-        path = self._files.beat(agent_id)
-        return self._files.read_current(path, lambda: Heartbeat.read(path))
+        return self._files.heartbeat(self._files.beat(agent_id))
 
     def _last_alive(self, registration: Registration) -> int:
         """The last time, by the volume's clock, at which the agent was certainly alive."""
@@ -181,9 +178,10 @@ class AgentRegistry:
 
     # -- writing, by an agent ----------------------------------------------------------------------------
 
-    def register(self, registration: Registration) -> str:
+    def register(self, registration: Registration, *, repair: bool = False) -> str:
         """Register. Return the marker of the registration. `registration.at` is the current time.
 
+        With `repair`, a registration that this agent had superseded is replaced whatever its key.
         Raises Denied when another key owns the id, LockTimeout, LockLost, LockUnavailable, StorageError.
         """
         path = self._files.registration(registration.agent_id)
@@ -194,8 +192,8 @@ class AgentRegistry:
         with self._files.lock(f"the registration of {registration.agent_id}", path) as hold:
             for _ in range(_ATTEMPTS):
                 before = self._current(hold, registration.agent_id)
-                if before is not None:
-                    self._require_available(before)
+                if before is not None and not (repair and self.is_superseded(before)):
+                    self.require_available(before)
                 if (marker := self._write(hold, registration, before)) is not None:
                     return marker
         raise StorageError(
@@ -220,15 +218,43 @@ class AgentRegistry:
                 return None
             return self._write(hold, replace(before.registration, status=GONE, at=at), before)
 
+    def is_superseded(self, stored: SignedRegistration) -> bool:
+        """Whether this agent has written a later registration, so that this one must have been restored."""
+        return stored.registration.sequence < self._written
+
+    def remove_unless_active(self, agent_id: str) -> bool:
+        """Remove a trusted agent that has expired or deregistered. Return whether it was removed."""
+        path = self._files.registration(agent_id)
+        with self._files.lock(f"the registration of {agent_id}", path) as hold:
+            stored = self.usable(agent_id)
+            if stored is None or self.describe([stored])[0]["status"] == ACTIVE:
+                return False
+            self._mark(agent_id, REMOVED)
+            hold.remove(self._files.beat(agent_id))
+            hold.remove(path)
+            with reported(f"remove {path}"):
+                sync_directory(path.parent)
+        return True
+
+    def _mark(self, agent_id: str, sequence: int) -> str:
+        """Create the marker that tells the summary about a change, and return its name."""
+        marker = self._files.pending / f"{agent_id}.{sequence}"
+        self._files.make_directory(marker.parent)
+        write_in_place(marker)
+        return marker.name
+
     def _current(self, hold: FencedHold, agent_id: str) -> SignedRegistration | None:
         """The current registration. A damaged or untrusted one is moved to quarantine."""
         try:
             return self.find(agent_id, expected=True)
         except ArtifactError as error:
+            if self._files.lacks_secret_for(self._files.registration(agent_id), error):
+                raise
             hold.quarantine(self._files.registration(agent_id), error)
             return None
 
-    def _require_available(self, before: SignedRegistration) -> None:
+    def require_available(self, before: SignedRegistration) -> None:
+        """Raise Denied if this is the registration of a live agent with another key."""
         registration, signed = before.registration, before.signed
         if signed.signer == self._files.own_key or registration.status != ACTIVE:
             return
@@ -246,26 +272,22 @@ class AgentRegistry:
 
         Returns None if another process wrote the first one in the meantime.
         """
-        former = () if before is None else (*before.registration.former_keys, before.signed.signer)
-        others = tuple(dict.fromkeys(key for key in former if key != self._files.own_key))
-        last = max(registration.at, 0 if before is None else before.registration.sequence)
-        registration = replace(registration, sequence=last + 1, former_keys=others[-MAX_FORMER_KEYS:])
+        last = max(registration.at, self._written, 0 if before is None else before.registration.sequence)
+        registration = replace(registration, sequence=last + 1)
         agent_id, files = registration.agent_id, self._files
         artifact = create_maif(agent_id_of(agent_id))
         artifact.add_text(registration.text(), title=f"{REGISTRATION}: {agent_id}")
         parent, fence = "" if before is None else before.signed.root, 0 if hold is None else hold.fence
         artifact.name_as(agent_id, sequence=registration.sequence, parent=parent, fence=fence)
-        path, data = files.registration(agent_id), artifact.to_bytes(key=files.signer)
-        # The summary reads this marker. The id was validated above.
-        marker = files.pending / f"{agent_id}.{registration.sequence}"
-        files.make_directory(files.pending)
-        write_in_place(marker)
+        path, data = files.registration(agent_id), artifact.to_bytes(key=files.signatures.signer)
+        marker = self._mark(agent_id, registration.sequence)
         if before is not None:
             assert hold is not None  # existing files are replaced under the lock
             hold.replace(path, data)
-            return marker.name
-        if not files.add(path, data, hold):
+        elif files.add(path, data, hold):
+            with reported(f"make {path} durable"):
+                sync_directory(path.parent)
+        else:
             return None
-        with reported(f"make {path} durable"):
-            sync_directory(path.parent)
-        return marker.name
+        self._written = registration.sequence
+        return marker

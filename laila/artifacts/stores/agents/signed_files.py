@@ -6,10 +6,10 @@
     agents/<agent>.beat                          the agent's last heartbeat; rewritten in place
     agents/.clock/<milliseconds>                 the volume's clock
     agents/.pending/<agent>.<sequence>           registrations that the summary does not have yet
-    agents/.new/                                 files that are being written
+    agents/.new/                                 files that are being written, or are linked into many logs
     results/<task>.maif                          the first result of a task, for public MAIF programs
-    results/.by-agent/<hh>/<task>/<agent>.maif   each agent's result; hh is the low byte of the crc32 of the task
-    results/.claims/<hh>/<task>/<number>.maif    the log of a claimed task (claims.py)
+    results/.logs/<hh>/<task>.<number>.maif      a task's claims and results (task_logs.py); hh is from its crc32
+    results/.leases/<agent>.<instance>.<lease>   the last heartbeat of a process that claims tasks (leases.py)
     .laila/format                                the format of the directory, as in a shared store
     .laila/vouchers                              key certificates that were renewed
     .laila/staging/                              a directory for each holder of the lock
@@ -25,42 +25,29 @@ and fsynced. Then either a hard link gives the file a new name (`add`: exactly o
 or a rename replaces an existing file (`FencedHold.replace`). A crash leaves only an unfinished file. These are named
 after the volume's clock, so that those of dead writers can be found without comparing the clocks of two machines. Locks
 and fencing tokens are those of shared stores.
-
-Reading: the signature of the file header is verified, which covers the Merkle root, every hash below that root, and the
-hash of the whole file. So all text items are covered by the signature, and a listing of thousands of files takes an
-eighth of the time of a full check. The parts whose signatures are not verified (the provenance, single blocks) are not
-returned. A verified file is recognized by the SHA-256 of all its bytes and not verified again. Whether its signer is
-trusted is checked every time.
 """
 
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import logging
 import os
 import stat
 import uuid
-import zlib
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
-from laila.artifacts import Signer, TrustSet, create_maif
-from laila.artifacts.canonical import parse_metadata
-from laila.artifacts.input_buffer import InputBuffer
-from laila.artifacts.layout import Version, Versioned, footer_digest
-from laila.artifacts.reading import ParsedFile, read
-from laila.artifacts.signing import agent_id_of
+from laila.artifacts import Signer, TrustSet
+from laila.artifacts.input_buffer import regular_file_size
+from laila.artifacts.stores.agents.liveness import Heartbeat
+from laila.artifacts.stores.agents.signatures import Signatures, SignedFile
 from laila.artifacts.stores.shared.certificate_file import CertificateFile
 from laila.artifacts.stores.shared.store_directory import SUFFIX, StoreDirectory
 from laila.artifacts.stores.shared.store_locks import StoreLocks, WriterHold
 from laila.artifacts.stores.shared.version_reader import head_of
-from laila.artifacts.verification import Verification, raise_for, untrusted
-from laila.errors import ArtifactCorrupt, ArtifactError, ArtifactNotFound, LockLost
-from laila.pools.ids import node_id
+from laila.errors import ArtifactError, ArtifactNotFound, LockLost, UntrustedSigner
 from laila.system.closable import Closable
 from laila.system.files.durable_files import (
     NO_LINKS,
@@ -69,7 +56,7 @@ from laila.system.files.durable_files import (
     make_directory,
     refuse_links,
     reported,
-    reported_unless_missing,
+    storage_error,
     sync_directory,
 )
 from laila.system.name_rules import check_name
@@ -78,52 +65,11 @@ log = logging.getLogger("laila.artifacts.stores.agents")
 ABANDONED_AFTER = 3_600_000
 """Milliseconds by the volume's clock after which the writer of an unfinished file counts as dead."""
 BEAT_SUFFIX = ".beat"
+REUSED_SUFFIX = ".reused"
 SUMMARY = "agent_states"
-Record = TypeVar("Record")
 MAX_FILE = 32 << 20
 """The largest registration or result, in bytes; a summary may be larger."""
 MAX_SUMMARY = 1 << 30
-_MAX_CACHED_FILES, _MAX_CACHED_SIZE = 20_000, 16 << 10
-
-
-@dataclass(frozen=True, slots=True)
-class Text:
-    """A text block."""
-
-    title: str
-    text: str
-
-
-@dataclass(frozen=True, slots=True)
-class SignedFile(Versioned):
-    """A verified file. `digest` and `signer` are in hex. `trust_reason` is empty if the signer is not trusted."""
-
-    texts: tuple[Text, ...]
-    signer: str
-    version: Version | None
-    root: str
-    digest: str
-    created: float
-    """Seconds since the epoch by the signer's clock; only used to order results."""
-    trust_reason: str = ""
-
-    @property
-    def node_id(self) -> str:
-        return node_id(bytes.fromhex(self.signer))
-
-    @property
-    def signed_by(self) -> str:
-        """A readable description of the signing node and why it is trusted."""
-        return f"node {self.node_id}, {self.trust_reason or 'not trusted'}"
-
-    def record(self, parse: Callable[[str], Record], path: Path) -> Record:
-        """Parse the first text item. Raises ArtifactCorrupt when `parse` raises ValueError."""
-        try:
-            return parse(self.texts[0].text if self.texts else "")
-        except ValueError as error:
-            raise ArtifactCorrupt(
-                f"{path} is signed but does not hold a valid record: {error}", path=str(path)
-            ) from error
 
 
 class AgentFiles(StoreDirectory):
@@ -133,8 +79,6 @@ class AgentFiles(StoreDirectory):
     Raises StorageError, ArtifactNotFound.
     """
 
-    signer: Signer
-    """Signs the files that this program writes."""
     locking: StoreLocks
 
     def __init__(self, shared_path: str | os.PathLike[str], trust: TrustSet, *, create: bool = True) -> None:
@@ -150,22 +94,23 @@ class AgentFiles(StoreDirectory):
             self.pending = self.agents / ".pending"
             self.new = self.agents / ".new"
             self.results = self.root / "results"
-            self.by_agent = self.results / ".by-agent"
-            self.claimed = self.results / ".claims"
+            self.logs = self.results / ".logs"
+            self.leases = self.results / ".leases"
             self.quarantine_dir = self.root / ".laila" / "set-aside"
             refuse_links(self.agents, self.clock, self.pending, self.new)
-            refuse_links(self.results, self.by_agent, self.claimed, self.quarantine_dir)
-        self.trust = trust.with_certificate_source(CertificateFile(self.root).read)
-        self._known: dict[bytes, SignedFile] = {}
+            refuse_links(self.results, self.logs, self.leases, self.quarantine_dir)
+        self.signatures = Signatures(trust.with_certificate_source(CertificateFile(self.root).read))
 
     def enable_writing(self, signer: Signer, locking: StoreLocks, now: Callable[[], int]) -> None:
         """Allow the methods that write. `now` returns milliseconds by the volume's clock."""
-        self.signer, self.locking, self._now = signer, locking, now
+        self.signatures.signer = signer
+        self.locking = locking
+        self._now = now
 
     @property
     def own_key(self) -> str:
         """The public key with which this program signs its files, in hex."""
-        return self.signer.public_key.hex()
+        return self.signatures.signer.public_key.hex()
 
     def make_directory(self, directory: Path) -> None:
         """Create a directory durably. Raises StorageError."""
@@ -179,20 +124,6 @@ class AgentFiles(StoreDirectory):
 
     def beat(self, agent_id: str) -> Path:
         return self.agents / f"{check_name('agent', agent_id)}{BEAT_SUFFIX}"
-
-    def first_result(self, task_id: str) -> Path:
-        return self.results / f"{check_name('task', task_id)}{SUFFIX}"
-
-    def task(self, task_id: str) -> Path:
-        """The directory of all results of a task."""
-        return self.by_agent / _shard(task_id) / task_id
-
-    def claims(self, task_id: str) -> Path:
-        """The directory of a claimed task's log."""
-        return self.claimed / _shard(task_id) / task_id
-
-    def result(self, task_id: str, agent_id: str) -> Path:
-        return self.task(task_id) / f"{check_name('agent', agent_id)}{SUFFIX}"
 
     # -- reading -----------------------------------------------------------------------------------------
 
@@ -211,47 +142,32 @@ class AgentFiles(StoreDirectory):
             ArtifactError: The file is damaged, unsigned or untrusted.
             StorageError: It cannot be read.
         """
-        attempt = partial(InputBuffer.open, path, read_up_to=max_size, max_size=max_size)
+        data = self.read_bytes(str(path), max_size=max_size, expected=expected)
+        return None if data is None else self.signatures.verify(data, str(path), untrusted_ok=untrusted_ok)
+
+    def read_bytes(self, path: str, *, max_size: int = MAX_FILE, expected: bool = False) -> bytes | None:
+        """Like `read`, but return the file's bytes without verifying them."""
         try:
-            with reported_unless_missing(f"read {path}"):
-                source = self.read_current(path, attempt, expected=expected)
+            if self.mount.one_kernel:
+                return _read_bytes(path, max_size)
+            return self.read_current(Path(path), partial(_read_bytes, path, max_size), expected=expected)
         except FileNotFoundError:
             return None
-        known = self._verified(source)
-        key, version = bytes.fromhex(known.signer), known.version
-        if not untrusted_ok:
-            raise_for(
-                untrusted(
-                    self.trust,
-                    key,
-                    version and version.certificate,
-                    signer_label=f"node {known.node_id} with ",
-                ),
-                str(path),
-                key,
-            )
-        trust_reason = self.trust.trusts(key, None if version is None else version.certificate)
-        return replace(known, trust_reason=trust_reason or "")
+        except OSError as error:
+            raise storage_error(f"read {path}", error) from error
 
-    def _verified(self, source: InputBuffer) -> SignedFile:
-        digest = hashlib.sha256(source.view(0, source.size)).digest()
-        known = self._known.get(digest)
-        if known is None:
-            known = _verify(source)
-            if source.size <= _MAX_CACHED_SIZE:
-                if len(self._known) >= _MAX_CACHED_FILES:
-                    self._known.clear()
-                self._known[digest] = known
-        return known
+    def heartbeat(self, path: Path) -> Heartbeat | None:
+        """The heartbeat in this file; None when there is no valid one. Raises StorageError."""
+        return self.read_current(path, partial(Heartbeat.read, path))
+
+    def lacks_secret_for(self, path: Path, error: ArtifactError) -> bool:
+        """Whether reading a file raised `error` because its signer belongs to a cluster, and this agent to none."""
+        if not isinstance(error, UntrustedSigner) or self.signatures.signer.certificate is not None:
+            return False
+        head = head_of(self, path)
+        return head is not None and head.certificate is not None
 
     # -- writing -----------------------------------------------------------------------------------------
-
-    def encode(self, title: str, task_id: str, text: str) -> bytes:
-        """Return the signed file of a task's result or claim."""
-        artifact = create_maif(agent_id_of(f"{title.lower()}-{task_id}"))
-        artifact.add_text(text, title=f"{title}: {task_id}")
-        artifact.name_as(task_id, sequence=1)
-        return artifact.to_bytes(key=self.signer)
 
     def lock(self, purpose: str, path: Path) -> FencedHold:
         """Acquire the lock for replacing `path`.
@@ -303,11 +219,12 @@ class AgentFiles(StoreDirectory):
             yield file
 
     def sweep(self) -> None:
-        """Remove the unfinished files of dead writers."""
+        """Remove the unfinished files of dead writers, and the reused ones, which are written again on demand."""
         oldest = self._now() - ABANDONED_AFTER
         with contextlib.suppress(OSError):  # the next sweep tries again
             for path in self.new.iterdir():
-                if path.name[:15].isdigit() and int(path.name[:15]) < oldest:
+                is_abandoned = path.name[:15].isdigit() and int(path.name[:15]) < oldest
+                if is_abandoned or path.suffix == REUSED_SUFFIX:
                     path.unlink(missing_ok=True)
 
 
@@ -348,6 +265,12 @@ class FencedHold(Closable):
         with reported(f"publish {path}"):
             file.publish(path, rename=self._hold.staging.replace)
 
+    def remove(self, path: Path) -> None:
+        """Remove a file if it exists. The caller syncs the directory. Raises LockLost, StorageError."""
+        self._files.revalidate(path)
+        with reported(f"remove {path}"):
+            self._hold.staging.remove(path)
+
     def quarantine(self, path: Path, why: ArtifactError) -> None:
         """Move a file that failed verification to quarantine, durably. Raises LockLost, StorageError."""
         self.check(path)
@@ -360,34 +283,16 @@ class FencedHold(Closable):
                 log.warning("%s failed verification and was moved to %s: %s", path, target, why)
 
 
-def _shard(task_id: str) -> str:
-    return f"{zlib.crc32(check_name('task', task_id).encode()) & 0xFF:02x}"
-
-
-def _verify(source: InputBuffer) -> SignedFile:
-    document, path = read(source), source.path
-    key, header = document.public_key, document.header
-    raise_for(Verification(document).content(), path, key)
-    assert key is not None  # its signature was verified
+def _read_bytes(path: str, max_size: int) -> bytes:
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     try:
-        version = document.newest()
-    except ValueError as error:
-        raise ArtifactCorrupt(f"{path}: its lineage cannot be read: {error}", path=path) from error
-    digest, created = footer_digest(document.footer).hex(), header.created / 1e6
-    return SignedFile(_texts(document), key.hex(), version, header.root.hex(), digest, created)
-
-
-def _texts(document: ParsedFile) -> tuple[Text, ...]:
-    """The text blocks, decoded as UTF-8. Invalid bytes become the replacement character."""
-    texts = []
-    for block in document.blocks:
-        if block.kind == b"TEXT":
-            try:
-                title = parse_metadata(document.metadata(block)).get("title", "")
-            except ValueError:
-                title = ""
-            texts.append(Text(str(title), bytes(document.data(block)).decode("utf-8", "replace")))
-    return tuple(texts)
+        size = regular_file_size(descriptor, path, max_size)
+        data = os.read(descriptor, size)
+        while len(data) < size and (more := os.read(descriptor, size - len(data))):
+            data += more
+        return data
+    finally:
+        os.close(descriptor)
 
 
 def _fence(files: AgentFiles, path: Path) -> int:

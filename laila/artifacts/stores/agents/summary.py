@@ -35,19 +35,18 @@ from laila.artifacts.layout import unpack_file_header
 from laila.artifacts.stores.agents.liveness import VolumeClock, write_in_place
 from laila.artifacts.stores.agents.records import ACTIVE, GONE, REGISTRATION, Registration
 from laila.artifacts.stores.agents.registry import (
+    REMOVED,
     AgentRegistry,
     SignedRegistration,
     describe_agent,
-    status_of,
 )
+from laila.artifacts.stores.agents.signatures import SignedFile, Text, status_of
 from laila.artifacts.stores.agents.signed_files import (
     ABANDONED_AFTER,
     MAX_SUMMARY,
     SUMMARY,
     AgentFiles,
     FencedHold,
-    SignedFile,
-    Text,
 )
 from laila.artifacts.stores.shared.store_directory import SUFFIX, names_in
 from laila.artifacts.stores.shared.version_reader import head_of
@@ -160,6 +159,11 @@ class AgentSummary:
                 if any(self._files.exists(self._files.pending / name) for name in old):
                     self._rewrite(hold)
 
+    def merge_all(self) -> None:
+        """Merge all pending changes now, whatever the size of the summary. Raises like `merge`."""
+        with self._files.lock("agent_states.maif", self._files.summary) as hold:
+            self._rewrite(hold)
+
     def _due(self) -> bool:
         head = head_of(self._files, self._files.summary)
         count = 0 if head is None else unpack_file_header(head.header).blocks
@@ -172,12 +176,14 @@ class AgentSummary:
                 return
 
     def _attempt(self, hold: FencedHold, *, checked: bool) -> None:
-        before, complete = self._read_current(hold)
+        if (before := self._read_current(hold)) is None:
+            return
+        complete = bool(before.digest) and before.digest == self._last_digest()  # whether laila wrote it
         agents = dict(before.agents)
         merged = self._add_pending(agents)
         if not complete:
             for agent_id in names_in(self._files.agents, SUFFIX):  # put back what another program left out
-                self._add_registration(agents, agent_id, 0)
+                self._add_registration(agents, agent_id, 1)
         if agents != before.agents:
             self._save(hold, agents, before, checked=checked)
         with reported(f"clean up in {self._files.pending}"):
@@ -185,17 +191,18 @@ class AgentSummary:
                 (self._files.pending / marker).unlink(missing_ok=True)
         self._files.sweep()
 
-    def _read_current(self, hold: FencedHold) -> tuple[Contents, bool]:
-        """The current summary, and whether laila wrote it, so that no agent is missing.
+    def _read_current(self, hold: FencedHold) -> Contents | None:
+        """The current summary; None if it belongs to a cluster whose secret this agent lacks.
 
-        A damaged or untrusted one is moved to quarantine.
+        Any other damaged or untrusted one is moved to quarantine.
         """
         try:
-            contents = self.read()
+            return self.read()
         except ArtifactError as error:
+            if self._files.lacks_secret_for(self._files.summary, error):
+                return None
             hold.quarantine(self._files.summary, error)
-            return Contents(), False
-        return contents, bool(contents.digest) and contents.digest == self._last_digest()
+            return Contents()
 
     def _add_pending(self, agents: dict[str, Text]) -> list[str]:
         """Add the pending registrations to `agents`. Return the markers that can be removed."""
@@ -214,6 +221,9 @@ class AgentSummary:
             stored = self._registry.find(agent_id)
         except (ArtifactError, BadName):
             return True  # nothing to merge; listings show the error
+        if stored is None and min_sequence == REMOVED:
+            agents.pop(agent_id, None)
+            return True
         if stored is None or stored.registration.sequence < min_sequence:
             return False
         if stored.registration.status == GONE:
@@ -240,7 +250,7 @@ class AgentSummary:
                 if before.digest != ("" if head is None else head.digest):
                     raise _Replaced
 
-        hold.replace(self._files.summary, artifact.to_bytes(key=self._files.signer), check)
+        hold.replace(self._files.summary, artifact.to_bytes(key=self._files.signatures.signer), check)
         # If this note is lost, all registrations are read again.
         write_in_place(self._files.agents / _DIGEST_FILE, artifact.digest.encode("ascii"), os.O_TRUNC)
 

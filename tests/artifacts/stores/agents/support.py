@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from laila.artifacts import TrustSet
+from laila.artifacts.stores.agents import DistributedAgent
 from laila.peering.transport.identity import Identity
 
 ROOT = Path(__file__).parents[4]
@@ -41,6 +42,10 @@ mounts = pytest.mark.skipif(not _may_mount(), reason="needs the right to mount: 
 
 def ids(agents: list[dict[str, Any]]) -> list[str]:
     return [one["agent_id"] for one in agents]
+
+
+def task_statuses(agent: DistributedAgent) -> dict[str, str]:
+    return {task["task_id"]: task["status"] for task in agent.tasks()}
 
 
 def flip(path: Path, at: int) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from laila.artifacts.stores.agents import DistributedAgent, summary
-from laila.artifacts.stores.agents.agent import AgentDirectory
+from laila.artifacts.stores.agents.directory import AgentDirectory
 from tests.artifacts.stores.agents.support import seed_class
 from tests.support.effort import amount
 

@@ -17,7 +17,7 @@ from laila.artifacts.canonical import content_hash
 from laila.artifacts.layout import BLOCK_HEADER, FILE_HEADER, FOOTER, unpack_block
 from laila.artifacts.stores.agents import DistributedAgent
 from laila.artifacts.stores.agents import summary as summary_module
-from laila.artifacts.stores.agents.agent import AgentDirectory
+from laila.artifacts.stores.agents.directory import AgentDirectory
 from laila.artifacts.stores.agents.records import Registration
 from laila.artifacts.stores.agents.signed_files import FencedHold
 from laila.errors import (
@@ -89,6 +89,7 @@ def test_registration_is_one_signed_version_of_its_name(make: Make, shared: Path
         ({"expiry": 0}, BadValue),
         ({"expiry": float("nan")}, BadValue),
         ({"expiry": True}, BadValue),
+        ({"max_attempts": 0}, BadValue),
         ({"timeout": -1}, BadValue),
         ({"identity": "key"}, BadValue),
     ],
@@ -165,7 +166,7 @@ def test_a_name_is_free_after_deregistering(make: Make, nodes: Nodes) -> None:
     second.register()
     result = make("reader", **nodes.options(2)).get_result("task-1")
     assert result is not None
-    assert (result["result"], result["registered"]) == ({"n": 1}, True)
+    assert (result["result"], result["registered"]) == ({"n": 1}, False)
     with pytest.raises(ArtifactNotFound, match="has not registered here"):
         first.heartbeat()
     with pytest.raises(Denied, match="only that key can deregister"):

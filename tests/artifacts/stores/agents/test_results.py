@@ -15,7 +15,7 @@ from typing import Any
 import numpy
 import pytest
 
-from laila.artifacts import TrustSet, create_maif, load_maif
+from laila.artifacts import TrustSet, create_maif
 from laila.artifacts.stores.agents import DistributedAgent
 from laila.artifacts.stores.agents.signed_files import MAX_FILE
 from laila.errors import (
@@ -185,28 +185,29 @@ def test_a_trusted_result_beside_a_strangers(make: Make, nodes: Nodes) -> None:
     assert sorted(one["status"] for one in reader.get_results("task-1")) == ["ok", "untrusted"]
 
 
-def test_another_members_forgery(make: Make, nodes: Nodes) -> None:
-    """A trusted node that publishes in the name of an agent that another node registered is found out."""
-    forger = make("worker-1", **nodes.options(1))
-    forger.publish_result("task-1", {"n": 1})
+def test_another_members_result_under_an_id(make: Make, nodes: Nodes) -> None:
+    """It stays readable and shows that its key is not the agent's. No more are accepted while the agent is alive."""
+    earlier = make("worker-1", **nodes.options(1))
+    published = earlier.publish_result("task-1", {"n": 1})
     make("worker-1", **nodes.options(0)).register()
-    reader = make("reader", **nodes.options(2))
-    with pytest.raises(UntrustedSigner, match="registered under another key"):
-        reader.get_result("task-1")
-    (listed,) = reader.results()
-    assert (listed["status"], listed["agent_id"]) == ("untrusted", "worker-1")
-    with pytest.raises(Denied, match="registered under a different key"):
-        forger.publish_result("task-2", {})
+    assert make("reader", **nodes.options(2)).get_result("task-1") == published | {"registered": False}
+    with pytest.raises(Denied, match="registered by another key"):
+        earlier.publish_result("task-2", {})
 
 
-def test_a_forgery_in_my_place(make: Make, nodes: Nodes, shared: Path) -> None:
-    """Publishing moves a stranger's file under this agent's name out of the way."""
+def test_a_forgery_in_my_place(make: Make, nodes: Nodes) -> None:
+    """A stranger's result under this agent's name does not count as its own."""
     make("worker-1", identity=Identity.ephemeral(), trust=TrustSet()).publish_result("task-1", {"evil": 1})
     agent = make("worker-1", **nodes.options(0))
     agent.publish_result("task-1", {"n": 1})
     assert content(make("reader", **nodes.options(1)), "task-1") == {"n": 1}
-    (kept,) = (shared / ".laila" / "set-aside").iterdir()
-    assert load_maif(kept).verify()
+
+
+def test_the_seeds_result_stays_the_first(make: Make, shared: Path) -> None:
+    seed_class()("seed", str(shared)).publish_result("task-1", {"n": 1})
+    agent = make("worker-1")
+    agent.publish_result("task-1", {"n": 2})
+    assert [found["result"] for found in agent.get_results("task-1")] == [{"n": 1}, {"n": 2}]
 
 
 def test_unsigned_result(make: Make, shared: Path) -> None:
@@ -266,8 +267,7 @@ def test_damage_is_healed_by_publishing_again(make: Make, shared: Path) -> None:
     agent.publish_result("task-1", {"n": 1})
     assert content(make("reader"), "task-1") == {"n": 1}
     assert seed_class()("r", str(shared)).get_result("task-1")["result"] == {"n": 1}
-    assert all(load_maif(path).verify() for path in files(shared))
-    assert len(list((shared / ".laila" / "set-aside").iterdir())) == 2
+    assert len(list((shared / ".laila" / "set-aside").iterdir())) == 1
 
 
 def test_first_name_is_put_back(make: Make, shared: Path) -> None:
@@ -309,7 +309,7 @@ def test_durable_when_it_returns(make: Make, shared: Path, monkeypatch: pytest.M
         assert {path.stat().st_ino for path in paths} <= synced
         synced.clear()
     agent.publish_result("task-1", {})
-    own = next(path for path in files(shared) if path.name == "worker-1.maif")
+    own = next(path for path in files(shared) if path.name == "task-1.1.maif")
     chain = [own, *own.parents]
     assert {path.stat().st_ino for path in chain[: chain.index(shared) + 1]} <= synced
 
@@ -322,8 +322,8 @@ def test_strange_files_do_not_stop_a_listing(make: Make, shared: Path) -> None:
     os.mkfifo(results / "pipe.maif")
     (results / "link.maif").symlink_to("/nonexistent")
     (results / "bad\nname.maif").write_text("")
-    (results / ".by-agent" / "zz").write_text("")
-    (results / ".by-agent" / "00" / "task-9").mkdir(parents=True, exist_ok=True)
+    (results / ".logs" / "zz").write_text("")
+    (results / ".logs" / "00" / "task-9").mkdir(parents=True, exist_ok=True)
     found = {one["task_id"]: one["status"] for one in make("reader").results()}
     assert found == {"dir": "damaged", "pipe": "damaged", "task-1": "ok"}
 
@@ -395,7 +395,7 @@ def test_permission_denied(make: Make, shared: Path) -> None:
         """
 import ctypes, sys
 from pathlib import Path
-from laila.artifacts.stores.agents.agent import AgentDirectory
+from laila.artifacts.stores.agents.directory import AgentDirectory
 from laila.artifacts import TrustSet
 from laila.errors import StorageError
 directory = AgentDirectory(sys.argv[1], TrustSet())

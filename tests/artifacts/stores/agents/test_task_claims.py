@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -12,10 +15,19 @@ from pathlib import Path
 
 import pytest
 
+from laila.artifacts.layout import FOOTER, pack_footer
 from laila.artifacts.stores.agents import DistributedAgent
-from laila.errors import AlreadyPublished, ArtifactNotFound, Denied, LockLost, StorageError, UntrustedSigner
+from laila.artifacts.stores.agents.worker_process import WorkerProcess
+from laila.errors import (
+    AlreadyPublished,
+    ArtifactCorrupt,
+    Denied,
+    LockLost,
+)
 from laila.peering.transport.identity import Identity
-from tests.artifacts.stores.agents.support import WAIT_TIMEOUT, flip, ids
+from laila.system.secret import new_secret
+from tests.artifacts.stores.agents.support import WAIT_TIMEOUT, flip, ids, seed_class, task_statuses
+from tests.support.clock import ManualClock
 from tests.support.forked import Forked
 
 Make = Callable[..., DistributedAgent]
@@ -39,7 +51,7 @@ from laila import DistributedAgent
 from laila.errors import LockLost
 
 def stop(event, arguments):
-    if event == "os.link" and os.fspath(arguments[1]).endswith("/2.maif"):
+    if event == "os.link" and os.fspath(arguments[1]).endswith("/task.2.maif"):
         print("ready", flush=True)
         os.kill(os.getpid(), signal.SIGSTOP)
 
@@ -50,6 +62,35 @@ with DistributedAgent(*sys.argv[1:], expiry=0.3).start_heartbeat() as agent:
         agent.publish_result("task", {"by": "first"})
     except LockLost as error:
         print(error)
+"""
+FORKS = """
+import os, signal, sys, threading, warnings
+from laila import DistributedAgent
+
+warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads
+with DistributedAgent(*sys.argv[1:], expiry=0.3).start_heartbeat(0.02) as agent:
+    assert agent.claim_task("parent")
+    for task in ("closed", "task"):
+        if os.fork() == 0:
+            agent.release_task("parent")
+            assert agent.claim_task(task)
+            assert threading.active_count() == 2
+            if task == "closed":
+                agent.close()
+            os.kill(os.getpid(), signal.SIGKILL)
+        assert os.WIFSIGNALED(os.wait()[1])
+    print("ready", flush=True)
+    input()
+    print(agent.publish_result("parent", {})["status"])
+"""
+HOLDS_THE_GIL = """
+import ctypes, sys
+from laila import DistributedAgent
+
+with DistributedAgent(*sys.argv[1:], expiry=100).start_heartbeat() as agent:
+    assert agent.claim_task("task")
+    print("ready", flush=True)
+    ctypes.PyDLL(None).pause()
 """
 
 
@@ -153,28 +194,24 @@ def test_a_claim_ends_early(
         with pytest.raises(Denied, match="its own id"):
             holder.claim_task("next")
     else:
-        flip(next(shared.rglob("1.maif")), 900)
+        flip(next(shared.rglob("task.1.maif")), 900)
     assert other.claim_task("task")
     with pytest.raises(LockLost):
         holder.publish_result("task", {})
 
 
-def test_a_committed_result_is_published_by_the_next_worker(
+def test_a_committed_result_is_made_public_by_the_next_worker(
     holder: DistributedAgent, other: DistributedAgent, shared: Path
 ) -> None:
-    obstacle = shared / "results" / ".by-agent"
-    obstacle.touch()
-    with pytest.raises(StorageError):
-        holder.publish_result("task", {"n": 1})
-    obstacle.unlink()
-    assert other.get_result("task") is None
-    assert not other.claim_task("task")
-    found = other.get_result("task")
-    assert (found["agent_id"], found["result"]) == ("holder", {"n": 1})
+    holder.publish_result("task", {"n": 1})
+    (shared / "results" / "task.maif").unlink()
+    assert other.pending_tasks(["task"]) == []
+    assert seed_class()("reader", str(shared)).get_result("task")["result"] == {"n": 1}
 
 
 def test_a_task_with_a_damaged_result_runs_again(holder: DistributedAgent, shared: Path) -> None:
     holder.publish_result("task", {"n": 1})
+    assert not holder.claim_task("task")
     flip(shared / "results" / "task.maif", 900)
     assert holder.claim_task("task")
     holder.publish_result("task", {"n": 2})
@@ -186,8 +223,133 @@ def test_a_result_without_a_claim_finishes_a_task(other: DistributedAgent) -> No
     assert not other.claim_task("task")
 
 
-def test_claiming_needs_a_registration_and_trust(holder: DistributedAgent, make: Make) -> None:
-    with pytest.raises(ArtifactNotFound, match="register"):
-        make("new").claim_task("next")
-    with pytest.raises(UntrustedSigner):
-        make("stranger", identity=Identity.ephemeral()).claim_task("task")
+@pytest.mark.real
+def test_a_forked_childs_claims_are_its_own(other: DistributedAgent, start: Start) -> None:
+    parent = start(FORKS, "pool")
+    take_over(other)
+    assert other.claim_task("closed")
+    assert parent.communicate("\n", timeout=WAIT_TIMEOUT)[0] == "ok\n"
+
+
+@pytest.mark.real
+@pytest.mark.linux
+@pytest.mark.parametrize("end", ["killed", "stopped", "stuck"])
+def test_a_worker_that_holds_the_gil_keeps_its_task(make: Make, start: Start, end: str) -> None:
+    busy = start(HOLDS_THE_GIL, "busy")
+    clock = ManualClock()
+    other = make("other", clock=clock).start_heartbeat()
+    clock.advance(3000)
+    assert not other.claim_task("task")
+    assert other.remove_expired_agents() == []
+    assert not other.claim_task("task")
+    if end == "stuck":
+        clock.advance(4000)
+    else:
+        busy.send_signal(signal.SIGKILL if end == "killed" else signal.SIGSTOP)
+    take_over(other)
+
+
+def test_each_takeover_from_another_machine_waits_twice_as_long(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(WorkerProcess, "current", classmethod(lambda cls: cls(os.getpid())))
+    clock = ManualClock()
+    workers = [make(f"worker-{number}", clock=clock).start_heartbeat() for number in range(4)]
+    assert workers[0].claim_task("task")
+    for worker, expiries in zip(workers[1:], (1, 2, 4), strict=True):
+        clock.advance(3600 * expiries - 500)
+        assert not worker.claim_task("task")
+        clock.advance(1000)
+        assert worker.claim_task("task")
+
+
+def test_a_holder_whose_clock_lags_keeps_its_task(make: Make, other: DistributedAgent, shared: Path) -> None:
+    holder = make("holder")
+    holder.register()
+    assert holder.claim_task("task")
+    (shared / "agents" / ".clock" / f"{10**9:015d}").touch()
+    assert not other.claim_task("task")
+
+
+def test_a_task_whose_workers_die_is_given_up_but_accepts_the_last_result(make: Make) -> None:
+    clock = ManualClock()
+    first, last, idle = (make(name, clock=clock, max_attempts=2) for name in ("first", "last", "idle"))
+    for worker in (first, last, idle):
+        worker.register()
+    for worker in (first, last):
+        assert worker.claim_task("task")
+        assert idle.pending_tasks(["task"]) == ["task"]
+        clock.advance(4000)
+    assert not idle.claim_task("task")
+    assert idle.pending_tasks(["task"]) == []
+    (task,) = idle.tasks()
+    assert (task["status"], len(task["failures"])) == ("failed", 2)
+    last.publish_result("task", {})
+    assert task_statuses(idle) == {"task": "finished"}
+
+
+def test_only_errors_count_as_failed_attempts(make: Make, other: DistributedAgent) -> None:
+    for end in (
+        lambda agent: agent.release_task("task"),
+        DistributedAgent.deregister,
+        DistributedAgent.close,
+    ):
+        agent = make("worker", max_attempts=1).start_heartbeat()
+        assert agent.claim_task("task")
+        end(agent)
+    with contextlib.suppress(KeyError), make("worker", max_attempts=1).start_heartbeat() as agent:
+        assert agent.claim_task("task")
+        raise KeyError("input")
+    assert other.tasks()[0]["failures"] == ["agent 'worker' reported KeyError('input')"]
+    assert not other.claim_task("task")
+
+
+@pytest.mark.parametrize("lacks", ["any secret", "the right secret"])
+def test_a_stranger_blocks_no_task(make: Make, lacks: str) -> None:
+    clock = ManualClock()
+    proper = make("proper", secret=new_secret(), clock=clock, max_attempts=2).start_heartbeat()
+    secret = None if lacks == "any secret" else new_secret()
+    stranger = make("stranger", identity=Identity.ephemeral(), secret=secret, clock=clock, max_attempts=1)
+    stranger.register()
+    tasks = ["released", "failed", "finished", "abandoned"]
+    assert all(map(stranger.claim_task, tasks))
+    assert not any(map(proper.claim_task, tasks))
+    stranger.release_task("released")
+    stranger.release_task("failed", "no secret")
+    stranger.publish_result("finished", {})
+    clock.advance(4000)
+    assert proper.pending_tasks(tasks) == tasks
+    assert not any(task["failures"] for task in proper.tasks())
+    for task in tasks:
+        assert proper.claim_task(task)
+        assert proper.publish_result(task, {}) == proper.get_result(task)
+    assert proper.pending_tasks(tasks) == []
+
+
+def test_a_known_key_finishes_only_its_own_task_and_only_with_the_secret(make: Make, shared: Path) -> None:
+    secret = new_secret()
+    make("worker", secret=secret).publish_result("certified", {})
+    make("worker").publish_result("uncertified", {})
+    shutil.copy(shared / "results" / "certified.maif", shared / "results" / "copied.maif")
+    reader = make("reader", identity=Identity.ephemeral(), secret=secret)
+    assert reader.pending_tasks(["certified", "uncertified", "copied"]) == ["uncertified", "copied"]
+
+
+def test_a_forged_result_is_never_returned_and_then_runs_again(
+    holder: DistributedAgent, shared: Path
+) -> None:
+    holder.publish_result("task", {"is": "honest"})
+    assert not holder.claim_task("task")
+    path = shared / "results" / "task.maif"
+    body = path.read_bytes()[:-FOOTER].replace(b"honest", b"forged")
+    path.write_bytes(body + pack_footer(len(body) + FOOTER, hashlib.sha256(body).digest()))
+    with pytest.raises(ArtifactCorrupt):
+        holder.get_result("task")
+    assert holder.claim_task("task")
+
+
+def test_a_task_takes_one_inode(other: DistributedAgent, shared: Path) -> None:
+    for task in "abcd":
+        assert other.claim_task(task)
+        other.publish_result(task, {})
+    assert len({path.stat().st_ino for path in (shared / "results").rglob("*.maif")}) == 4 + 1

@@ -115,7 +115,27 @@ def test_a_wrong_file_time_is_forgotten(tmp_path: Path) -> None:
     assert reader.refresh() - value > 7_000_000
     mine.advance(1)
     beating.advance()
-    assert reader.refresh() - value == pytest.approx(1_000, abs=10)
+    assert 990 <= reader.refresh() - value < 600_000
+
+
+@pytest.mark.parametrize("beats", [True, False])
+def test_an_old_value_does_not_set_the_clock_back(tmp_path: Path, beats: bool) -> None:
+    """Or else a punctual heartbeat would be old as soon as it is written."""
+
+    def age_files(seconds: float) -> None:
+        for path in tmp_path.iterdir():
+            os.utime(path, (0, time.time() - seconds))
+
+    mine = ManualClock()
+    clock(tmp_path, mine).advance()
+    age_files(1)
+    holder = clock(tmp_path, mine)
+    begin = holder.advance() if beats else holder.refresh()
+    (tmp_path / f"{begin + 200:015d}").touch()
+    mine.advance(800)
+    if not beats:
+        age_files(800)
+    assert holder.advance() - begin >= 799_000
 
 
 def test_file_times_of_many_clocks_prove_nothing(tmp_path: Path) -> None:

@@ -1,0 +1,212 @@
+"""Reading a directory of agents: who is alive, who holds which task, and the results."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import time
+from collections.abc import Iterator
+from operator import itemgetter
+from typing import Any
+
+from laila.artifacts import TrustSet
+from laila.artifacts.stores.agents.leases import Leases
+from laila.artifacts.stores.agents.liveness import VolumeClock
+from laila.artifacts.stores.agents.records import (
+    ACTIVE,
+)
+from laila.artifacts.stores.agents.registry import AgentRegistry
+from laila.artifacts.stores.agents.signed_files import AgentFiles
+from laila.artifacts.stores.agents.summary import AgentSummary
+from laila.artifacts.stores.agents.task_logs import VolumeTaskLogs
+from laila.artifacts.stores.agents.tasks import Status, StoredResult, Tasks
+from laila.errors import (
+    BadValue,
+    DeadlineExceeded,
+)
+from laila.system.clock import SYSTEM, Clock
+from laila.system.name_rules import check_name
+
+_FIRST_POLL, _POLL_FACTOR, _MAX_POLL = 0.002, 1.6, 0.25
+
+
+class AgentDirectory:
+    """A read-only view of a directory of agents. It needs no lock, key or write access, and is thread-safe.
+
+    Example:
+        >>> import tempfile
+        >>> from laila.artifacts import TrustSet
+        >>> AgentDirectory(tempfile.mkdtemp(), TrustSet()).agents()
+        []
+
+    Args:
+        shared_path: The directory that the agents share.
+        trust: The keys whose registrations and results are trusted.
+        clock: This process's clock. Tests can replace it.
+        create: Whether to create the directory if it is missing.
+
+    Raises:
+        ArtifactNotFound: The directory does not exist, and `create` is false.
+        StorageError: The directory cannot be used.
+    """
+
+    timeout = 30.0
+    """Seconds to wait for a result by default."""
+
+    def __init__(
+        self,
+        shared_path: str | os.PathLike[str],
+        trust: TrustSet,
+        *,
+        clock: Clock = SYSTEM,
+        create: bool = False,
+    ) -> None:
+        self.trust = trust
+        self._files = files = AgentFiles(shared_path, trust, create=create)
+        self._clock = VolumeClock(files.clock, clock, one_clock=files.mount.one_kernel, root=files.root)
+        self._registry = AgentRegistry(files, self._clock)
+        self._summary = AgentSummary(files, self._registry, self._clock)
+        self._leases = Leases(files, self._clock)
+        self._tasks = Tasks(VolumeTaskLogs(files), files.signatures, self._leases.is_alive)
+
+    def _require_open(self) -> None:
+        """Raise StorageError if the directory has become unreachable. Every operation calls this first."""
+        self._files.require()
+
+    def get_active_agents(self, capability: str | None = None) -> list[dict[str, Any]]:
+        """Return the trusted agents whose last heartbeat is within their expiry.
+
+        Args:
+            capability: If given, return only the agents that have this capability.
+
+        Returns:
+            A dict for each agent, with the keys that public MAIF programs use (`agent_id`, `registered_at`, `status`)
+            and with `capabilities`, `metadata`, `last_seen`, `age` (in seconds, by the volume's clock), `expiry`,
+            `node`, `host`, `pid`, `signed_by` and `signer`. Agents registered by a public MAIF program send no
+            heartbeats, so their `last_seen` is None.
+
+        Raises:
+            StorageError: The directory cannot be read.
+        """
+        active = [agent for agent in self.agents() if agent["status"] == ACTIVE]
+        return [agent for agent in active if capability is None or capability in agent["capabilities"]]
+
+    def agents(self) -> list[dict[str, Any]]:
+        """Like `get_active_agents`, but return every agent, whatever its status.
+
+        `status` is "active", "expired" or "gone". For a registration that cannot be used it is "untrusted", "unsigned",
+        "damaged" or "rolled back", and `problem` explains why.
+        """
+        self._require_open()
+        known = self._registry.all()
+        known += self._summary.foreign_agents({agent["agent_id"] for agent in known})
+        return sorted(known, key=itemgetter("agent_id"))
+
+    def get_result(self, task_id: str) -> dict[str, Any] | None:
+        """Return the first trusted result of a task, or None if there is no result yet.
+
+        Returns:
+            A dict with the keys that public MAIF programs use (`task_id`, `agent_id`, `result`, `timestamp`) and with
+            `signed_by` (the node, and why it is trusted), `signer` (its key, in hex) and `registered` (whether the
+            agent is now registered with that key).
+
+        Raises:
+            UntrustedSigner: There are results, but none is signed by a trusted key.
+            ArtifactCorrupt: There is no usable result, and the first one is damaged.
+            Unsigned: There is no usable result, and the first one is not signed.
+            StorageError: The directory cannot be read.
+            BadName: `task_id` is not a valid name.
+        """
+        self._require_open()
+        result = self._tasks.result(check_name("task", task_id))
+        return None if result is None else self._describe(result)
+
+    def get_results(self, task_id: str) -> list[dict[str, Any]]:
+        """Return every agent's result for a task, starting with the first one published.
+
+        Damaged and untrusted results are listed with `result` None, a `status` other than "ok", and a `problem`.
+        """
+        self._require_open()
+        return [self._describe(result) for result in self._tasks.results(check_name("task", task_id))]
+
+    def results(self) -> list[dict[str, Any]]:
+        """Return every result of every task, as `get_results` does but without the `result` key."""
+        self._require_open()
+        tasks = self._tasks.task_ids()
+        described = [self._describe(result) for task_id in tasks for result in self._tasks.results(task_id)]
+        return [{name: value for name, value in result.items() if name != "result"} for result in described]
+
+    def tasks(self) -> list[dict[str, Any]]:
+        """Return every task that has been claimed or has a result.
+
+        Returns:
+            A dict for each task. `task_id` is its name, and `status` is "open", "running", "finished" or "failed".
+            `agent_id` and `pid` name the holder of a running task. `failures` says why each failed attempt at an
+            unfinished task ended.
+
+        Raises:
+            StorageError: The directory cannot be read.
+        """
+        self._require_open()
+        return [self._tasks.describe(task_id) for task_id in self._tasks.task_ids()]
+
+    def _describe(self, stored: StoredResult) -> dict[str, Any]:
+        agent = None if stored.error else self._registry.usable(stored.result.agent_id)
+        return stored.describe() | {"registered": agent is not None and agent.signed.signer == stored.signer}
+
+    def wait_result(self, task_id: str, timeout: float | None = None) -> dict[str, Any]:
+        """Wait until a task has a result, and return it as `get_result` does. Polls at least every 0.25 seconds.
+
+        Args:
+            task_id: The task to wait for.
+            timeout: Seconds to wait. Defaults to `self.timeout`.
+
+        Raises:
+            DeadlineExceeded: No result appeared in time. The errors of `get_result` are raised too.
+        """
+        delays = self._poll_delays(timeout)
+        while (result := self._poll_result(task_id)) is None:
+            if (delay := next(delays, None)) is None:
+                raise self._no_result(task_id, timeout)
+            time.sleep(delay)
+        return result
+
+    async def wait_result_async(self, task_id: str, timeout: float | None = None) -> dict[str, Any]:
+        """`wait_result` for coroutines. It reads in a thread, so a slow volume does not block the event loop."""
+        import asyncio  # importing it costs more than this module, and only this method needs it
+
+        delays = self._poll_delays(timeout)
+        while (result := await asyncio.to_thread(self._poll_result, task_id)) is None:
+            if (delay := next(delays, None)) is None:
+                raise await asyncio.to_thread(self._no_result, task_id, timeout)
+            await asyncio.sleep(delay)
+        return result
+
+    def _poll_delays(self, timeout: float | None) -> Iterator[float]:
+        """Yield the seconds to sleep between polls, until the time is up. Raises BadValue for a bad timeout."""
+        timeout = self.timeout if timeout is None else timeout
+        if not isinstance(timeout, int | float) or not timeout >= 0:
+            raise BadValue(f"a timeout must be a non-negative number of seconds, not {timeout!r}")
+        end, pause = time.monotonic() + timeout, _FIRST_POLL
+        while (remaining := end - time.monotonic()) > 0:
+            yield min(pause, remaining)
+            pause = min(pause * _POLL_FACTOR, _MAX_POLL)
+
+    def _no_result(self, task_id: str, timeout: float | None) -> DeadlineExceeded:
+        task = self._tasks.describe(task_id)
+        advice = "wait longer, or check that an agent is working on it"
+        if task["status"] == Status.FAILED:
+            advice = (
+                f"it was given up after {task['failures'][-1]}. Fix the cause, run `laila agents --store "
+                f"{shlex.quote(str(self._files.root))} --remove failed`, and start a worker"
+            )
+        waited = self.timeout if timeout is None else timeout
+        return DeadlineExceeded(f"waited {waited:g} s for a result of task {task_id!r}; {advice}")
+
+    def _poll_result(self, task_id: str) -> dict[str, Any] | None:
+        # Opening a directory makes a network file system revalidate it with the server. Looking up a name in it may be
+        # answered from the client's cache.
+        with contextlib.suppress(OSError):  # reading the directory next reports the error
+            os.close(os.open(self._files.results, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+        return self.get_result(task_id)

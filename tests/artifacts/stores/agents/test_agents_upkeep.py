@@ -1,0 +1,216 @@
+"""A directory in long use: the documented loop, new keys, cleaning up, and deletion or restoration."""
+
+from __future__ import annotations
+
+import itertools
+import shutil
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy
+import pytest
+
+from laila.artifacts.stores.agents import DistributedAgent
+from laila.artifacts.stores.shared import store_directory
+from laila.errors import LockLost, StorageError
+from laila.peering.transport.identity import Identity
+from laila.system.files.mounts import mount_of
+from laila.system.secret import new_secret
+from tests.artifacts.stores.agents.support import ids, mounts, seed_class, task_statuses
+from tests.artifacts.stores.shared.child import run
+from tests.artifacts.stores.shared.mounts import mounted
+from tests.support import pages
+from tests.support.clock import ManualClock
+from tests.support.effort import THOROUGH
+from tests.support.system_calls import Stopped
+
+Make = Callable[..., DistributedAgent]
+STOPS = None if THOROUGH else {"link", "replace"}
+"""The system calls before which an agent is paused; None for all."""
+
+
+@pytest.fixture(params=["ext4", "nfs", pytest.param("cifs", marks=pytest.mark.thorough)])
+def any_volume(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        store_directory, "mount_of", lambda path: replace(mount_of(path), fstype=request.param)
+    )
+
+
+@pytest.fixture
+def clock() -> ManualClock:
+    return ManualClock()
+
+
+@pytest.fixture
+def start(make: Make, clock: ManualClock) -> Make:
+    """Registers an agent of one cluster, with a new key each time."""
+    secret = new_secret()
+
+    def start_one(agent_id: str, **options: Any) -> DistributedAgent:
+        agent = make(agent_id, identity=Identity.ephemeral(), secret=secret, clock=clock, **options)
+        agent.register()
+        return agent
+
+    return start_one
+
+
+def documented_loop() -> Any:
+    (block,) = (block for block in pages.blocks("docs/library/shared.md") if "claim_task" in block.text)
+    names: dict[str, Any] = {}
+    exec(block.text.partition("\nwith DistributedAgent")[0], names)  # noqa: S102  # the program under test
+    return names["run"]
+
+
+@pytest.mark.usefixtures("any_volume")
+def test_the_documented_loop_survives_bad_tasks(start: Make) -> None:
+    runs = Counter[str]()
+
+    def work(task: str) -> dict[str, Any]:
+        runs[task] += 1
+        return {"mean": numpy.float32(task)}
+
+    worker = start("worker", max_attempts=2)
+    documented_loop()(worker, ["raises", "nan", "0.5"], work)
+    assert runs == {"raises": 2, "nan": 2, "0.5": 1}
+    assert task_statuses(worker) == {"raises": "failed", "nan": "failed", "0.5": "finished"}
+
+
+def test_the_documented_loop_ends_at_close_and_frees_its_task(start: Make) -> None:
+    worker = start("worker", max_attempts=1)
+    documented_loop()(worker, ["first", "second"], lambda task: {"closed": worker.close()})
+    assert task_statuses(start("reader")) == {"first": "open"}
+
+
+def test_results_outlive_keys_and_registrations(start: Make, clock: ManualClock, shared: Path) -> None:
+    reader = start("reader")
+    for night in range(3):
+        start("nightly").publish_result(f"night-{night}", {})
+        clock.advance(4000)
+        reader.heartbeat()
+        if night:
+            assert reader.remove_expired_agents() == ["nightly"]
+    assert ids(reader.agents()) == ids(seed_class()("seed", str(shared)).get_active_agents()) == ["reader"]
+    start("nightly")
+    assert ids(reader.get_active_agents()) == ["nightly", "reader"]
+    assert [found["status"] for found in reader.results()] == ["ok"] * 3
+
+
+@pytest.mark.usefixtures("any_volume")
+def test_removing_leaves_no_files_and_a_paused_agent_returns(
+    start: Make, clock: ManualClock, shared: Path
+) -> None:
+    cleaner = start("cleaner")
+    worker = start("worker")
+    for task in ("task", "task.1"):
+        assert worker.claim_task(task)
+        worker.publish_result(task, {"run": 1})
+    clock.advance(4000)
+    cleaner.heartbeat()
+    assert cleaner.remove_tasks("failed") == []
+    assert cleaner.remove_tasks("finished") == ["task", "task.1"]
+    assert cleaner.remove_expired_agents() == ["worker"]
+    assert [*shared.rglob("task*"), *shared.rglob("worker*")] == []
+    assert worker.claim_task("task")
+    worker.publish_result("task", {"run": 2})
+    assert cleaner.get_result("task")["result"] == {"run": 2}
+    assert ids(cleaner.get_active_agents()) == ["cleaner", "worker"]
+
+
+@pytest.mark.usefixtures("any_volume")
+def test_a_paused_worker_cannot_publish_into_a_removed_task(start: Make, clock: ManualClock) -> None:
+    late = start("late")
+    other = start("other")
+    assert late.claim_task("task")
+    paused = Stopped(lambda: late.publish_result("task", {}), 1, only={"fsync"})
+    clock.advance(4000)
+    assert other.claim_task("task")
+    other.publish_result("task", {})
+    assert other.remove_tasks("finished") == ["task"]
+    assert other.claim_task("task")
+    assert isinstance(paused.finish(), LockLost)
+    other.publish_result("task", {})
+    assert ids(other.get_results("task")) == ["other"]
+
+
+@pytest.mark.thorough(but=["ext4"])
+@pytest.mark.usefixtures("any_volume")
+def test_a_removal_that_is_overtaken_erases_no_later_result(start: Make, shared: Path) -> None:
+    """The remover stops before each of its calls in turn, and loses its lock there."""
+    remover = start("remover")
+    worker = start("worker", max_attempts=1)
+    for stop in itertools.count(1):
+        assert worker.claim_task("task")
+        worker.release_task("task", "an error")
+        paused = Stopped(partial(remover.remove_tasks, "failed"), stop, only=STOPS)
+        (shared / "agent_states.lock").unlink()
+        worker.remove_tasks("failed")
+        assert worker.claim_task("task")
+        published = worker.publish_result("task", {"stop": stop})
+        assert isinstance(paused.finish(), list | LockLost | StorageError)
+        assert worker.get_results("task") == [published]
+        assert worker.remove_tasks("finished") == ["task"]
+        if not paused.call:
+            break
+    assert stop > 2
+
+
+@pytest.mark.real
+@mounts
+def test_finished_tasks_can_be_removed_from_a_full_volume(shared: Path) -> None:
+    shared.mkdir()
+    program = """
+import contextlib, sys
+from laila import DistributedAgent
+agent = DistributedAgent("worker", sys.argv[1])
+agent.publish_result("first", {"text": "x" * 40_000})
+with contextlib.suppress(OSError), open(sys.argv[1] + "/filler", "wb") as file:
+    file.write(bytes(1 << 20))
+print(agent.remove_tasks("finished"), agent.publish_result("second", {})["status"])
+"""
+    assert run(program, shared, before=mounted(shared, "size=128k")) == "['first'] ok\n"
+
+
+def test_agents_go_on_in_an_emptied_directory(start: Make, shared: Path) -> None:
+    worker = start("worker", capabilities=["resize"])
+    other = start("other")
+    assert worker.claim_task("task")
+    shutil.rmtree(shared)
+    with pytest.raises(StorageError):
+        worker.heartbeat()
+    shared.mkdir()
+    with pytest.raises(LockLost):
+        worker.publish_result("task", {})
+    assert worker.claim_task("task")
+    assert not other.claim_task("task")
+    worker.publish_result("task", {})
+    assert ids(other.get_results("task")) == ["worker"]
+    assert ids(other.get_active_agents("resize")) == ["worker"]
+    other.deregister()
+
+
+@pytest.mark.parametrize("since", ["nothing", "a registration", "a restart"])
+def test_agents_go_on_in_a_restored_directory(start: Make, shared: Path, tmp_path: Path, since: str) -> None:
+    worker = start("worker")
+    other = start("other")
+    worker.publish_result("kept", {})
+    assert worker.claim_task("task")
+    shutil.copytree(shared, tmp_path / "backup")
+    worker.publish_result("task", {})
+    if since == "a registration":
+        worker.register()
+    elif since == "a restart":
+        worker.deregister()
+        worker = start("worker")
+    signers = [agent["signer"] for agent in other.get_active_agents()]
+    shutil.rmtree(shared)
+    shutil.copytree(tmp_path / "backup", shared)
+    worker.heartbeat()
+    assert [agent["signer"] for agent in other.get_active_agents()] == signers
+    assert other.pending_tasks(["kept", "task"]) == ["task"]
+    assert other.claim_task("task")
+    assert worker.claim_task("next")
+    assert not other.claim_task("next")
