@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tools.lib.benchmarks import (
+    agent_group,
     artifact_group,
     campaign_group,
     checker_group,
@@ -49,6 +50,7 @@ GROUPS = (
     controller_group.GROUP,
     campaign_group.GROUP,
     pool_group.GROUP,
+    agent_group.GROUP,
     command_group.GROUP,
     data_group.GROUP,
 )
@@ -223,6 +225,16 @@ def test_a_pool_is_filled_and_read(work: str, tmp_path: Path, monkeypatch: pytes
     monkeypatch.setitem(pool_group.WORKS, work, (20, ""))
     assert pool_group.do(plan(tmp_path), (work,), "laila")[f"{work}.rate"] > 0
     assert len(list(tmp_path.glob("pool-*/??/*.rec"))) == 20
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("work", agent_group.TASKS)
+@pytest.mark.thorough(but=["restart"])
+def test_workers_run_their_tasks(work: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(environments, "python", lambda environment: sys.executable)
+    monkeypatch.setitem(agent_group.TASKS, work, 5)
+    metrics = {metric for table in agent_group.TABLES[work] for metric, _, _ in table.columns}
+    assert agent_group.do(plan(tmp_path), (work,), "laila").keys() == metrics
 
 
 @pytest.mark.real

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from . import (
+    agent_group,
     artifact_group,
     campaign_group,
     checker_group,
@@ -47,6 +48,7 @@ GROUPS: dict[str, Group] = {
         checker_group,
         controller_group,
         pool_group,
+        agent_group,
         command_group,
         data_group,
         campaign_group,
