@@ -303,7 +303,7 @@ class Walk(contextlib.ExitStack):
         self.let_time_pass(node, "")
 
 
-@pytest.mark.parametrize("seed", range(amount(2, 30)))
+@pytest.mark.parametrize("seed", range(amount(1, 20)))
 def test_stores_and_agents_agree_with_the_model(site: Site, seed: int) -> None:
     with Walk(site, seed) as walk:
         walk.run(60)

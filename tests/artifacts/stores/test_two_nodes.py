@@ -195,6 +195,14 @@ def test_files_from_before_the_secret_are_adopted_for_the_whole_cluster(site: Si
         assert site.texts() == ["old"]
 
 
+def test_plain_files_beside_another_store_survive_a_rotation(site: Site) -> None:
+    with site.machine("one"), laila.SharedArtifactStore(site.volume) as another:
+        another.create("another", "text")
+        site.save_plainly(artifact_with("old"))
+        assert site.renew("first", "second") == 0
+    assert site.texts(secret="second") == ["old"]
+
+
 @replicated_only
 def test_a_shared_store_becomes_a_replica_after_a_rotation(site: Site) -> None:
     with site.machine("one"), laila.SharedArtifactStore(site.directories[0]) as store:

@@ -31,6 +31,8 @@ from laila.system.keyring import Keyring
 
 _NOT_OURS = ("lost+found", ".snapshot")
 """Directories of the file system itself, which nodes cannot read or cannot write."""
+_OF_AGENTS = (".clock", ".logs")
+"""These are in the `agents` and `results` of a directory of agents, whose certificates cover both."""
 
 
 class CertificateFile:
@@ -108,11 +110,14 @@ def store_directories(volume: Path, on_error: Callable[[OSError], object]) -> It
         if not isinstance(error, FileNotFoundError):
             on_error(error)
 
-    for parent, subdirectories, _ in os.walk(volume, onerror=report):
-        if METADATA_DIR in subdirectories:
+    for parent, subdirectories, files in os.walk(volume, onerror=report):
+        # Stores and agents also read directories in which only plain saves have written.
+        has_artifacts = "results" in subdirectories or any(file.endswith(SUFFIX) for file in files)
+        is_part_of_agents = any(name in subdirectories for name in _OF_AGENTS)
+        if METADATA_DIR in subdirectories or (has_artifacts and not is_part_of_agents):
             yield Path(parent)
         subdirectories[:] = [
-            subdirectory for subdirectory in subdirectories if subdirectory not in (METADATA_DIR, *_NOT_OURS)
+            name for name in subdirectories if name not in (METADATA_DIR, *_OF_AGENTS, *_NOT_OURS)
         ]
 
 
