@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import random
 import secrets
 import sys
 import tempfile
@@ -34,7 +35,9 @@ class Usage:
 
 def unfinished(agent: DistributedAgent, tasks: list[str]) -> list[str]:
     if hasattr(agent, "pending_tasks"):
-        return agent.pending_tasks(tasks)
+        pending = agent.pending_tasks(tasks)
+        random.shuffle(pending)
+        return pending
     return [task for task in tasks if agent.get_result(task) is None]  # the build of --against
 
 

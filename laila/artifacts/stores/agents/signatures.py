@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
+from binascii import hexlify
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -20,14 +21,13 @@ from laila.artifacts import Signer, TrustSet, create_maif
 from laila.artifacts.canonical import parse_metadata
 from laila.artifacts.input_buffer import InputBuffer
 from laila.artifacts.layout import (
-    FILE_HEADER,
     FOOTER,
+    SIGNED_PART,
     Version,
     Versioned,
     did_field,
     footer_digest,
     pack_footer,
-    unpack_file_header,
 )
 from laila.artifacts.reading import ParsedFile, certificate_of, read
 from laila.artifacts.signing import agent_id_of
@@ -101,8 +101,8 @@ class Signatures:
     def __init__(self, trust: TrustSet) -> None:
         self._trust = trust
         self._known: dict[bytes, SignedFile] = {}
-        self._trusted_example: dict[bytes, SignedFile] = {}
-        """The last file that was trusted, by the hex digits of its key."""
+        self._trusted_keys: dict[bytes, tuple[bytes, bytes]] = {}
+        """Each key that signed a trusted file, and the certificate in that file, by the hex digits of the key."""
 
     def sign(self, title: str, name: str, text: str) -> bytes:
         """Return a signed file with one text."""
@@ -125,7 +125,7 @@ class Signatures:
             signed = replace(signed, trust_reason=reason)
         if len(self._known) >= _MAX_CACHED_FILES:
             self._known.clear()
-            self._trusted_example.clear()
+            self._trusted_keys.clear()
         if len(data) <= _MAX_CACHED_SIZE:
             self._known[digest] = signed
         if not untrusted_ok:
@@ -147,17 +147,18 @@ class Signatures:
         """
         if not data.endswith(pack_footer(len(data), hashlib.sha256(data[:-FOOTER]).digest())):
             return False
-        key = data.rpartition(_KEY_FIELD)[2][:_KEY_DIGITS]
-        example = self._trusted_example.get(key)
-        if example is not None and self._trust_reason(example):
-            certificate = (example.certificate or b"").hex()
-            if certificate.encode() in data:  # the same key may also have signed without the secret
+        key_at = data.rfind(_KEY_FIELD) + len(_KEY_FIELD)
+        if known := self._trusted_keys.get(data[key_at : key_at + _KEY_DIGITS]):
+            key, certificate = known
+            # The same key may also have signed without the secret.
+            if hexlify(certificate) in data and self._trust.trusts(key, certificate or None):
                 return True
         try:
             signed = self.verify(data, "")
         except ArtifactError:
             return False
-        self._trusted_example[signed.signer.encode()] = replace(signed, texts=())
+        certificate = bytes.fromhex(signed.version.certificate_hex if signed.version else "")
+        self._trusted_keys[signed.signer.encode()] = bytes.fromhex(signed.signer), certificate
         return True
 
     def is_certified_like_own(self, data: bytes) -> bool:
@@ -173,7 +174,7 @@ class Signatures:
 
 def is_labeled(data: bytes, title: str, name: str) -> bool:
     """Whether a file's header says that it was signed with this title and name. Nothing is verified."""
-    return len(data) >= FILE_HEADER and unpack_file_header(data).did == did_field(_label(title, name))
+    return did_field(_label(title, name)) in data[:SIGNED_PART]
 
 
 def _label(title: str, name: str) -> str:

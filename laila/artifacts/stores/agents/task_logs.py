@@ -35,7 +35,7 @@ _RESERVE = 32 << 10
 """Bytes that are set aside, so that tombstones can be written on a full volume."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Record:
     """A stored record and its location. If the storage refused to read it, `data` is empty and `error` says why."""
 
@@ -82,6 +82,8 @@ class VolumeTaskLogs:
 
     def __init__(self, files: AgentFiles) -> None:
         self._files = files
+        self._logs = str(files.logs)
+        self._results = str(files.results)
 
     def task_ids(self) -> list[str]:
         return sorted(self._listed(names_in(self._files.logs)))
@@ -146,10 +148,10 @@ class VolumeTaskLogs:
             return True
 
     def _path(self, task_id: str, number: int) -> str:
-        return f"{self._files.logs}/{_shard(task_id)}/{task_id}.{number}{SUFFIX}"
+        return f"{self._logs}/{_shard(task_id)}/{task_id}.{number}{SUFFIX}"
 
     def _public_path(self, task_id: str) -> str:
-        return f"{self._files.results}/{task_id}{SUFFIX}"
+        return f"{self._results}/{task_id}{SUFFIX}"
 
     def _exists(self, task_id: str) -> bool:
         return os.access(self._public_path(task_id), os.F_OK) or os.access(self._path(task_id, 1), os.F_OK)

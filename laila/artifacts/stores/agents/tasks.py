@@ -173,7 +173,7 @@ class Tasks:
 
     def describe(self, task_id: str) -> dict[str, Any]:
         """Return a task's entry in a listing."""
-        entry = {
+        entry: dict[str, Any] = {
             "task_id": task_id,
             "status": Status.FINISHED.value,
             "agent_id": None,

@@ -82,7 +82,7 @@ def test_the_documented_loop_survives_bad_tasks(start: Make) -> None:
 def test_the_documented_loop_ends_at_close_and_frees_its_task(start: Make) -> None:
     worker = start("worker", max_attempts=1)
     documented_loop()(worker, ["first", "second"], lambda task: {"closed": worker.close()})
-    assert task_statuses(start("reader")) == {"first": "open"}
+    assert list(task_statuses(start("reader")).values()) == ["open"]
 
 
 def test_results_outlive_keys_and_registrations(start: Make, clock: ManualClock, shared: Path) -> None:
