@@ -157,8 +157,7 @@ class Signatures:
             signed = self.verify(data, "")
         except ArtifactError:
             return False
-        certificate = bytes.fromhex(signed.version.certificate_hex if signed.version else "")
-        self._trusted_keys[signed.signer.encode()] = bytes.fromhex(signed.signer), certificate
+        self._trusted_keys[signed.signer.encode()] = bytes.fromhex(signed.signer), signed.certificate or b""
         return True
 
     def is_certified_like_own(self, data: bytes) -> bool:
