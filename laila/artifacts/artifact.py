@@ -35,6 +35,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from laila.artifacts import contents, layout, provenance
 from laila.artifacts.canonical import MerkleTree, parse_metadata
 from laila.artifacts.contents import Metadata, PendingBlock, Title
+from laila.artifacts.embeddings import embedding_data
 from laila.artifacts.encryption import CIPHER, PRIVATE, ItemKey, check_bool, key_id_of
 from laila.artifacts.file_writer import FileIdentity, FileOutput, FileWriter, Saved
 from laila.artifacts.input_buffer import READ_UP_TO, InputBuffer
@@ -469,11 +470,11 @@ class Artifact(Versioned):
         """Add vectors, stored as float32. Otherwise like `add_text`.
 
         Args:
-            vectors: Lists of numbers or a 2-D array, of shape (rows, dimensions).
+            vectors: Lists of numbers, an array or a tensor, of shape (rows, dimensions).
             model_name: Stored in the metadata as `model`.
             compress: Compress the vectors losslessly if that saves space. Other MAIF programs then see a binary block.
         """
-        data, rows, dimensions = contents.embedding_data(vectors)
+        data, rows, dimensions = embedding_data(vectors)
         fields = {"count": rows, "dimensions": dimensions, "dtype": "float32", "byte_order": "little"}
         if model_name is not None:
             fields["model"] = model_name
@@ -629,9 +630,13 @@ class Artifact(Versioned):
         Raises:
             ArtifactCorrupt: The file fails verification.
             Denied: An item is encrypted with a key that this program does not have.
-            UnsupportedType: A value needs a package that is not installed, or a class that is not registered.
+            UnsupportedType: A value needs a package or a class that is missing or different here.
             Corrupt: An item is marked as a value, but its writer stored something else.
         """
+        items = map(contents.expanded, self._stored_items(decrypt))
+        return list(map(contents.decoded, items) if decode else items)
+
+    def _stored_items(self, decrypt: bool = True) -> list[dict[str, Any]]:
         items: list[dict[str, Any]] = []
         for block in self._items():
             if key_id_of(block) is None:
@@ -641,7 +646,7 @@ class Artifact(Versioned):
                 items.append(contents.item(len(items), self._own_key().decrypt(block, self.path or "")))
             else:
                 items.append(contents.item(len(items), block) | {"type": "encrypted"})
-        return [contents.decoded(item) for item in items] if decode else items
+        return items
 
     def _items(self) -> Iterator[PendingBlock]:
         """Verify the file, and yield its blocks except the lineage, followed by the unsaved blocks."""
@@ -656,12 +661,12 @@ class Artifact(Versioned):
     @property
     def texts(self) -> list[str]:
         """The text items in order, excluding JSON items. Raises the same errors as `get_content_list`."""
-        return [item["text"] for item in self.get_content_list(decode=False) if item["type"] == "text"]
+        return [item["text"] for item in self._stored_items() if item["type"] == "text"]
 
     @property
     def values(self) -> list[Any]:
         """New copies of the values added with `add_value`, in order. Raises the same errors as `get_content_list`."""
-        return [item["content"] for item in self.get_content_list() if item["type"] == "value"]
+        return [contents.decoded(item)["content"] for item in self._stored_items() if item["type"] == "value"]
 
     def search(self, query: str, top_k: int = 5) -> list[dict[str, Any]]:
         """Return the `top_k` items whose title and text best match `query`, each with a positive `score`.
@@ -671,7 +676,9 @@ class Artifact(Versioned):
         """
         from laila.artifacts.search import ranked  # compiles patterns that few programs need
 
-        return [contents.decoded(item) for item in ranked(self.get_content_list(decode=False), query, top_k)]
+        return [
+            contents.decoded(contents.expanded(item)) for item in ranked(self._stored_items(), query, top_k)
+        ]
 
     @property
     def blocks(self) -> list[dict[str, Any]]:

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
-import math
 import os
 import sys
 import zlib
-from collections.abc import Mapping, Set
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -156,41 +154,6 @@ def binary_data(data: object) -> InputBuffer:
     return InputBuffer(bytes(view))
 
 
-def embedding_data(vectors: Any) -> tuple[bytes, int, int]:
-    """Encode lists of numbers or a 2-D buffer as little-endian float32. Return (data, rows, dimensions)."""
-    import array
-
-    if hasattr(vectors, "columns"):  # the tables of polars and Arrow iterate over their columns
-        raise BadValue("embeddings must be rows of numbers, not a table; pass numpy.asarray(table)")
-    dimensions = 0
-    with contextlib.suppress(TypeError, NotImplementedError):  # no buffer, or one with an unusual format
-        view = memoryview(vectors)
-        if view.ndim != 2:
-            raise BadValue("embeddings must be rows of numbers, shape (rows, dimensions)")
-        # A memoryview cannot list float16; an array can.
-        vectors, dimensions = getattr(vectors, "tolist", view.tolist)(), (view.shape or (0, 0))[1]
-    try:
-        rows = [_row(row) for row in vectors]
-        values = array.array("f", [float(number) for row in rows for number in row])
-    except (TypeError, ValueError, OverflowError, NotImplementedError) as error:
-        raise BadValue(
-            f"embeddings must be rows of numbers, such as [[0.1, 0.2], [0.3, 0.4]]: {error}"
-        ) from error
-    if len({len(row) for row in rows}) > 1:
-        raise BadValue("embeddings must be rows of the same length")
-    if not all(map(math.isfinite, values)):
-        raise BadValue("embeddings are float32: a number is not finite, or out of range")
-    if sys.byteorder == "big":
-        values.byteswap()
-    return values.tobytes(), len(rows), len(rows[0]) if rows else dimensions
-
-
-def _row(row: Any) -> list[Any]:
-    if isinstance(row, str | bytes | bytearray | Mapping | Set):
-        raise TypeError(f"a {type(row).__name__} is not a row of numbers")
-    return list(row)
-
-
 def compressed(floats: bytes) -> bytes | None:
     """Compress float32 values losslessly. Return None if that saves no space.
 
@@ -219,6 +182,18 @@ def _decompressed(data: memoryview) -> memoryview | None:
     return memoryview(floats).toreadonly()
 
 
+def expanded(item: dict[str, Any]) -> dict[str, Any]:
+    """Return the item with its embeddings decompressed, if it has compressed ones."""
+    if item["type"] != "binary" or item["metadata"].get(CONTENT_TYPE) != COMPRESSED:
+        return item
+    floats = _decompressed(item["content"])
+    return (
+        item
+        if floats is None
+        else item | {"type": "embeddings", "content": _matrix(floats, item["metadata"])}
+    )
+
+
 def check_size(size: int) -> None:
     """Raise BadValue for a block whose size does not fit a u32."""
     if size > MAX_BLOCK:
@@ -232,7 +207,8 @@ def item(index: int, block: PendingBlock) -> dict[str, Any]:
     """One entry of a content list. Raises ValueError for metadata that cannot be read.
 
     `content` is the text, the parsed value of a JSON block, a (rows, dimensions) view of float32, or the bytes (a view
-    above 1 MiB). `text` is empty except for text and JSON items. A value stays encoded; see `decoded`.
+    above 1 MiB). `text` is empty except for text and JSON items. Values stay encoded and embeddings stay compressed;
+    see `decoded` and `expanded`.
     """
     item_type, data, metadata = type_name(block.kind), memoryview(block.data), parse_metadata(block.metadata)
     text, content = "", _bytes(data)
@@ -244,8 +220,6 @@ def item(index: int, block: PendingBlock) -> dict[str, Any]:
         content = _matrix(data, metadata)
     elif item_type == "binary" and metadata.get(CONTENT_TYPE) == VALUE:
         item_type = "value"
-    elif metadata.get(CONTENT_TYPE) == COMPRESSED and (floats := _decompressed(data)) is not None:
-        item_type, content = "embeddings", _matrix(floats, metadata)
     return {
         "index": index,
         "type": item_type,

@@ -55,6 +55,37 @@ def test_embeddings_come_from_arrays_too(me: Identity) -> None:
         assert (item["metadata"]["dimensions"], item["metadata"]["count"]) == (3, 2)
 
 
+def test_an_array_of_embeddings_is_converted_and_checked_as_a_whole() -> None:
+    import numpy as np
+
+    class Whole(np.ndarray):
+        __iter__ = tolist = None
+
+    grid = np.arange(6, dtype="f4").reshape(2, 3)
+    forms = [grid.astype(dtype).view(Whole) for dtype in ("f2", ">f4", "f8", "i8")]
+    forms += [
+        grid,
+        grid.data,
+        np.asfortranarray(grid),
+        grid.astype(object),
+        [row.view(Whole) for row in grid],
+    ]
+    artifact = create_maif("agent")
+    for vectors in forms:
+        artifact.add_embeddings(vectors)
+    expected = grid.tolist()
+    grid[0, 0] = 3e38
+    assert [item["content"].tolist() for item in artifact.get_content_list()] == [expected] * len(forms)
+    artifact.add_embeddings(grid)
+    for number in (np.nan, -np.inf, 1e39):
+        for vectors in ([[0, number]], np.array([[0, number]])):
+            with pytest.raises(BadValue, match="not finite"):
+                artifact.add_embeddings(vectors)
+    for vectors in (grid[0], grid[None], grid * 1j, np.ma.masked_equal(grid, 1), np.zeros((1, 1), "M8[s]")):
+        with pytest.raises(BadValue, match="rows of numbers"):
+            artifact.add_embeddings(vectors)
+
+
 def test_a_value_that_would_come_back_as_another_is_refused() -> None:
     import numpy as np
 

@@ -208,6 +208,15 @@ def test_embeddings_are_compressed_without_loss() -> None:
         )
 
 
+def test_embeddings_are_decompressed_only_when_they_are_returned(monkeypatch: pytest.MonkeyPatch) -> None:
+    artifact = MAIF()
+    artifact.add_embeddings([[0] * 999], title="vectors", compress=True)
+    artifact.add_text("words")
+    assert artifact.search("vectors")[0]["content"].shape == (1, 999)
+    monkeypatch.delattr(zlib, "decompressobj")
+    assert (artifact.texts, artifact.values, len(artifact.search("words"))) == (["words"], [], 1)
+
+
 def test_embeddings_that_do_not_get_smaller_stay_as_they_are() -> None:
     artifact = MAIF()
     artifact.add_embeddings([[1, 2]], compress=True)

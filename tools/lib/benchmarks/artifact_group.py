@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from . import older_build
 from .artifact_contender import CONTENDERS
 from .bars import Bar
 from .group import Group, Plan, Table, interleaved
@@ -26,6 +27,12 @@ TABLES: dict[str, tuple[Table, ...]] = {
     "pieces": _bulk("pieces", "16 blocks"),
     "small": (Table("1 KiB of text, signed, durable", (("small.ms", "ms", ".2f"),)),),
     "appends": (Table("1,000 x load, append and durable save", (("appends.seconds", "s", ".1f"),)),),
+    "embeddings": (
+        Table(
+            "add_embeddings of 15 MB, MB per second of processor time",
+            tuple((f"embeddings.{form}", form, ",.0f") for form in ("array", "rows", "lists")),
+        ),
+    ),
     "blocks": (
         Table(
             "1,000 blocks at once",
@@ -45,6 +52,7 @@ TABLES: dict[str, tuple[Table, ...]] = {
 
 BARS: tuple[Bar, ...] = (
     *(Bar(f"{work}.{name}.peak", 1.2, at_most=True) for work in BULK for name in ("save", "verify")),
+    Bar("embeddings.array", 20, older_build.NAME),  # for ef8a0d6d, which converted one number at a time
     Bar("small.ms", 1.5, "bare", at_most=True),
     Bar("appends.seconds", 10, at_most=True),
     Bar("cached.ms", 1, at_most=True),
@@ -61,7 +69,7 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
 GROUP = Group(
     name="artifacts",
     contenders=CONTENDERS,
-    works=("large", "pieces", "small", "appends", "blocks", "cached"),
+    works=("large", "pieces", "small", "appends", "blocks", "cached", "embeddings"),
     tables=TABLES,
     references=(("bare", "of bare"),),
     note="Each ratio is the median of the per-repetition ratios. For times, lower is better.",

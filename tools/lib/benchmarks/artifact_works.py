@@ -15,6 +15,7 @@ from typing import Any
 
 from . import memory
 from .artifact_contender import ArtifactContender, CachingContender
+from .laila_artifacts import AGENT, Laila
 from .works import MIB, SLOW_ROUNDS, Numbers, check, rate
 
 LARGE = 64 * MIB
@@ -23,6 +24,7 @@ ROUNDS = 4
 APPENDS = 1000
 BLOCKS = 1000
 KIB = 1024
+VECTORS = (5000, 768)
 
 
 def record(number: int, size: int) -> str:
@@ -100,6 +102,24 @@ def appends(contender: ArtifactContender, folder: Path, seconds: float) -> Numbe
     return {"appends.seconds": took}
 
 
+def embeddings(contender: Laila, folder: Path, seconds: float) -> Numbers:
+    """Measure MB per second of processor time for adding 15 MB of vectors: as an array, its rows, and lists."""
+    import numpy as np
+
+    array = np.random.default_rng(1).random(VECTORS, dtype="float32")
+    numbers: Numbers = {}
+    for form, vectors in (("array", array), ("rows", list(array)), ("lists", array.tolist())):
+        times = []
+        for _ in range(ROUNDS):
+            artifact = contender.library.create_maif(AGENT)
+            begin = time.process_time()
+            artifact.add_embeddings(vectors)
+            times.append(time.process_time() - begin)
+            check(np.array_equal(artifact.get_content_list()[0]["content"], array), "15 MB of vectors")
+        numbers[f"embeddings.{form}"] = array.nbytes / 1e6 / statistics.median(times)
+    return numbers
+
+
 def blocks(contender: ArtifactContender, folder: Path, seconds: float) -> Numbers:
     """Measure blocks per second for 1,000 blocks of 1 KiB: saving them, loading and verifying them, and both."""
     path = folder / "blocks.maif"
@@ -161,4 +181,5 @@ WORKS: dict[str, Callable[[Any, Path, float], Numbers]] = {
     "appends": appends,
     "blocks": blocks,
     "cached": cached,
+    "embeddings": embeddings,
 }
