@@ -2,14 +2,14 @@
 
 LailaError
 ├── BadValue (also ValueError)          an argument is invalid
-│   ├── UnsupportedType (also TypeError)    a type cannot be encoded; says where it is in the value
+│   ├── UnsupportedType (also TypeError)    a type cannot be encoded, or this program cannot read an intact value
 │   ├── Immutable (also AttributeError)     a constant, or a field of an entry, cannot change
 │   ├── LimitExceeded                   a named limit was exceeded
 │   ├── WeakSecret                      a secret that could be guessed
 │   ├── BadName                         an invalid name for an artifact, agent, task or lock
 │   ├── AlreadyPublished (also FileExistsError)  a write-once item already exists
 │   └── BadConfig                       the configuration is invalid
-├── Corrupt                             stored or received bytes cannot be decoded
+├── Corrupt                             stored or received bytes are damaged
 ├── ArtifactError                       an artifact that must not be used, or cannot be written
 │   ├── NotAnArtifact                       the data is not a MAIF file of version 2.1
 │   ├── ArtifactCorrupt (also Corrupt)      damaged; says what is wrong and where
@@ -107,7 +107,7 @@ class BadValue(LailaError, ValueError):
 
 
 class UnsupportedType(BadValue, TypeError):
-    """A type cannot be encoded.
+    """A type cannot be encoded, or a stored value needs a class or a package that is missing or different here.
 
     Attributes:
         path: Its location within the value, such as `value["a"][3]`.
@@ -157,7 +157,7 @@ class BadConfig(BadValue):
 
 
 class Corrupt(LailaError):
-    """Stored or received bytes cannot be decoded."""
+    """Stored or received bytes are damaged."""
 
 
 class ArtifactError(LailaError):

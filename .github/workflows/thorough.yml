@@ -24,6 +24,7 @@ jobs:
         include:
           - {name: suite, command: ./tools/test --thorough}
           - {name: mutants, command: ./tools/mutants}
+          - {name: lowest, command: ./tools/lowest}
     steps:
       - uses: actions/checkout@v5
         with:

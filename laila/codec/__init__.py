@@ -2,22 +2,23 @@
 
 Most values are a few dicts and lists of scalars. For these, one fast check of the types is enough, and msgpack does the
 rest. All others use the encoder and decoder trees. Received bytes are not trusted: every error in them raises Corrupt
-or LimitExceeded.
+or LimitExceeded. Intact bytes that this program cannot read raise UnsupportedType.
 
 This package imports only `errors`. Start reading below, and then at `encoder.py`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import reprlib
 import sys
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, NamedTuple, TypeVar, overload
 
 import msgpack
 
-from laila.codec import adapter, msgpack_head, type_registry
+from laila.codec import adapter, msgpack_head, type_registry, unknown_fields
 from laila.codec.decoder import MARK, Decoder, extension, is_deeper
 from laila.codec.encoder import BYTES_OUT_OF_BAND, Encoder, is_native
 from laila.codec.msgpack_head import (
@@ -30,7 +31,8 @@ from laila.codec.msgpack_head import (
 )
 from laila.codec.scalars import decode_scalar
 from laila.codec.type_registry import Convert, unregister
-from laila.errors import BadValue, Corrupt, LimitExceeded, UnsupportedType
+from laila.codec.unknown_fields import Rewrite
+from laila.errors import BadValue, Corrupt, UnsupportedType
 
 __all__ = [
     "Buffer",
@@ -73,10 +75,11 @@ class Encoded(NamedTuple):
         return len(self.head) + sum(map(nbytes_of, self.buffers))
 
 
-def encode(value: Any) -> Encoded:
+def encode(value: Any, rewrite: Rewrite | None = None) -> Encoded:
     """Encode a value. The buffers are views of its large arrays, tensors, bytes and bytearrays, not copies.
 
-    It warns once if it copies from a GPU, and once if it drops the metadata of a numpy dtype.
+    It warns once if it copies from a GPU, drops the metadata of a numpy dtype, or may drop stored fields that a class
+    lacks. Entries pass a `rewrite` for the record that the value replaces.
 
     Raises:
         UnsupportedType: The value contains a type that cannot be encoded; the error has its path.
@@ -84,7 +87,7 @@ def encode(value: Any) -> Encoded:
         BadValue: An object is missing a field, or a registered function failed.
     """
     if not _is_plain(value):
-        return _encode_tree(value)
+        return _encode_tree(value, rewrite)
     try:
         head = msgpack_head.pack(value)
     except MemoryError as error:
@@ -116,10 +119,13 @@ def _is_plain(value: Any) -> bool:
     return True
 
 
-def _encode_tree(value: Any) -> Encoded:
-    encoder = Encoder()
+def _encode_tree(value: Any, rewrite: Rewrite | None) -> Encoded:
+    encoder = Encoder(rewrite)
     try:
         tree = encoder.tree(value, 0)
+        if encoder.outdated_objects and rewrite is not None and _inherits(value, encoder, rewrite):
+            encoder = Encoder(rewrite)
+            tree = encoder.tree(value, 0)
         head = msgpack_head.pack(tree)
     except UnsupportedType as error:
         path = f"value{error.path}"
@@ -141,7 +147,23 @@ def _encode_tree(value: Any) -> Encoded:
             "laila does not store the metadata of a numpy dtype: store it beside the array if you need it. To avoid "
             "this warning, store array.view(numpy.lib.format.drop_metadata(array.dtype))"
         )
-    return Encoded(head, tuple(encoder.buffers))
+    if encoder.outdated_objects:
+        for cls in unknown_fields.untraceable(encoder.outdated_objects, rewrite):
+            _warn(unknown_fields.warning(cls))
+            if rewrite is not None:
+                rewrite.untraceable = cls
+    return tuple.__new__(Encoded, (head, tuple(encoder.buffers)))
+
+
+def _inherits(value: Any, encoder: Encoder, rewrite: Rewrite) -> bool:
+    """Pass unknown fields on from the record that `value` replaces, and return whether there were any."""
+    if rewrite.record is None or not unknown_fields.untraceable(encoder.outdated_objects, rewrite):
+        return False
+    if not rewrite.is_read:
+        # A record that cannot be read may still be overwritten.
+        with contextlib.suppress(Corrupt, UnsupportedType):
+            decode(rewrite.record, rewrite)
+    return rewrite.inherit(value, encoder.outdated_objects)
 
 
 def _warn(text: str) -> None:
@@ -152,16 +174,17 @@ def _warn(text: str) -> None:
     warnings.warn(text, stacklevel=level)
 
 
-def decode(encoded: Encoded | tuple[bytes, tuple[Buffer, ...]]) -> Any:
+def decode(encoded: Encoded | tuple[bytes, tuple[Buffer, ...]], rewrite: Rewrite | None = None) -> Any:
     """Decode a value.
 
     Large arrays use the given buffers directly, and are writable if the buffers are. Types that cannot be read-only,
-    such as tensors, copy a read-only buffer.
+    such as tensors, copy a read-only buffer. Entries pass a `rewrite` if the value is going to be replaced.
 
     Raises:
-        Corrupt: The data is not something that `encode` produces.
+        Corrupt: The bytes are damaged.
         LimitExceeded: The value is too large or too deeply nested.
-        UnsupportedType: The value needs a package that is not installed, or an unknown named tuple or model.
+        UnsupportedType: The value needs a package or a class that is missing here, or that differs too much from the
+            writer's.
     """
     head, buffers = encoded
     if type(head) is not bytes:
@@ -173,17 +196,17 @@ def decode(encoded: Encoded | tuple[bytes, tuple[Buffer, ...]]) -> Any:
         if size > msgpack_head.UNPROVEN or size > msgpack_head.MAX_ITEMS:
             msgpack_head.prove(head, msgpack_head.MAX_ITEMS)
         if buffers or (_FIRST in head and MARK in head):
-            return Decoder(buffers).value(msgpack_head.unpack(head, extension))
+            return Decoder(buffers, rewrite).value(msgpack_head.unpack(head, extension))
         # Without marks the tree is the value. Its depth is at most the number of bytes that can begin a container.
         tree = msgpack_head.unpack(head, decode_scalar)
         depth = size if size > _SMALL else head.translate(_BEGINS_CONTAINER).count(1)
         if depth > msgpack_head.MAX_DEPTH and is_deeper(tree, msgpack_head.MAX_DEPTH):
             raise too_deep()
         return tree
-    except (Corrupt, LimitExceeded):
-        raise
     except UnsupportedType as error:
         raise UnsupportedType(f"the value {error.message}", type_name=error.type_name) from error.__cause__
+    except (Corrupt, BadValue):
+        raise
     except (msgpack.StackError, RecursionError) as error:
         raise too_deep() from error
     except MemoryError as error:
@@ -193,19 +216,39 @@ def decode(encoded: Encoded | tuple[bytes, tuple[Buffer, ...]]) -> Any:
 
 
 @overload
-def register(cls: T, *, name: str | None = None, encode: Convert = None, decode: Convert = None) -> T: ...
+def register(
+    cls: T,
+    *,
+    name: str | None = None,
+    encode: Convert = None,
+    decode: Convert = None,
+    removed: Collection[str] = (),
+) -> T: ...
 @overload
 def register(
-    cls: None = None, *, name: str | None = None, encode: Convert = None, decode: Convert = None
+    cls: None = None,
+    *,
+    name: str | None = None,
+    encode: Convert = None,
+    decode: Convert = None,
+    removed: Collection[str] = (),
 ) -> Callable[[T], T]: ...
 def register(
-    cls: T | None = None, *, name: str | None = None, encode: Convert = None, decode: Convert = None
+    cls: T | None = None,
+    *,
+    name: str | None = None,
+    encode: Convert = None,
+    decode: Convert = None,
+    removed: Collection[str] = (),
 ) -> T | Callable[[T], T]:
     """Register a class so that its instances can be stored in entries. It also works as a decorator.
 
     Enums, dataclasses, named tuples and pydantic models need no functions. A dataclass is rebuilt by calling it with
     its fields, so its `__post_init__` runs. A class that is defined again, as when a notebook cell runs twice, replaces
     its earlier definition.
+
+    Stored fields are matched by name. A field that was not stored gets its default, and one that the class lacks is
+    kept for the programs that have it.
 
     Example:
         >>> import laila
@@ -220,6 +263,7 @@ def register(
             process that reads the class must register it under the same name.
         encode: Converts an instance to a supported value.
         decode: Converts that value back to an instance.
+        removed: The names of former fields that no program needs any more. Their stored values are discarded.
 
     Returns:
         The class, or a decorator if `cls` is omitted.
@@ -229,13 +273,15 @@ def register(
             or it needs `encode` and `decode`.
     """
     if cls is None:
-        return lambda decorated: register(decorated, name=name, encode=encode, decode=decode)
+        return lambda decorated: register(decorated, name=name, encode=encode, decode=decode, removed=removed)
     if not isinstance(cls, type):
         raise BadValue(f"register takes a class, not {reprlib.repr(cls)}")
     of_user = type_registry.is_namedtuple(cls) or type_registry.is_model(cls)
     if is_native(cls) or (encode is None and not of_user and adapter.for_type(cls) is not None):
         raise BadValue(f"{cls.__qualname__} is already supported and cannot be registered")
-    type_registry.add(type_registry.describe(cls, name, encode, decode))
+    if isinstance(removed, str):
+        raise BadValue(f"removed= takes a list of field names, such as [{removed!r}]")
+    type_registry.add(type_registry.describe(cls, name, encode, decode)._replace(removed=frozenset(removed)))
     return cls
 
 

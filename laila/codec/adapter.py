@@ -6,14 +6,18 @@ a value of that package. Bytes name an adapter, and the fixed table `_PACKAGES` 
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import re
 import sys
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from importlib import import_module
 from typing import Any, NamedTuple
 
-from laila.codec.msgpack_head import Buffer
-from laila.errors import Corrupt, UnsupportedType
+from laila.codec.msgpack_head import Buffer, unknown_type
+from laila.codec.type_registry import RegisteredClass
+from laila.codec.unknown_fields import UnknownFields
+from laila.errors import Corrupt, LailaError, UnsupportedType
 
 
 class RawBytes(NamedTuple):
@@ -42,6 +46,12 @@ class Adapter(NamedTuple):
 
     `accepts` is the exact type, or a predicate on types. `parts` has a class or a union for each part; the decoder
     checks them before it calls `join`. `step` stands for the parts in the path of an error.
+
+    `join` reports damage with `require` or `validating`. Any other error means that the installed release of the
+    package cannot build the value.
+
+    `match` is for the user's classes, whose first part is their name. It gets the parts before they are decoded, takes
+    out the unknown fields, and returns them with the class. `join` then gets that class in place of the name.
     """
 
     name: str
@@ -50,6 +60,11 @@ class Adapter(NamedTuple):
     join: Callable[..., Any]
     parts: tuple[Any, ...]
     step: str = ".<encoded>"
+    match: Callable[..., tuple[RegisteredClass, UnknownFields]] | None = None
+
+
+class InvalidParts(ValueError):
+    """The parts of a value are invalid for every release of its package. The decoder turns this into Corrupt."""
 
 
 _PACKAGES = {
@@ -66,6 +81,20 @@ _PACKAGES = {
     "pydantic": ("pydantic_models", "pydantic"),
 }
 """Package -> its module in `adapters/`, and the extra that installs what this module imports."""
+LOWEST_RELEASES = {
+    "numpy": "1.26",
+    "torch": "2.4",
+    "jax": "0.5",
+    "pandas": "2.3",
+    "polars": "1.32",
+    "pyarrow": "21",
+    "xarray": "2025.6",
+    "scipy": "1.14",
+    "PIL": "11",
+    "pydantic": "2.11",
+}
+"""The bounds of the extras. pip does not enforce them for a package that was installed without its extra."""
+_ALSO_IMPORTED = {"polars": ("pyarrow",)}
 _SERVED_BY = {"builtins": "collections", "jaxlib": "jax"}
 
 _ADVICE = {
@@ -86,10 +115,43 @@ def _package_of(kind: type) -> str:
     return _SERVED_BY.get(package, package)
 
 
+def _version(package: str) -> str:
+    return str(getattr(import_module(package), "__version__", ""))
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"[0-9]+", version)]
+
+
+def _require_release(package: str, extra: str) -> None:
+    lowest = LOWEST_RELEASES.get(package)
+    version = _version(package)
+    if lowest and version and _numbers(version) < _numbers(lowest):
+        raise UnsupportedType(
+            f"needs {package} {lowest} or newer, but {package} {version} is installed: "
+            f"pip install 'laila-kit[{extra}]'",
+            path="",
+            type_name=package,
+        )
+
+
+def other_release(name: str, why: str) -> UnsupportedType:
+    """Return the error for a value of the adapter `name` that the installed release of its package cannot build."""
+    package = name.partition(".")[0]
+    return UnsupportedType(
+        f"holds a {name} that {package} {_version(package)} cannot build ({why}): install the release of "
+        f"{package} that wrote it",
+        path="",
+        type_name=name,
+    )
+
+
 @functools.cache
 def _load(package: str) -> dict[str, Adapter]:
     module, extra = _PACKAGES[package]
     try:
+        for needed in (package, *_ALSO_IMPORTED.get(package, ())):
+            _require_release(needed, extra)
         adapters = import_module(f"laila.codec.adapters.{module}").ADAPTERS
     except ImportError as error:
         raise UnsupportedType(
@@ -98,6 +160,12 @@ def _load(package: str) -> dict[str, Adapter]:
             type_name=package,
         ) from error
     return {adapter.name: adapter for adapter in adapters}
+
+
+def import_package(package: str) -> Any:
+    """Import a package that has adapters. Raises UnsupportedType if it is missing or too old."""
+    _load(package)
+    return import_module(package)
 
 
 @functools.lru_cache(256)
@@ -111,13 +179,13 @@ def for_type(kind: type) -> Adapter | None:
 
 
 def named(name: Any) -> Adapter:
-    """The adapter with this name. Raises Corrupt, and UnsupportedType when its package is not installed."""
+    """The adapter with this name. Raises Corrupt, and UnsupportedType if it is unknown or lacks its package."""
     if type(name) is not str:
         raise Corrupt("a type whose name is not a string")
     package = name.partition(".")[0]
     adapter = _load(package).get(name) if package in _PACKAGES else None
     if adapter is None:
-        raise Corrupt(f"this version of laila has no type {name[:200]!r}: upgrade it")
+        raise unknown_type(f"the name {name[:200]!r}")
     return adapter
 
 
@@ -134,6 +202,17 @@ def refusal(value: Any, why: str) -> UnsupportedType:
 
 
 def require(condition: Any, fault: str) -> None:
-    """Raise ValueError with the message `fault` unless the condition holds. The decoder turns it into Corrupt."""
+    """Raise InvalidParts with the message `fault` unless the condition holds."""
     if not condition:
-        raise ValueError(fault)
+        raise InvalidParts(fault)
+
+
+@contextlib.contextmanager
+def validating() -> Iterator[None]:
+    """Mark code in which a package validates the parts, so that its errors mean damage and not another release."""
+    try:
+        yield
+    except (LailaError, MemoryError, NotImplementedError, Warning):
+        raise
+    except Exception as error:
+        raise InvalidParts(str(error)) from error

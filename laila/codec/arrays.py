@@ -17,11 +17,12 @@ from typing import Any
 
 import msgpack
 
-from laila.codec import msgpack_head
+from laila.codec import adapter, msgpack_head
 from laila.errors import Corrupt, UnsupportedType
 
 _MAX_NESTING = 16  # levels of structured dtypes
-_MAX_DIMENSIONS = 64  # the limit of numpy 2; numpy 1 has 32
+_MAX_DIMENSIONS = 64  # the limit of numpy 2
+_DIMENSIONS_OF_NUMPY_1 = 32
 
 # Byte order, kind, item size in bytes (characters for U); time unit, or mantissa bits of a long double.
 _PLAIN = re.compile(
@@ -136,8 +137,10 @@ def build_dtype(description: Any) -> Any:
             msgpack_head.prove(description, len(description))
             description = msgpack_head.unpack(description, _no_extension)
         dtype = _build(np, description, 0)
+    except UnsupportedType:
+        raise
     except (TypeError, ValueError, OverflowError, msgpack.UnpackException) as error:
-        raise Corrupt(f"a numpy dtype that this machine cannot build: {error}") from error
+        raise Corrupt(f"an invalid numpy dtype: {error}") from error
     if dtype.hasobject or dtype.subdtype is not None:
         raise Corrupt("a numpy dtype that no array has")
     return dtype
@@ -167,7 +170,11 @@ def _build_plain(np: Any, text: str) -> Any:
         dtype = dtype.newbyteorder()
     size, _, mantissa = text[2:].partition(":")
     if dtype.itemsize != int(size) or (mantissa and np.finfo(dtype).nmant != int(mantissa)):
-        raise ValueError(f"{name} has a different layout here than on the machine that wrote the array")
+        raise UnsupportedType(
+            f"holds a numpy.{name}, which has another layout on this machine: read it on a machine like the writer's, "
+            "and store it as float64 or complex128",
+            type_name=f"numpy.{name}",
+        )
     return dtype
 
 
@@ -233,7 +240,9 @@ def build_array(description: Any, order: Any, shape: list[Any], data: Any, nbyte
             data = numpy().frombuffer(data, "u1")
         return numpy().ndarray(lengths, dtype, buffer=data, order=order)
     except (TypeError, ValueError, OverflowError) as error:
-        raise Corrupt(f"an array that this machine cannot build: {error}") from error
+        if len(lengths) > _DIMENSIONS_OF_NUMPY_1:
+            raise adapter.other_release("numpy.ndarray", str(error)) from error
+        raise Corrupt(f"an invalid array: {error}") from error
 
 
 def writable(array: Any, ndim: int | None, kinds: str = "") -> Any:

@@ -11,15 +11,17 @@ checks all its input.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import functools
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from msgpack import ExtType
 
-from laila.codec import adapter, arrays, msgpack_head, type_registry
-from laila.codec.msgpack_head import ATOMS, Buffer, nbytes_of, too_deep
+from laila.codec import adapter, arrays, msgpack_head, type_registry, unknown_fields
+from laila.codec.msgpack_head import ATOMS, Buffer, nbytes_of, too_deep, unknown_type
 from laila.codec.scalars import decode_scalar
-from laila.codec.type_registry import RegisteredClass
+from laila.codec.type_registry import RegisteredClass, mismatch, missing_field, outdated
+from laila.codec.unknown_fields import FIELDS, Rewrite, Undecoded, UnknownFields
 from laila.errors import Corrupt, LimitExceeded, UnsupportedType
 
 FLAT = ATOMS | {bytes}
@@ -28,12 +30,17 @@ MARK = b"\xd4\x00"  # the first bytes of a mark in a head
 
 
 class TypeTag:
-    """One mark. Only the codec creates marks; no value decodes to one."""
+    """One mark. Only the codec creates marks; no value decodes to one.
+
+    `build` gets the decoder and the array with its parts decoded. With `has_fields`, it gets undecoded parts and their
+    depth, so that it can leave out unknown fields.
+    """
 
     __hash__ = None  # type: ignore[assignment]  # not hashable on purpose, see the module's docstring
-    __slots__ = ("build", "name", "packed")
+    __slots__ = ("build", "has_fields", "name", "packed")
 
-    def __init__(self, byte: int, name: str, build: Callable[[Decoder, list[Any]], Any]) -> None:
+    def __init__(self, byte: int, name: str, build: Callable[..., Any], has_fields: bool = False) -> None:
+        self.has_fields = has_fields
         self.name = name
         self.build = build
         self.packed = ExtType(_CODE, bytes((byte,)))
@@ -47,6 +54,8 @@ def extension(code: int, data: bytes) -> Any:
     if code == _CODE:
         mark = _BY_BYTE.get(data)
         if mark is None:
+            if len(data) == 1:
+                raise unknown_type(f"the mark {data[0]}")
             raise Corrupt(f"no array has the mark 0x{data[:8].hex()}")
         return mark
     return decode_scalar(code, data)
@@ -75,9 +84,10 @@ def is_deeper(tree: Any, allowed: int) -> bool:
 class Decoder:
     """The state of one decoding: the buffers, and which of them are not used yet."""
 
-    __slots__ = ("buffers", "shared", "unused")
+    __slots__ = ("buffers", "rewrite", "shared", "unused")
 
-    def __init__(self, buffers: Sequence[Buffer]) -> None:
+    def __init__(self, buffers: Sequence[Buffer], rewrite: Rewrite | None = None) -> None:
+        self.rewrite = rewrite
         self.buffers = buffers
         self.unused = set(range(len(buffers)))
         self.shared: dict[int, memoryview] = {}
@@ -87,6 +97,8 @@ class Decoder:
         value = self.build(tree, 0)
         if self.unused:
             raise Corrupt(f"{len(self.unused)} of {len(self.buffers)} buffers are not used by the head")
+        if self.rewrite is not None:
+            self.rewrite.note_read(value)
         return value
 
     def build(self, node: Any, depth: int) -> Any:
@@ -97,6 +109,8 @@ class Decoder:
                 raise too_deep()
             if node and type(node[0]) is TypeTag:
                 mark = node[0]
+                if mark.has_fields:
+                    return mark.build(self, node, depth + 1)
                 self.each(node, 1, depth + 1)
                 return mark.build(self, node)
             self.each(node, 0, depth + 1)
@@ -118,6 +132,37 @@ class Decoder:
         for index in range(start, len(nodes)):
             if type(nodes[index]) in _TREES:
                 nodes[index] = self.build(nodes[index], depth)
+
+    def note_object(
+        self, registration: RegisteredClass, value: Any, unknown: UnknownFields, depth: int
+    ) -> None:
+        """Keep the unknown fields of a decoded object for the time when it is written again."""
+        if unknown or type(value) in outdated:
+            undecoded = {index: self.skip(taken, depth) for index, taken in unknown.items()}
+            unknown = unknown_fields.keep(registration, value, undecoded)
+        if self.rewrite is not None:
+            self.rewrite.objects[id(value)] = value, unknown
+
+    def skip(self, node: Any, depth: int) -> Any:
+        """Take the buffers of a node, and return a value that encodes to the same node. It needs no class."""
+        if type(node) not in (list, dict) or depth >= msgpack_head.MAX_DEPTH:
+            return self.build(node, depth)
+        if type(node) is dict:
+            return {key: self.skip(part, depth + 1) for key, part in node.items()}
+        if not node or type(node[0]) is not TypeTag:
+            return [self.skip(part, depth + 1) for part in node]
+        mark = node[0]
+        if mark is BYTES_BUFFER or mark is BYTEARRAY_BUFFER:
+            return self.build(node, depth)
+        parts = [self.skip(part, depth + 1) for part in node[1:]]
+        if mark is NDARRAY and type(parts[2]) is int:
+            parts[2] = _raw(self.take(parts[2], None), is_shared=False)
+        elif mark is ADAPTED and len(parts) > 1 and type(parts[1]) is int:
+            first = adapter.named(parts[0]).parts[0]
+            is_shared = first is adapter.SharedBytes
+            if is_shared or first is adapter.RawBytes:
+                parts[1] = _raw(self.block(parts[1], is_shared), is_shared)
+        return Undecoded(mark.packed, parts)
 
     def take(self, number: Any, size: Any) -> Buffer:
         """Take a buffer by its number. Each can be taken only once."""
@@ -144,6 +189,10 @@ class Decoder:
         return memory
 
 
+def _raw(buffer: Buffer, is_shared: bool) -> adapter.RawBytes:
+    return adapter.RawBytes(nbytes_of(buffer), lambda: buffer, id(buffer) if is_shared else None)
+
+
 def _parts(node: list[Any], count: int) -> list[Any]:
     if len(node) != count + 1:
         raise Corrupt(f"a {node[0].name} of {len(node) - 1} parts")
@@ -157,9 +206,12 @@ def _tuple(decoder: Decoder, node: list[Any]) -> tuple[Any, ...]:
 
 def _set(decoder: Decoder, node: list[Any]) -> set[Any]:
     del node[0]
-    value = set(node)
+    try:
+        value = set(node)
+    except TypeError as error:
+        raise _invalid_keys(node, f"a set with an item that has no hash ({error})") from error
     if len(value) != len(node):
-        raise Corrupt("a set that holds an item twice")
+        raise _invalid_keys(node, "a set that holds an item twice")
     return value
 
 
@@ -169,10 +221,30 @@ def _frozenset(decoder: Decoder, node: list[Any]) -> frozenset[Any]:
 
 def _dict(decoder: Decoder, node: list[Any]) -> dict[Any, Any]:
     keys = node[1::2]
-    value = dict(zip(keys, node[2::2], strict=True))
+    try:
+        value = dict(zip(keys, node[2::2], strict=True))
+    except TypeError as error:
+        raise _invalid_keys(keys, f"a dict with a key that has no hash ({error})") from error
     if len(value) != len(keys):
-        raise Corrupt("a dict that holds a key twice")
+        raise _invalid_keys(keys, "a dict that holds a key twice")
     return value
+
+
+def _invalid_keys(keys: Iterable[Any], fault: str) -> Exception:
+    """Return the error for keys that are equal or have no hash. A changed class can cause both in intact bytes."""
+    items = list(keys)
+    for item in items:
+        cls = type(item)
+        if cls is tuple or cls is frozenset:
+            items += item
+        elif cls in type_registry.by_class or type_registry.field_names(cls) is not None:
+            lacking = f", and lacks the fields {names}" if (names := outdated.get(cls)) else ""
+            return UnsupportedType(
+                f"would have {fault}, because this program's {cls.__qualname__} differs from the writer's{lacking}: "
+                "read it with the writer's definition of the class",
+                type_name=cls.__qualname__,
+            )
+    return Corrupt(fault)
 
 
 def _bytes(decoder: Decoder, node: list[Any]) -> bytes:
@@ -195,59 +267,92 @@ def _slice(decoder: Decoder, node: list[Any]) -> slice:
     return slice(*_parts(node, 3))
 
 
-def _find(name: Any, kinds: tuple[str, ...]) -> RegisteredClass:
-    registration = type_registry.by_name.get(name) if type(name) is str else None
-    if registration is None:
-        raise Corrupt(f"no class is registered under the name {str(name)[:200]!r}: call laila.register first")
-    if registration.kind not in kinds:
-        raise Corrupt(
-            f"{registration.name} is registered as {registration.kind}, and the value says otherwise"
-        )
-    return registration
-
-
 def _enum(decoder: Decoder, node: list[Any]) -> Any:
     name, key = _parts(node, 2)
-    registration = _find(name, ("enum", "flag"))
+    if type(key) is not str and type(key) is not int:
+        raise Corrupt("an enum member that has neither a name nor a number")
+    registration = type_registry.find(name, "enum", "flag")
     cls: Any = registration.cls
     try:
-        if registration.kind == "enum" and type(key) is str:
-            return cls.__members__[key]
-        if registration.kind == "flag" and type(key) is int:
-            return cls(key)
+        return _flag(cls, key) if registration.kind == "flag" else cls.__members__[key]
     except (KeyError, ValueError) as error:
-        raise Corrupt(f"{registration.name} has no member {str(key)[:200]!r}") from error
-    raise Corrupt(f"{registration.name} has no member {str(key)[:200]!r}")
+        member = error.args[0] if isinstance(error, KeyError) else key
+        raise mismatch(
+            registration,
+            f"with the member {str(member)[:200]!r}, which this program's class lacks: add that member, as an alias "
+            "if it was renamed",
+        ) from error
 
 
-def _dataclass(decoder: Decoder, node: list[Any]) -> Any:
+@functools.lru_cache(1024)
+def _flag(cls: Any, key: str | int) -> Any:
+    if isinstance(key, int):
+        return cls(key)
+    terms = key.split("|")
+    if len(terms) > len(set(terms)) or not all(map(str.isidentifier, terms[:-1])):
+        raise Corrupt("a flag with a repeated or invalid member")
+    bits = 0
+    for term in terms:
+        bits |= cls.__members__[term]._value_ if term.isidentifier() else int(term)
+    return cls(bits)
+
+
+def _dataclass(decoder: Decoder, node: list[Any], depth: int) -> Any:
     if len(node) < 2 or len(node) % 2:
         raise Corrupt("a dataclass whose fields are not pairs")
-    registration = _find(node[1], ("dataclass",))
-    names = node[2::2]
-    if any(type(name) is not str for name in names) or sorted(names) != sorted(registration.fields):
-        given = ", ".join(str(name)[:50] for name in names[:20])
-        raise Corrupt(f"{registration.name} has the fields {', '.join(registration.fields)}, not {given}")
-    fields = dict(zip(names, node[3::2], strict=True))
-    taken = {name: part for name, part in fields.items() if name not in registration.late}
+    registration = type_registry.find(node[1], "dataclass")
+    fields = dict(zip(node[2::2], node[3::2], strict=True))
+    if 2 + 2 * len(fields) != len(node):
+        raise Corrupt("a dataclass that holds a field twice")
+    unknown = {}
+    if tuple(fields) != registration.fields:
+        if taken := unknown_fields.take(fields, registration.fields):
+            unknown[FIELDS] = taken
+        if missing := registration.required.difference(fields):
+            raise missing_field(registration, min(missing))
+    # The dict of the fields is not a level of the head.
+    value = _call_dataclass(registration, decoder.build(fields, depth - 1))
+    if unknown or outdated or decoder.rewrite is not None:
+        decoder.note_object(registration, value, unknown, depth - 1)
+    return value
+
+
+def _call_dataclass(registration: RegisteredClass, fields: dict[str, Any]) -> Any:
+    late = registration.late
+    taken = {name: part for name, part in fields.items() if name not in late} if late else fields
     try:
         value = registration.cls(**taken)
         # Set all fields, because __post_init__ may have changed a field that was already computed when it was encoded.
         for name, part in fields.items():
             object.__setattr__(value, name, part)
     except Exception as error:
-        raise Corrupt(f"{registration.name} cannot be built from its fields: {error!r}") from error
+        raise mismatch(
+            registration,
+            f"that this program's class rejects ({error!r}): make the class accept the stored fields",
+        ) from error
+    for name in late:
+        if not hasattr(value, name):
+            raise missing_field(registration, name)
     return value
 
 
 def _custom(decoder: Decoder, node: list[Any]) -> Any:
     name, part = _parts(node, 2)
-    registration = _find(name, ("custom",))
+    registration = type_registry.find(name, "custom")
     assert registration.decode is not None
+    keys = None
+    if decoder.rewrite is not None and type(part) is dict:
+        keys = [key for key in part if type(key) is str]  # before the function can change the dict
     try:
-        return registration.decode(part)
+        value = registration.decode(part)
     except Exception as error:
-        raise Corrupt(f"the decode function of {registration.name} failed: {error!r}") from error
+        raise mismatch(
+            registration,
+            f"whose decode function failed ({error!r}): make that function accept the stored form",
+        ) from error
+    if keys and type(value) is registration.cls:
+        unknown_fields.require_keys(registration, keys, type_registry.call_encode(registration, value))
+    return value
 
 
 def _array(decoder: Decoder, node: list[Any]) -> Any:
@@ -263,9 +368,12 @@ def _numpy_scalar(decoder: Decoder, node: list[Any]) -> Any:
     return arrays.build_scalar(*_parts(node, 2))
 
 
-def _adapted(decoder: Decoder, node: list[Any]) -> Any:
+def _adapted(decoder: Decoder, node: list[Any], depth: int) -> Any:
     named = adapter.named(node[1] if len(node) > 1 else None)
     parts = _parts(node, len(named.parts) + 1)[1:]
+    if named.match is not None:
+        return _matched(decoder, named, parts, depth)
+    decoder.each(parts, 0, depth)
     for index, kind in enumerate(named.parts):
         if kind is adapter.RawBytes or kind is adapter.SharedBytes:
             parts[index] = decoder.block(parts[index], kind is adapter.SharedBytes)
@@ -275,10 +383,25 @@ def _adapted(decoder: Decoder, node: list[Any]) -> Any:
         return named.join(*parts)
     except (Corrupt, LimitExceeded, UnsupportedType, MemoryError):
         raise
+    except adapter.InvalidParts as error:
+        raise Corrupt(f"a {named.name} cannot be built: {str(error)[:200]}") from error
     except Exception as error:
-        raise Corrupt(
-            f"a {named.name} cannot be built: {str(error)[:200] or type(error).__name__}"
-        ) from error
+        raise adapter.other_release(named.name, str(error)[:200] or type(error).__name__) from error
+
+
+def _matched(decoder: Decoder, named: adapter.Adapter, parts: list[Any], depth: int) -> Any:
+    """Build a named tuple or a model, whose class may have other fields than the writer's."""
+    assert named.match is not None
+    if type(parts[0]) is not str or type(parts[FIELDS]) is not dict:
+        raise Corrupt(f"a {named.name} without a name or without fields")
+    registration, unknown = named.match(*parts)
+    decoder.each(parts, 1, depth)
+    if not all(map(isinstance, parts, named.parts)):
+        raise Corrupt(f"a {named.name} with a part of the wrong type")
+    value = named.join(registration, *parts[1:])
+    if unknown or outdated or decoder.rewrite is not None:
+        decoder.note_object(registration, value, unknown, depth)
+    return value
 
 
 TUPLE = TypeTag(1, "tuple", _tuple)
@@ -290,9 +413,9 @@ BYTEARRAY_BUFFER = TypeTag(6, "bytearray", _bytearray)
 RANGE = TypeTag(7, "range", _range)
 SLICE = TypeTag(8, "slice", _slice)
 ENUM = TypeTag(9, "enum", _enum)
-DATACLASS = TypeTag(10, "dataclass", _dataclass)
+DATACLASS = TypeTag(10, "dataclass", _dataclass, has_fields=True)
 CUSTOM = TypeTag(11, "registered class", _custom)
 NDARRAY = TypeTag(12, "numpy array", _array)
 NPSCALAR = TypeTag(13, "numpy scalar", _numpy_scalar)
-ADAPTED = TypeTag(14, "value of another package", _adapted)
+ADAPTED = TypeTag(14, "value of another package", _adapted, has_fields=True)
 _BY_BYTE = {mark.packed.data: mark for mark in list(globals().values()) if type(mark) is TypeTag}

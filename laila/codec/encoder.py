@@ -10,13 +10,13 @@ from __future__ import annotations
 import enum
 import reprlib
 from collections.abc import Callable, Hashable, Iterable
-from functools import partial
+from functools import lru_cache, partial
 from itertools import chain, islice
 from typing import Any
 
 from msgpack import ExtType
 
-from laila.codec import adapter, arrays, msgpack_head, type_registry
+from laila.codec import adapter, arrays, msgpack_head, type_registry, unknown_fields
 from laila.codec import decoder as tags
 from laila.codec.msgpack_head import (
     ATOMS,
@@ -27,7 +27,8 @@ from laila.codec.msgpack_head import (
     too_deep,
 )
 from laila.codec.scalars import CODE_BYTEARRAY, SCALARS, Pack, find_scalar
-from laila.codec.type_registry import RegisteredClass
+from laila.codec.type_registry import RegisteredClass, call_encode, outdated
+from laila.codec.unknown_fields import FIELDS, Rewrite, Undecoded, UnknownFields
 from laila.errors import BadValue, LailaError, UnsupportedType
 
 ARRAY_OUT_OF_BAND = 4096  # bytes; larger array data becomes a buffer
@@ -40,9 +41,12 @@ Step = Callable[[int], str]  # index of an item -> its part of the path
 class Encoder:
     """The state of one encoding: the counts for the limits, and the buffers so far."""
 
-    __slots__ = ("buffers", "device", "items", "metadata", "nbytes", "places")
+    __slots__ = ("buffers", "device", "items", "metadata", "nbytes", "outdated_objects", "places", "rewrite")
 
-    def __init__(self) -> None:
+    def __init__(self, rewrite: Rewrite | None = None) -> None:
+        self.rewrite = rewrite
+        self.outdated_objects: dict[int, Any] = {}
+        """The objects of classes that lack some stored fields, by their `id`."""
         self.buffers: list[Buffer] = []
         self.items = 0
         self.nbytes = 0
@@ -85,6 +89,11 @@ class Encoder:
             error.path = step(len(out) - start) + error.path
             raise
         return out
+
+    def unknown_fields_of(self, value: Any) -> UnknownFields:
+        """Note an object of an outdated class, and return the fields that must be written beside its own."""
+        self.outdated_objects[id(value)] = value
+        return unknown_fields.of(value, self.rewrite) or {}
 
     def attach(self, buffer: Buffer) -> int:
         """Add a buffer and return its number in the head."""
@@ -248,7 +257,20 @@ def _adapted(encoder: Encoder, value: Any, depth: int) -> list[Any]:
         raise
     except Exception as error:
         raise adapter.refusal(value, f"that cannot be encoded: {error}") from error
+    if kind in outdated:
+        parts = unknown_fields.merge(parts, encoder.unknown_fields_of(value))
     return encoder.extend(node, parts[len(node) - 2 :], inner, lambda index: type_adapter.step)
+
+
+def _undecoded(encoder: Encoder, value: Undecoded, depth: int) -> list[Any]:
+    inner = encoder.enter(depth, 1 + len(value.parts))
+    node = [value.mark]
+    for part in value.parts:
+        if type(part) is adapter.RawBytes:
+            encoder.append_block(node, part)
+        else:
+            node.append(encoder.tree(part, inner))
+    return node
 
 
 def _replaced(registration: RegisteredClass, encoder: Encoder, value: Any, depth: int) -> list[Any]:
@@ -260,20 +282,38 @@ def _replaced(registration: RegisteredClass, encoder: Encoder, value: Any, depth
 
 def _enum(registration: RegisteredClass, encoder: Encoder, value: enum.Enum, depth: int) -> list[Any]:
     encoder.enter(depth, 3)
-    return [
-        tags.ENUM.packed,
-        registration.name,
-        value._value_ if registration.kind == "flag" else value._name_,
-    ]
+    if registration.kind == "flag":
+        return [tags.ENUM.packed, registration.name, _flag_key(registration.cls, value._value_)]
+    if value._name_ not in registration.members:
+        raise adapter.refusal(
+            value, "that is not a member of its class: register it with encode= and decode="
+        )
+    return [tags.ENUM.packed, registration.name, value._name_]
+
+
+@lru_cache(1024)
+def _flag_key(cls: Any, bits: int) -> str | int:
+    """Return a flag as `READ|WRITE`, followed by any bits without a name. `auto()` renumbers members that move."""
+    terms = []
+    for member in cls:
+        if bits & member._value_ and member._name_.isidentifier():
+            terms.append(member._name_)
+            bits &= ~member._value_
+    if terms and bits:
+        terms.append(str(bits))
+    return "|".join(terms) or bits
 
 
 def _dataclass(registration: RegisteredClass, encoder: Encoder, value: Any, depth: int) -> list[Any]:
     names = registration.fields
-    inner = encoder.enter(depth, 2 + 2 * len(names))
     try:
         parts = [getattr(value, name) for name in names]
     except AttributeError as error:
         raise BadValue(f"a {type(value).__qualname__} is missing one of its fields: {error}") from error
+    if type(value) in outdated and (unknown := encoder.unknown_fields_of(value)):
+        names += tuple(unknown[FIELDS])
+        parts += unknown[FIELDS].values()
+    inner = encoder.enter(depth, 2 + 2 * len(names))
     parts = encoder.extend([], parts, inner, lambda index: f".{names[index]}")
     return [
         tags.DATACLASS.packed,
@@ -284,11 +324,7 @@ def _dataclass(registration: RegisteredClass, encoder: Encoder, value: Any, dept
 
 def _custom(registration: RegisteredClass, encoder: Encoder, value: Any, depth: int) -> list[Any]:
     inner = encoder.enter(depth, 3)
-    assert registration.encode is not None
-    try:
-        part = registration.encode(value)
-    except Exception as error:
-        raise BadValue(f"the encode function of {registration.name} failed: {error!r}") from error
+    part = call_encode(registration, value)
     return encoder.extend([tags.CUSTOM.packed, registration.name], (part,), inner, lambda index: ".<encoded>")
 
 
@@ -302,6 +338,7 @@ _HANDLERS: dict[type, Handler] = {
     bytearray: _large(tags.BYTEARRAY_BUFFER, lambda value: ExtType(CODE_BYTEARRAY, bytes(value))),
     range: _bounds(tags.RANGE),
     slice: _bounds(tags.SLICE),
+    Undecoded: _undecoded,
     **{kind: _scalar(*scalar) for kind, scalar in SCALARS.items()},
 }
 _REGISTERED: dict[str, Callable[..., Any]] = {

@@ -18,7 +18,7 @@ from typing import Any
 
 import msgpack
 
-from laila.errors import BadValue, Corrupt, LimitExceeded
+from laila.errors import BadValue, Corrupt, LimitExceeded, UnsupportedType
 
 Buffer = bytes | bytearray | memoryview | mmap.mmap
 ATOMS = frozenset((type(None), bool, int, float, str))  # types that msgpack packs itself, with any value
@@ -171,6 +171,13 @@ def check_items(items: int, allowed: int) -> None:
     if items > allowed:
         message = f"the value has more than max_items={allowed} items"
         raise LimitExceeded(message, limit="max_items", allowed=allowed, got=items)
+
+
+def unknown_type(label: str) -> UnsupportedType:
+    """Return the error for a mark, code or name that only a later release of laila can have written."""
+    return UnsupportedType(
+        f"holds a type with {label}, which this release of laila does not know: upgrade laila-kit"
+    )
 
 
 def too_deep() -> LimitExceeded:

@@ -7,6 +7,7 @@ types can exist.
 
 from __future__ import annotations
 
+import functools
 import re
 import struct
 import sys
@@ -15,7 +16,7 @@ from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from typing import Any
 from uuid import UUID
 
-from laila.codec.msgpack_head import CODE_INT
+from laila.codec.msgpack_head import CODE_INT, unknown_type
 from laila.errors import Corrupt, UnsupportedType
 
 CODE_BYTEARRAY = 10
@@ -32,8 +33,10 @@ _OFFSET = struct.Struct(">q")  # microseconds east of UTC
 # follows.
 _NAIVE, _UTC, _FIXED, _NAMED, _KEYED = range(5)
 
-_DECIMAL_TEXT = re.compile(rb"-?(?:[0-9]+(?:\.[0-9]*)?(?:E[+-]?[0-9]+)?|Infinity|s?NaN[0-9]*)")
+_DECIMAL_TEXT = re.compile(rb"-?(?:[0-9]+(?:\.[0-9]*)?(?:[Ee][+-]?[0-9]+)?|Infinity|s?NaN[0-9]*)")
 _ZONE_KEY = re.compile(r"(?!/)(?:(?!\.\.?(?:/|$))[A-Za-z0-9_+.-]+(?:/(?=.)|$))+")
+_is_zone_key = functools.lru_cache(64)(_ZONE_KEY.fullmatch)
+_LONGEST_KEY = 255
 _PATH_KINDS = {"PurePosixPath": b"x", "PureWindowsPath": b"w", "PosixPath": b"p", "WindowsPath": b"p"}
 
 
@@ -76,7 +79,7 @@ def _describe_zone(zone: tzinfo | None) -> tuple[int, bytes]:
         return _NAMED, offset + zone.tzname(None).encode("utf-8", "surrogatepass")
     if type(zone).__name__ == "ZoneInfo" and _is_from("zoneinfo", type(zone)):
         key = getattr(zone, "key", None)
-        if key is not None:
+        if key is not None and len(key) <= _LONGEST_KEY and _is_zone_key(key):
             return _KEYED, key.encode("utf-8", "surrogatepass")
     name = type(zone).__qualname__
     if name == "TzInfo" and _is_from(
@@ -150,12 +153,15 @@ def _rebuild_zone(kind: int, text: bytes) -> tzinfo | None:
 def _find_zone(key: str) -> tzinfo:
     from zoneinfo import ZoneInfo
 
-    if len(key) > 255 or not _ZONE_KEY.fullmatch(key):  # the key is used as a file name
+    if len(key) > _LONGEST_KEY or not _is_zone_key(key):  # the key is used as a file name
         raise Corrupt("an invalid time zone key")
     try:
         return ZoneInfo(key)
     except (KeyError, ValueError, OSError) as error:
-        raise Corrupt(f"the time zone {key!r} is not known on this machine (pip install tzdata)") from error
+        raise UnsupportedType(
+            f"has the time zone {key!r}, which this machine does not know: pip install --upgrade tzdata",
+            type_name="ZoneInfo",
+        ) from error
 
 
 _TABLE: dict[int, tuple[type | str, Pack, Callable[[bytes], Any]]] = {
@@ -201,5 +207,7 @@ def decode_scalar(code: int, data: bytes) -> Any:
     """Decode one extension. Raises Corrupt, or an error of the type's constructor."""
     unpack = _UNPACK.get(code)
     if unpack is None:
+        if code > 0:
+            raise unknown_type(f"the extension code {code}")
         raise Corrupt(f"no value has extension code {code}")
     return unpack(data)

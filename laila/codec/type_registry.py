@@ -8,6 +8,7 @@ that are not registered. Writers hold a lock and replace whole tables, so reader
 from __future__ import annotations
 
 import enum
+import functools
 import sys
 import threading
 from collections.abc import Callable
@@ -24,7 +25,8 @@ Convert = Callable[[Any], Any] | None
 class RegisteredClass(NamedTuple):
     """How one class is encoded.
 
-    `fields` are its fields, or the members of an enum. `late` are the dataclass fields that `__init__` does not take.
+    `late` are the dataclass fields that `__init__` does not take, and `required` those that it needs. `members` are the
+    names in an enum. `removed` are former fields, whose stored values are discarded.
     """
 
     cls: type
@@ -34,6 +36,9 @@ class RegisteredClass(NamedTuple):
     late: frozenset[str] = frozenset()
     encode: Convert = None
     decode: Convert = None
+    members: frozenset[str] = frozenset()
+    required: frozenset[str] = frozenset()
+    removed: frozenset[str] = frozenset()
 
 
 _lock = threading.Lock()
@@ -41,6 +46,8 @@ by_class: dict[type, RegisteredClass] = {}
 by_name: dict[str, RegisteredClass] = {}
 written_classes: dict[tuple[str, tuple[str, ...]], type] = {}
 """Name and fields -> the named tuple or model that this process has encoded without registering it."""
+outdated: dict[type, list[str]] = {}
+"""The classes that lack fields of an object that this process has read, with the names of those fields."""
 _OF_EVERY_NAMEDTUPLE = {"__repr__", "__getnewargs__", "__replace__", "__annotate__", "__annotate_func__"}
 
 
@@ -60,11 +67,13 @@ def add(new: RegisteredClass) -> None:
         earlier = {cls: _succeed(old, new) for cls, old in by_class.items() if old.name == new.name}
         by_class = {**by_class, **earlier, new.cls: new}
         by_name = {**by_name, new.name: new}
+        if new.removed and new.removed.issuperset(outdated.get(new.cls, ())):
+            outdated.pop(new.cls, None)
 
 
 def _succeed(old: RegisteredClass, new: RegisteredClass) -> RegisteredClass:
     """Return how instances of an earlier definition are encoded: as the new one, unless it could not read them."""
-    fits = set(old.fields) <= set(new.fields) if new.kind in ("enum", "flag") else old.fields == new.fields
+    fits = old.members <= new.members and old.fields == new.fields
     if fits and old.kind == new.kind:
         return old._replace(encode=new.encode)
     return old._replace(kind="replaced")
@@ -94,11 +103,9 @@ def describe(cls: type, name: str | None, encode: Convert, decode: Convert) -> R
             raise BadValue("encode= and decode= must be functions")
         return RegisteredClass(cls, name, "custom", encode=encode, decode=decode)
     if issubclass(cls, enum.Flag):
-        return RegisteredClass(
-            cls, name, "flag", tuple(f"{k}={v._value_}" for k, v in cls.__members__.items())
-        )
+        return RegisteredClass(cls, name, "flag", members=frozenset(cls.__members__))
     if issubclass(cls, enum.Enum):
-        return RegisteredClass(cls, name, "enum", tuple(cls.__members__))
+        return RegisteredClass(cls, name, "enum", members=frozenset(cls.__members__))
     if is_namedtuple(cls) or is_model(cls):
         return RegisteredClass(
             cls, name, "namedtuple" if is_namedtuple(cls) else "pydantic model", _fields(cls)
@@ -131,7 +138,9 @@ def _describe_dataclass(cls: Any, name: str) -> RegisteredClass:
     if not needed <= taken or not (any_name or taken <= named):
         raise BadValue(f"{_describe(cls)} cannot be built from its fields alone: give encode= and decode=")
     names = tuple(field.name for field in fields)
-    return RegisteredClass(cls, name, "dataclass", fields=names, late=frozenset(names) - taken)
+    return RegisteredClass(
+        cls, name, "dataclass", fields=names, late=frozenset(names) - taken, required=frozenset(needed)
+    )
 
 
 def is_namedtuple(cls: type) -> bool:
@@ -159,32 +168,91 @@ def name_for_writing(cls: type, fields: tuple[str, ...]) -> str:
     return name
 
 
-def class_for_reading(name: str, kind: Kind, fields: dict[Any, Any]) -> type[Any]:
+def class_for_reading(name: str, kind: Kind, names: tuple[Any, ...]) -> RegisteredClass:
     """The named tuple or model for a name in the bytes. Raises UnsupportedType if there is none, and Corrupt.
 
-    It must be a registered class, one that this process has written, or a plain named tuple of an imported module.
+    It must be a registered class, one that this process has written, or a plain named tuple of an imported module. A
+    class with exactly the stored fields is preferred, because generated classes often share a name.
     """
-    if any(type(field) is not str for field in fields):
+    known = by_name.get(name)
+    if known is not None and known.fields == names and known.kind == kind:
+        return known
+    if any(type(field) is not str for field in names):
         raise Corrupt(f"a {kind} whose fields have no names")
-    names, known = tuple(fields), by_name.get(name)
-    if known is not None and (known.kind, known.fields) == (kind, names):
-        return known.cls
-    is_kind = is_namedtuple if kind == "namedtuple" else is_model
-    written, current = written_classes.get((name, names)), _imported(name)
-    # The module's class comes first, because it is newer if a cell ran twice.
-    for cls in (current if written or (current and _is_plain(current)) else None, written):
-        if cls is not None and is_kind(cls) and _fields(cls) == names:
-            return cls
-    name, shown = name[:200], ", ".join(names)[:200]
+    written = _unregistered(written_classes.get((name, names)), kind)
+    current = _unregistered(_imported(name), kind)
+    if written is not None:
+        # The module's class comes first, because it is newer if a cell ran twice.
+        return current if current and current.fields == names else written
     if known is not None:
-        raise Corrupt(
-            f"{name} is registered as {known.kind} with the fields {', '.join(known.fields)}, not {shown}"
-        )
+        return find(name, kind)
+    if current and ((name, current.fields) in written_classes or _is_plain(current.cls)):
+        return current
+    name = name[:200]
+    shown = ", ".join(names)[:200]
     raise UnsupportedType(
         f"holds a {kind} {name} with the fields {shown}, and laila loads no class that stored data names: "
         f"import or define that class, and call laila.register({name.rpartition('.')[2]}, name={name!r})",
         type_name=name,
     )
+
+
+@functools.lru_cache(256)
+def _unregistered(cls: type | None, kind: Kind) -> RegisteredClass | None:
+    is_kind = is_namedtuple if kind == "namedtuple" else is_model
+    return describe(cls, None, None, None) if cls is not None and is_kind(cls) else None
+
+
+def find(name: Any, *kinds: Kind) -> RegisteredClass:
+    """The class that is registered under a name in the bytes. Raises UnsupportedType if there is none, and Corrupt."""
+    if type(name) is not str:
+        raise Corrupt("a class whose name is not a string")
+    registration = by_name.get(name)
+    if registration is None:
+        name = name[:200]
+        functions = ", encode=..., decode=..." if "custom" in kinds else ""
+        raise UnsupportedType(
+            f"holds a {name}, and no class is registered under that name: import or define the class, and call "
+            f"laila.register({name.rpartition('.')[2]}, name={name!r}{functions})",
+            type_name=name,
+        )
+    if registration.kind not in kinds:
+        raise mismatch(
+            registration,
+            f"that was stored as {kinds[0]}, but is registered as {registration.kind}: register the writer's class "
+            "under this name, and the other class under a new one",
+        )
+    return registration
+
+
+def mismatch(registration: RegisteredClass, why: str) -> UnsupportedType:
+    """Return the error for a stored object that this program's class cannot hold. `why` must end with the advice."""
+    return UnsupportedType(f"holds a {registration.name} {why}", type_name=registration.name)
+
+
+def missing_field(registration: RegisteredClass, name: str) -> UnsupportedType:
+    """Return the error for a field that has neither a stored value nor a default."""
+    return mismatch(
+        registration,
+        f"without the field {name!r}, which this program's class requires: give that field a default",
+    )
+
+
+def call_encode(registration: RegisteredClass, value: Any) -> Any:
+    """Call the encode function of a class. Raises BadValue if it fails."""
+    assert registration.encode is not None
+    try:
+        return registration.encode(value)
+    except Exception as error:
+        raise BadValue(f"the encode function of {registration.name} failed: {error!r}") from error
+
+
+def field_names(cls: type) -> tuple[str, ...] | None:
+    """The fields of a registered dataclass, a named tuple or a model; None for any other class."""
+    known = by_class.get(cls)
+    if known is not None:
+        return known.fields if known.kind in ("dataclass", "namedtuple", "pydantic model") else None
+    return _fields(cls) if is_namedtuple(cls) or is_model(cls) else None
 
 
 def _imported(name: str) -> type | None:

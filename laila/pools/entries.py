@@ -25,6 +25,7 @@ from __future__ import annotations
 
 import io
 import time
+from collections.abc import Callable
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
@@ -32,6 +33,8 @@ import msgpack
 
 from laila import codec
 from laila.codec import Encoded
+from laila.codec.type_registry import outdated
+from laila.codec.unknown_fields import Rewrite
 from laila.errors import BadValue, Corrupt, EntryNotFound, Immutable, UnsupportedType
 from laila.pools.ids import (
     COPY,
@@ -124,6 +127,7 @@ class _Fields:
         "_created",
         "_data",
         "_retention",
+        "_untraceable",
         "_version",
         "evolution",
         "global_id",
@@ -146,6 +150,8 @@ class _Fields:
     _created: float | str | None
     """The timestamp in the record."""
     _retention: Retention
+    _untraceable: type | None
+    """A class whose unknown fields may be lost if this entry replaces another; see `codec.unknown_fields`."""
 
 
 class Entry(_Fields, Wrapper):
@@ -177,13 +183,17 @@ class Entry(_Fields, Wrapper):
         raise TypeError("entries are created by laila.constant(data), laila.variable(data) and remember")
 
     @staticmethod
-    def _make(header: list[Any], data: Any, global_id: str | None, copy: bool = True) -> Entry:
+    def _make(
+        header: list[Any], data: Any, global_id: str | None, copy: bool = True, rewrite: Rewrite | None = None
+    ) -> Entry:
         """Encode `data` after the fields of a `RecordHeader`."""
         nickname = header[1]
         if nickname is not None and (not isinstance(nickname, str) or not nickname):
             raise BadValue(f"a nickname must be a non-empty string, not {nickname!r}")
+        if outdated and rewrite is None:
+            rewrite = Rewrite(None)
         try:
-            encoded = codec.encode([*header, data])
+            encoded = codec.encode([*header, data], rewrite)
         except UnsupportedType as error:
             # The user's value is the last part of what is encoded.
             path = error.path.replace(f"value[{len(header)}]", "value", 1)
@@ -198,9 +208,12 @@ class Entry(_Fields, Wrapper):
             _freeze(data)
         record = buffers.private(encoded) if copy and encoded.buffers else encoded
         retention = Retention(*header[4:]) if len(header) > 4 else _FOREVER
-        return Entry._build(
+        entry = Entry._build(
             global_id, _KINDS[header[0]], nickname, header[2], header[3], retention, record, data
         )
+        if rewrite is not None and rewrite.record is None:
+            object.__setattr__(entry, "_untraceable", rewrite.untraceable)
+        return entry
 
     @staticmethod
     def _build(
@@ -222,6 +235,7 @@ class Entry(_Fields, Wrapper):
         entry.record = record
         entry._created = created
         entry._version = None
+        entry._untraceable = None
         entry._retention = retention
         entry._data = data if type(data) in _SCALARS else _MISSING
         entry.__class__ = Entry
@@ -264,7 +278,9 @@ class Entry(_Fields, Wrapper):
     @data.setter
     def data(self, data: Any) -> None:
         self._assign(
-            self._next(data, self.evolution + (not self.locally_modified))._at_version(self._version)
+            self._next(data, self.evolution + (not self.locally_modified), self._rewrite())._at_version(
+                self._version
+            )
         )
         object.__setattr__(self, "locally_modified", True)
 
@@ -333,11 +349,17 @@ class Entry(_Fields, Wrapper):
     def _is_unique(self) -> bool:
         return self.kind is Kind.CONSTANT and self.nickname is None and is_generated_id(self.global_id)
 
-    def _updated(self, data: Any) -> Entry:
+    def _updated(self, function: Callable[[Any], Any]) -> Entry:
         """Return the entry that replaces this one in an `update`. Raises Immutable if its id is never reused."""
+        rewrite = Rewrite(self.record)
+        data = function(payload(buffers.private(self.record), rewrite))
         if self.kind is Kind.VARIABLE or self._is_unique():
-            return self.evolve(data)
-        return constant(data, nickname=self.nickname, global_id=self.global_id, ttl=self._retention.ttl)
+            return self._next(data, self.evolution + 1, rewrite)
+        header = _header("constant", self.nickname, 0, 0, self._retention.ttl)
+        return Entry._make(header, data, self.global_id, rewrite=rewrite)
+
+    def _rewrite(self) -> Rewrite | None:
+        return Rewrite(self.record)
 
     def evolve(self, data: Any, *, history: int | None = None) -> Entry:
         """Return the next version of a variable, with the same id and `ttl`.
@@ -348,10 +370,11 @@ class Entry(_Fields, Wrapper):
 
         Raises:
             Immutable: The entry is a constant.
+            UnsupportedType: The value cannot be encoded, or would lose stored fields that this program's class lacks.
         """
-        return self._next(data, self.evolution + 1, history)
+        return self._next(data, self.evolution + 1, self._rewrite(), history)
 
-    def _next(self, data: Any, evolution: int, history: int | None = None) -> Entry:
+    def _next(self, data: Any, evolution: int, rewrite: Rewrite | None, history: int | None = None) -> Entry:
         if self.kind is not Kind.VARIABLE:
             raise Immutable("a constant is immutable and does not evolve; make a laila.variable")
         if history is not None:
@@ -359,7 +382,7 @@ class Entry(_Fields, Wrapper):
         else:
             history = self._retention.history if type(self._created) is str else 0
         header = _header("variable", self.nickname, evolution, history, self._retention.ttl)
-        return Entry._make(header, data, self.global_id)
+        return Entry._make(header, data, self.global_id, rewrite=rewrite)
 
     def _to_store(self) -> list[tuple[str, Encoded]]:
         """The keys and records for `memorize`."""
@@ -415,6 +438,9 @@ class _WithoutPayload(Entry):
     @property
     def scopes(self) -> list[str]:
         return ["ENTRY"]
+
+    def _rewrite(self) -> None:
+        return None
 
     def _assign(self, other: Entry) -> None:
         object.__setattr__(self, "__class__", Entry)
@@ -718,9 +744,9 @@ def require_content(reference: str, record: Encoded) -> None:
         )
 
 
-def payload(record: Encoded) -> Any:
+def payload(record: Encoded, rewrite: Rewrite | None = None) -> Any:
     """Decode the payload of a record; arrays use its buffers as they are. Raises Corrupt."""
-    value = codec.decode(record)
+    value = codec.decode(record, rewrite)
     if (
         type(value) is not list
         or len(value) not in _LENGTHS

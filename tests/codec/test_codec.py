@@ -344,7 +344,7 @@ def test_objects_of_an_earlier_definition_with_other_fields_are_refused(run_cell
             UnsupportedType, match=r"value\[0\] is a .* defined and registered again.*create it again"
         ):
             encode([value])
-        with pytest.raises(Corrupt, match="fields y, not x|no member 'x'"):
+        with pytest.raises(UnsupportedType, match="field 'y'|member 'x'"):
             decode(encoded)
     with pytest.raises(BadValue, match="encode function of .*Cents failed"):
         encode(old[3])
@@ -427,9 +427,9 @@ def test_functions_that_fail_say_which() -> None:
         with pytest.raises(BadValue, match="encode function of s failed") as refused:
             encode([Stranger(0)])
         assert isinstance(refused.value.__cause__, ZeroDivisionError)
-        with pytest.raises(Corrupt, match="decode function of s failed") as corrupt:
+        with pytest.raises(UnsupportedType, match="s whose decode function failed") as unread:
             decode(encode([Stranger(1)]))
-        assert isinstance(corrupt.value.__cause__, ZeroDivisionError)
+        assert isinstance(unread.value.__cause__, ZeroDivisionError)
     finally:
         codec.unregister(Stranger)
 
@@ -444,23 +444,16 @@ def test_a_field_that_is_not_set_is_refused() -> None:
 def test_a_class_is_found_by_what_this_process_registered() -> None:
     encoded = encode([Money(1), Colour.RED, Point(1, 2)])
     codec.unregister(Money)
-    with pytest.raises(Corrupt, match="registered under the name 'money'"):
+    with pytest.raises(UnsupportedType, match="name='money', encode="):
         decode(encoded)
     codec.register(Money, name="money", encode=lambda m: m.cents, decode=Money)
 
 
-def test_fields_that_are_missing_or_unknown_are_corrupt() -> None:
+def test_a_repeated_field_is_corrupt_and_another_kind_of_class_is_named() -> None:
     head = encode(Point(1, 2)).head
-    with pytest.raises(Corrupt, match="has the fields x, y, not x, z"):
-        decode(Encoded(head.replace(b"\xa1y", b"\xa1z")))
-    with pytest.raises(Corrupt, match="has the fields x, y, not x, x"):
+    with pytest.raises(Corrupt, match="a field twice"):
         decode(Encoded(head.replace(b"\xa1y", b"\xa1x")))
-    with pytest.raises(Corrupt, match="has the fields x, y, not x"):
-        decode(Encoded(b"\x94" + head[1:].partition(b"\xa1y")[0]))
-    colour = encode(Colour.RED).head
-    with pytest.raises(Corrupt, match="no member 'RAD'"):
-        decode(Encoded(colour.replace(b"RED", b"RAD")))
-    with pytest.raises(Corrupt, match="is registered as enum"):
+    with pytest.raises(UnsupportedType, match="is registered as enum"):
         decode(
             Encoded(head.replace(*(msgpack_head.pack(f"{__name__}.{name}") for name in ("Point", "Colour"))))
         )

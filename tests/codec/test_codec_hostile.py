@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from laila.codec import Encoded, decode, encode
-from laila.errors import Corrupt, LimitExceeded
-from tests.support.sameness import limited
+from laila.errors import Corrupt, LimitExceeded, UnsupportedType
+from tests.support.sameness import forged, limited
 
 
 def corrupt(head: bytes, *buffers: bytes) -> str:
@@ -39,9 +39,7 @@ def corrupt(head: bytes, *buffers: bytes) -> str:
         b"\x91\xc7\x01\x00\x01",
         b"\x92\x01\xd4\x00\x01",
         b"\x81\x01\xd4\x00\x01",
-        b"\x91\xd4\x00\xee",
         b"\x91\xc7\x02\x00\x01\x01",
-        b"\xd4\x7f\x01",
         b"\xd4\xfe\x01",
         b"\xd6\xfe\x00\x00\x00\x00",
         b"\xc7\x08\x01" + bytes(8),
@@ -59,9 +57,6 @@ def corrupt(head: bytes, *buffers: bytes) -> str:
         b"\x93\xd4\x00\x05\x00\x01",
         b"\x94\xd4\x00\x07\x00\x01\x00",
         b"\x94\xd4\x00\x07\x00\x01\xc3",
-        b"\x93\xd4\x00\x09\xa1x\xa1y",
-        b"\x93\xd4\x00\x0b\xa1x\x01",
-        b"\x92\xd4\x00\x0a\xa1x",
         b"\x91\xd4\x00\x0c",
         b"\xc7\x10\x03" + bytes(16),
     ],
@@ -76,6 +71,23 @@ def ndarray(dtype: Any, order: Any, data: Any, *lengths: Any) -> bytes:
 
     node = [msgpack.ExtType(0, b"\x0c"), dtype, order, data, *lengths]
     return bytes(msgpack.packb(node))
+
+
+def test_intact_bytes_that_this_program_cannot_read_are_not_corrupt() -> None:
+    for head, advice in (
+        (b"\x91\xd4\x00\xee", "mark 238.*upgrade laila"),
+        (b"\xd4\x7f\x01", "code 127.*upgrade laila"),
+        (forged("collections.defaultdict", {}).head, "upgrade laila"),
+        (forged("os.system", "true").head, "upgrade laila"),
+        (b"\x93\xd4\x00\x09\xa1x\xa1y", "laila.register"),
+        (b"\x93\xd4\x00\x0b\xa1x\x01", "laila.register"),
+        (b"\x92\xd4\x00\x0a\xa1x", "laila.register"),
+        (ndarray("<g16:7", "C", bytes(16), 1), "another layout"),
+        (b"\xc7\x14\x05" + bytes(7) + b"\x08Nowhere/Land", "tzdata"),
+        (b"\xc7\x0e\x05" + bytes(7) + b"\x08Europe", "tzdata"),
+    ):
+        with pytest.raises(UnsupportedType, match=advice):
+            decode(Encoded(head))
 
 
 def test_arrays_that_lie_are_corrupt() -> None:
@@ -105,7 +117,6 @@ def test_arrays_that_lie_are_corrupt() -> None:
         ndarray("<S9999999999", "C", bytes(8), 1),
         ndarray("<U2147483647", "C", bytes(8), 1),
         ndarray("<M8[0s]", "C", bytes(7), 1),
-        ndarray("<g16:7", "C", bytes(16), 1),
         ndarray(None, "C", bytes(8), 1),
         ndarray(5, "C", bytes(8), 1),
         ndarray("<i4", "C", 0, 2),
@@ -142,10 +153,8 @@ def test_buffers_that_do_not_fit_are_corrupt() -> None:
 def test_zones_that_are_no_zones_are_corrupt() -> None:
     packed = bytes([7, 232, 1, 1, 0, 0, 0, 0, 0, 0, 0])
     for zone in (
-        b"\x08Nowhere/Land",
         b"\x08../../etc/passwd",
         b"\x08/etc/passwd",
-        b"\x08Europe",
         b"\x08",
         b"\x08Europe/\x00",
         b"\x08" + b"A" * 300,

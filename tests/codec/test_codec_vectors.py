@@ -103,7 +103,7 @@ VECTORS: list[tuple[Any, str]] = [
     (range(0, 10, 2), "94 d4 00 07 00 0a 02"),
     (slice(1, None), "94 d4 00 08 01 c0 c0"),
     (Colour.RED, "93 d4 00 09 a6 63 6f 6c 6f 75 72 a3 52 45 44"),
-    (Right.READ | Right.WRITE, "93 d4 00 09 a5 72 69 67 68 74 03"),
+    (Right.READ | Right.WRITE, "93 d4 00 09 a5 72 69 67 68 74 aa 52 45 41 44 7c 57 52 49 54 45"),
     (Point(1, 2.5), "96 d4 00 0a a5 70 6f 69 6e 74 a1 78 01 a1 79 cb 40 04 00 00 00 00 00 00"),
     (Money(5), "93 d4 00 0b a5 6d 6f 6e 65 79 05"),
     (np.array([1, 2], "<i2"), "95 d4 00 0c a3 3c 69 32 a1 43 c4 04 01 00 02 00 02"),

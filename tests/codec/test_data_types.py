@@ -7,6 +7,7 @@ collection. Tests with JAX are `real`: JAX warns at each later fork, so they run
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import datetime
 import decimal
 import gc
@@ -31,6 +32,7 @@ from laila.cli.entries import plain
 from laila.codec import Encoded, decode, encode, type_registry
 from laila.errors import BadValue, Corrupt, LimitExceeded, UnsupportedType
 from laila.macros.defaults import DefaultPolicy, DefaultTCPIPProtocol
+from laila.maif import create_maif
 from laila.pools import FilesystemPool
 from tests.support.sameness import forged, limited
 from tests.support.scheduling import DATA_PACKAGES
@@ -92,6 +94,11 @@ def refused(value: Any, advice: str) -> None:
 
 def corrupt(message: str, *parts: Any) -> None:
     with pytest.raises(Corrupt, match=message):
+        decode(forged(*parts))
+
+
+def unsupported(message: str, *parts: Any) -> None:
+    with pytest.raises(UnsupportedType, match=message):
         decode(forged(*parts))
 
 
@@ -262,6 +269,30 @@ def test_what_torch_cannot_give_is_refused_with_advice(torch: Any) -> None:
         encode(torch.ones(1).expand(2**40))
 
 
+def test_tensors_are_embeddings(torch: Any) -> None:
+    grid = torch.arange(6.0).reshape(2, 3)
+    artifact = create_maif("agent")
+    for vectors in (grid, grid.bfloat16().requires_grad_(), list(grid), grid.to_sparse()):
+        artifact.add_embeddings(vectors)
+        assert artifact.get_content_list()[-1]["content"].tolist() == grid.tolist()
+    grid.resize_(100)
+
+
+def test_tensors_in_a_field_that_the_class_lacks_stay_tied(torch: Any) -> None:
+    weight = torch.randn(N)
+    new = laila.register(dataclasses.make_dataclass("Model", ["weights", "step"]))
+    entry = laila.variable(new([weight, weight], 1))
+    old = laila.register(dataclasses.make_dataclass("Model", ["step"]))
+    try:
+        entry.data = old(torch.full((N,), entry.data.step))
+        laila.register(new)
+        first, second = entry.data.weights
+        assert torch.equal(first, weight)
+        assert first.data_ptr() == second.data_ptr()
+    finally:
+        codec.unregister(new)
+
+
 def test_the_command_line_shows_a_state_dict(torch: Any) -> None:
     shown = plain(OrderedDict(a=torch.ones(1), b=torch.ones(1).to_sparse()))
     tensor = {"$type": "Tensor", "dtype": "torch.float32", "shape": [1]}
@@ -270,7 +301,7 @@ def test_the_command_line_shows_a_state_dict(torch: Any) -> None:
 
 def test_inconsistent_tensors_are_corrupt(torch: Any) -> None:
     corrupt("need 8 bytes, not 4", "torch.Tensor", bytes(4), "float32", [2], [0], None, False, False)
-    corrupt("no dtype 'load'", "torch.Tensor", bytes(4), "load", [1], [0], None, False, False)
+    unsupported(r"torch \d.*no dtype 'load'", "torch.Tensor", bytes(4), "load", [1], [0], None, False, False)
     corrupt("quantized", "torch.Tensor", bytes(4), "qint8", [4], [0], None, False, False)
     corrupt("order", "torch.Tensor", bytes(4), "uint8", [2, 2], [0, 0], None, False, False)
     corrupt("invalid length", "torch.Tensor", bytes(4), "uint8", [-1, -4], [0, 1], None, False, False)
@@ -298,7 +329,7 @@ def check_jax() -> None:
     with pytest.raises(UnsupportedType, match="jax_enable_x64"):
         decode(forged("jax.Array", bytes(8), "float64", [1]))
     corrupt("need 4 bytes", "jax.Array", bytes(8), "float32", [1])
-    corrupt("no dtype", "jax.Array", bytes(8), "object", [1])
+    unsupported("no dtype", "jax.Array", bytes(8), "object", [1])
     values[0].delete()
     refused(values[0], "deleted")
 
@@ -509,6 +540,16 @@ def test_a_stream_does_not_choose_the_code_of_an_extension_type(pa: Any, pd: Any
         pa.unregister_extension_type("tests.noted")
     known = pa.table(pd.DataFrame({"arrow.py_extension_type": pd.period_range("2024", periods=2)}))
     assert decode(encode(known)).equals(known)
+
+
+def test_an_extension_type_that_pyarrow_lacks_is_not_read_as_its_storage(pa: Any) -> None:
+    field = pa.field("y", pa.int8(), metadata={"ARROW:extension:name": "arrow.future"})
+    table = pa.table({"x": pa.array([[1]], pa.list_(field))})
+    unsupported(f"pyarrow {pa.__version__} .*'arrow.future'", "pyarrow.Table", stream(pa, table))
+    field = pa.field("x", pa.binary(16), metadata={"ARROW:extension:name": "arrow.uuid"})
+    table = pa.table([[bytes(16)]], schema=pa.schema([field]))
+    refused(table, "other types")
+    assert decode(encode(pa.ipc.open_stream(stream(pa, table)).read_all()))["x"].type == pa.uuid()
 
 
 def test_the_byte_order_and_the_buffers_of_views_are_checked(
@@ -739,9 +780,7 @@ def test_a_reader_takes_only_models_that_it_has_registered_or_written(
     try:
         assert decode(encoded) == model(level=2)
         name = f"{__name__}.Settings"
-        corrupt("fields level, not other", "pydantic.BaseModel", name, {"other": 1}, [], None, None)
-        corrupt("other private", "pydantic.BaseModel", name, {"level": 1}, [], None, {"_more": 1})
-        corrupt("registered as pydantic model", "collections.namedtuple", name, {"level": 1})
+        unsupported("registered as pydantic model", "collections.namedtuple", name, {"level": 1})
     finally:
         codec.unregister(model)
 

@@ -19,7 +19,8 @@ _VERSION_5 = 4
 _SCHEMA, _DICTIONARY, _BATCH = 1, 2, 3
 _TIMESTAMP, _UNION = 10, 14
 _PAIR = struct.Struct("<QQ")
-_OF_PANDAS = (b"pandas.period", b"pandas.interval")  # their parameters are JSON
+EXTENSION_NAME = b"ARROW:extension:name"
+OF_PANDAS = (b"pandas.period", b"pandas.interval")  # their parameters are JSON
 
 
 class _Table:
@@ -77,7 +78,11 @@ def count_items(metadata: bytes, body_bytes: int) -> int:
     require(not message.vector(4), "a message has metadata of its own")
     if kind == _SCHEMA:
         # pyarrow would swap the bytes of arrays that are not validated yet.
-        require(header.byte(0) == (sys.byteorder == "big"), "its byte order differs from this machine's")
+        if header.byte(0) != (sys.byteorder == "big"):
+            raise UnsupportedType(
+                "holds Arrow data whose byte order differs from this machine's: read it on a machine like the "
+                "writer's, and store it as a Parquet file"
+            )
         room = len(metadata)
         for size in _sizes(header, 1, 2):
             room -= size
@@ -94,7 +99,7 @@ def count_items(metadata: bytes, body_bytes: int) -> int:
 
 
 def _check_extension(name: bytes) -> None:
-    if name not in _OF_PANDAS and (not name.startswith(b"arrow.") or name == b"arrow.py_extension_type"):
+    if name not in OF_PANDAS and (not name.startswith(b"arrow.") or name == b"arrow.py_extension_type"):
         shown = name[:100].decode(errors="replace")
         raise UnsupportedType(
             f"has a column of the extension type {shown!r}, and laila runs no code that stored data names: "
@@ -108,7 +113,7 @@ def _sizes(owner: _Table, children: int, metadata: int) -> Iterator[int]:
     """Yield the least number of bytes that each part of a schema, or of one of its fields, takes."""
     for pair in owner.tables(metadata):
         yield 4 + len(pair.vector(0)) + len(pair.vector(1))
-        if pair.text(0) == b"ARROW:extension:name":
+        if pair.text(0) == EXTENSION_NAME:
             _check_extension(pair.text(1))
     for field in owner.tables(children):
         yield 4 + len(field.vector(0))

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 from collections import Counter, OrderedDict, deque
+from copy import deepcopy
 from typing import Any
 
-from laila.codec import type_registry
+from laila.codec import type_registry, unknown_fields
 from laila.codec.adapter import Adapter, refusal, require
+from laila.codec.type_registry import RegisteredClass
+from laila.codec.unknown_fields import FIELDS, UnknownFields
 
 
 def _join_ordered(items: dict[Any, Any], attributes: dict[Any, Any]) -> OrderedDict[Any, Any]:
@@ -28,7 +32,7 @@ def _split_ordered(value: OrderedDict[Any, Any]) -> tuple[Any, ...]:
 
 
 def _join_deque(items: list[Any], maxlen: int | None) -> deque[Any]:
-    require(maxlen is None or len(items) <= maxlen, "it has more items than its maxlen")
+    require(maxlen is None or len(items) <= maxlen <= sys.maxsize, "it has more items than its maxlen")
     return deque(items, maxlen)
 
 
@@ -39,8 +43,23 @@ def _split_named(value: Any) -> tuple[Any, ...]:
     return type_registry.name_for_writing(type(value), value._fields), fields
 
 
-def _join_named(name: str, fields: dict[Any, Any]) -> Any:
-    return tuple.__new__(type_registry.class_for_reading(name, "namedtuple", fields), fields.values())
+def _match_named(name: str, fields: dict[Any, Any]) -> tuple[RegisteredClass, UnknownFields]:
+    names = tuple(fields)
+    registration = type_registry.class_for_reading(name, "namedtuple", names)
+    if names == registration.fields:
+        return registration, {}
+    return registration, {FIELDS: unknown_fields.take(fields, registration.fields)}
+
+
+def _join_named(registration: RegisteredClass, fields: dict[str, Any]) -> Any:
+    cls: Any = registration.cls
+    if len(fields) < len(registration.fields):
+        # Copies, because the caller may change the value that it has read.
+        fields |= {name: deepcopy(value) for name, value in cls._field_defaults.items() if name not in fields}
+    try:
+        return tuple.__new__(cls, map(fields.__getitem__, registration.fields))
+    except KeyError as error:
+        raise type_registry.missing_field(registration, error.args[0]) from None
 
 
 ADAPTERS = (
@@ -48,6 +67,12 @@ ADAPTERS = (
     Adapter("collections.Counter", Counter, lambda value: (dict(value),), Counter, (dict,), ""),
     Adapter("collections.deque", deque, lambda v: (list(v), v.maxlen), _join_deque, (list, int | None), ""),
     Adapter(
-        "collections.namedtuple", type_registry.is_namedtuple, _split_named, _join_named, (str, dict), ""
+        "collections.namedtuple",
+        type_registry.is_namedtuple,
+        _split_named,
+        _join_named,
+        (str, dict),
+        "",
+        _match_named,
     ),
 )

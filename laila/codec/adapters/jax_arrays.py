@@ -30,7 +30,8 @@ def _split(array: Any) -> tuple[Any, ...]:
 
 
 def _join(data: memoryview, name: str, shape: list[Any]) -> Any:
-    require(name in _DTYPES, f"JAX {jax.__version__} has no dtype {name[:50]!r}")
+    if name not in _DTYPES:
+        raise ValueError(f"it has no dtype {name[:50]!r}")
     dtype = _DTYPES[name]
     needed = math.prod(arrays.check_shape(shape)) * dtype.itemsize
     require(needed == data.nbytes, f"its shape and dtype need {needed} bytes, not {data.nbytes}")

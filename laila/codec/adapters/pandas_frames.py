@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo
 import numpy as np
 import pandas as pd
 
-from laila.codec.adapter import Adapter, require
+from laila.codec.adapter import Adapter, require, validating
 from laila.codec.arrays import writable
 
 _SHORT_RANGE = 1024  # labels; up to this many need not be backed by bytes
@@ -106,8 +106,9 @@ def _join_index(values: Any, name: Any, frequency: str | None) -> Any:
     index = pd.Index(_own(values), values.dtype, copy=False, name=name, tupleize_cols=False)
     if frequency is not None:
         require(isinstance(index, pd.DatetimeIndex | pd.TimedeltaIndex), "it has a frequency and no times")
+        offset = pd.tseries.frequencies.to_offset(frequency)
         with contextlib.suppress(ValueError):  # pandas keeps some frequencies that its own check refuses
-            index.freq = frequency
+            index.freq = offset
     return index
 
 
@@ -128,6 +129,7 @@ def _split_levels(index: Any) -> tuple[Any, ...]:
     return [_listed(level) for level in index.levels], list(index.codes), list(index.names)
 
 
+@validating()
 def _join_levels(levels: list[Any], codes: list[Any], names: list[Any]) -> Any:
     _require_listed(*levels)
     return pd.MultiIndex(
@@ -138,6 +140,7 @@ def _join_levels(levels: list[Any], codes: list[Any], names: list[Any]) -> Any:
 # ---- extension arrays and scalars ----
 
 
+@validating()
 def _join_categorical(codes: Any, categories: Any, ordered: bool) -> Any:
     _require_listed(categories)
     return pd.Categorical.from_codes(writable(codes, 1, "i"), categories, ordered)

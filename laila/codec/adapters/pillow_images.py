@@ -37,7 +37,8 @@ def _split(image: Any) -> tuple[Any, ...]:
 def _join(
     data: memoryview, mode: str, size: list[Any], colours: str | None, palette: bytes, info: Any
 ) -> Any:
-    require(mode in Image.MODES and colours in (None, "RGB", "RGBA", "CMYK"), "its mode is unknown")
+    if mode not in Image.MODES or colours not in (None, "RGB", "RGBA", "CMYK"):
+        raise ValueError(f"it has no mode {mode[:20]!r} with this palette")
     width, height = check_shape(size)
     require(_nbytes(mode, width, height) == data.nbytes, "its pixels do not fill its size")
     require(width or height <= _LONGEST_EMPTY, "it has rows and no width")

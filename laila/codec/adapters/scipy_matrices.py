@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from scipy import sparse
 
-from laila.codec.adapter import Adapter, require
+from laila.codec.adapter import Adapter, require, validating
 from laila.codec.arrays import check_shape, writable
 
 _STORED_AS = {
@@ -51,6 +51,13 @@ def _join(name: str, lengths: list[Any], data: Any, indices: list[Any]) -> Any:
     build = _CLASSES[form + name[3:]]
     data = writable(data, {"bsr": 3, "dia": 2}.get(form, 1), "biufc")
     indices = [writable(index, 1, "i") for index in indices]
+    if len(shape) != 2:
+        build((1,) * len(shape))  # fails if this release of scipy does not support so many dimensions
+    return _assemble(build, form, shape, data, indices).asformat(name[:3])
+
+
+@validating()
+def _assemble(build: Any, form: str, shape: tuple[int, ...], data: Any, indices: list[Any]) -> Any:
     if form == "coo":
         value = build((data, tuple(indices)), shape=shape)
     elif form == "dia":
@@ -66,7 +73,7 @@ def _join(name: str, lengths: list[Any], data: Any, indices: list[Any]) -> Any:
         )
         value = build((data, positions, starts), shape=shape)
         value.check_format(full_check=True)
-    return value.asformat(name[:3])
+    return value
 
 
 ADAPTERS = (

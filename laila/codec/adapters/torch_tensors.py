@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from laila.codec import arrays
-from laila.codec.adapter import Adapter, RawBytes, SharedBytes, refusal, require
+from laila.codec.adapter import Adapter, RawBytes, SharedBytes, refusal, require, validating
 
 
 def _name(constant: Any) -> str:
@@ -59,7 +59,8 @@ def _join_dense(data: memoryview, name: str, shape: list[Any], order: list[Any])
 
 
 def _join_dtype(name: str) -> Any:
-    require(name in _DTYPES, f"torch {torch.__version__} has no dtype {name[:50]!r}")
+    if name not in _DTYPES:
+        raise ValueError(f"it has no dtype {name[:50]!r}")
     return _DTYPES[name]
 
 
@@ -96,6 +97,7 @@ def _split(tensor: Any) -> tuple[Any, ...]:
     return *_split_dense(values), sparse, *flags
 
 
+@validating()
 def _join_sparse(values: Any, layout: Any, shape: Any, coalesced: Any, *indices: Any) -> Any:
     require(type(layout) is str and type(coalesced) is bool, "it has no layout")
     own = [torch.from_numpy(arrays.writable(index, None, "i")).contiguous() for index in indices]

@@ -33,9 +33,18 @@ def _join_variable(dims: list[Any], data: Any, attrs: Any, encoding: Any) -> Any
     return xr.Variable(dims, data, attrs, encoding, fastpath=plain)  # else xarray converts some objects
 
 
+def _base_variable(variable: Any) -> Any:
+    return variable.to_base_variable() if type(variable) is xr.IndexVariable else variable
+
+
+def _base_variables(owner: Any) -> dict[Any, Any]:
+    return {name: _base_variable(variable) for name, variable in owner.variables.items()}
+
+
 def _split_coordinates(owner: Any) -> tuple[Any, ...]:
     """The coordinates and the indexes. A coordinate of an index has only its dtype, attrs and encoding."""
-    variables, indexes = dict(owner.coords.variables), []
+    variables = _base_variables(owner.coords)
+    indexes = []
     for index, members in owner.xindexes.group_by_index():
         if type(index) not in (PandasIndex, PandasMultiIndex):
             advice = f"store its drop_indexes({list(members)}), and set that index again after reading"
@@ -82,7 +91,7 @@ def _require_variables(variables: dict[Any, Any]) -> dict[Any, Any]:
 
 
 def _split_array(array: Any) -> tuple[Any, ...]:
-    return array.variable, array.name, *_split_coordinates(array)
+    return _base_variable(array.variable), array.name, *_split_coordinates(array)
 
 
 def _join_array(variable: Any, name: Any, coordinates: Any, indexes: list[Any]) -> Any:
@@ -93,7 +102,7 @@ def _join_array(variable: Any, name: Any, coordinates: Any, indexes: list[Any]) 
 
 
 def _split_dataset(dataset: Any) -> tuple[Any, ...]:
-    return dict(dataset.data_vars.variables), dataset.attrs, dataset.encoding, *_split_coordinates(dataset)
+    return _base_variables(dataset.data_vars), dataset.attrs, dataset.encoding, *_split_coordinates(dataset)
 
 
 def _join_dataset(variables: Any, attrs: Any, encoding: Any, coordinates: Any, indexes: list[Any]) -> Any:
@@ -103,11 +112,12 @@ def _join_dataset(variables: Any, attrs: Any, encoding: Any, coordinates: Any, i
 
 
 ADAPTERS = (
+    Adapter("xarray.Variable", xr.Variable, _split_variable, _join_variable, (list, _Values, dict, dict)),
     Adapter(
-        "xarray.Variable",
-        lambda kind: kind is xr.Variable or kind is xr.IndexVariable,
+        "xarray.IndexVariable",
+        xr.IndexVariable,
         _split_variable,
-        _join_variable,
+        lambda *parts: _join_variable(*parts).to_index_variable(),
         (list, _Values, dict, dict),
     ),
     Adapter("xarray.DataArray", xr.DataArray, _split_array, _join_array, (xr.Variable, object, dict, list)),

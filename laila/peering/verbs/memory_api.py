@@ -15,7 +15,7 @@ from functools import partial
 from itertools import compress
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
-from laila.codec import Encoded
+from laila.codec import Encoded, unknown_fields
 from laila.errors import BadValue, DeadlineExceeded, LailaError, UnsupportedType
 from laila.peering.futures import Future, collect
 from laila.peering.verbs.call_future import CallFuture, CopyFuture, ListingFuture
@@ -334,6 +334,7 @@ class MemoryApi(HtmlRepr, ABC):
             OutcomeUnknown: The answer to the write was lost, so it may have taken effect. It was not repeated.
             QuorumLost: Too few replicas answered. The write may have taken effect, and was not repeated.
             Immutable: The entry is a constant with a random id.
+            UnsupportedType: The result cannot be encoded, or would lose stored fields that this program's class lacks.
             BadValue: The pool cannot make conditional writes.
         """
         return run(self._updating(key, function, default, timeout, target))
@@ -623,6 +624,9 @@ def _conditional_write(
             "a condition on a list needs distinct entries, and if_version= one version or None for each"
         )
     conditions = {entry.global_id: version for entry, version in zip(given, versions, strict=True)}
+    for entry in given:
+        if entry._untraceable is not None and conditions[entry.global_id] is not None:
+            raise unknown_fields.unchecked_replacement(entry._untraceable)
     return VersionedRequest.write(conditions, [item for entry in given for item in entry._to_store()]), plural
 
 

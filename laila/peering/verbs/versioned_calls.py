@@ -228,7 +228,7 @@ def updating(
             request = VersionedRequest.write({entry.global_id: None}, [(entry.global_id, entry.record)])
         else:
             old: Entry = read.result
-            entry = old._updated(function(old._writable_data()))
+            entry = old._updated(function)
             request = VersionedRequest.write({entry.global_id: old.version}, entry._to_store())
         yield (write := send(request))
         if not isinstance(write.exception, ConditionFailed):

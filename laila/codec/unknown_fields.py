@@ -1,0 +1,202 @@
+"""Unknown fields: stored fields that this program's class lacks, and how they survive a write.
+
+A class is *outdated* once this process has read an object of it with unknown fields. An object is *traceable* if laila
+knows which unknown fields belong to it. No unknown field is dropped silently:
+
+- The fields stay undecoded, because they may hold classes that this program lacks too. A table links them to the object
+  that was read, and they are written whenever that object is. The object itself does not show them.
+- A copy is not traceable, nor is an object without weak references outside of an `update`. If the write replaces a
+  known record, `Rewrite` finds the object's predecessor, or refuses the write.
+- A new entry with an untraceable object of an outdated class cannot be stored with `if_version=`.
+- Any other write of an untraceable object of an outdated class warns. It cannot be refused, because an old program must
+  still be able to store new objects.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Container, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from msgpack import ExtType
+
+from laila.codec import type_registry
+from laila.codec.msgpack_head import Buffer
+from laila.codec.type_registry import RegisteredClass
+from laila.errors import Corrupt, UnsupportedType
+
+UnknownFields = dict[int, Any]
+"""The index of an object's part -> what was taken out of it: a dict of fields, or a list of their names."""
+FIELDS = 1
+"""The index of the part with the fields, which follows the name of the class."""
+_Path = tuple[Any, ...]
+
+_by_object: dict[int, tuple[weakref.ref[Any], UnknownFields]] = {}
+
+
+class Undecoded(NamedTuple):
+    """An array with a mark inside an unknown field. `RawBytes` stands in place of a buffer number."""
+
+    mark: ExtType
+    parts: list[Any]
+
+
+def take(stored: dict[str, Any], known: Container[str]) -> dict[str, Any]:
+    """Remove the fields that are not `known` from `stored`, and return them. Raises Corrupt."""
+    if any(type(name) is not str for name in stored):
+        raise Corrupt("an object whose fields have no names")
+    return {name: stored.pop(name) for name in list(stored) if name not in known}
+
+
+def merge(parts: Sequence[Any], unknown: UnknownFields) -> list[Any]:
+    """Return the parts of an object with its unknown fields put back."""
+    merged = list(parts)
+    for index, taken in unknown.items():
+        if type(taken) is dict:
+            merged[index] = (parts[index] or {}) | taken
+        else:
+            merged[index] = sorted({*parts[index], *taken})
+    return merged
+
+
+def keep(registration: RegisteredClass, value: Any, unknown: UnknownFields) -> UnknownFields:
+    """Link unknown fields to their object for as long as it lives. Return those that are not declared as removed."""
+    kept: UnknownFields = {}
+    for index, taken in unknown.items():
+        if names := [name for name in taken if name not in registration.removed]:
+            kept[index] = {name: taken[name] for name in names} if type(taken) is dict else names
+    if kept:
+        earlier = type_registry.outdated.get(type(value), [])
+        type_registry.outdated[type(value)] = _names(earlier, *kept.values())
+    if type(value) in type_registry.outdated and hasattr(type(value), "__weakref__"):
+        key = id(value)
+        forget = _by_object.pop  # the module's globals may be gone when the callback runs at exit
+        _by_object[key] = weakref.ref(value, lambda _: forget(key, None)), kept
+    return kept
+
+
+def of(value: Any, rewrite: Rewrite | None) -> UnknownFields | None:
+    """Return the unknown fields of an object, or None if it is not traceable."""
+    found = (rewrite and rewrite.objects.get(id(value))) or _by_object.get(id(value))
+    return found[1] if found else None
+
+
+def untraceable(objects: dict[int, Any], rewrite: Rewrite | None) -> set[type]:
+    """Return the classes of the objects that are not traceable."""
+    return {type(value) for value in objects.values() if of(value, rewrite) is None}
+
+
+def warning(cls: type) -> str:
+    """Return the warning for writing an untraceable object of an outdated class."""
+    names = type_registry.outdated.get(cls, [])
+    return (
+        f"this program has read a {cls.__qualname__} with the fields {names}, which its class lacks, and now stores "
+        f"one without them. To change a stored value without losing them, use laila.update. {_remedy(cls, names)}"
+    )
+
+
+def unchecked_replacement(cls: type) -> UnsupportedType:
+    """Return the error for replacing a version by a new entry with an untraceable object of an outdated class."""
+    names = type_registry.outdated.get(cls, [])
+    return UnsupportedType(
+        f"this write may lose the stored fields {names} of a {cls.__qualname__}, which this program's class lacks: "
+        f"use laila.update, or `evolve` of the variable that you read. {_remedy(cls, names)}",
+        type_name=cls.__qualname__,
+    )
+
+
+def _names(*groups: Iterable[str]) -> list[str]:
+    return sorted({name[:100] for group in groups for name in group})[:20]
+
+
+def _remedy(cls: type, names: list[str]) -> str:
+    return (
+        f"If the fields are new, upgrade this program; if they are obsolete, register {cls.__qualname__} with "
+        f"removed={names}"
+    )
+
+
+def _refusal(cls: type, names: list[str], why: str) -> UnsupportedType:
+    return UnsupportedType(
+        f"would lose the stored fields {names} of a {cls.__qualname__}, {why}. {_remedy(cls, names)}",
+        path="",
+        type_name=cls.__qualname__,
+    )
+
+
+class Rewrite:
+    """The replacement of a record, which is an encoded list whose last item is the value.
+
+    Pass it to `decode` for the old record, and to `encode` for the new one. If the first step is left out, `encode`
+    takes it when it has to. The old record is None for a new entry, which may later replace any record.
+    """
+
+    __slots__ = ("is_read", "objects", "paths", "record", "untraceable")
+
+    def __init__(self, record: tuple[bytes, tuple[Buffer, ...]] | None) -> None:
+        self.record = record
+        self.is_read = False
+        self.objects: dict[int, tuple[Any, UnknownFields]] = {}
+        """All dataclasses, named tuples and models of the old value, by their `id`."""
+        self.paths: dict[int, _Path] = {}
+        self.untraceable: type | None = None
+        """A class of which the new value has untraceable objects."""
+
+    def note_read(self, record: list[Any]) -> None:
+        """Note where the objects of the old value are, before the caller changes it."""
+        self.is_read = True
+        if type_registry.outdated and any(unknown for _, unknown in self.objects.values()):
+            self.paths = dict(_paths(record[-1], ()))
+
+    def inherit(self, record: list[Any], written: dict[int, Any]) -> bool:
+        """Pass unknown fields on to the objects that replace their owners, and return whether there were any.
+
+        `written` has the new record's objects of outdated classes. An object inherits only if it is the one new object
+        of its class, and has the path of the one that is gone. Raises UnsupportedType in all other cases in which
+        fields may be lost, because a guess could attach them to the wrong object.
+        """
+        has_inherited = False
+        for cls in untraceable(written, self):
+            gone = {
+                key: unknown
+                for key, (value, unknown) in self.objects.items()
+                if type(value) is cls and key not in written
+            }
+            owner = next((key for key, unknown in gone.items() if unknown), None)
+            if owner is None:
+                continue
+            new = [key for key, value in written.items() if type(value) is cls and key not in self.objects]
+            is_single = len(gone) == len(new) == 1
+            if not is_single or (new[0], self.paths.get(owner)) not in _paths(record[-1], ()):
+                raise _refusal(
+                    cls,
+                    _names(*gone[owner].values()),
+                    "which this program's class lacks: laila cannot tell which new object they belong to. Change the "
+                    "objects in place with laila.update, and add and remove objects in separate updates",
+                )
+            self.objects[new[0]] = written[new[0]], gone[owner]
+            has_inherited = True
+        return has_inherited
+
+
+def require_keys(registration: RegisteredClass, stored: list[str], written: Any) -> None:
+    """Raise UnsupportedType if the functions of a class turn a dict with the `stored` keys into one that lacks some.
+
+    The keys are not put back, because only these functions know what they mean.
+    """
+    if type(written) is dict:
+        lost = [key for key in stored if key not in written and key not in registration.removed]
+        if lost:
+            why = "which its decode and encode functions drop"
+            raise _refusal(registration.cls, _names(lost), why)
+
+
+def _paths(value: Any, path: _Path) -> Iterator[tuple[int, _Path]]:
+    """Yield the `id` and path of each object that keys and fields lead to. A position in a list identifies nothing."""
+    if isinstance(value, dict):
+        for key, item in value.items():
+            yield from _paths(item, (*path, key))
+    elif (names := type_registry.field_names(type(value))) is not None:
+        yield id(value), path
+        for name in names:
+            yield from _paths(getattr(value, name), (*path, name))

@@ -1,0 +1,366 @@
+"""Two releases of an application, whose classes differ, read and write the same values."""
+
+from __future__ import annotations
+
+import dataclasses
+import decimal
+import enum
+import subprocess
+import sys
+import weakref
+from collections import namedtuple
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import msgpack
+import numpy as np
+import pytest
+
+import laila
+from laila import codec
+from laila.codec import decode, encode, type_registry
+from laila.errors import BadValue, UnsupportedType
+from laila.macros.defaults import DefaultPolicy
+from laila.maif import create_maif
+from tests.support.sameness import essence, forged
+
+KINDS = ("dataclass", "slots", "namedtuple", "model", "pydantic dataclass")
+TRACEABLE = ("dataclass", "model")
+Release = Callable[..., Any]
+
+
+@pytest.fixture
+def deploy(monkeypatch: pytest.MonkeyPatch) -> Iterator[Release]:
+    """Register a class in place of the one with its name."""
+    monkeypatch.setattr(type_registry, "by_name", {})
+    monkeypatch.setattr(type_registry, "by_class", {})
+
+    def register(cls: type, name: str = "app.Job", **options: Any) -> Any:
+        if name in type_registry.by_name:
+            codec.unregister(type_registry.by_name[name].cls)
+        return codec.register(cls, name=name, **options)
+
+    yield register
+    type_registry.outdated.clear()
+
+
+@pytest.fixture
+def pydantic() -> Any:
+    import pydantic
+
+    return pydantic
+
+
+@pytest.fixture(params=KINDS)
+def release(request: pytest.FixtureRequest, deploy: Release, pydantic: Any) -> Release:
+    """Define and register a class with required fields, and fields with defaults."""
+
+    def define(required: str, name: str = "app.Job", **defaults: Any) -> Any:
+        names = required.split()
+        if request.param == "namedtuple":
+            return deploy(namedtuple("Job", [*names, *defaults], defaults=defaults.values()), name)
+        if request.param == "model":
+            fields = {field: (Any, defaults.get(field, ...)) for field in (*names, *defaults)}
+            return deploy(pydantic.create_model("Job", **fields), name)
+        cls = type("Job", (), {"__annotations__": dict.fromkeys([*names, *defaults], Any), **defaults})
+        if request.param == "pydantic dataclass":
+            return deploy(pydantic.dataclasses.dataclass(cls), name)
+        has_slots = request.param == "slots"
+        return deploy(dataclasses.dataclass(cls, slots=has_slots, frozen=has_slots), name)
+
+    return define
+
+
+@pytest.fixture
+def policy() -> Iterator[Any]:
+    with DefaultPolicy() as policy:
+        yield policy
+
+
+def store(policy: Any, value: Any, entry: Any = laila.variable) -> None:
+    policy.memorize(entry(value, nickname="job")).wait()
+
+
+def copied(job: Any, **changes: Any) -> Any:
+    if dataclasses.is_dataclass(job):
+        return dataclasses.replace(job, **changes)
+    return job._replace(**changes) if isinstance(job, tuple) else job.model_copy(update=changes)
+
+
+def test_fields_are_matched_by_name(release: Release) -> None:
+    stored = encode([release("a b gone")(a=1, b=(2,), gone=0)])
+    new = release("b a", c=3)
+    assert decode(stored) == [new(a=1, b=(2,))]
+    assert repr(decode(stored)) == "[Job(b=(2,), a=1, c=3)]"
+
+
+def test_a_new_field_without_a_default_is_named(release: Release) -> None:
+    stored = encode(release("a")(a=1))
+    release("a owner")
+    with pytest.raises(
+        UnsupportedType, match=r"app\.Job without the field 'owner'.*give that field a default"
+    ):
+        decode(stored)
+
+
+@pytest.mark.parametrize("entry", [laila.variable, laila.constant])
+def test_an_old_update_keeps_a_new_field(release: Release, deploy: Release, policy: Any, entry: Any) -> None:
+    new = release("a", c=3)
+    store(policy, new(a=0, c=7), entry)
+    old = release("a")
+    for function in (lambda job: job, lambda job: copied(job, a=1), lambda job: old(a=job.a + 1)):
+        policy.update("job", function)
+    deploy(new)
+    assert policy.remember("job").data == new(a=2, c=7)
+
+
+def test_the_next_version_of_a_variable_keeps_nested_fields(release: Release, deploy: Release) -> None:
+    outer = release("inner", c=0)
+    inner = release("a", "app.Inner", d=0)
+    entry = laila.variable({"job": outer(inner=inner(a=0, d=8), c=7)})
+    release("inner")
+    release("a", "app.Inner")
+
+    def advance(value: Any) -> Any:
+        job = value["job"]
+        return {"job": copied(job, inner=copied(job.inner, a=job.inner.a + 1))}
+
+    entry = entry.evolve(advance(entry.data))
+    entry.data = advance(entry.data)
+    deploy(outer)
+    deploy(inner, "app.Inner")
+    assert entry.data == {"job": outer(inner=inner(a=2, d=8), c=7)}
+
+
+def test_fields_follow_their_objects_through_a_list(release: Release, deploy: Release, policy: Any) -> None:
+    new = release("a", c=0)
+    store(policy, [new(a=1, c=c) for c in (1, 2, 3)])
+    old = release("a")
+    with pytest.warns(UserWarning, match="stores one without them"):
+        policy.update("job", lambda jobs: [*jobs, old(a=2)])
+    policy.update("job", lambda jobs: jobs[:0:-1])
+    deploy(new)
+    assert [(job.a, job.c) for job in policy.remember("job").data] == [(2, 0), (1, 3), (1, 2)]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda jobs: jobs | {"queue": [copied(jobs["queue"][0])]},
+        lambda jobs: jobs | {"x": copied(jobs["y"]), "y": copied(jobs["x"])},
+        lambda jobs: jobs | {"x": copied(jobs["y"]), "y": None},
+    ],
+    ids=["in a list", "swapped", "moved"],
+)
+def test_an_ambiguous_update_is_refused(release: Release, deploy: Release, policy: Any, change: Any) -> None:
+    new = release("a", c=0)
+    store(policy, {"x": new(a=1, c=1), "y": new(a=2, c=2), "queue": [new(a=3, c=3)]})
+    old = release("a")
+    before = policy.remember("job").result
+    for write in (lambda: policy.update("job", change), lambda: before.evolve(change(before.data))):
+        with pytest.raises(
+            UnsupportedType, match=r"lose the stored fields \['c'\] of a Job.*removed=\['c'\]"
+        ):
+            write()
+    assert policy.remember("job").result == before
+    deploy(old, removed=["c"])
+    policy.update("job", change)
+    deploy(new)
+    assert policy.remember("job").data["x"].c == 0
+
+
+def test_a_copy_warns_and_cannot_replace_a_version(release: Release, deploy: Release, policy: Any) -> None:
+    new = release("a", c=0)
+    store(policy, new(a=1, c=7))
+    release("a")
+    seen = policy.remember("job", versioned=True).result
+    job = copied(seen.data, a=2)
+    with pytest.warns(UserWarning, match=r"Job with the fields \['c'\]"):
+        create_maif("app").add_value(job)
+    with pytest.warns(UserWarning, match="use laila.update") as warned:
+        entry = laila.constant(job, nickname="job")
+    assert warned[0].filename == __file__
+    with pytest.raises(UnsupportedType, match=r"\['c'\] of a Job.*evolve"):
+        policy.memorize(entry, if_version=seen.version)
+    policy.memorize(seen.evolve(job), if_version=seen.version).wait()
+    deploy(new)
+    assert policy.remember("job").data == new(a=2, c=7)
+
+
+@pytest.mark.parametrize("release", TRACEABLE, indirect=True)
+def test_an_object_takes_its_fields_anywhere_while_it_lives(release: Release, deploy: Release) -> None:
+    new = release("a", c=0)
+    stored = encode(new(a=1, c=7))
+    complete = encode(release("a")(a=1))
+    job = decode(stored)
+    assert encode(decode(complete)) == complete
+    job.a = 2
+    assert vars(job) == {"a": 2}
+    artifact = create_maif("app")
+    artifact.add_value([job])
+    deploy(new)
+    assert artifact.values == [[new(a=2, c=7)]]
+    reference = weakref.ref(job)
+    del job
+    assert reference() is None
+
+
+def test_a_new_field_may_hold_new_classes_and_buffers(release: Release, deploy: Release, policy: Any) -> None:
+    state = deploy(enum.Enum("State", "DONE"), "app.State")
+    content = [{state.DONE: np.arange(5000)}, {"k": b"x" * 70000}, np.ma.ones(3), {decimal.Decimal(1)}]
+    new = release("c a")
+    store(policy, new(a=None, c=content))
+    codec.unregister(state)
+    release("a")
+    policy.update("job", lambda job: copied(job, a=np.ones(5000)))
+    deploy(new)
+    deploy(state, "app.State")
+    job = policy.remember("job").data
+    assert essence([job.a, job.c]) == essence([np.ones(5000), content])
+
+
+def test_a_dataclass_computes_its_new_fields(deploy: Release) -> None:
+    stored = encode([deploy(dataclasses.make_dataclass("Job", "a"))(2)] * 2)
+
+    @deploy
+    @dataclasses.dataclass(slots=True)
+    class Job:
+        a: int
+        tags: list[str] = dataclasses.field(default_factory=list)
+        twice: int = dataclasses.field(init=False)
+
+        def __post_init__(self) -> None:
+            self.twice = 2 * self.a
+
+    first, second = decode(stored)
+    assert first == Job(2)
+    assert first.tags is not second.tags
+    deploy(dataclasses.make_dataclass("Job", ["a", ("late", int, dataclasses.field(init=False))]))
+    with pytest.raises(UnsupportedType, match="without the field 'late'"):
+        decode(stored)
+    deploy(dataclasses.make_dataclass("Job", "a", namespace={"__post_init__": lambda job: 1 / 0}))
+    with pytest.raises(UnsupportedType, match="class rejects .ZeroDivisionError"):
+        decode(stored)
+
+
+def test_a_model_gets_its_defaults_and_keeps_private_attributes(
+    deploy: Release, pydantic: Any, policy: Any
+) -> None:
+    old = deploy(pydantic.create_model("Job", a=(int, ...)))
+    store(policy, old(a=2))
+
+    @deploy
+    class Job(pydantic.BaseModel, extra="allow"):
+        a: int
+        twice: int = pydantic.Field(default_factory=lambda fields: 2 * fields["a"])
+        folder: Path = pydantic.Field("out", validate_default=True)
+        _tries: int = 3
+        _log: list[str] = pydantic.PrivateAttr(default_factory=list)
+        _unset: int
+
+    job = policy.remember("job").data
+    assert (job, job.model_extra, job.model_fields_set) == (Job(a=2), {}, {"a"})
+    job._tries = 9
+    job.twice = 5
+    store(policy, job)
+    deploy(old)
+    policy.update("job", lambda job: old(a=job.a))
+    deploy(Job)
+    back = policy.remember("job").data
+    assert (back, back.model_fields_set) == (job, job.model_fields_set)
+    store(policy, Job(a=1, more=1))
+    deploy(pydantic.create_model("Job", more=(int, 0)))
+    assert policy.remember("job").data.model_dump() == {"more": 1}
+
+
+def test_a_root_model_keeps_its_private_attributes(deploy: Release, pydantic: Any) -> None:
+    @deploy
+    class Numbers(pydantic.RootModel[list[int]]):
+        _unit: str = "m"
+
+    numbers = Numbers([1])
+    numbers._unit = "km"
+    assert decode(encode(numbers))._unit == "km"
+
+
+def test_an_unregistered_named_tuple_may_change_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(globals(), "Row", namedtuple("Row", "b a c", defaults=[3]))
+    assert decode(forged("collections.namedtuple", f"{__name__}.Row", {"a": 1, "b": 2})) == (2, 1, 3)
+
+
+@pytest.mark.parametrize("base", [enum.Enum, enum.Flag, enum.IntFlag])
+def test_members_are_matched_by_name(deploy: Release, base: Any) -> None:
+    stored = encode(deploy(base("Right", "READ WRITE")).READ)
+    new = deploy(base("Right", "ADMIN WRITE READ"))
+    assert decode(stored) is new.READ
+    deploy(base("Right", "VIEW"))
+    with pytest.raises(UnsupportedType, match=r"app\.Job with the member 'READ'.*alias"):
+        decode(stored)
+    renamed = deploy(base("Right", {"VIEW": 1, "READ": 1}))
+    assert decode(stored) is renamed.VIEW
+
+
+def test_a_flag_may_be_stored_as_a_number_or_have_unnamed_bits(deploy: Release) -> None:
+    right = deploy(enum.IntFlag("Right", {"READ": 1, "WRITE": 2, "a|b": 4, "WIDE": 24}))
+    assert (
+        decode((msgpack.packb([msgpack.ExtType(0, b"\x09"), "app.Job", 3]), ())) is right.READ | right.WRITE
+    )
+    flags = list(map(right, range(-2, 70)))
+    assert decode(encode(flags)) == flags
+
+
+@pytest.mark.parametrize("container", [set, dict.fromkeys])
+@pytest.mark.parametrize("is_frozen", [True, False])
+def test_keys_that_the_class_cannot_tell_apart_are_refused(
+    deploy: Release, container: Any, is_frozen: bool
+) -> None:
+    new = deploy(dataclasses.make_dataclass("Job", "ac", frozen=True))
+    stored = encode(container([(new(1, 1),), (new(1, 2),)]))
+    deploy(dataclasses.make_dataclass("Job", "a", frozen=is_frozen))
+    with pytest.raises(UnsupportedType, match=r"Job differs .* lacks the fields \['c'\]"):
+        decode(stored)
+
+
+def test_an_update_refuses_functions_that_drop_a_key(deploy: Release, policy: Any) -> None:
+    class Job(int):
+        pass
+
+    deploy(Job, encode=lambda job: {"a": int(job), "c": 7}, decode=Job)
+    store(policy, Job(1))
+    functions = {"encode": lambda job: {"a": int(job)}, "decode": lambda stored: Job(stored["a"])}
+    deploy(Job, **functions)
+    assert policy.remember("job").data == 1
+    with pytest.raises(
+        UnsupportedType, match=r"\['c'\] of a .*Job, which its decode and encode functions drop"
+    ):
+        policy.update("job", Job)
+    with pytest.raises(BadValue, match="takes a list"):
+        deploy(Job, **functions, removed="c")
+    deploy(Job, **functions, removed=["c"])
+    assert policy.update("job", Job).data == 1
+
+
+def test_a_decimal_does_not_depend_on_the_context_of_its_writer() -> None:
+    with decimal.localcontext(capitals=0):
+        assert decode(encode(decimal.Decimal("1E+9"))) == 10**9
+
+
+@pytest.mark.real
+def test_an_old_program_in_its_own_process_keeps_a_new_field(
+    deploy: Release, policy: Any, tmp_path: Path
+) -> None:
+    new = deploy(dataclasses.make_dataclass("Job", "ca"))
+    policy.memory.extend(laila.pools.FilesystemPool(tmp_path), "files")
+    policy.memorize(laila.variable(new(7, 1), nickname="job"), pool="files").wait()
+    program = """
+import dataclasses, sys, laila
+Job = laila.register(dataclasses.make_dataclass("Job", "a"), name="app.Job")
+laila.active_policy.memory.extend(laila.pools.FilesystemPool(sys.argv[1]), "files")
+job = laila.update("job", lambda job: Job(job.a + 1), pool="files").data
+"""
+    done = subprocess.run(
+        [sys.executable, "-c", program, tmp_path], capture_output=True, text=True, timeout=120
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+    assert policy.remember("job", pool="files").data == new(7, 2)
