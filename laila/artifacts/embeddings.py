@@ -63,9 +63,10 @@ def _float32_array(value: Any) -> Any:
     np = sys.modules.get("numpy")
     if np is None or not (hasattr(value, "__array__") or isinstance(value, memoryview)):
         return None
-    if isinstance(value, getattr(sys.modules.get("torch"), "Tensor", ())) and not value.is_complex():
+    torch = sys.modules.get("torch")
+    if torch is not None and isinstance(value, torch.Tensor) and not value.is_complex():
         # numpy has no bfloat16. A copy, because a tensor can never be resized once numpy has seen its memory.
-        value = value.detach().to("cpu", sys.modules["torch"].float32, copy=True).to_dense()
+        value = value.detach().to("cpu", torch.float32, copy=True).to_dense()
     array = np.asanyarray(value)
     if np.any(getattr(array, "mask", False)):
         raise ValueError("some are masked")

@@ -68,7 +68,7 @@ def keep(registration: RegisteredClass, value: Any, unknown: UnknownFields) -> U
     if kept:
         earlier = type_registry.outdated.get(type(value), [])
         type_registry.outdated[type(value)] = _names(earlier, *kept.values())
-    if type(value) in type_registry.outdated and hasattr(type(value), "__weakref__"):
+    if type(value) in type_registry.outdated and type(value).__weakrefoffset__:
         key = id(value)
         forget = _by_object.pop  # the module's globals may be gone when the callback runs at exit
         _by_object[key] = weakref.ref(value, lambda _: forget(key, None)), kept
@@ -167,7 +167,8 @@ class Rewrite:
                 continue
             new = [key for key, value in written.items() if type(value) is cls and key not in self.objects]
             is_single = len(gone) == len(new) == 1
-            if not is_single or (new[0], self.paths.get(owner)) not in _paths(record[-1], ()):
+            path = self.paths.get(owner)
+            if not is_single or path is None or (new[0], path) not in _paths(record[-1], ()):
                 raise _refusal(
                     cls,
                     _names(*gone[owner].values()),
