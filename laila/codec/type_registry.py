@@ -177,13 +177,13 @@ def class_for_reading(name: str, kind: Kind, names: tuple[Any, ...]) -> Register
     known = by_name.get(name)
     if known is not None and known.fields == names and known.kind == kind:
         return known
-    if any(type(field) is not str for field in names):
-        raise Corrupt(f"a {kind} whose fields have no names")
     written = _unregistered(written_classes.get((name, names)), kind)
     current = _unregistered(_imported(name), kind)
     if written is not None:
         # The module's class comes first, because it is newer if a cell ran twice.
         return current if current and current.fields == names else written
+    if any(type(field) is not str for field in names):
+        raise Corrupt(f"a {kind} whose fields have no names")
     if known is not None:
         return find(name, kind)
     if current and ((name, current.fields) in written_classes or _is_plain(current.cls)):

@@ -52,7 +52,7 @@ def test_the_thorough_suite_and_the_mutants_are_scheduled() -> None:
     workflow = WORKFLOWS["thorough"]
     commands = [job["command"] for job in workflow["jobs"]["thorough"]["strategy"]["matrix"]["include"]]
     assert "schedule" in workflow[True]
-    assert commands == ["./tools/test --thorough", "./tools/mutants"]
+    assert commands == ["./tools/test --thorough", "./tools/mutants", "./tools/lowest"]
 
 
 @pytest.mark.real
