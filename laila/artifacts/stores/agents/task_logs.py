@@ -29,6 +29,7 @@ from laila.artifacts.stores.shared.store_directory import SUFFIX, names_in
 from laila.errors import ArtifactError, LockUnavailable, StorageError
 from laila.system.files.durable_files import reported, sync_directory
 from laila.system.files.reserve import is_full
+from laila.system.files.revalidation import SMB
 
 _TOMBSTONE = b"laila: this task is being removed\n"
 _RESERVE = 32 << 10
@@ -104,6 +105,8 @@ class VolumeTaskLogs:
     def append(
         self, task_id: str, log: Sequence[Record], data: bytes, *, reused: bool = False
     ) -> Record | None:
+        if not log and self._files.mount.fstype in SMB and self._read(self._path(task_id, 2)) is not None:
+            self._complete_removal(task_id)  # there the first record is missing while it is being replaced
         record = self._append(task_id, log, data, reused=reused)
         if record is None and self._has_tombstone(task_id, log):
             self._complete_removal(task_id)
@@ -212,7 +215,8 @@ class VolumeTaskLogs:
 
     def _erase(self, task_id: str, hold: FencedHold) -> None:
         first = Path(self._path(task_id, 1))
-        hold.replace(first, _TOMBSTONE)
+        if not self._has_tombstone(task_id, []):
+            hold.replace(first, _TOMBSTONE)
         for name in names_in(first.parent, SUFFIX, checked=False):
             owner, _, number = name.rpartition(".")
             if owner == task_id and number != "1":

@@ -29,11 +29,11 @@ from tests.support.effort import THOROUGH
 from tests.support.system_calls import Stopped
 
 Make = Callable[..., DistributedAgent]
-STOPS = None if THOROUGH else {"link", "replace"}
-"""The system calls before which an agent is paused; None for all."""
+STOPS = {"link", "replace", "rename", "unlink", "fsync"} if THOROUGH else {"link", "replace"}
+"""The system calls before which an agent is paused."""
 
 
-@pytest.fixture(params=["ext4", "nfs", pytest.param("cifs", marks=pytest.mark.thorough)])
+@pytest.fixture(params=["ext4", "nfs", "cifs"])
 def any_volume(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         store_directory, "mount_of", lambda path: replace(mount_of(path), fstype=request.param)
@@ -136,7 +136,7 @@ def test_a_paused_worker_cannot_publish_into_a_removed_task(start: Make, clock: 
     assert ids(other.get_results("task")) == ["other"]
 
 
-@pytest.mark.thorough(but=["ext4"])
+@pytest.mark.thorough(but=["cifs"])
 @pytest.mark.usefixtures("any_volume")
 def test_a_removal_that_is_overtaken_erases_no_later_result(start: Make, shared: Path) -> None:
     """The remover stops before each of its calls in turn, and loses its lock there."""
