@@ -43,6 +43,17 @@ TABLES: dict[str, tuple[Table, ...]] = {
             ),
         ),
     ),
+    "misses": (
+        Table(
+            "load_cached of a new version, ms of processor time",
+            (
+                ("misses.empty", "empty cache", ".1f"),
+                ("misses.full", "1,500 copies", ".1f"),
+                ("misses.growth", "ratio", ".2f"),
+            ),
+            ratios=False,
+        ),
+    ),
     "cached": (
         Table(
             "load_cached of an unchanged, verified 64 MiB file", (("cached.ms", "ms", ".3f"),), ratios=False
@@ -55,6 +66,7 @@ BARS: tuple[Bar, ...] = (
     Bar("embeddings.array", 20, older_build.NAME),  # for ef8a0d6d, which converted one number at a time
     Bar("small.ms", 1.5, "bare", at_most=True),
     Bar("appends.seconds", 10, at_most=True),
+    Bar("misses.growth", 1.5, at_most=True),
     Bar("cached.ms", 1, at_most=True),
 )
 
@@ -69,7 +81,7 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
 GROUP = Group(
     name="artifacts",
     contenders=CONTENDERS,
-    works=("large", "pieces", "small", "appends", "blocks", "cached", "embeddings"),
+    works=("large", "pieces", "small", "appends", "blocks", "cached", "misses", "embeddings"),
     tables=TABLES,
     references=(("bare", "of bare"),),
     note="Each ratio is the median of the per-repetition ratios. For times, lower is better.",

@@ -23,6 +23,8 @@ PIECES = 16
 ROUNDS = 4
 APPENDS = 1000
 BLOCKS = 1000
+COPIES = 1500
+MISSES = 300
 KIB = 1024
 VECTORS = (5000, 768)
 
@@ -158,6 +160,23 @@ def cached(contender: CachingContender, folder: Path, seconds: float) -> Numbers
     return number
 
 
+def misses(contender: Laila, folder: Path, seconds: float) -> Numbers:
+    """Measure the mean processor time of a miss, in an empty cache and in a full one, whose evictions count too."""
+    from laila import SharedArtifactStore
+
+    times = []
+    with SharedArtifactStore(folder / "shared", folder / "cache", cache_bytes=COPIES * 4 * KIB) as store:
+        for number in range(COPIES + MISSES):
+            store.create("status", str(number))
+            begin = time.process_time()
+            loaded = store.load_cached("status")
+            times.append(1000 * (time.process_time() - begin))
+            check(loaded.texts == [str(number)], "the latest version through the cache")
+    empty = statistics.mean(times[:MISSES])
+    full = statistics.mean(times[-MISSES:])
+    return {"misses.empty": empty, "misses.full": full, "misses.growth": full / empty}
+
+
 def damage(cache: Path) -> None:
     """Flip a bit in the middle of the large file in `cache`, keeping its size and timestamps."""
     found = [path for path in cache.rglob("*") if path.is_file() and path.stat().st_size >= LARGE]
@@ -181,5 +200,6 @@ WORKS: dict[str, Callable[[Any, Path, float], Numbers]] = {
     "appends": appends,
     "blocks": blocks,
     "cached": cached,
+    "misses": misses,
     "embeddings": embeddings,
 }
