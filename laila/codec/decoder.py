@@ -12,7 +12,7 @@ checks all its input.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from msgpack import ExtType
@@ -320,8 +320,12 @@ def _dataclass(decoder: Decoder, node: list[Any], depth: int) -> Any:
 def _call_dataclass(registration: RegisteredClass, fields: dict[str, Any]) -> Any:
     late = registration.late
     taken = {name: part for name, part in fields.items() if name not in late} if late else fields
+    stored = list(_contents(taken.values())) if hasattr(registration.cls, "__post_init__") else ()
     try:
         value = registration.cls(**taken)
+        for container, content in stored:  # the writer's __post_init__ has changed them already
+            container.clear()
+            (container.extend if type(container) is list else container.update)(content)
         # Set all fields, because __post_init__ may have changed a field that was already computed when it was encoded.
         for name, part in fields.items():
             object.__setattr__(value, name, part)
@@ -334,6 +338,15 @@ def _call_dataclass(registration: RegisteredClass, fields: dict[str, Any]) -> An
         if not hasattr(value, name):
             raise missing_field(registration, name)
     return value
+
+
+def _contents(values: Iterable[Any]) -> Iterator[tuple[Any, Any]]:
+    """Yield the lists, dicts and sets among these values and inside them, each with a shallow copy."""
+    for value in values:
+        if type(value) in (list, dict, set):
+            yield value, value.copy()
+        if type(value) in (list, dict, tuple):
+            yield from _contents(value.values() if type(value) is dict else value)
 
 
 def _custom(decoder: Decoder, node: list[Any]) -> Any:

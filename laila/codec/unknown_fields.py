@@ -148,6 +148,23 @@ class Rewrite:
         if type_registry.outdated and any(unknown for _, unknown in self.objects.values()):
             self.paths = dict(_paths(record[-1], ()))
 
+    def refuse_conversions(self, value: Any) -> None:
+        """Raise UnsupportedType if the new value has an object with unknown fields as a dict or as another class."""
+        owners = [old for old in self.objects.values() if old[1]]
+        if not owners:
+            return
+        parts = list(_records(value))
+        kept = {id(part) for part, _ in parts}
+        shapes = {(type(part), names) for part, names in parts if id(part) not in self.objects}
+        for owner, unknown in owners:
+            cls = type(owner)
+            fields = frozenset(type_registry.field_names(cls) or ())
+            if id(owner) in kept or (cls, fields) in shapes:  # `inherit` decides about copies
+                continue
+            if fields and any(fields <= names for _, names in shapes):
+                why = "which this program's class lacks, by converting it to another type"
+                raise _refusal(cls, _names(*unknown.values()), why)
+
     def inherit(self, record: list[Any], written: dict[int, Any]) -> bool:
         """Pass unknown fields on to the objects that replace their owners, and return whether there were any.
 
@@ -190,6 +207,21 @@ def require_keys(registration: RegisteredClass, stored: list[str], written: Any)
         if lost:
             why = "which its decode and encode functions drop"
             raise _refusal(registration.cls, _names(lost), why)
+
+
+def _records(value: Any) -> Iterator[tuple[Any, frozenset[Any]]]:
+    """Yield each dict and each object with fields in a value that can be encoded, with its keys or field names."""
+    parts: Iterable[Any] = ()
+    if isinstance(value, dict):
+        yield value, frozenset(value)
+        parts = value.values()
+    elif (names := type_registry.field_names(type(value))) is not None:
+        yield value, frozenset(names)
+        parts = (getattr(value, name, None) for name in names)
+    elif isinstance(value, list | tuple | set | frozenset):
+        parts = value
+    for part in parts:
+        yield from _records(part)
 
 
 def _paths(value: Any, path: _Path) -> Iterator[tuple[int, _Path]]:

@@ -354,9 +354,12 @@ class Entry(_Fields, Wrapper):
         rewrite = Rewrite(self.record)
         data = function(payload(buffers.private(self.record), rewrite))
         if self.kind is Kind.VARIABLE or self._is_unique():
-            return self._next(data, self.evolution + 1, rewrite)
-        header = _header("constant", self.nickname, 0, 0, self._retention.ttl)
-        return Entry._make(header, data, self.global_id, rewrite=rewrite)
+            entry = self._next(data, self.evolution + 1, rewrite)
+        else:
+            header = _header("constant", self.nickname, 0, 0, self._retention.ttl)
+            entry = Entry._make(header, data, self.global_id, rewrite=rewrite)
+        rewrite.refuse_conversions(data)
+        return entry
 
     def _rewrite(self) -> Rewrite | None:
         return Rewrite(self.record)

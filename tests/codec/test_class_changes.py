@@ -220,6 +220,26 @@ def test_a_new_field_may_hold_new_classes_and_buffers(release: Release, deploy: 
     assert essence([job.a, job.c]) == essence([np.ones(5000), content])
 
 
+def test_an_update_that_converts_an_object_is_refused(release: Release, policy: Any) -> None:
+    store(policy, [release("a", c=0)(a=1, c=7)])
+    release("a")
+    with pytest.raises(UnsupportedType, match=r"\['c'\] of a Job.*converting"):
+        policy.update("job", lambda jobs: [{"a": job.a} for job in jobs])
+    policy.update("job", lambda jobs: [])
+
+
+def test_post_init_changes_no_container_twice(deploy: Release) -> None:
+    @deploy
+    @dataclasses.dataclass
+    class Job:
+        logs: dict[str, list[str]]
+
+        def __post_init__(self) -> None:
+            self.logs["events"].append("created")
+
+    assert decode(encode(Job({"events": []}))).logs == {"events": ["created"]}
+
+
 def test_a_dataclass_computes_its_new_fields(deploy: Release) -> None:
     stored = encode([deploy(dataclasses.make_dataclass("Job", "a"))(2)] * 2)
 
