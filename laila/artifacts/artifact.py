@@ -33,7 +33,7 @@ from typing import Any, ParamSpec, Self, TypeVar
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from laila.artifacts import contents, layout, provenance
-from laila.artifacts.canonical import MerkleTree, parse_metadata
+from laila.artifacts.canonical import parse_metadata
 from laila.artifacts.contents import Metadata, PendingBlock, Title
 from laila.artifacts.embeddings import embedding_data
 from laila.artifacts.encryption import CIPHER, PRIVATE, ItemKey, check_bool, key_id_of
@@ -41,12 +41,11 @@ from laila.artifacts.file_writer import FileIdentity, FileOutput, FileWriter, Sa
 from laila.artifacts.input_buffer import READ_UP_TO, InputBuffer
 from laila.artifacts.layout import Version, Versioned
 from laila.artifacts.reading import ParsedFile, certificate_of, read
-from laila.artifacts.signing import Signer, ascii_agent_id, check_agent_id, default_identity
+from laila.artifacts.signing import Signer, ascii_agent_id, check_agent_id, default_signer
 from laila.artifacts.trust import TrustSet
 from laila.artifacts.verification import UNSIGNED, Finding, Verification, raise_for, untrusted, verify
 from laila.errors import ArtifactCorrupt, ArtifactError, BadValue, UnsupportedType
 from laila.peering.transport.identity import Identity
-from laila.system.keyring import cluster_keyring
 from laila.system.secret import check_secret
 
 P = ParamSpec("P")
@@ -748,7 +747,14 @@ class Artifact(Versioned):
     # ---- versions and copies ----
 
     def name_as(
-        self, name: str, *, sequence: int, parent: str = "", fence: int = 0, tombstone: bool = False
+        self,
+        name: str,
+        *,
+        sequence: int,
+        parent: str = "",
+        fence: int = 0,
+        tombstone: bool = False,
+        plain_files: tuple[str, ...] = (),
     ) -> None:
         """Set the name and version number for the next save. Stores call this for you.
 
@@ -760,12 +766,13 @@ class Artifact(Versioned):
             parent: The Merkle root of the previous version, in hex.
             fence: The fencing token under which the version is published.
             tombstone: Whether the version records that the name was deleted.
+            plain_files: See `Version`. Defaults to those of the artifact's current version.
 
         Raises:
             BadName: `name` is not a valid name.
             BadValue: Another argument is out of range.
         """
-        version = Version(name, sequence, parent, fence, tombstone=tombstone)
+        version = Version(name, sequence, parent, fence, tombstone=tombstone, plain_files=plain_files)
         with self._lock:
             self._next_version = version
 
@@ -790,15 +797,6 @@ class Artifact(Versioned):
         """Return the file last loaded or saved, with the signatures that it has. For stores."""
         assert self._document is not None
         return self._document.source.view(0, self._document.source.size)
-
-    def had_root(self, root: str) -> bool:
-        """Return whether the file had this Merkle root, in hex, after one of its blocks. For stores."""
-        tree = MerkleTree()
-        for block in () if self._document is None else self._document.blocks:
-            tree.add(block.content_hash)
-            if tree.root.hex() == root:
-                return True
-        return False
 
     def snapshot(self) -> Artifact:
         """Return a second object in the same state, which can be saved without changing this one. For stores."""
@@ -956,7 +954,7 @@ class Artifact(Versioned):
     def _signer(self, sign: bool, key: Key | None, stacklevel: int = 3) -> Signer | None:
         if sign:
             if key is None:
-                return Signer.of(default_identity(), cluster_keyring())
+                return default_signer()
             return key if isinstance(key, Signer) else Signer(key)
         if key is not None:
             raise BadValue("a key cannot be combined with sign=False; omit one of them")
@@ -1015,7 +1013,10 @@ class Artifact(Versioned):
             )
         certificate = "" if signer is None or signer.certificate is None else signer.certificate.hex()
         fields = version.name, version.sequence, version.parent, version.fence
-        return Version(*fields, time.time(), certificate, tombstone=version.tombstone)
+        plain_files = version.plain_files or (() if before is None else before.plain_files)
+        return Version(
+            *fields, time.time(), certificate, tombstone=version.tombstone, plain_files=plain_files
+        )
 
     def _adopt_written(self, written: ParsedFile, added: int, requested: Version | None) -> None:
         """Switch to the file that was just written. Like any other file, it is verified when it is used.

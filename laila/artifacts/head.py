@@ -76,6 +76,11 @@ class Head(Versioned):
         """The SHA-256 of everything before the footer, in hex, as recorded in the footer."""
         return layout.footer_digest(self.footer).hex()
 
+    @property
+    def file_id(self) -> str:
+        """The id of the file, as 32 hex digits."""
+        return layout.unpack_file_header(self.header).file_id.hex()
+
     def require(self, trust: TrustSet | None = None) -> None:
         """Verify the header's and the lineage block's own signatures, and with `trust` the signer.
 

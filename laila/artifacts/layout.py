@@ -216,6 +216,7 @@ class Version:
         certificate_hex: The certificate of the signer's key in hex, or empty if there is none.
         root: The version's Merkle root; set only when it was read from a file.
         tombstone: Whether this version is a tombstone: the name was forgotten, and there is no content.
+        plain_files: The first 12 digits of the ids of files without a lineage that a store has had under this name.
     """
 
     name: str
@@ -226,6 +227,7 @@ class Version:
     certificate_hex: str = ""
     root: str = ""
     tombstone: bool = False
+    plain_files: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         check_name("artifact", self.name)
@@ -245,9 +247,10 @@ class Version:
     def encode(self) -> bytes:
         """The block's data: only integers and strings, so that programs in every language compute the same hash."""
         tombstone = '"gone": 1, ' if self.tombstone else ""
+        plain = f'"plain": {_quoted(" ".join(self.plain_files))}, ' if self.plain_files else ""
         return (
             f'{{"at": {int(self.at * 1e6)}, "fence": {self.fence}, {tombstone}"name": {_quoted(self.name)}, '
-            f'"parent": "{self.parent}", "scheme": {SCHEME}, "sequence": {self.sequence}, '
+            f'"parent": "{self.parent}", {plain}"scheme": {SCHEME}, "sequence": {self.sequence}, '
             f'"voucher": {_quoted(self.certificate_hex)}}}'
         ).encode("ascii")
 
@@ -293,4 +296,9 @@ def decode_version(data: bytes, root: str = "") -> Version:
         raise ValueError("its field 'gone' is not 1")
     if not 0 <= at < _INT_LIMIT or not _CERTIFICATE.fullmatch(certificate_hex):
         raise ValueError("its time or its certificate is not valid")
-    return Version(name, sequence, parent, fence, at / 1e6, certificate_hex, root, "gone" in value)
+    if type(plain := value.get("plain", "")) is not str:
+        raise ValueError("its field 'plain' is not a string")
+    plain_files = tuple(plain.split())
+    return Version(
+        name, sequence, parent, fence, at / 1e6, certificate_hex, root, "gone" in value, plain_files
+    )

@@ -10,6 +10,7 @@ import functools
 import operator
 import os
 import unicodedata
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from hashlib import sha256
 from pathlib import Path
@@ -19,11 +20,11 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from laila.artifacts.layout import DID_PREFIX, MAX_AGENT_ID
-from laila.errors import BadConfig, BadName, BadValue
+from laila.errors import BadConfig, BadName, BadValue, WeakSecret
 from laila.peering.transport.identity import Identity
 from laila.system.concurrency import in_parallel
 from laila.system.files.home import expanded
-from laila.system.keyring import Keyring, Role, Secret, keyring_of, role_of
+from laila.system.keyring import Keyring, Role, Secret, cluster_keyring, keyring_of, role_of
 
 T = TypeVar("T")
 CERTIFICATE_SCHEME = b"laila signer, version 1\0"
@@ -145,6 +146,16 @@ def default_identity() -> Identity:
         "~/.local/state", "set LAILA_STATE_DIR to a directory"
     )
     return _identity_at(Path(home) / "laila")
+
+
+def default_signer() -> Signer:
+    """Return the default identity, certified with the secret in LAILA_SECRET_FILE if that is set and can be read."""
+    try:
+        secret = cluster_keyring()
+    except (BadConfig, WeakSecret) as error:  # a local file needs no secret
+        warnings.warn(f"saved without a certificate, so other nodes will not trust it: {error}", stacklevel=5)
+        secret = None
+    return Signer.of(default_identity(), secret)
 
 
 _cached_certificate = functools.lru_cache(maxsize=256)(certify)

@@ -22,6 +22,7 @@ from laila.artifacts.stores.replicated.backup.locations import (
     BackupFolder,
     backups_in,
     generated_name,
+    is_generated,
     open_folder,
     prune,
 )
@@ -118,12 +119,19 @@ def _to_folder(open_store: OpenStore, target: str, keep: int | None) -> dict[str
 
 
 def _to_file(store: OpenedStore, folder: BackupFolder, name: str) -> BackupSummary:
-    """Raises AlreadyPublished instead of replacing a backup that may have the only copy of a missing artifact."""
+    """Raises AlreadyPublished instead of replacing a backup that may have the only copy of a missing artifact.
+
+    Under a generated name, an incomplete backup would displace such a one later, with `--keep`.
+    """
     verify = partial(_verified, location=folder.location(name), trust=TrustSet([default_identity()]))
     with folder.create(name, verify) as write, ProgressBar("backing up") as bar:
         summary = _dump(store, write, bar)
-        if summary.missing and not name.endswith(_INCOMPLETE) and name in folder.names():
-            raise AlreadyPublished(f"{folder.location(name)} exists")
+        if (
+            summary.missing
+            and not name.endswith(_INCOMPLETE)
+            and (is_generated(name) or name in folder.names())
+        ):
+            raise AlreadyPublished(f"{folder.location(name)} is for a complete backup")
     return summary
 
 

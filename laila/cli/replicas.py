@@ -125,7 +125,7 @@ def verify(arguments: argparse.Namespace) -> int:
     "Write a signed backup while the store is in use. It is the store at one revision, and needs a quorum. A file\n"
     "or S3 object appears only when it is finished, and is read back and verified. The backup is not encrypted.\n"
     "Untrusted artifacts are left out and named. Such a backup deletes no other, and gets the suffix .incomplete\n"
-    "if its name is taken.",
+    "if its name is generated or taken.",
     ("the backup is complete", "it lacks names, there is no store, or verification failed"),
     "examples:\n  laila replicas backup laila.backup\n  laila replicas backup /backups/ --keep 14\n"
     "  laila replicas backup 's3://bucket/laila/?endpoint=https://s3.example.org&region=us-east-1'\n"

@@ -202,7 +202,7 @@ def _certify_volume(volume: Path, secrets: Sequence[str]) -> str:
     from laila.artifacts.stores.shared.certificate_file import store_directories
 
     errors: list[Exception] = []
-    renew_directories(store_directories(volume, errors.append), secrets, errors.append, skip_nodes=True)
+    renew_directories(store_directories(volume, errors.append), secrets, errors.append, skip_foreign=True)
     for failure in errors:
         log.warning("could not certify signers", extra={"volume": str(volume), "reason": str(failure)})
     return "; ".join(map(str, errors))

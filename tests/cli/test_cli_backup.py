@@ -109,7 +109,7 @@ def test_an_untrusted_artifact_is_named_and_the_rest_is_saved(nodes: Nodes, tmp_
     assert (restored["restored"], list(restored["missing"])) == (1, ["theirs"])
     file.rename(older)
     run(nodes, "old", "backup", str(file.parent), "--keep", "1", code=1)
-    assert older.exists()
+    assert list(file.parent.glob("*.backup")) == [older]
     assert b"artifacts: 2" in run(nodes, "old", "backup", str(file), "--trust", theirs.signer).stdout
 
 

@@ -30,6 +30,7 @@ from laila.codec import decode, encode
 from laila.errors import LailaError, LockTimeout, UnsafeVolume
 from laila.locks import connect
 from laila.locks.writer_heartbeat import STALLED_AFTER
+from laila.maif import create_maif, load_maif
 from laila.pools import FilesystemPool, SqlitePool
 from laila.selfcheck.file_server.session import SERVER_KINDS
 from laila.system.concurrency import wait_until
@@ -384,6 +385,21 @@ def agent(place: Path, name: str, method: str, *arguments: Any) -> Any:
     return getattr(kept(DistributedAgent, name, place, secret=SECRET, expiry=600), method)(*arguments)
 
 
+def add_in_locked_block(place: Path, text: str) -> list[str]:
+    store = kept(SharedArtifactStore, place, secret=SECRET)
+    with store.locked_artifact("plan", "w") as path:
+        plan = load_maif(path) if Path(path).exists() else create_maif("plan")
+        plan.add_text(text)
+        plan.save(path)
+    return store.load_cached("plan").texts
+
+
+def test_saves_in_locked_blocks_follow_each_other(clients: tuple[Client, Client], place: Path) -> None:
+    for client, text in zip(clients * 2, "abcd", strict=True):
+        texts = client(add_in_locked_block, place, text)
+    assert texts == list("abcd")
+
+
 def test_agents_see_what_they_have_looked_for(clients: tuple[Client, Client], place: Path) -> None:
     first, second = clients
     first(agent, place, "a", "register")
@@ -395,7 +411,11 @@ def test_agents_see_what_they_have_looked_for(clients: tuple[Client, Client], pl
     assert not first(agent, place, "a", "claim_task", "task")
     second(agent, place, "b", "publish_result", "task", {"done": True})
     assert first(agent, place, "a", "get_result", "task") is not None
+    assert first(agent, place, "a", "remove_tasks", "finished") == ["task"]
+    assert second(agent, place, "b", "pending_tasks", ["task"]) == ["task"]
+    assert second(agent, place, "b", "claim_task", "task")
     second(agent, place, "b", "deregister")
+    assert first(agent, place, "a", "claim_task", "task")
     assert len(first(agent, place, "a", "get_active_agents")) == 1
 
 

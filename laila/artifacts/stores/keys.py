@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
@@ -15,7 +16,10 @@ if TYPE_CHECKING:
 
 
 class StoreKeys:
-    """The `identity`, `trust` and `secret` of a store, with their defaults. `renewed` returns its certificates."""
+    """The `identity`, `trust` and `secret` of a store, with their defaults.
+
+    `renewed` returns its renewed certificates, and `is_of_cluster` whether it has certified artifacts.
+    """
 
     def __init__(
         self,
@@ -23,18 +27,22 @@ class StoreKeys:
         trust: TrustSet | None,
         secret: Secret | None,
         renewed: Callable[[], Iterable[CertifiedKey]],
+        is_of_cluster: Callable[[], bool],
     ) -> None:
         identity = identity or default_identity()
         self.secret = cluster_keyring(secret)
         self.signer = Signer.of(identity, self.secret)
         self.trust = (trust or TrustSet.default(identity, self.secret)).with_certificate_source(renewed)
         self._has_default_trust = trust is None
+        self._is_of_cluster = functools.cache(is_of_cluster)
 
-    def require_readable(self, name: str, replaced: bytes | None = None) -> None:
-        """Refuse a write that readers would not trust. `replaced` is the certificate of the version before it.
+    def require_readable(self, name: str, signer: str | None = None, replaced: bytes | None = None) -> None:
+        """Refuse a write that readers would not trust.
+
+        `signer` is the key, and `replaced` the certificate, of the version that the write would replace.
 
         Raises:
-            UntrustedSigner: The store would not trust its own signature.
+            UntrustedSigner: The store would not trust its own signature, or has another secret than the previous writer.
             Denied: The store belongs to a cluster, and this process cannot sign for that.
         """
         key = self.signer.public_key
@@ -46,9 +54,18 @@ class StoreKeys:
                 path=name,
                 signer=key.hex(),
             )
-        if certificate is None and self._has_default_trust and (replaced or self.secret):
+        if not self._has_default_trust:
+            return
+        if certificate is None and (replaced or self.secret or (not signer and self._is_of_cluster())):
             has = "a read-only credential" if self.secret else "no secret"
             raise Denied(
                 f"this process has {has}, so the cluster could not read its version of {name!r}: name the secret or "
                 "the read-write credential in LAILA_SECRET_FILE, or pass `trust` if the readers pin its key"
+            )
+        if signer and replaced and self.trust.trusts(bytes.fromhex(signer), replaced) is None:
+            raise UntrustedSigner(
+                f"{name!r} was not changed, because {self.trust.advice(replaced)}. To get rid of an artifact of "
+                "another cluster, open the store with `trust=TrustSet.default()`",
+                path=name,
+                signer=signer,
             )

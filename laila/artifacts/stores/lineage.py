@@ -1,7 +1,7 @@
 """The rule by which every store refuses a stale write: an artifact must contain the version that it replaces.
 
 For a version, its lineage decides. A file that a plain `save` wrote has no lineage. It is a new artifact, which may
-replace any version, unless it once was the stored one, or the stored one has grown from it.
+replace any version, unless the store has had it before. So each version lists such files: the first one and the latest.
 """
 
 from __future__ import annotations
@@ -9,12 +9,26 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import Protocol
 from weakref import WeakKeyDictionary
 
-from laila.artifacts import Artifact, Version
+from laila.artifacts import Artifact, Head
 from laila.errors import AlreadyPublished, ArtifactError, ArtifactNotFound, BadValue
 
 _origins = WeakKeyDictionary[Artifact, tuple[str, str, str]]()
+_ID_DIGITS = 12
+_MAX_PLAIN_FILES = 32
+
+
+class StoredVersion(Protocol):
+    """What a store knows of its current version without loading it. `sequence` is 0 for a file without a lineage."""
+
+    @property
+    def sequence(self) -> int: ...
+    @property
+    def root(self) -> str: ...
+    @property
+    def plain_files(self) -> tuple[str, ...]: ...
 
 
 def note_origin(artifact: Artifact, store: str, name: str) -> Artifact:
@@ -53,36 +67,36 @@ def descends_from(artifact: Artifact, sequence: int, root: str) -> bool:
     return any(root in (version.root, version.parent) for version in artifact.history)
 
 
-def was_replaced_by(artifact: Artifact, version: Version) -> bool:
-    """Return whether `version` replaced the artifact's file, or an earlier state of that file."""
-    # Without a lineage a root depends only on the content, which a later artifact may repeat.
-    existed = artifact.version is not None or artifact.created < version.at
-    return existed and artifact.had_root(version.parent)
+def plain_files(file: Artifact | Head, earlier: tuple[str, ...] = ()) -> tuple[str, ...]:
+    """Return the `Version.plain_files` of a store that has this file, after a version that listed `earlier`."""
+    if file.version is not None:
+        return file.version.plain_files
+    own = file.file_id[:_ID_DIGITS]
+    if not file.digest or own in earlier:
+        return earlier
+    first, *others = *earlier, own
+    return first, *others[1 - _MAX_PLAIN_FILES :]
 
 
 def is_stale(
-    artifact: Artifact, sequence: int, root: str, load_current: Callable[[], Artifact], *, was_stored: bool
+    artifact: Artifact, current: StoredVersion, load: Callable[[], Artifact], *, was_stored: bool
 ) -> bool:
     """Return whether the artifact would erase a write that its author has not seen.
 
     Args:
         artifact: The artifact to be saved.
-        sequence: The number of the current version, or 0 for a file without a lineage.
-        root: The Merkle root of the current version.
-        load_current: Loads the current version. It is called only for a saved artifact without a lineage.
-        was_stored: Whether the artifact is known to come from this store.
+        current: The version that it would replace.
+        load: Loads that version. It is called only for a file without a lineage that the store has had.
+        was_stored: Whether this process knows that the artifact comes from this store.
     """
     if artifact.version is not None:
-        return not descends_from(artifact, sequence, root)
-    if not artifact.digest:
+        return not descends_from(artifact, current.sequence, current.root)
+    if not was_stored and artifact.file_id[:_ID_DIGITS] not in current.plain_files:
         return False
     try:
-        current = load_current()
+        return not _item_ids(load()) <= _item_ids(artifact)
     except (ArtifactError, ArtifactNotFound):
-        return was_stored
-    if current.file_id == artifact.file_id:
-        return not _item_ids(current) <= _item_ids(artifact)
-    return was_stored or any(was_replaced_by(artifact, first) for first in current.history[:1])
+        return True
 
 
 def stale_error(name: str, artifact: Artifact, current: int | None) -> AlreadyPublished:

@@ -12,7 +12,7 @@ from laila.artifacts import TrustSet
 from laila.artifacts.stores.replicated import rows
 from laila.artifacts.stores.shared import certificate_file
 from laila.artifacts.trust import Renewed
-from laila.errors import LailaError
+from laila.errors import LailaError, MixedReplicas
 from laila.replication.addresses import Location
 from laila.replication.opening import await_store, open_client
 from laila.replication.storage.directory import Directory
@@ -27,28 +27,31 @@ def renew_directories(
     secrets: Sequence[str],
     on_error: Callable[[Exception], object],
     *,
-    skip_nodes: bool = False,
+    skip_foreign: bool = False,
 ) -> dict[Path, Renewed]:
     """Certify the trusted signers in each store's directory under every secret, and return the results.
 
-    The replica of a node can be changed only through that node. It is an error, unless `skip_nodes` is true.
+    The replica of a node can be changed only through that node. It is an error, as is the copy of a replica,
+    unless `skip_foreign` is true.
     """
     results = {}
-    replicas: dict[str, list[Path]] = defaultdict(list)
+    replicas: dict[tuple[str, bool], list[Path]] = defaultdict(list)
     for directory in directories:
         try:
             member = Directory(directory).stored_identity()
             if member is None or not member.store:
                 results[directory] = certificate_file.renew(directory, secrets)
-            elif Path(member.place).is_absolute() or not skip_nodes:
-                replicas[member.store].append(directory)
+            elif Path(member.place).is_absolute() or not skip_foreign:
+                is_copy = member.was_copied_to(directory) and member.place != str(directory.resolve())
+                replicas[member.store, is_copy].append(directory)
         except (LailaError, OSError) as error:
             on_error(error)
     for members in replicas.values():
         try:
             results |= dict.fromkeys(members, renew_replicas(members, secrets))
         except LailaError as error:
-            on_error(error)
+            if not (skip_foreign and isinstance(error, MixedReplicas)):
+                on_error(error)
     return results
 
 
@@ -62,6 +65,10 @@ def renew_replicas(
         await_store(client, create=False)
         renewed = rows.renew_certificates(client, TrustSet(secret=keyring), secrets)
         for replica in replicas:
-            if isinstance(replica, Path):  # for `laila artifact verify`, which reads only the files
-                certificate_file.CertificateFile(replica).write(rows.certificates(client))
+            if isinstance(
+                replica, Path
+            ):  # for `laila artifact verify`, and for files that wait for their adoption
+                file = certificate_file.CertificateFile(replica)
+                file.write({*file.read(), *rows.certificates(client)})
+                certificate_file.renew(replica, secrets)
         return renewed

@@ -107,11 +107,28 @@ def test_a_writer_needs_the_secret_or_the_read_write_credential(site: Site) -> N
     for secret in (None, "READ"):
         with site.store_on("writer", secret) as store, pytest.raises(Denied, match="LAILA_SECRET_FILE"):
             add(store, "plan", "unreadable")
+        with site.store_on("writer", secret) as store, pytest.raises(Denied):
+            put(store, "a new name", artifact_with("unreadable"))
     with site.store_on("writer", "WRITE") as store:
         add(store, "plan", "two")
     assert site.texts() == ["one", "two"]
     with site.machine("writer", None), site.open(trust=TrustSet([default_identity()])) as store:
         add(store, "plan", "for readers that pin the key")
+
+
+def test_get_rid_of_an_artifact_of_another_cluster(site: Site) -> None:
+    def get_rid(**options: TrustSet) -> None:
+        with site.open(**options) as store:
+            if site.kind == "shared":
+                store.remove("plan")
+            put(store, "plan", artifact_with("ours"))
+
+    write(site, "other")
+    with site.machine("operator"):
+        with pytest.raises(UntrustedSigner, match=r"trust=TrustSet.default\(\)"):
+            get_rid()
+        get_rid(trust=TrustSet.default())
+    assert site.texts() == ["ours"]
 
 
 def test_trust_your_own_key(site: Site) -> None:

@@ -70,8 +70,8 @@ def test_a_stale_plain_file_is_refused(site: Site, source: str, meanwhile: str) 
         stale.add_text("tick")
         if source == "local copy":
             stale = load_maif(stale.save(site.root / "copy.maif"))
-        if meanwhile == "replaced":
-            put(store, "plan", artifact_with("first"))
+        for _ in range(2 * (meanwhile == "replaced")):
+            put(store, "plan", store.load("plan").copy())
         add(store, "plan", "tick")
         acknowledged = store.version("plan")
         with pytest.raises(AlreadyPublished):
@@ -151,6 +151,44 @@ def test_a_locked_block_cannot_erase_an_addition(site: Site, write: str) -> None
             else:
                 Path(path).write_text("rubbish")
     assert site.texts() == ["one", "two"]
+
+
+@shared_only
+def test_the_creator_of_an_artifact_can_be_stale_too(site: Site) -> None:
+    plan = artifact_with("one")
+    with site.store_on("one") as store:
+        with store.locked_artifact("plan", "w") as path:
+            plan.save(path)
+        store.remove("plan")
+        store.create("plan", "two")
+        with pytest.raises(AlreadyPublished), store.locked_artifact("plan", "w") as path:
+            plan.save(path)
+
+
+def test_a_removed_version_does_not_come_back_from_its_file(site: Site) -> None:
+    with site.store_on("one") as store:
+        put(store, "plan", artifact_with("one"))
+        stale = load_maif(site.file())
+        remove(store, "plan")
+        with pytest.raises(AlreadyPublished):
+            put(store, "plan", stale)
+
+
+def test_a_plain_save_needs_no_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LAILA_SECRET_FILE", str(tmp_path / "missing"))
+    with pytest.warns(UserWarning, match="without a certificate"):
+        assert load_maif(artifact_with("one").save(tmp_path / "plan.maif")).verify()
+
+
+@replicated_only
+def test_files_wait_for_a_program_that_trusts_them(site: Site) -> None:
+    with site.machine("seed"):
+        site.save_plainly(artifact_with("old"))
+    with site.store_on("one", "second") as store:
+        assert store.names() == []
+    shutil.copytree(site.directories[0], site.volume / "a copy")
+    assert site.renew("first", "second") != 0, "the copy is reported, and the store is renewed"
+    assert site.texts(secret="second") == ["old"]
 
 
 @shared_only

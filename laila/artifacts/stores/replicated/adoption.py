@@ -22,28 +22,36 @@ from laila.system.name_rules import check_name
 
 log = logging.getLogger("laila.artifacts.stores.replicated")
 _ADOPTED = b"a"
+"""The key that records the adoption. Its value has the names that no program has trusted yet, joined by slashes."""
 
 
 def adopt_files(client: Client, directories: Sequence[Path], keys: StoreKeys) -> None:
     """Store the trusted files of these directories, unless that has been done. Raises like `ReplicatedStore.save`."""
-    if not directories or client.get([_ADOPTED], values=False) != [None]:
+    if not directories:
+        return
+    (row,) = client.get([_ADOPTED])
+    waiting = None if row is None else bytes(row.value or b"").decode().split("/")
+    if waiting == [""]:
         return
     paths: dict[str, list[Path]] = defaultdict(list)
     for directory in directories:
-        keys.trust.learn(CertificateFile(directory).read())  # it may have been a shared store
+        keys.trust.learn(CertificateFile(directory).read())
         for path in directory.glob("*.maif"):
-            paths[path.stem].append(path)
-    for name in sorted(paths.keys() - set(client.scan(FILE, lambda row: rows.name_of(row.key)))):
-        _adopt(client, name, paths[name], keys)
-    batch = Batch()
-    batch.put(_ADOPTED, Value([]))
-    client.commit(batch, frees_space=True)
+            if waiting is None or path.stem in waiting:
+                paths[path.stem].append(path)
+    names = sorted(paths.keys() - set(client.scan(FILE, lambda row: rows.name_of(row.key))))
+    untrusted = [name for name in names if not _adopt(client, name, paths[name], keys)]
+    if untrusted != waiting:
+        batch = Batch()
+        batch.put(_ADOPTED, Value(["/".join(untrusted).encode()]))
+        client.commit(batch, frees_space=True)
 
 
-def _adopt(client: Client, name: str, paths: Sequence[Path], keys: StoreKeys) -> None:
+def _adopt(client: Client, name: str, paths: Sequence[Path], keys: StoreKeys) -> bool:
+    """Return False if the file has to wait for a program that trusts it."""
     files = {path: artifact for path in paths if (artifact := _intact(name, path))}
     if not files:
-        return
+        return True
     roots = [artifact.root for artifact in files.values()]
     # Untrusted files vote too, or a stale copy of this program would replace the newer ones of another.
     newest = max(files.values(), key=lambda file: (roots.count(file.root), file.sequence, file.modified))
@@ -51,15 +59,15 @@ def _adopt(client: Client, name: str, paths: Sequence[Path], keys: StoreKeys) ->
     artifact = next((files[path] for path in winners if files[path].verify(keys.trust)), None)
     if artifact is None:
         log.warning(
-            "%s is not part of the store, because this program does not trust its signer; if you trust the file, "
+            "%s is not part of the store until a program opens it that trusts the signer; if you trust the file, "
             "add it with store.save(%r, load_maif(%r))",
             winners[0],
             name,
             str(winners[0]),
         )
-        return
+        return False
     if artifact.version and artifact.version.tombstone:
-        return
+        return True
     if losers := [path for path in files if path not in winners]:
         log.warning(
             "the replicas have different files for %r: the store takes %s, and moves %s to .laila/quarantine; to use "
@@ -76,6 +84,7 @@ def _adopt(client: Client, name: str, paths: Sequence[Path], keys: StoreKeys) ->
         data = artifact.file_bytes()
     rows.put_artifact(batch, name, artifact, data, replace=False)
     client.commit(batch)
+    return True
 
 
 def _needs_certificate(artifact: Artifact, keys: StoreKeys) -> bool:

@@ -18,6 +18,7 @@ import msgspec
 
 from laila.artifacts import Artifact, Signer, TrustSet
 from laila.artifacts.signing import certify
+from laila.artifacts.stores import lineage
 from laila.artifacts.trust import KEY_SIZE, CertifiedKey, Renewed, unpack_certificates
 from laila.codec import Buffer
 from laila.errors import ArtifactCorrupt, RolledBack
@@ -39,11 +40,17 @@ class VersionSummary(NamedTuple):
     digest: str
     signer: str
     certificate: bytes | None
+    plain_files: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, artifact: Artifact) -> VersionSummary:
         return cls(
-            artifact.sequence, artifact.root, artifact.digest, artifact.signer or "", artifact.certificate
+            artifact.sequence,
+            artifact.root,
+            artifact.digest,
+            artifact.signer or "",
+            artifact.certificate,
+            lineage.plain_files(artifact),
         )
 
     @classmethod
@@ -69,7 +76,9 @@ def name_of(key: bytes) -> str:
 
 def put_artifact(batch: Batch, name: str, artifact: Artifact, data: Buffer, *, replace: bool = True) -> None:
     """Add a version to a transaction. `data` is the artifact's file."""
-    batch.put(key_of(name), Value([data]), summary=pack(VersionSummary.of(artifact)), replace=replace)
+    summary = VersionSummary.of(artifact)
+    fields = summary if summary.plain_files else summary[:-1]  # the last one is optional, and rarely needed
+    batch.put(key_of(name), Value([data]), summary=pack(fields), replace=replace)
 
 
 def signed(artifact: Artifact, signer: Signer) -> Buffer:
@@ -137,6 +146,11 @@ def renew_certificates(client: Client, trust: TrustSet, secrets: Sequence[str]) 
     add_certificates(client, keys, secrets)
     files = sum(artifacts[signer] for signer in trusted)
     return Renewed(files, artifacts.total() - files, len(keys))
+
+
+def is_of_cluster(client: Client) -> bool:
+    """Return whether any artifact has a certificate."""
+    return any(signer and signer[1] for signer in client.scan(FILE, _signer_of))
 
 
 def _signer_of(row: Row) -> tuple[bytes, bytes | None] | None:

@@ -112,7 +112,13 @@ class ReplicatedStore(Closable):
         policy: Policy | None = None,
         timeout: float | None = None,
     ) -> None:
-        self._keys = StoreKeys(identity, trust, secret, lambda: rows.certificates(self._client()))
+        self._keys = StoreKeys(
+            identity,
+            trust,
+            secret,
+            lambda: rows.certificates(self._client()),
+            lambda: rows.is_of_cluster(self._client()),
+        )
         self._client = ForkSafeClient(replicas, self._keys.secret, policy, timeout)
         self._subscriptions = Subscriptions()
         listed = () if isinstance(replicas, Client) else replicas
@@ -340,10 +346,14 @@ class ReplicatedStore(Closable):
         """Name an artifact as the version after `current`, or return None if it has been saved already."""
         version = artifact.version
         signer = self._keys.signer
-        self._keys.require_readable(name, None if current is None else current.certificate)
+        if current is None:
+            self._keys.require_readable(name)
+            deleted = [file for file in self._files(name) if not os.path.lexists(file)]
+            if loaded or lineage.was_read_from(artifact, deleted):
+                raise lineage.stale_error(name, artifact, None)
+        else:
+            self._keys.require_readable(name, current.signer, current.certificate)
         changes = artifact.changed or artifact.signer != signer.public_key.hex()
-        if current is None and loaded:
-            raise lineage.stale_error(name, artifact, None)
         if (
             current is not None
             and current.digest != loaded
@@ -354,7 +364,8 @@ class ReplicatedStore(Closable):
             raise lineage.stale_error(name, artifact, current.sequence)
         if version is None:
             sequence, parent = (0, "") if current is None else current[:2]
-            artifact.name_as(name, sequence=sequence + 1, parent=parent)
+            plain_files = lineage.plain_files(artifact, () if current is None else current.plain_files)
+            artifact.name_as(name, sequence=sequence + 1, parent=parent, plain_files=plain_files)
         elif changes:
             artifact.name_as(name, sequence=version.sequence + 1, parent=version.root, fence=version.fence)
         elif (
@@ -367,9 +378,7 @@ class ReplicatedStore(Closable):
 
     def _is_stale(self, name: str, artifact: Artifact, current: VersionSummary, loaded: str) -> bool:
         was_stored = bool(loaded) or lineage.was_read_from(artifact, self._files(name))
-        return lineage.is_stale(
-            artifact, current.sequence, current.root, lambda: self.load(name), was_stored=was_stored
-        )
+        return lineage.is_stale(artifact, current, lambda: self.load(name), was_stored=was_stored)
 
     def _has_in_history(self, name: str, artifact: Artifact) -> bool:
         return any(artifact.root in (version.root, version.parent) for version in self.history(name))

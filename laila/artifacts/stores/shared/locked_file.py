@@ -107,7 +107,7 @@ class LockedFile:
         self._has_published = True
         self._published = _fingerprint(self._path)
         fence = max(base.next_fence, artifact.fence)
-        self._base = BaseVersion(self._published, artifact.sequence, artifact.root, artifact.fence, fence)
+        self._base = replace(BaseVersion.of(artifact, self._published), next_fence=fence)
         self._previous = artifact
         if artifact.estimated_size > READ_UP_TO:  # it is mapped from the file that the block may overwrite
             with contextlib.suppress(LailaError, OSError):

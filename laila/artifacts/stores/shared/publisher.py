@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
-from laila.artifacts import Artifact, Head, Version, create_maif, read_head
+from laila.artifacts import Artifact, Head, create_maif, read_head
 from laila.artifacts.signing import agent_id_of
 from laila.artifacts.stores import lineage
 from laila.artifacts.stores.keys import StoreKeys
@@ -47,6 +47,7 @@ from laila.system.files.durable_files import (
 )
 from laila.system.files.reserve import is_full
 
+_SAMPLE = 16
 _PORTION = 64 << 10
 """Bytes that are set aside for a removal on a full volume: for its lock, its directories and its tombstone."""
 _PORTIONS = 4
@@ -67,23 +68,21 @@ class BaseVersion:
     fence: int = 0
     next_fence: int = 0
     """The fencing token of the next version: greater than `fence`, from `StoreLocks.claim`."""
-    removal: Version | None = None
-    """The version that removed the artifact, if that is the latest one."""
+    plain_files: tuple[str, ...] = ()
+    is_removal: bool = False
+
+    @classmethod
+    def of(cls, file: Artifact | Head, current: Head | Fingerprint | None) -> BaseVersion:
+        return cls(current, file.sequence, file.root, file.fence, plain_files=lineage.plain_files(file))
 
     def require_fresh(
         self, name: str, artifact: Artifact, load: Callable[[], Artifact], *, was_stored: bool
     ) -> None:
         """Raise AlreadyPublished if the artifact is stale. `load` returns this version; see `lineage.is_stale`."""
         if self.current is not None:
-            if self.root and lineage.is_stale(
-                artifact, self.sequence, self.root, load, was_stored=was_stored
-            ):
+            if self.root and lineage.is_stale(artifact, self, load, was_stored=was_stored):
                 raise lineage.stale_error(name, artifact, self.sequence)
-            return
-        was_removed = self.removal is not None and (
-            was_stored or lineage.was_replaced_by(artifact, self.removal)
-        )
-        if was_removed or 0 < artifact.sequence < self.sequence:
+        elif (self.is_removal and (was_stored or artifact.version)) or 0 < artifact.sequence < self.sequence:
             raise lineage.stale_error(name, artifact, None)
 
 
@@ -145,19 +144,19 @@ class Publisher:
         assert hold is not None
         with hold:
             base = replace(bases[-1], next_fence=hold.fence)
-            current = base.current
-            self._keys.require_readable(name, current.certificate if isinstance(current, Head) else None)
+            self._require_readable(name, base.current)
             yield hold, base
 
-    def require_same_cluster(self, current: Head | Fingerprint | None) -> None:
-        """Raise UntrustedSigner if the current file was signed under another secret: it is not damaged."""
-        if isinstance(current, Head) and current.certificate:
-            try:
-                current.require(self._keys.trust)
-            except UntrustedSigner:
-                raise
-            except ArtifactError:
-                return
+    def _require_readable(self, name: str, current: Head | Fingerprint | None) -> None:
+        if isinstance(current, Head) and _is_intact(current):
+            self._keys.require_readable(name, current.signer, current.certificate)
+        else:
+            self._keys.require_readable(name)
+
+    def refuse_takeover(self, current: Head | Fingerprint | None) -> None:
+        """Raise UntrustedSigner for an intact file of a stranger, unless this process belongs to a cluster."""
+        if self._keys.signer.certificate is None and isinstance(current, Head) and _is_intact(current):
+            current.require(self._keys.trust)
 
     def _read_base(self, name: str) -> BaseVersion:
         """Return the version that the next one must follow. Raises ArtifactError and StorageError."""
@@ -168,7 +167,7 @@ class Publisher:
         ):
             path = self._directory.artifact(name)
             head = self._directory.read_current(path, lambda: self._reader.head_once(name))
-            return BaseVersion(head, head.sequence, head.root, head.fence)
+            return BaseVersion.of(head, head)
         return self._base_without_file(name, None)
 
     def load_base(self, name: str, base: BaseVersion) -> Artifact:
@@ -206,7 +205,13 @@ class Publisher:
             fence = base.next_fence
             if parent.fence > base.fence and parent.fence >= fence:  # another lock service issued that token
                 fence = self._locks.raise_offset(parent.fence, hold.token)
-            artifact.name_as(name, sequence=parent.sequence + 1, parent=parent.root, fence=fence)
+            artifact.name_as(
+                name,
+                sequence=parent.sequence + 1,
+                parent=parent.root,
+                fence=fence,
+                plain_files=lineage.plain_files(artifact, base.plain_files),
+            )
         self._save(name, artifact, base, hold)
 
     def remove(self, name: str) -> None:
@@ -234,7 +239,13 @@ class Publisher:
         """Remove the artifact, leaving a signed version that records the removal."""
         tombstone = create_maif(agent_id_of(name))
         tombstone.add_text(f"{name} was removed", title="Removed")
-        tombstone.name_as(name, sequence=base.sequence + 1, parent=base.root, fence=base.next_fence)
+        tombstone.name_as(
+            name,
+            sequence=base.sequence + 1,
+            parent=base.root,
+            fence=base.next_fence,
+            plain_files=base.plain_files,
+        )
         with reported_unless_missing(f"remove {self._directory.artifact(name)}"):
             self._directory.make_tombstone_directory()
             self._directory.revalidate(self._directory.removed(name))
@@ -266,9 +277,8 @@ class Publisher:
             head = head_of(self._directory, self._directory.artifact(name))
             if head is None or head.certificate is None:
                 continue
-            self._keys.require_readable(name, head.certificate)
             try:
-                self.require_same_cluster(head)
+                self._require_readable(name, head)
                 return
             except UntrustedSigner as error:
                 refusal = error
@@ -325,7 +335,7 @@ class Publisher:
         head = head_of(self._directory, self._directory.removed(name), self._keys.trust)
         if head is None or head.name != name or head.sequence < known.sequence:
             return known
-        return BaseVersion(current, head.sequence, head.root, head.fence, removal=head.version)
+        return replace(BaseVersion.of(head, current), is_removal=True)
 
     def _check_before_rename(self, name: str, base: BaseVersion, hold: WriterHold) -> None:
         self._directory.require()
@@ -341,3 +351,19 @@ class Publisher:
             "started: another holder overtook it, or a process is writing without the lock; load it again and redo "
             "the work"
         )
+
+
+def is_of_cluster(directory: StoreDirectory) -> bool:
+    """Return whether one of the first few artifacts has a certificate. Raises StorageError."""
+    heads = (
+        head_of(directory, directory.artifact(name)) for name in names_in(directory.root, SUFFIX)[:_SAMPLE]
+    )
+    return any(head and head.certificate for head in heads)
+
+
+def _is_intact(head: Head) -> bool:
+    try:
+        head.require()
+    except ArtifactError:
+        return False
+    return True

@@ -21,7 +21,7 @@ from laila.artifacts.stores.keys import StoreKeys
 from laila.artifacts.stores.shared.cache import Cache
 from laila.artifacts.stores.shared.certificate_file import CertificateFile
 from laila.artifacts.stores.shared.locked_file import LockedFile
-from laila.artifacts.stores.shared.publisher import Publisher
+from laila.artifacts.stores.shared.publisher import Publisher, is_of_cluster
 from laila.artifacts.stores.shared.rollback_guard import RollbackGuard
 from laila.artifacts.stores.shared.store_directory import SUFFIX, StoreDirectory, names_in
 from laila.artifacts.stores.shared.store_locks import StoreLocks
@@ -103,7 +103,9 @@ class SharedArtifactStore(Closable):
         self.local_cache = str(self._cache.directory)
         existing = partial(names_in, directory.root, SUFFIX)
         self._guard = RollbackGuard(self._cache.directory / "seen", self._cache.prepare, existing)
-        self._keys = StoreKeys(identity, trust, secret, CertificateFile(directory.root).read)
+        self._keys = StoreKeys(
+            identity, trust, secret, CertificateFile(directory.root).read, partial(is_of_cluster, directory)
+        )
         self._locks = StoreLocks(directory, volume, locks, timeout=timeout, node=node)
         self._reader = VersionReader(directory, self._locks, self._cache, self._guard, self._keys.trust)
         self._reader.apply_restore_record()
@@ -146,7 +148,7 @@ class SharedArtifactStore(Closable):
         elif mode == "w":
             self._publisher.prepare()
             with self._publisher.exclusive(name, "writing", accept_invalid=True) as (hold, base):
-                self._publisher.require_same_cluster(base.current)
+                self._publisher.refuse_takeover(base.current)
                 with LockedFile(self._publisher, name, path, base, hold, self._keys.trust).publishing():
                     yield str(path)
         else:

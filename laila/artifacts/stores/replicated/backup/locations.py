@@ -65,6 +65,10 @@ def generated_name(store: str) -> str:
     return f"laila-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{store[:8]}.backup"
 
 
+def is_generated(name: str) -> bool:
+    return _GENERATED_NAME.fullmatch(name) is not None
+
+
 def backups_in(folder: BackupFolder, store: str | None = None) -> list[str]:
     """Return the generated names in a folder, of one store or of all, newest first."""
     matches = filter(None, map(_GENERATED_NAME.fullmatch, folder.names()))
