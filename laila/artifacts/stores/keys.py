@@ -42,7 +42,7 @@ class StoreKeys:
         `signer` is the key, and `replaced` the certificate, of the version that the write would replace.
 
         Raises:
-            UntrustedSigner: The store would not trust its own signature, or has another secret than the previous writer.
+            UntrustedSigner: The store would not trust its own signature, or the previous writer had another secret.
             Denied: The store belongs to a cluster, and this process cannot sign for that.
         """
         key = self.signer.public_key
