@@ -91,6 +91,8 @@ def test_a_program_on_the_clusters_network_finds_all_members(cluster: LailaClust
     code, output = cluster.nodes["node2"].exec("laila replicas members --replica laila://node1:7400/store")
     assert code == 0, output
     assert b"laila://node3:7400/store" in output
+    # With other LAILA_POOLS there are no initial members, and the store records the advertised addresses.
+    assert cluster.nodes["node3"].exec("printenv LAILA_ADVERTISE").output == b"node3:7400\n"
 
 
 @pytest.mark.thorough
