@@ -123,7 +123,7 @@ def _encode_tree(value: Any, rewrite: Rewrite | None) -> Encoded:
     encoder = Encoder(rewrite)
     try:
         tree = encoder.tree(value, 0)
-        if encoder.outdated_objects and rewrite is not None and _inherits(value, encoder, rewrite):
+        if rewrite is not None and _inherits(value, encoder, rewrite):
             encoder = Encoder(rewrite)
             tree = encoder.tree(value, 0)
         head = msgpack_head.pack(tree)
@@ -157,13 +157,21 @@ def _encode_tree(value: Any, rewrite: Rewrite | None) -> Encoded:
 
 def _inherits(value: Any, encoder: Encoder, rewrite: Rewrite) -> bool:
     """Pass unknown fields on from the record that `value` replaces, and return whether there were any."""
-    if rewrite.record is None or not unknown_fields.untraceable(encoder.outdated_objects, rewrite):
+    if rewrite.record is None:
         return False
-    if not rewrite.is_read:
-        # A record that cannot be read may still be overwritten.
+    has_copies = bool(
+        encoder.outdated_objects and unknown_fields.untraceable(encoder.outdated_objects, rewrite)
+    )
+    if not rewrite.is_read and (has_copies or encoder.has_custom):
+        head, buffers = rewrite.record
+        # A record that cannot be read may still be overwritten. Decode functions may change the buffers that they get.
         with contextlib.suppress(Corrupt, UnsupportedType):
-            decode(rewrite.record, rewrite)
-    return rewrite.inherit(value, encoder.outdated_objects)
+            decode(
+                (head, tuple(data if type(data) is bytes else bytearray(data) for data in buffers)), rewrite
+            )
+    if rewrite.dropped is not None:
+        raise rewrite.dropped
+    return has_copies and rewrite.inherit(value, encoder.outdated_objects)
 
 
 def _warn(text: str) -> None:

@@ -353,9 +353,8 @@ def _custom(decoder: Decoder, node: list[Any]) -> Any:
     name, part = _parts(node, 2)
     registration = type_registry.find(name, "custom")
     assert registration.decode is not None
-    keys = None
-    if decoder.rewrite is not None and type(part) is dict:
-        keys = [key for key in part if type(key) is str]  # before the function can change the dict
+    rewrite = decoder.rewrite
+    keys = unknown_fields.keys_in(part) if rewrite else {}  # before the function can change them
     try:
         value = registration.decode(part)
     except Exception as error:
@@ -363,8 +362,8 @@ def _custom(decoder: Decoder, node: list[Any]) -> Any:
             registration,
             f"whose decode function failed ({error!r}): make that function accept the stored form",
         ) from error
-    if keys and type(value) is registration.cls:
-        unknown_fields.require_keys(registration, keys, type_registry.call_encode(registration, value))
+    if rewrite and keys and type(value) is registration.cls:
+        rewrite.note_keys(registration, keys, type_registry.call_encode(registration, value))
     return value
 
 

@@ -41,10 +41,22 @@ Step = Callable[[int], str]  # index of an item -> its part of the path
 class Encoder:
     """The state of one encoding: the counts for the limits, and the buffers so far."""
 
-    __slots__ = ("buffers", "device", "items", "metadata", "nbytes", "outdated_objects", "places", "rewrite")
+    __slots__ = (
+        "buffers",
+        "device",
+        "has_custom",
+        "items",
+        "metadata",
+        "nbytes",
+        "outdated_objects",
+        "places",
+        "rewrite",
+    )
 
     def __init__(self, rewrite: Rewrite | None = None) -> None:
         self.rewrite = rewrite
+        self.has_custom = False
+        """Whether an encode function has returned a container, from which it may have dropped keys."""
         self.outdated_objects: dict[int, Any] = {}
         """The objects of classes that lack some stored fields, by their `id`."""
         self.buffers: list[Buffer] = []
@@ -325,6 +337,7 @@ def _dataclass(registration: RegisteredClass, encoder: Encoder, value: Any, dept
 def _custom(registration: RegisteredClass, encoder: Encoder, value: Any, depth: int) -> list[Any]:
     inner = encoder.enter(depth, 3)
     part = call_encode(registration, value)
+    encoder.has_custom |= isinstance(part, dict | list | tuple)
     return encoder.extend([tags.CUSTOM.packed, registration.name], (part,), inner, lambda index: ".<encoded>")
 
 

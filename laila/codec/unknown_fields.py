@@ -15,6 +15,7 @@ knows which unknown fields belong to it. No unknown field is dropped silently:
 from __future__ import annotations
 
 import weakref
+from collections import deque
 from collections.abc import Container, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -91,7 +92,8 @@ def warning(cls: type) -> str:
     names = type_registry.outdated.get(cls, [])
     return (
         f"this program has read a {cls.__qualname__} with the fields {names}, which its class lacks, and now stores "
-        f"one without them. To change a stored value without losing them, use laila.update. {_remedy(cls, names)}"
+        f"one without them. To change a stored value without losing them, use laila.update, and put each "
+        f"copy in the place of its original. {_remedy(cls, names)}"
     )
 
 
@@ -131,11 +133,13 @@ class Rewrite:
     takes it when it has to. The old record is None for a new entry, which may later replace any record.
     """
 
-    __slots__ = ("is_read", "objects", "paths", "record", "untraceable")
+    __slots__ = ("dropped", "is_read", "objects", "paths", "record", "untraceable")
 
     def __init__(self, record: tuple[bytes, tuple[Buffer, ...]] | None) -> None:
         self.record = record
         self.is_read = False
+        self.dropped: UnsupportedType | None = None
+        """The refusal of the write, if the functions of a class drop keys of the old value."""
         self.objects: dict[int, tuple[Any, UnknownFields]] = {}
         """All dataclasses, named tuples and models of the old value, by their `id`."""
         self.paths: dict[int, _Path] = {}
@@ -147,6 +151,15 @@ class Rewrite:
         self.is_read = True
         if type_registry.outdated and any(unknown for _, unknown in self.objects.values()):
             self.paths = dict(_paths(record[-1], ()))
+
+    def note_keys(self, registration: RegisteredClass, stored: dict[_Path, set[str]], written: Any) -> None:
+        """Note whether the functions of a class drop any of the `stored` keys, which `keys_in` has returned.
+
+        The keys are not put back, because only these functions know what they mean.
+        """
+        lost = {key for path, keys in keys_in(written).items() for key in stored.get(path, keys) - keys}
+        if names := _names(lost - registration.removed):
+            self.dropped = _refusal(registration.cls, names, "which its decode and encode functions drop")
 
     def refuse_conversions(self, value: Any) -> None:
         """Raise UnsupportedType if the new value has an object with unknown fields as a dict or as another class."""
@@ -169,15 +182,24 @@ class Rewrite:
         """Pass unknown fields on to the objects that replace their owners, and return whether there were any.
 
         `written` has the new record's objects of outdated classes. An object inherits only if it is the one new object
-        of its class, and has the path of the one that is gone. Raises UnsupportedType in all other cases in which
-        fields may be lost, because a guess could attach them to the wrong object.
+        of its class, and has the path of the one that is gone or has made way for it. Raises UnsupportedType in all
+        other cases in which fields may be lost, because a guess could attach them to the wrong object.
         """
         has_inherited = False
+        places = set(_paths(record[-1], ())) if self.paths else set()
         for cls in untraceable(written, self):
+            taken = {
+                path
+                for key, path in places
+                if type(written.get(key)) is cls and of(written[key], self) is None
+            }
+            displaced = {
+                key for key, path in self.paths.items() if path in taken and (key, path) not in places
+            }
             gone = {
                 key: unknown
                 for key, (value, unknown) in self.objects.items()
-                if type(value) is cls and key not in written
+                if type(value) is cls and (key not in written or key in displaced)
             }
             owner = next((key for key, unknown in gone.items() if unknown), None)
             if owner is None:
@@ -185,28 +207,34 @@ class Rewrite:
             new = [key for key, value in written.items() if type(value) is cls and key not in self.objects]
             is_single = len(gone) == len(new) == 1
             path = self.paths.get(owner)
-            if not is_single or path is None or (new[0], path) not in _paths(record[-1], ()):
+            if not is_single or path is None or (new[0], path) not in places:
                 raise _refusal(
                     cls,
                     _names(*gone[owner].values()),
-                    "which this program's class lacks: laila cannot tell which new object they belong to. Change the "
-                    "objects in place with laila.update, and add and remove objects in separate updates",
+                    "which this program's class lacks: laila cannot tell which new object they belong to. Use "
+                    "laila.update, and either change objects in place, or replace one object per update and leave its "
+                    "key or position, and the length of its list, as they are",
                 )
             self.objects[new[0]] = written[new[0]], gone[owner]
             has_inherited = True
         return has_inherited
 
 
-def require_keys(registration: RegisteredClass, stored: list[str], written: Any) -> None:
-    """Raise UnsupportedType if the functions of a class turn a dict with the `stored` keys into one that lacks some.
+def keys_in(value: Any) -> dict[_Path, set[str]]:
+    """Return the string keys of the dicts in a value, by their path. All items of a list have the same path."""
+    keys: dict[_Path, set[str]] = {}
 
-    The keys are not put back, because only these functions know what they mean.
-    """
-    if type(written) is dict:
-        lost = [key for key in stored if key not in written and key not in registration.removed]
-        if lost:
-            why = "which its decode and encode functions drop"
-            raise _refusal(registration.cls, _names(lost), why)
+    def visit(part: Any, path: _Path) -> None:
+        if isinstance(part, dict):
+            keys.setdefault(path, set()).update(key for key in part if type(key) is str)
+            for key, item in part.items():
+                visit(item, (*path, key))
+        elif isinstance(part, list | tuple):
+            for item in part:
+                visit(item, (*path, ...))
+
+    visit(value, ())
+    return keys
 
 
 def _records(value: Any) -> Iterator[tuple[Any, frozenset[Any]]]:
@@ -225,11 +253,18 @@ def _records(value: Any) -> Iterator[tuple[Any, frozenset[Any]]]:
 
 
 def _paths(value: Any, path: _Path) -> Iterator[tuple[int, _Path]]:
-    """Yield the `id` and path of each object that keys and fields lead to. A position in a list identifies nothing."""
+    """Yield the `id` and path of each object with fields. A position counts only among lists of the same length."""
     if isinstance(value, dict):
         for key, item in value.items():
+            yield from _paths(key, (*path, ...))
             yield from _paths(item, (*path, key))
     elif (names := type_registry.field_names(type(value))) is not None:
         yield id(value), path
         for name in names:
             yield from _paths(getattr(value, name), (*path, name))
+    elif isinstance(value, list | tuple | deque):
+        for index, item in enumerate(value):
+            yield from _paths(item, (*path, index, len(value)))
+    elif isinstance(value, set | frozenset):
+        for item in value:
+            yield from _paths(item, (*path, ...))

@@ -147,11 +147,11 @@ def test_fields_follow_their_objects_through_a_list(release: Release, deploy: Re
 @pytest.mark.parametrize(
     "change",
     [
-        lambda jobs: jobs | {"queue": [copied(jobs["queue"][0])]},
+        lambda jobs: jobs | {"queue": [None, copied(jobs["queue"][0])]},
         lambda jobs: jobs | {"x": copied(jobs["y"]), "y": copied(jobs["x"])},
         lambda jobs: jobs | {"x": copied(jobs["y"]), "y": None},
     ],
-    ids=["in a list", "swapped", "moved"],
+    ids=["moved in a list", "swapped", "moved"],
 )
 def test_an_ambiguous_update_is_refused(release: Release, deploy: Release, policy: Any, change: Any) -> None:
     new = release("a", c=0)
@@ -168,6 +168,64 @@ def test_an_ambiguous_update_is_refused(release: Release, deploy: Release, polic
     policy.update("job", change)
     deploy(new)
     assert policy.remember("job").data["x"].c == 0
+
+
+@pytest.mark.parametrize("release", ["slots"], indirect=True)
+@pytest.mark.parametrize("container", [list, tuple, set, dict.fromkeys])
+def test_frozen_objects_are_replaced_one_per_update(
+    release: Release, deploy: Release, policy: Any, container: Any
+) -> None:
+    new = release("a", c=0)
+    store(policy, container([new(1, 7), new(2, 8)]))
+    release("a")
+
+    def negate(*chosen: int) -> None:
+        policy.update(
+            "job", lambda jobs: container(copied(job, a=-job.a) if job.a in chosen else job for job in jobs)
+        )
+
+    with pytest.raises(UnsupportedType, match="one object per update"):
+        negate(1, 2)
+    negate(1)
+    negate(2)
+    deploy(new)
+    assert policy.remember("job").data == container([new(-1, 7), new(-2, 8)])
+
+
+def test_a_copy_inherits_when_its_original_moves_to_a_history(
+    release: Release, deploy: Release, policy: Any
+) -> None:
+    new = release("a", c=0)
+    store(policy, {"now": new(a=1, c=7)})
+    release("a")
+    policy.update("job", lambda jobs: {"now": copied(jobs["now"], a=2), "past": [jobs["now"]]})
+    deploy(new)
+    assert policy.remember("job").data == {"now": new(a=2, c=7), "past": [new(a=1, c=7)]}
+
+
+def test_a_new_field_is_an_extra_value_where_those_are_allowed(deploy: Release, pydantic: Any) -> None:
+    new = deploy(pydantic.create_model("Job", c=(int, 0)))
+    stored = encode(new(c=7))
+    deploy(pydantic.create_model("Job", __config__={"extra": "allow"}))
+    job = decode(stored)
+    job.c += 1
+    stored = encode(job)
+    deploy(new)
+    assert decode(stored) == new(c=8)
+
+
+def test_evolve_refuses_functions_that_drop_a_nested_key(deploy: Release) -> None:
+    class Job(int):
+        pass
+
+    deploy(Job, encode=lambda job: [int(job), {"data": {"c": 7}}], decode=Job)
+    entry = laila.variable(Job(1))
+    functions = {"encode": lambda job: [int(job), {"data": {}}], "decode": lambda stored: Job(stored[0])}
+    deploy(Job, **functions)
+    with pytest.raises(UnsupportedType, match=r"removed=\['c'\]"):
+        entry.evolve(Job(2))
+    deploy(Job, **functions, removed=["c"])
+    assert entry.evolve(Job(2)).data == 2
 
 
 def test_a_copy_warns_and_cannot_replace_a_version(release: Release, deploy: Release, policy: Any) -> None:

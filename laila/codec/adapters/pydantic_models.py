@@ -43,7 +43,9 @@ def _match(
     registration = type_registry.class_for_reading(name, "pydantic model", names)
     cls: Any = registration.cls
     unknown: UnknownFields = {}
-    if names != registration.fields and (taken := unknown_fields.take(fields, registration.fields)):
+    if names != registration.fields and (
+        taken := unknown_fields.take(fields, _readable(registration, names))
+    ):
         unknown[FIELDS] = taken
         unknown[_GIVEN] = [field for field in given if field in taken]
         given[:] = [field for field in given if field not in taken]
@@ -52,12 +54,20 @@ def _match(
     return registration, unknown
 
 
+def _readable(registration: RegisteredClass, stored: tuple[str, ...]) -> set[str]:
+    """Return the names that a model can hold, as fields or as extra values."""
+    cls: Any = registration.cls
+    extra = set(stored) - registration.removed if cls.model_config.get("extra") == "allow" else set()
+    return extra.union(registration.fields)
+
+
 def _join(
     registration: RegisteredClass, fields: dict[str, Any], given: list[Any], extra: Any, private: Any
 ) -> Any:
     cls: Any = registration.cls
     if tuple(fields) != registration.fields:
-        fields = _all_fields(registration, fields, extra or {})
+        extra = unknown_fields.take(fields, registration.fields) | (extra or {})
+        fields = _all_fields(registration, fields, extra)
     if not extra:
         extra = {} if cls.model_config.get("extra") == "allow" else None
     private = _all_private(registration, fields, private or {}) if cls.__private_attributes__ else None
