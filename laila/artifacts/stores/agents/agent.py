@@ -7,15 +7,16 @@ agents are alive.
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import socket
 import threading
 import uuid
 import warnings
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -46,6 +47,7 @@ from laila.errors import (
     Closed,
     Denied,
     LailaError,
+    LockError,
     UntrustedSigner,
 )
 from laila.peering.transport.identity import Identity
@@ -66,6 +68,22 @@ HEARTBEATS_PER_EXPIRY = 3
 """Heartbeats per expiry: two may be late or lost."""
 _CLAIM_HEARTBEATS_PER_EXPIRY = 100
 """The most heartbeats per expiry that `claim_task` sends."""
+_Method = TypeVar("_Method", bound=Callable[..., Any])
+
+
+def _interruptible(method: _Method) -> _Method:
+    """Make a method raise Closed if it loses its locks because a thread or a signal handler closes the agent."""
+
+    @functools.wraps(method)
+    def call(self: DistributedAgent, *arguments: Any, **options: Any) -> Any:
+        try:
+            return method(self, *arguments, **options)
+        except LockError:
+            if self._closed:
+                self._require_open()
+            raise
+
+    return cast("_Method", call)
 
 
 class DistributedAgent(AgentDirectory, Closable):
@@ -153,6 +171,7 @@ class DistributedAgent(AgentDirectory, Closable):
 
     # -- registration and heartbeats ---------------------------------------------------------------------
 
+    @_interruptible
     def register(
         self, capabilities: Iterable[str] | None = None, metadata: Mapping[str, Any] | None = None
     ) -> dict[str, Any]:
@@ -195,6 +214,7 @@ class DistributedAgent(AgentDirectory, Closable):
             )
         return self._registry.describe([stored])[0]
 
+    @_interruptible
     def heartbeat(self) -> None:
         """Keep this agent alive for another `expiry` seconds, and with it the claims of this process.
 
@@ -232,6 +252,8 @@ class DistributedAgent(AgentDirectory, Closable):
             if self._heartbeat_thread is None or not self._heartbeat_thread.running:
                 self._heartbeat_thread = HeartbeatThread(self.heartbeat, period, self.agent_id)
                 self._holdings.set_thread(self._heartbeat_thread.native_id)
+        if self._closed:  # by another thread or a signal handler, which has missed this thread
+            self.close()
         return self
 
     def stop_heartbeat(self) -> None:
@@ -248,6 +270,7 @@ class DistributedAgent(AgentDirectory, Closable):
         thread = self._heartbeat_thread
         return None if thread is None else thread.last_error
 
+    @_interruptible
     def deregister(self) -> None:
         """Release all tasks and end the registration, so that any key may register the id. Results stay. Idempotent.
 
@@ -294,6 +317,7 @@ class DistributedAgent(AgentDirectory, Closable):
 
         Raises:
             BadValue: `task_ids` is not a list of valid names.
+            UntrustedSigner: A cluster has finished a task, and this agent has no secret.
             StorageError: The directory cannot be read.
         """
         self._require_open()
@@ -301,6 +325,7 @@ class DistributedAgent(AgentDirectory, Closable):
             raise BadValue("task_ids must be a list of names; wrap a single name in a list")
         return self._tasks.pending([check_name("task", task_id) for task_id in task_ids])
 
+    @_interruptible
     def claim_task(self, task_id: str) -> bool:
         """Try to become the one agent that runs a task. From then on, only its holder can publish its result.
 
@@ -321,11 +346,12 @@ class DistributedAgent(AgentDirectory, Closable):
 
         Returns:
             Whether this call claimed the task. False if it has finished or failed, or has a live holder, which may be
-            this agent.
+            this agent. Also False while this agent leaves a task that it has failed to other workers.
 
         Raises:
             ArtifactNotFound: The agent is not registered.
             Denied: Another process or key has registered this id since.
+            UntrustedSigner: A cluster has finished the task, and this agent has no secret.
             BadName: `task_id` is not a valid name.
             StorageError: The directory cannot be used. The claim may have been written, so call `release_task`.
         """
@@ -340,6 +366,7 @@ class DistributedAgent(AgentDirectory, Closable):
             return False
         return True
 
+    @_interruptible
     def release_task(self, task_id: str, error: BaseException | str | None = None) -> None:
         """Give up a task without a result, so that any agent can claim it. Does nothing unless this process holds it.
 
@@ -357,9 +384,7 @@ class DistributedAgent(AgentDirectory, Closable):
     def _release(self, task_id: str, error: BaseException | str | None) -> None:
         self._files.require()
         if not self._tasks.looks_finished(task_id):
-            self._tasks.release(
-                task_id, self._holdings.leases, "" if error is None else repr(error)[:MAX_ERROR]
-            )
+            self._tasks.release(task_id, self._holdings.leases, "" if error is None else _error_text(error))
         self._holdings.drop(task_id)
 
     def _release_all(self, error: BaseException | None = None) -> None:
@@ -385,6 +410,7 @@ class DistributedAgent(AgentDirectory, Closable):
         )
         return self._holdings.take_lease(claim, self._beat.at)
 
+    @_interruptible
     def publish_result(self, task_id: str, result: Mapping[str, Any]) -> dict[str, Any]:
         """Durably publish this agent's result for a task. It cannot be changed, but may be published again.
 
@@ -420,8 +446,11 @@ class DistributedAgent(AgentDirectory, Closable):
 
     # -- cleaning up -------------------------------------------------------------------------------------
 
+    @_interruptible
     def remove_tasks(self, status: str) -> list[str]:
         """Durably remove all finished tasks with their results, or all failed ones. They can then be claimed again.
+
+        A task with an untrusted result stays, with a warning, unless this agent has a secret and its signer had none.
 
         Example:
             >>> import tempfile
@@ -450,6 +479,7 @@ class DistributedAgent(AgentDirectory, Closable):
         self._clock.refresh()
         return [task_id for task_id in self._tasks.task_ids() if self._tasks.remove(task_id, Status(status))]
 
+    @_interruptible
     def remove_expired_agents(self) -> list[str]:
         """Durably remove the trusted agents that have expired or deregistered, and hold no task.
 
@@ -476,15 +506,19 @@ class DistributedAgent(AgentDirectory, Closable):
     def close(self) -> None:
         """Release the tasks of this process, stop the heartbeats and close the locks. Idempotent.
 
-        The registration stays until it expires. If an exception ends a `with` block, the attempts count as failed.
+        The registration stays until it expires, but another key may replace it at once. If an exception or
+        `sys.exit` ends a `with` block, the attempts count as failed.
         """
         self._closed = True
         self.stop_heartbeat()
         self._release_all()
+        if (registration := self._registration) is not None and registration.pid == os.getpid():
+            with self._mutex, contextlib.suppress(LailaError):  # then the id is free after the expiry
+                self._registry.mark_closed(registration)
         self._files.locking.close()
 
     def __exit__(self, *error: object) -> None:
-        if error and isinstance(error[1], Exception):
+        if error and isinstance(error[1], Exception | SystemExit):
             self._release_all(error[1])
         self.close()
 
@@ -564,6 +598,13 @@ class DistributedAgent(AgentDirectory, Closable):
                 self._beat = Heartbeat(self._beat.instance, self._beat.count + 1, self._advance())
                 self._holdings.renew(self._beat.at)
                 write_in_place(self._files.beat(self.agent_id), self._beat.encode())
+
+
+def _error_text(error: BaseException | str) -> str:
+    try:
+        return repr(error)[:MAX_ERROR]
+    except Exception:  # the task must be released even so
+        return type(error).__name__
 
 
 def _check_seconds(name: str, value: float, minimum: float, maximum: float) -> float:

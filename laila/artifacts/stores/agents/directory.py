@@ -22,6 +22,7 @@ from laila.artifacts.stores.agents.summary import AgentSummary
 from laila.artifacts.stores.agents.task_logs import VolumeTaskLogs
 from laila.artifacts.stores.agents.tasks import Status, StoredResult, Tasks
 from laila.errors import (
+    ArtifactError,
     BadValue,
     DeadlineExceeded,
 )
@@ -68,7 +69,7 @@ class AgentDirectory:
         self._registry = AgentRegistry(files, self._clock)
         self._summary = AgentSummary(files, self._registry, self._clock)
         self._leases = Leases(files, self._clock)
-        self._tasks = Tasks(VolumeTaskLogs(files), files.signatures, self._leases.is_alive)
+        self._tasks = Tasks(VolumeTaskLogs(files), files.signatures, self._leases.is_alive, self._clock.now)
 
     def _require_open(self) -> None:
         """Raise StorageError if the directory has become unreachable. Every operation calls this first."""
@@ -141,9 +142,9 @@ class AgentDirectory:
         """Return every task that has been claimed or has a result.
 
         Returns:
-            A dict for each task. `task_id` is its name, and `status` is "open", "running", "finished" or "failed".
-            `agent_id` and `pid` name the holder of a running task. `failures` says why each failed attempt at an
-            unfinished task ended.
+            A dict for each task. `task_id` is its name, and `status` is "open", "running", "finished", "failed" or
+            "untrusted" (finished under another secret). `agent_id` and `pid` name the holder of a running task.
+            `failures` says why each failed attempt at an unfinished task ended.
 
         Raises:
             StorageError: The directory cannot be read.
@@ -163,7 +164,8 @@ class AgentDirectory:
             timeout: Seconds to wait. Defaults to `self.timeout`.
 
         Raises:
-            DeadlineExceeded: No result appeared in time. The errors of `get_result` are raised too.
+            DeadlineExceeded: No result appeared in time. The errors of `get_result` are raised too; if the task
+                can run again, only when the time is up.
         """
         delays = self._poll_delays(timeout)
         while (result := self._poll_result(task_id)) is None:
@@ -193,7 +195,11 @@ class AgentDirectory:
             yield min(pause, remaining)
             pause = min(pause * _POLL_FACTOR, _MAX_POLL)
 
-    def _no_result(self, task_id: str, timeout: float | None) -> DeadlineExceeded:
+    def _no_result(self, task_id: str, timeout: float | None) -> ArtifactError | DeadlineExceeded:
+        try:
+            self.get_result(task_id)
+        except ArtifactError as error:
+            return error
         task = self._tasks.describe(task_id)
         advice = "wait longer, or check that an agent is working on it"
         if task["status"] == Status.FAILED:
@@ -209,4 +215,9 @@ class AgentDirectory:
         # answered from the client's cache.
         with contextlib.suppress(OSError):  # reading the directory next reports the error
             os.close(os.open(self._files.results, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
-        return self.get_result(task_id)
+        try:
+            return self.get_result(task_id)
+        except ArtifactError:
+            if self._tasks.describe(task_id)["status"] in (Status.FAILED, Status.UNTRUSTED):
+                raise
+            return None  # workers run a task with an unusable result again

@@ -7,7 +7,7 @@ Damaged and untrusted registrations are listed with that status, and not used.
 The first key that registers an agent owns the id while the agent is alive. A new agent needs no lock: its file gets its
 name by a hard link, which succeeds for exactly one of any number of writers. Replacing a registration needs the lock,
 because it depends on the current one: the same key may always replace it, another key only when the agent has
-deregistered or sent no heartbeat within its expiry.
+deregistered, was closed, or has sent no heartbeat within its expiry.
 """
 
 from __future__ import annotations
@@ -43,6 +43,8 @@ from laila.system.name_rules import refuse_case_clash
 
 _ATTEMPTS = 5  # another process may register after an invalid file was moved to quarantine
 EXPIRED = "expired"
+_CLOSED = 0
+"""The count in the last heartbeat of an agent that was closed."""
 REMOVED = 0
 """The sequence number in the marker of an agent that was removed."""
 
@@ -218,6 +220,12 @@ class AgentRegistry:
                 return None
             return self._write(hold, replace(before.registration, status=GONE, at=at), before)
 
+    def mark_closed(self, registration: Registration) -> None:
+        """Let another key register this id at once. It takes no lock, so a signal handler may call it."""
+        beat = self._heartbeat(registration.agent_id)
+        if beat is not None and beat.instance == registration.instance:
+            write_in_place(self._files.beat(registration.agent_id), replace(beat, count=_CLOSED).encode())
+
     def is_superseded(self, stored: SignedRegistration) -> bool:
         """Whether this agent has written a later registration, so that this one must have been restored."""
         return stored.registration.sequence < self._written
@@ -257,6 +265,9 @@ class AgentRegistry:
         """Raise Denied if this is the registration of a live agent with another key."""
         registration, signed = before.registration, before.signed
         if signed.signer == self._files.own_key or registration.status != ACTIVE:
+            return
+        beat = self._heartbeat(registration.agent_id)
+        if beat is not None and (beat.instance, beat.count) == (registration.instance, _CLOSED):
             return
         if self.describe([before])[0]["status"] == ACTIVE:
             raise Denied(

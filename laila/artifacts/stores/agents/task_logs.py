@@ -9,7 +9,9 @@ worker blocks nobody.
 Removing takes the directory's lock. It appends a *tombstone*, which competes with other writers like any record. It
 then replaces the first record by a tombstone too, which hides the others, and removes that one last. A writer that runs
 into a tombstone completes the removal. A writer that was paused during all of this finds its number free again, so it
-reads the log once more after appending, and withdraws its record if the earlier ones have changed.
+reads the log once more after appending, and withdraws its record if the earlier ones have changed. It leaves
+a *void* record there, because a gap would hide later ones. It may die before that, so a tombstone names the log that it
+ends, and is void in any other.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ from laila.system.files.reserve import is_full
 from laila.system.files.revalidation import SMB
 
 _TOMBSTONE = b"laila: this task is being removed\n"
+_VOID = b"laila: this record was withdrawn\n"
 _RESERVE = 32 << 10
 """Bytes that are set aside, so that tombstones can be written on a full volume."""
 
@@ -43,6 +46,11 @@ class Record:
     data: bytes
     location: str
     error: ArtifactError | None = field(default=None, compare=False)
+
+    @property
+    def is_void(self) -> bool:
+        """Whether it only takes up a place in its log."""
+        return self.data.startswith((_VOID, _TOMBSTONE))
 
 
 class TaskLogs(Protocol):
@@ -96,10 +104,12 @@ class VolumeTaskLogs:
         return self._listed(set(map(_shard, task_ids))).intersection(task_ids)
 
     def read(self, task_id: str) -> Iterator[Record]:
+        log: list[Record] = []
         for number in itertools.count(1):
             record = self._read(self._path(task_id, number))
-            if record is None or record.data == _TOMBSTONE:
+            if record is None or (record.is_void and record.data == _tombstone(log)):
                 return
+            log.append(record)
             yield record
 
     def append(
@@ -140,7 +150,7 @@ class VolumeTaskLogs:
         return self._remove(task_id, log)
 
     def _remove(self, task_id: str, log: Sequence[Record]) -> bool:
-        self._append(task_id, log, _TOMBSTONE, reused=True)
+        self._append(task_id, log, _tombstone(log), reused=False)
         return self._complete_removal(task_id)
 
     def _complete_removal(self, task_id: str) -> bool:
@@ -184,7 +194,7 @@ class VolumeTaskLogs:
             return record
         with self._lock(task_id) as hold:
             if self._read(record.location) == record:
-                hold.remove(path)
+                hold.replace(path, _VOID)
         return None
 
     def _add_reused(self, path: Path, data: bytes) -> bool:
@@ -211,12 +221,12 @@ class VolumeTaskLogs:
 
     def _has_tombstone(self, task_id: str, log: Sequence[Record]) -> bool:
         following = self._read(self._path(task_id, len(log) + 1))
-        return following is not None and following.data == _TOMBSTONE
+        return following is not None and following.data == _tombstone(log)
 
     def _erase(self, task_id: str, hold: FencedHold) -> None:
         first = Path(self._path(task_id, 1))
         if not self._has_tombstone(task_id, []):
-            hold.replace(first, _TOMBSTONE)
+            hold.replace(first, _tombstone([]))
         for name in names_in(first.parent, SUFFIX, checked=False):
             owner, _, number = name.rpartition(".")
             if owner == task_id and number != "1":
@@ -224,6 +234,10 @@ class VolumeTaskLogs:
         hold.remove(Path(self._public_path(task_id)))
         self.sync(task_id)
         hold.remove(first)  # if a power failure undoes this, the next writer repeats it
+
+
+def _tombstone(log: Sequence[Record]) -> bytes:
+    return _TOMBSTONE + hashlib.sha256(b"".join(record.data for record in log)).digest()
 
 
 def _shard(task_id: str) -> str:

@@ -4,6 +4,7 @@ A task's state follows from its log (task_logs.py) of claims, releases and resul
 
 - *finished*: it has a trusted result. The first one is the task's result.
 - *running*: the log ends with a claim whose lease is alive (leases.py).
+- *untrusted*: it has a result that was certified under a secret which the reader lacks.
 - *failed*: `max_attempts` claims have ended with an error, or with their lease.
 - *open*: any agent may claim it.
 
@@ -13,13 +14,16 @@ takeover is tried. Nobody takes over the last attempt, so a holder that was mere
 
 A result counts if its signer is trusted. It does not depend on the agent's registration, which may be replaced or
 removed. Damaged and untrusted records are kept, but neither finish a task nor count as attempts. An untrusted claim is
-respected while its lease is alive, or else two agents with different secrets would keep ousting each other.
+respected while its lease is alive, or else two agents with different secrets would keep ousting each other. Neither of
+them can tell whose secret is the right one, so neither repeats or removes the other's work.
+
+An agent does not retry a task that it has failed while it sees another one at work that has not. Or else a broken
+worker, which fails quickly, would use up all attempts while the healthy ones are busy.
 """
 
 from __future__ import annotations
 
 import contextlib
-import itertools
 import json
 import logging
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
@@ -54,6 +58,7 @@ class Status(StrEnum):
     RUNNING = "running"
     FINISHED = "finished"
     FAILED = "failed"
+    UNTRUSTED = "untrusted"
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +70,8 @@ class StoredResult:
     signer: str | None = None
     signed_by: str | None = None
     error: ArtifactError | None = None
+    has_other_secret: bool = False
+    """Whether it is intact and untrusted, and its signer has a certificate."""
 
     def describe(self) -> dict[str, Any]:
         """Return a dict with a superset of the keys that public MAIF programs use."""
@@ -94,6 +101,12 @@ class Task:
     """The last trusted claim or release."""
     failures: list[str] = field(default_factory=list)
     """Why each failed attempt ended."""
+    failed_agents: set[str] = field(default_factory=set)
+
+    @property
+    def other_secret_error(self) -> ArtifactError | None:
+        """The error of the first result that was certified under another secret."""
+        return next((stored.error for stored in self.results if stored.has_other_secret), None)
 
     @property
     def trusted_results(self) -> list[StoredResult]:
@@ -105,6 +118,7 @@ class Task:
             self.expire_holder()
         elif trusted and claim.error:
             self.failures.append(f"agent {claim.agent_id!r} reported {claim.error}")
+            self.failed_agents.add(claim.agent_id)
         self.holder = None if claim.released else claim
         if trusted:
             self.last_trusted = claim
@@ -112,6 +126,7 @@ class Task:
     def expire_holder(self) -> None:
         """End the holder's attempt as a failure."""
         if self.holder is not None and self.holder is self.last_trusted:
+            self.failed_agents.add(self.holder.agent_id)
             self.failures.append(
                 f"agent {self.holder.agent_id!r} died, or sent no heartbeat within its expiry of "
                 f"{self.holder.expiry:g} s"
@@ -122,15 +137,25 @@ class Task:
 class Tasks:
     """The tasks in one storage. The caller has checked their names. Thread-safe.
 
-    `is_alive` tells whether the lease of a claim is alive, given the number of failed attempts before it.
+    `is_alive` tells whether the lease of a claim is alive, given the number of failed attempts before it. `now`
+    returns milliseconds.
     """
 
     def __init__(
-        self, logs: TaskLogs, signatures: Signatures, is_alive: Callable[[Claim, int], bool]
+        self,
+        logs: TaskLogs,
+        signatures: Signatures,
+        is_alive: Callable[[Claim, int], bool],
+        now: Callable[[], int],
     ) -> None:
         self._logs = logs
         self._signatures = signatures
         self._is_alive = is_alive
+        self._now = now
+        self._seen_working: dict[Claim, int] = {}
+        """When each trusted claim was last seen on a running task."""
+        self._skipped: set[str] = set()
+        """The untrusted tasks about which a warning was logged."""
         self._suspect: set[str] = set()
         """The tasks with a result that failed verification in this process."""
 
@@ -154,7 +179,7 @@ class Tasks:
         """Yield all results of a task, in the order of their publication."""
         logged = []
         trusted: list[Result] = []
-        for record in itertools.filterfalse(_is_claim, self._logs.read(task_id)):
+        for record in filter(_is_result, self._logs.read(task_id)):
             logged.append(record)
             stored = self._verified(task_id, record)
             if stored.error is not None:
@@ -186,13 +211,17 @@ class Tasks:
         status = self._settle(task)
         if status is Status.FINISHED:
             return entry
+        if status is Status.UNTRUSTED:
+            task.failures.append(str(task.other_secret_error))
         holder = {"agent_id": task.holder.agent_id, "pid": task.holder.process.pid} if task.holder else {}
         return {**entry, **holder, "status": status.value, "failures": task.failures}
 
     def _read(self, task_id: str) -> Task:
         task = Task(task_id, list(self._logs.read(task_id)), self._logs.public_result(task_id))
         for record in task.log:
-            if not _is_claim(record):
+            if record.is_void:
+                continue
+            if _is_result(record):
                 task.results.append(self._verified(task_id, record))
                 task.holder = None
                 continue
@@ -223,8 +252,10 @@ class Tasks:
             self._signatures.require_trust(signed, record.location)
         except ArtifactError as error:
             self._suspect.add(task_id)
-            signer = error.signer if isinstance(error, UntrustedSigner) else None
-            return StoredResult(record, Result(task_id, agent_id, {}, ""), signer, error=error)
+            stored = StoredResult(record, Result(task_id, agent_id, {}, ""), error=error)
+            if isinstance(error, UntrustedSigner):
+                return replace(stored, signer=error.signer, has_other_secret=signed.certificate is not None)
+            return stored
         return StoredResult(record, result, signed.signer, signed.signed_by)
 
     def _settle(self, task: Task) -> Status:
@@ -232,8 +263,12 @@ class Tasks:
         if task.trusted_results:
             return Status.FINISHED
         if task.holder is not None and self._is_alive(task.holder, len(task.failures)):
+            if task.holder is task.last_trusted:
+                self._seen_working[task.holder] = self._now()
             return Status.RUNNING
         task.expire_holder()
+        if task.other_secret_error is not None:
+            return Status.UNTRUSTED
         if task.last_trusted is not None and len(task.failures) >= task.last_trusted.max_attempts:
             return Status.FAILED
         return Status.OPEN
@@ -248,9 +283,10 @@ class Tasks:
     def claim(self, task_id: str, claim: Claim) -> bool:
         """Append a claim if the task is open. Return whether it was appended."""
         for task in self._readings(task_id):
-            self._repair(task)
             predecessor = task.holder
-            if self._settle(task) is not Status.OPEN:
+            if self._status_for_worker(task) is not Status.OPEN or self._leaves_to_others(
+                task, claim.agent_id
+            ):
                 return False
             if self._append_claim(task, claim):
                 break
@@ -302,8 +338,47 @@ class Tasks:
 
     def remove(self, task_id: str, status: Status) -> bool:
         """Remove a task if it has this status. Return whether it was removed."""
-        records = list(self._logs.read(task_id))  # first, so that any later change prevents the removal
-        return self.describe(task_id)["status"] == status and self._logs.remove(task_id, records)
+        task = self._read(task_id)
+        if self._settle(task) is not status:
+            return False
+        for stored in task.results:
+            if isinstance(stored.error, UntrustedSigner) and not self._outranks(stored):
+                log.warning(
+                    "task %r was not removed, because others may need its result: %s", task_id, stored.error
+                )
+                return False
+        return self._logs.remove(task_id, task.log)
+
+    def _outranks(self, untrusted: StoredResult) -> bool:
+        """Whether this agent belongs to a cluster, and the signer of an untrusted result to none."""
+        return self._signatures.signer.certificate is not None and not untrusted.has_other_secret
+
+    def _status_for_worker(self, task: Task) -> Status:
+        """Repair a task and return its status. If it is untrusted, warn, or raise UntrustedSigner without a secret."""
+        self._repair(task)
+        status = self._settle(task)
+        if status is Status.UNTRUSTED and (error := task.other_secret_error) is not None:
+            if self._signatures.signer.certificate is None:
+                raise error
+            if task.task_id not in self._skipped:
+                self._skipped.add(task.task_id)
+                log.warning(
+                    "task %r is skipped, because it was finished under another secret: %s",
+                    task.task_id,
+                    error,
+                )
+        return status
+
+    def _leaves_to_others(self, task: Task, agent_id: str) -> bool:
+        """Whether this agent has failed a task, and has recently seen a live worker that has not."""
+        if agent_id not in task.failed_agents:
+            return False
+        for claim, seen_at in self._seen_working.copy().items():
+            if self._now() - seen_at > claim.expiry * 1000:
+                self._seen_working.pop(claim, None)
+            elif claim.agent_id not in task.failed_agents and self._is_alive(claim, 0):
+                return True
+        return False
 
     def _readings(self, task_id: str) -> Iterator[Task]:
         """Read a task again each time that the caller has lost its place in the log. Raises StorageError in the end."""
@@ -321,9 +396,7 @@ class Tasks:
     def _has_ended(self, task_id: str) -> bool:
         if self.looks_finished(task_id):
             return True
-        task = self._read(task_id)
-        self._repair(task)
-        return self._settle(task) in (Status.FINISHED, Status.FAILED)
+        return self._status_for_worker(self._read(task_id)) not in (Status.OPEN, Status.RUNNING)
 
     def _append_claim(self, task: Task, claim: Claim) -> bool:
         data = self._signatures.sign_cached(CLAIM, _ANY_TASK, claim.text())
@@ -341,19 +414,25 @@ class Tasks:
                 self._logs.sync(task.task_id)
 
     def _make_public(self, task: Task, first: StoredResult) -> bool:
-        """Make the first result the public one. Return False if there is an intact one, even from a stranger."""
+        """Make the first result the public one. Return False if another one stays.
+
+        An untrusted one is replaced only if this agent outranks its signer, and the log keeps it.
+        """
         damaged = None
         if task.public is not None:
-            error = self._verified(task.task_id, task.public).error
-            if error is None or isinstance(error, UntrustedSigner):
+            public = self._verified(task.task_id, task.public)
+            is_logged = any(record.data == task.public.data for record in task.log)
+            if public.error is None:
                 return False
-            damaged = replace(task.public, error=error)
+            if isinstance(public.error, UntrustedSigner) and not (is_logged and self._outranks(public)):
+                return False
+            damaged = replace(task.public, error=public.error)
         self._logs.make_public(task.task_id, first.record, damaged)
         return True
 
 
-def _is_claim(record: Record) -> bool:
-    return is_labeled(record.data, CLAIM, _ANY_TASK)
+def _is_result(record: Record) -> bool:
+    return not (record.is_void or is_labeled(record.data, CLAIM, _ANY_TASK))
 
 
 def _require_task(result: Result, task_id: str, location: str) -> None:
@@ -391,6 +470,11 @@ def _require_turn(task: Task, agent_id: str, leases: Container[str], *, claimed:
         state = "its claim was released, removed or damaged"
     elif task.holder.lease not in leases:
         state = f"agent {task.holder.agent_id!r} has claimed it"
+        if task.holder.agent_id == agent_id:
+            state = (
+                f"the claim belongs to a DistributedAgent with the same id in process {task.holder.process.pid}, and "
+                "is not shared with other instances or forked children"
+            )
     else:
         return
     raise LockLost(

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import itertools
+import os
 import shutil
+import sys
+import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
@@ -16,7 +19,7 @@ import pytest
 
 from laila.artifacts.stores.agents import DistributedAgent
 from laila.artifacts.stores.shared import store_directory
-from laila.errors import LockLost, StorageError
+from laila.errors import Closed, LockLost, StorageError, UntrustedSigner
 from laila.peering.transport.identity import Identity
 from laila.system.files.mounts import mount_of
 from laila.system.secret import new_secret
@@ -83,6 +86,100 @@ def test_the_documented_loop_ends_at_close_and_frees_its_task(start: Make) -> No
     worker = start("worker", max_attempts=1)
     documented_loop()(worker, ["first", "second"], lambda task: {"closed": worker.close()})
     assert list(task_statuses(start("reader")).values()) == ["open"]
+
+
+def test_the_documented_loop_frees_its_task_at_sys_exit(start: Make) -> None:
+    worker = start("worker", max_attempts=1)
+    with pytest.raises(SystemExit):
+        documented_loop()(worker, ["task"], sys.exit)
+    assert task_statuses(worker) == {"task": "failed"}
+
+
+def test_closing_during_a_call_raises_closed(make: Make) -> None:
+    worker = make("worker")
+    paused = Stopped(worker.start_heartbeat, 1, only={"link"})
+    worker.close()
+    assert isinstance(paused.finish(), Closed)
+
+
+def test_a_new_key_takes_the_id_of_a_closed_agent(start: Make) -> None:
+    start("worker").close()
+    assert start("worker").claim_task("task")
+
+
+@pytest.mark.parametrize("until", ["fails too", "closes", "idles"])
+def test_a_broken_worker_leaves_its_task_to_a_busy_one(start: Make, clock: ManualClock, until: str) -> None:
+    broken = start("broken")
+    healthy = start("healthy")
+    assert healthy.claim_task("long")
+    assert broken.claim_task("task")
+    broken.release_task("task", "no driver")
+    assert not any(map(broken.claim_task, broken.pending_tasks(["task", "long"])))
+    healthy.publish_result("long", {})
+    if until == "fails too":
+        assert healthy.claim_task("task")
+        healthy.release_task("task", "bad input")
+    elif until == "closes":
+        healthy.close()
+    else:
+        clock.advance(4000)
+        healthy.heartbeat()
+    assert broken.claim_task("task")
+
+
+def test_work_under_another_secret_is_neither_repeated_nor_removed(
+    start: Make, make: Make, caplog: pytest.LogCaptureFixture
+) -> None:
+    worker = start("worker")
+    published = worker.publish_result("task", {})
+    secretless = make("secretless", identity=Identity.ephemeral()).start_heartbeat()
+    with pytest.raises(UntrustedSigner):
+        secretless.claim_task("task")
+    other = make("other", secret=new_secret())
+    documented_loop()(other, ["task"], pytest.fail)
+    assert "'task' is skipped" in caplog.text
+    assert task_statuses(other) == {"task": "untrusted"}
+    for stranger in (secretless, other):
+        stranger.publish_result("task", {})
+        assert stranger.remove_tasks("finished") == []
+    assert worker.get_result("task") == published
+
+
+def test_readers_get_the_result_that_replaces_a_strangers(
+    start: Make, make: Make, shared: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make("stranger").publish_result("task", {})
+    worker = start("worker")
+    assert worker.claim_task("task")
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "sleep", lambda _: worker.publish_result("task", {}))
+        assert worker.wait_result("task", 3600)["agent_id"] == "worker"
+    assert seed_class()("seed", str(shared)).get_result("task")["agent_id"] == "worker"
+    assert worker.remove_tasks("finished") == ["task"]
+
+
+@pytest.mark.parametrize("late_record", ["tombstone", "result"])
+def test_a_late_record_costs_no_acknowledged_result(
+    start: Make, monkeypatch: pytest.MonkeyPatch, late_record: str
+) -> None:
+    """The task is removed and finished again just before the record is linked, and gets another result just after."""
+    late, first, second = map(start, ("late", "first", "second"))
+    first.publish_result("task", {"run": 1})
+    link = os.link
+
+    def overtaken(source: Path, target: Path, **options: Any) -> None:
+        monkeypatch.setattr(os, "link", link)
+        assert first.remove_tasks("finished") == ["task"]
+        first.publish_result("task", {"run": 2})
+        link(source, target, **options)
+        second.publish_result("task", {"run": 2})
+
+    monkeypatch.setattr(os, "link", overtaken)
+    if late_record == "tombstone":
+        assert late.remove_tasks("finished") == []
+    else:
+        late.publish_result("task", {})
+    assert [found["agent_id"] for found in first.get_results("task")][:2] == ["first", "second"]
 
 
 def test_results_outlive_keys_and_registrations(start: Make, clock: ManualClock, shared: Path) -> None:

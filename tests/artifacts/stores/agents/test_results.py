@@ -167,7 +167,7 @@ def test_a_strangers_result(make: Make, nodes: Nodes) -> None:
     """Raised by who asks for it and who waits for it, listed as untrusted, its content shown nowhere."""
     make("worker-1", identity=Identity.ephemeral(), trust=TrustSet()).publish_result("task-1", {"evil": 1})
     reader = make("reader", **nodes.options(0))
-    for call in (reader.get_result, lambda task: reader.wait_result(task, 5)):
+    for call in (reader.get_result, lambda task: reader.wait_result(task, 0)):
         with pytest.raises(UntrustedSigner, match="does not trust"):
             call("task-1")
     (listed,) = reader.results()

@@ -304,6 +304,17 @@ def test_only_errors_count_as_failed_attempts(make: Make, other: DistributedAgen
     assert not other.claim_task("task")
 
 
+def test_sys_exit_counts_as_a_failed_attempt(holder: DistributedAgent, other: DistributedAgent) -> None:
+    with pytest.raises(SystemExit), holder:
+        sys.exit(2)
+    assert other.tasks()[0]["failures"] == ["agent 'holder' reported SystemExit(2)"]
+
+
+def test_another_instance_is_told_which_process_has_the_claim(holder: DistributedAgent, make: Make) -> None:
+    with pytest.raises(LockLost, match=f"same id in process {os.getpid()}"):
+        make(holder.agent_id).publish_result("task", {})
+
+
 @pytest.mark.parametrize("lacks", ["any secret", "the right secret"])
 def test_a_stranger_blocks_no_task(make: Make, lacks: str) -> None:
     clock = ManualClock()
@@ -317,6 +328,8 @@ def test_a_stranger_blocks_no_task(make: Make, lacks: str) -> None:
     stranger.release_task("released")
     stranger.release_task("failed", "no secret")
     stranger.publish_result("finished", {})
+    if secret is not None:
+        assert stranger.remove_tasks("finished") == ["finished"]
     clock.advance(4000)
     assert proper.pending_tasks(tasks) == tasks
     assert not any(task["failures"] for task in proper.tasks())
