@@ -102,6 +102,7 @@ class Task:
     failures: list[str] = field(default_factory=list)
     """Why each failed attempt ended."""
     failed_agents: set[str] = field(default_factory=set)
+    """The agents that have reported an error. A death says nothing about the other processes of an agent."""
 
     @property
     def other_secret_error(self) -> ArtifactError | None:
@@ -126,7 +127,6 @@ class Task:
     def expire_holder(self) -> None:
         """End the holder's attempt as a failure."""
         if self.holder is not None and self.holder is self.last_trusted:
-            self.failed_agents.add(self.holder.agent_id)
             self.failures.append(
                 f"agent {self.holder.agent_id!r} died, or sent no heartbeat within its expiry of "
                 f"{self.holder.expiry:g} s"
