@@ -61,7 +61,7 @@ def test_the_agents_of_the_seed_on_two_nodes(site: Site, classes: str) -> None:
 
 
 @pytest.mark.parametrize("source", ["store", "file", "local copy"])
-@pytest.mark.parametrize("meanwhile", ["added", "replaced"])
+@pytest.mark.parametrize("meanwhile", ["added", "replaced", "removed"])
 def test_a_stale_plain_file_is_refused(site: Site, source: str, meanwhile: str) -> None:
     with site.machine("seed"):
         site.save_plainly(artifact_with("first"))
@@ -72,6 +72,9 @@ def test_a_stale_plain_file_is_refused(site: Site, source: str, meanwhile: str) 
             stale = load_maif(stale.save(site.root / "copy.maif"))
         for _ in range(2 * (meanwhile == "replaced")):
             put(store, "plan", store.load("plan").copy())
+        if meanwhile == "removed":
+            remove(store, "plan")
+            put(store, "plan", artifact_with("first"))
         add(store, "plan", "tick")
         acknowledged = store.version("plan")
         with pytest.raises(AlreadyPublished):

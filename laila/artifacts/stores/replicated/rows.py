@@ -30,6 +30,8 @@ IN_MEMORY = 16 << 20
 """The size up to which a version is kept in memory. A larger one is in an anonymous file in TMPDIR."""
 _SUFFIX = ".maif"
 _CERTIFICATE = b"c"
+_FORGOTTEN = b"g"
+"""Begins the key that keeps the `plain_files` of a forgotten artifact, for the next one with its name."""
 
 
 class VersionSummary(NamedTuple):
@@ -79,6 +81,24 @@ def put_artifact(batch: Batch, name: str, artifact: Artifact, data: Buffer, *, r
     summary = VersionSummary.of(artifact)
     fields = summary if summary.plain_files else summary[:-1]  # the last one is optional, and rarely needed
     batch.put(key_of(name), Value([data]), summary=pack(fields), replace=replace)
+
+
+def delete_artifact(client: Client, batch: Batch, name: str) -> None:
+    """Add the deletion of an artifact to a transaction."""
+    (row,) = client.get([key_of(name)], values=False)
+    batch.delete(key_of(name))
+    with contextlib.suppress(ArtifactCorrupt):
+        if row is not None and (plain_files := VersionSummary.in_row(row).plain_files):
+            batch.put(forgotten_key(name), Value([]), summary=" ".join(plain_files).encode())
+
+
+def forgotten_key(name: str) -> bytes:
+    return _FORGOTTEN + name.encode()
+
+
+def forgotten_files(row: Row | None) -> tuple[str, ...]:
+    """Return the `plain_files` in the row of a `forgotten_key`."""
+    return () if row is None else tuple((row.summary or b"").decode(errors="replace").split())
 
 
 def signed(artifact: Artifact, signer: Signer) -> Buffer:

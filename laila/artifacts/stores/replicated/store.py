@@ -246,7 +246,7 @@ class ReplicatedStore(Closable):
             ArtifactNotFound: The artifact does not exist, and `missing_ok` is false.
         """
         batch = Batch()
-        batch.delete(key_of(check_name("artifact", name)))
+        rows.delete_artifact(self._client(), batch, check_name("artifact", name))
         result = self._client().commit(batch, frees_space=True)
         if not (missing_ok or (result and result.deleted)):
             raise ArtifactNotFound(f"Artifact {name} not found in any replica, so it cannot be forgotten")
@@ -313,7 +313,9 @@ class ReplicatedStore(Closable):
         with contextlib.ExitStack() as stack:
             has_turn = False
             while True:
-                row, waiting = client.get([key_of(name), turn], values=False)
+                row, waiting, forgotten = client.get(
+                    [key_of(name), turn, rows.forgotten_key(name)], values=False
+                )
                 if waiting is not None and not has_turn:
                     await_free(client, turn)
                     continue
@@ -321,7 +323,9 @@ class ReplicatedStore(Closable):
                     self._refuse_case_clash(name)
                 if if_absent and row is not None:
                     raise AlreadyPublished(f"another process has created {name!r} meanwhile: edit it again")
-                version = self._successor(name, before.snapshot(), row and VersionSummary.in_row(row), loaded)
+                current = None if row is None else VersionSummary.in_row(row)
+                earlier = rows.forgotten_files(forgotten) if current is None else current.plain_files
+                version = self._successor(name, before.snapshot(), current, loaded, earlier)
                 if version is None or self._commit(name, version, row, artifact, before):
                     break
                 if (
@@ -341,9 +345,17 @@ class ReplicatedStore(Closable):
                 refuse_case_clash(path, name, other)
 
     def _successor(
-        self, name: str, artifact: Artifact, current: VersionSummary | None, loaded: str
+        self,
+        name: str,
+        artifact: Artifact,
+        current: VersionSummary | None,
+        loaded: str,
+        earlier: tuple[str, ...],
     ) -> Artifact | None:
-        """Name an artifact as the version after `current`, or return None if it has been saved already."""
+        """Name an artifact as the version after `current`, or return None if it has been saved already.
+
+        `earlier` are the files without a lineage that the store has had under this name.
+        """
         version = artifact.version
         signer = self._keys.signer
         if current is None:
@@ -364,7 +376,7 @@ class ReplicatedStore(Closable):
             raise lineage.stale_error(name, artifact, current.sequence)
         if version is None:
             sequence, parent = (0, "") if current is None else current[:2]
-            plain_files = lineage.plain_files(artifact, () if current is None else current.plain_files)
+            plain_files = lineage.plain_files(artifact, earlier)
             artifact.name_as(name, sequence=sequence + 1, parent=parent, plain_files=plain_files)
         elif changes:
             artifact.name_as(name, sequence=version.sequence + 1, parent=version.root, fence=version.fence)
