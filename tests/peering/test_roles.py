@@ -170,7 +170,12 @@ def test_the_old_secret_and_a_new_credential_do_not_make_a_node(new: NewPolicy) 
 @pytest.mark.parametrize("verifier", list(Role), ids=lambda role: role.name)
 def test_everyone_trusts_the_signers_of_writers_and_nodes(verifier: Role, tmp_path: Path) -> None:
     def store(role: Role) -> SharedArtifactStore:
-        return SharedArtifactStore(tmp_path, secret=credential(SECRET, role), identity=Identity.ephemeral())
+        secret = credential(SECRET, role)
+        identity = Identity.ephemeral()
+        # With an explicit trust set, a store writes even what its cluster cannot read.
+        return SharedArtifactStore(
+            tmp_path, secret=secret, identity=identity, trust=TrustSet.default(identity, secret)
+        )
 
     for role in Role:
         with store(role) as writer:

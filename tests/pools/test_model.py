@@ -231,7 +231,7 @@ class Calls(RuleBasedStateMachine):
             old or Value(name, 0), number=next(self.numbers), evolution=old.evolution + 1 if old else 0
         )
         self.entries[value] = (
-            self.entries[old]._updated(value.number) if old else laila.constant(0, nickname=name)
+            self.entries[old]._updated(lambda _: value.number) if old else laila.constant(0, nickname=name)
         )
 
         def function(number: int | None) -> int:
