@@ -116,13 +116,20 @@ def marked(*marks: tuple[str, str]) -> list[int]:
     return sorted(pids)
 
 
-def group_of(leader: int | None) -> list[int]:
-    """Return the pids of the live processes in the process group of `leader`; none without a leader."""
+def family_of(leader: int | None) -> list[int]:
+    """Return the pids of the live processes in the group of `leader`, and of their descendants; none without one."""
     pids = []
+    children: dict[int, list[int]] = {}
     for name in os.listdir(PROC) if leader else ():  # noqa: PTH208  as in `marked`
         with contextlib.suppress(OSError):  # it ended
-            if name.isdigit() and os.getpgid(int(name)) == leader and process_info(int(name)):
-                pids.append(int(name))
+            if not name.isdigit() or (process := process_info(int(name))) is None:
+                continue
+            if os.getpgid(process.pid) == leader:
+                pids.append(process.pid)
+            else:
+                children.setdefault(process.parent, []).append(process.pid)
+    for pid in pids:  # the list grows by one generation after the other
+        pids += children.pop(pid, ())
     return pids
 
 
@@ -307,7 +314,7 @@ class Supervisor:
         end(lambda: marked((RUN, self.run), (HELPER, "1")))
         nodes = [directory.name for directory in self.root.glob("nodes/*")]
         return end(
-            lambda: sorted(set(marked((RUN, self.run))).union(*(group_of(self.pid(name)) for name in nodes)))
+            lambda: sorted(set(marked((RUN, self.run))).union(*(family_of(self.pid(name)) for name in nodes)))
         )
 
     def node(self, name: str) -> Path:
@@ -342,7 +349,8 @@ class Supervisor:
     def processes_of(self, name: str) -> list[int]:
         """The pids of the node and of every program on it."""
         # Servers such as Redis and nginx overwrite their environment, and so the marks, with a process title.
-        return sorted({*marked((RUN, self.run), (NODE, name)), *group_of(self.pid(name))})
+        # The children of PostgreSQL also leave its process group.
+        return sorted({*marked((RUN, self.run), (NODE, name)), *family_of(self.pid(name))})
 
     def op_hello(self) -> dict[str, Any]:
         return {
@@ -392,7 +400,7 @@ class Supervisor:
     def op_kill(self, node: str) -> dict[str, Any]:
         """Kill the node first, then every program on it."""
         pid = self.pid(node)
-        signal_all([] if pid is None else [pid], signal.SIGKILL)
+        signal_all([] if pid is None else [pid, *family_of(pid)], signal.SIGKILL)
         return {"left": end(lambda: self.processes_of(node))}
 
     def op_exit_code(self, node: str) -> dict[str, Any]:
