@@ -25,7 +25,7 @@ class ClusterClient(NodeClient):
     If the node's server keeps locks, the client also acquires and releases those.
     """
 
-    ops: tuple[str, ...] = ("read", "write", "cas")
+    ops: tuple[str, ...] = ("read", "write", "cas", "memorize")
 
     def open(self, options: Mapping[str, str]) -> None:
         super().open({"wait": "40", **options})

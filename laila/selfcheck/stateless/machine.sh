@@ -1,30 +1,43 @@
 #!/usr/bin/env bash
 # One machine of a stateless topology, in its state directory:
 #
-#   machine.sh server KIND STATE PASSWORD_FILE PORT PROGRAM
-#   machine.sh node KIND STATE PASSWORD_FILE SERVER_ADDRESS PYTHON
+#   machine.sh server|standby KIND STATE PASSWORD_FILE PORT PROGRAM [OTHER_SERVER]
+#   machine.sh node KIND STATE PASSWORD_FILE SERVER_ADDRESSES PYTHON
+#
+# A PostgreSQL server that finds the file `demoted` drops its data, and becomes the standby of the other one.
 set -euo pipefail
-role=$1 kind=$2 state=$3 password_file=$4 place=$5 program=$6
+role=$1 kind=$2 state=$3 password_file=$4 place=$5 program=$6 other=${7-}
 umask 077
 cd "$state"
 
 case $role-$kind in
-  server-postgres)
+  server-postgres | standby-postgres)
     # PostgreSQL refuses to run as root. In a user namespace, it can still use the run's private directory.
     as_user=()
     ((EUID)) || as_user=(unshare --map-user=65534 --map-group=65534 --ipc)
-    if [[ ! -d data ]]; then
-      rm -rf new
-      "${as_user[@]}" "$(dirname "$(realpath "$program")")/initdb" -D new -U laila -A scram-sha-256 --pwfile "$password_file" --no-sync
-      sync -f new
-      mv new data
-    fi
     # After a kill, its children end a moment later. They inherit this lock, so the next server waits for them.
     exec 9>lock
     flock 9
+    if [[ ! -d data || -e demoted ]]; then
+      rm -rf new data
+      programs=$(dirname "$(realpath "$program")")
+      if [[ $role == standby || -e demoted ]]; then
+        until PGPASSWORD=$(<"$password_file") "$programs/pg_basebackup" -d "postgresql://laila@$other" -D new \
+          --write-recovery-conf --checkpoint=fast --no-sync; do
+          sleep 0.5
+        done
+      else
+        "${as_user[@]}" "$programs/initdb" -D new -U laila -A scram-sha-256 --pwfile "$password_file" --no-sync \
+          --wal-segsize 1
+      fi
+      sync -f new
+      mv new data
+      rm -f demoted
+    fi
     rm -f data/postmaster.pid
     exec "${as_user[@]}" "$program" -D data -p "$place" -c listen_addresses=127.0.0.1 -c unix_socket_directories= \
-      -c shared_buffers=16MB -c dynamic_shared_memory_type=mmap
+      -c shared_buffers=16MB -c dynamic_shared_memory_type=mmap \
+      -c 'synchronous_standby_names=*' -c wal_keep_size=256MB -c wal_retrieve_retry_interval=200ms
     ;;
   server-redis)
     echo "requirepass $(<"$password_file")" >redis.conf

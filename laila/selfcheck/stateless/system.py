@@ -1,25 +1,27 @@
 """Stateless nodes and their server as a system under test: `laila lab check postgres`, `redis` and `s3`.
 
 The server is a node of the topology, so faults hit it and the links to it. It is a program of this machine, so the
-process driver runs all nodes.
+process driver runs all nodes. PostgreSQL has a synchronous standby, and the nodes know both addresses.
 """
 
 from __future__ import annotations
 
 import shutil
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
 
 from laila.errors import BadConfig, LabError
+from laila.lab.run.steps import Step
 from laila.lab.run.system import System
 from laila.lab.topology import MAX_NODES, ClientSpec, FileSpec, NodeSpec, Topology
 from laila.selfcheck import SYSTEM_NAME
 from laila.selfcheck.nodes import LOCK_TTL, LOCKS_FILE, PORTS, SECRET_FILE
+from laila.selfcheck.stateless.steps import POSTGRES_STEPS, READY, SERVER, SILENCE, STANDBY
 
-SERVER = "server"
 MACHINE = Path(__file__).with_name("machine.sh")
 FAULTS = (
     "kill@node1",
@@ -43,6 +45,7 @@ class ServerKind(NamedTuple):
     """Selects the request with which a write to the pool takes effect, as options of a request fault."""
     lock: str = ""
     """The same for the requests on a lock, if the server keeps locks."""
+    servers: tuple[str, ...] = (SERVER,)
 
     @property
     def lost_replies(self) -> tuple[str, ...]:
@@ -62,8 +65,9 @@ KINDS = {
         5432,
         "postgresql from Debian or conda-forge",
         "psycopg",
-        write="call=COMMIT",
+        write="match=excluded.digest",
         lock="match=advisory_lock",
+        servers=(SERVER, STANDBY),
     ),
     "redis": ServerKind(
         "redis-server",
@@ -95,6 +99,9 @@ class StatelessSystem(System):
             raise LabError(f"the nodes need {kind.client}: pip install 'laila-kit[{self.kind}]'")
         return topology
 
+    def steps(self, topology: Topology) -> Sequence[Step]:
+        return READY, SILENCE, *(POSTGRES_STEPS if STANDBY in topology.names else ())
+
     def workload_options(self, topology: Topology, name: str) -> dict[str, Any]:
         if name == "lock":  # the pool does not check tokens, so a late write could undo a counter's increment
             return {"lease": LOCK_TTL, "counter": False}
@@ -104,19 +111,18 @@ class StatelessSystem(System):
 
 def stateless(kind: str, count: int = 3) -> Topology:
     """Return a server of this kind, and the nodes in front of it. Raises BadConfig."""
-    if not 2 <= count < MAX_NODES:
-        raise BadConfig(f"--nodes must be 2 to {MAX_NODES - 1}, not {count}")
+    addresses = {name: f"{{address:{name}}}" for name in KINDS[kind].servers}
+    if not 2 <= count <= MAX_NODES - len(addresses):
+        raise BadConfig(f"--nodes must be 2 to {MAX_NODES - len(addresses)}, not {count}")
 
     def command(role: str, *arguments: str) -> tuple[str, ...]:
         return "bash", str(MACHINE), role, kind, "{state}", f"{{files}}/{_PASSWORD.name}", *arguments
 
-    server = NodeSpec(
-        SERVER,
-        command("server", "{port}", _find(KINDS[kind].program)),
-        ports={kind: KINDS[kind].port},
-        files=(_PASSWORD,),
-        needs_peers=False,
-    )
+    def server(name: str) -> NodeSpec:
+        others = (address for other, address in addresses.items() if other != name)
+        argv = command(name, "{port}", _find(KINDS[kind].program), *others)
+        return NodeSpec(name, argv, ports={kind: KINDS[kind].port}, files=(_PASSWORD,), needs_peers=False)
+
     environment = {
         "LAILA_NAME": "{node}",
         "LAILA_LISTEN": "{host}:{port:peers}",
@@ -132,7 +138,7 @@ def stateless(kind: str, count: int = 3) -> Topology:
     nodes = [
         NodeSpec(
             f"node{number}",
-            command("node", f"{{address:{SERVER}}}", "{python}"),
+            command("node", ",".join(addresses.values()), "{python}"),
             environment,
             PORTS,
             (_PASSWORD, FileSpec(SECRET_FILE, random="main")),
@@ -143,7 +149,7 @@ def stateless(kind: str, count: int = 3) -> Topology:
     ]
     return Topology(
         kind,
-        (*nodes, server),
+        (*nodes, *map(server, addresses)),
         client=ClientSpec(
             (sys.executable, "-m", "laila.cli.main", "lab", "client", "cluster"),
             workloads=workloads,
