@@ -5,8 +5,8 @@ waiters, and releases the lock when the connection ends. Under the lock, the row
 the next token and the holder's record. `pg_locks`, not the row, shows whether that holder still has the lock.
 
 Rules
-- One connection holds one lock, so a process has as many open connections as holds and waiters (mind the server's
-  max_connections); a few are kept for the next ones.
+- One connection holds one lock, so each hold needs one (mind the server's max_connections); a few are kept for the next
+  ones. At most MAX_WAITERS waiters of a service queue at the server. Others poll until one of those places is free.
 - Two names with the same hash (one chance in 10^19 for a pair) exclude each other; this causes needless waits only.
 - A wait lasts at most as long as its caller allows, plus one request.
 - A lock belongs to a backend, the server's process for one connection. A pooler in transaction mode shares backends
@@ -34,33 +34,33 @@ from laila.locks.base import Deadline, Hold, Holder, Lock, LockCapabilities, Loc
 from laila.locks.callers import holder_record
 from laila.locks.lock_server import ActiveRequests, ServerSettings
 from laila.system.servers.postgres_session import (
+    LOCK_TIMED_OUT,
+    MAX_CONNECTIONS,
     SLICE,
     SYNCHRONOUS_COMMIT,
     Failed,
     PostgresSession,
     PostgresSessions,
-    keepalives,
+    lost_client_settings,
 )
 from laila.system.servers.server_address import UnsuitableServerError, client_library
 
 MAX_IDLE_CONNECTIONS = 4
 """Maximum number of idle connections that are kept for the next hold."""
 NO_TABLE = "42P01"
-TIMED_OUT = "55P03"
+MAX_WAITERS = MAX_CONNECTIONS - 2
+"""Waiters leave some connections free, or a holder could not take a second lock."""
 POOLER_WAIT = 1.0
 """Seconds that the test of a pooler waits for a second backend."""
 _CLAIMED_BY = "current_setting('laila.session', true)"
-_CLAIM = (
-    f"SELECT set_config('laila.session', $1, false), pg_backend_pid() WHERE coalesce({_CLAIMED_BY}, '') = ''"
+_CLAIM = f"SELECT set_config('laila.session', $1, false) WHERE coalesce({_CLAIMED_BY}, '') = ''"
+_TIMEOUTS = (
+    "statement_timeout",
+    "idle_session_timeout",
+    "idle_in_transaction_session_timeout",
+    "transaction_timeout",
 )
-_SETTINGS = """
-SELECT set_config(name, value, false) FROM pg_settings JOIN (VALUES
-  ('statement_timeout', '0'), ('idle_session_timeout', '0'), ('idle_in_transaction_session_timeout', '0'),
-  ('transaction_timeout', '0'), ('client_connection_check_interval', $1), ('tcp_user_timeout', $2),
-  ('tcp_keepalives_idle', $3), ('tcp_keepalives_interval', $4), ('tcp_keepalives_count', '2')
-) AS wanted (name, value) USING (name)
-"""
-"""Sets only settings that this server has: it must not end an idle session, and must detect a lost client machine."""
+"""The settings with which a server would end a hold or a wait."""
 _CREATE = """
 SELECT pg_advisory_xact_lock({lock_key});
 CREATE TABLE IF NOT EXISTS laila_locks (
@@ -117,14 +117,15 @@ class PostgresService(LockService):
 
     def _after_fork(self) -> None:
         self._active = ActiveRequests[Deadline]()
+        self._waiters = threading.Semaphore(MAX_WAITERS)
 
     def _prepare(self, session: PostgresSession) -> None:
         """Claim the backend of a new session; only then change its settings, which a pooler would pass on to others."""
-        if _claim_backend(session) != session.announced_pid and not self._pooler_tested:
+        _claim_backend(session)
+        if not session.owns_backend and not self._pooler_tested:
             self.check_pooler(session)
             self._pooler_tested = True
-        milliseconds = str(int(self.settings.ttl * 1000))
-        session.execute(_SETTINGS, milliseconds, milliseconds, *map(str, keepalives(self.settings.ttl)))
+        session.configure({**dict.fromkeys(_TIMEOUTS, 0), **lost_client_settings(self.settings.ttl)})
 
     def check_pooler(self, session: PostgresSession) -> None:
         """Refuse a pooler in transaction mode before the first lock, which might never be released there.
@@ -164,7 +165,14 @@ class PostgresService(LockService):
     def _acquire(self, lock: Lock, deadline: Deadline, shared: bool, purpose: str) -> PostgresHold | None:
         self._active.add(deadline)
         try:
-            return self.use(lambda session: self._acquire_in(session, lock, deadline, shared, purpose))
+            while True:
+                hold = self.use(lambda session: self._acquire_in(session, lock, deadline, shared, purpose))
+                if hold is not None or deadline.expired:
+                    return hold
+                # Pause, but no longer than until a place in the server's queue is free.
+                if self._waiters.acquire(timeout=deadline.remaining(SLICE)):
+                    self._waiters.release()
+                self.require_open()
         finally:
             self._active.discard(deadline)
 
@@ -189,15 +197,21 @@ class PostgresService(LockService):
         suffix = "_shared" if shared else ""
         if _on_own_backend(session, f"pg_try_advisory_lock{suffix}({lock_key(row)})"):
             return True
-        if deadline.expired:
+        if deadline.expired or not self._waiters.acquire(blocking=False):
             return False
+        try:
+            return self._wait_for_lock(session, row, deadline, suffix)
+        finally:
+            self._waiters.release()
+
+    def _wait_for_lock(self, session: PostgresSession, row: str, deadline: Deadline, suffix: str) -> bool:
         left = None if deadline.timeout is None else deadline.remaining(deadline.timeout)
         milliseconds = 0 if left is None else max(1, min(math.ceil(left * 1000), 2**31 - 1))
         granted = _on_own_backend(
             session,
             f"pg_advisory_lock{suffix}({lock_key(row)}) IS NOT NULL",
             before=f"SET LOCAL lock_timeout = {milliseconds}; ",
-            allowed=(TIMED_OUT,),
+            allowed=(LOCK_TIMED_OUT,),
             timeout=math.inf if left is None else left + self.settings.timeout,
             stop=lambda: deadline.cancelled or self.closed,
         )
@@ -232,12 +246,10 @@ class PostgresService(LockService):
         return None, f"{readers} shared holders" if readers else ""
 
 
-def _claim_backend(session: PostgresSession, timeout: float | None = None) -> int:
-    """Mark the session's backend as its own, and return the backend's process id. Raises UnsuitableServerError."""
-    rows = session.read(_CLAIM, session.id, timeout=timeout)
-    if not rows:
+def _claim_backend(session: PostgresSession, timeout: float | None = None) -> None:
+    """Mark the session's backend as its own. Raises UnsuitableServerError."""
+    if not session.read(_CLAIM, session.id, timeout=timeout):
         raise _shared_backend()
-    return int(rows[0][1])
 
 
 def _on_own_backend(session: PostgresSession, condition: str, before: str = "", **options: Any) -> bool:

@@ -82,7 +82,7 @@ class TestPostgresLock(ServedLock):
 
         monkeypatch.setattr(PostgresSession, "execute", timing_out)
         with pytest.raises(LockTimeout):
-            service.lock("a").acquire(SOON, shared=shared)
+            service.lock("a").acquire(0.5, shared=shared)
         key = lock_key(service.lock("a").state)
         assert raw.execute("SELECT pg_try_advisory_xact_lock(%s)", [key]).fetchone() == (True,)
 

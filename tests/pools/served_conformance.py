@@ -198,9 +198,8 @@ class ServedPoolConformance(SharedPoolConformance):
             finally:
                 own.signal(signal.SIGCONT)
             assert "ETIMEDOUT" in str(caught.value)
-            is_certain = pool.kind == "postgres"  # its COMMIT was never sent
-            assert ("may have been made" not in str(caught.value)) == is_certain
-            assert (caught.value.executed == "no") == is_certain
+            assert "may have been made" in str(caught.value)
+            assert caught.value.executed == "maybe"
 
     def test_closing_while_others_work_leaves_nothing_open(self, server: Server) -> None:
         """Those at work end, or say that it was closed; no connection stays (a ResourceWarning would be an error)."""

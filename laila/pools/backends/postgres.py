@@ -1,12 +1,16 @@
 """Entries in PostgreSQL, through psycopg. Batches are atomic, and committed before a put returns.
 
-Strategy: an entry is one row with the bytes of its file (record_format.py). Bytes after the first CHUNK bytes are in
+Strategy: an entry is one row with the bytes of its file (record_format.py). The rest of a large entry is in
 rows of `laila_chunks`, since a value in PostgreSQL is limited to 1 GB. A row is found by the hash of its key, because
 an index takes short keys only. `swap` is one conditional INSERT, or an UPDATE that compares digests.
 
 Rules
 - Every change of an entry changes its row first: the row's lock keeps its chunks consistent. Batches change their rows
   in the order of their hashes, so that two batches cannot deadlock.
+- A change of one small entry is one statement, and so one round trip. Other changes are transactions, which the server
+  ends when their client is silent.
+- No answer rests on a commit that the synchronous standbys have not confirmed, not even that of a read or of a write
+  that changes nothing. See the markers in postgres_sql.py.
 - An operation is repeated once, on a new connection, when the old one has ended; but never after its COMMIT was sent.
 - NOTIFY makes the commits of the whole server take turns, so a write notifies only while somebody listens. One listener
   says so by holding the pool's advisory lock, which each writer tries to share, without ever waiting for it.
@@ -20,7 +24,8 @@ import os
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
+from functools import partial
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
 from laila.codec import Encoded
@@ -37,6 +42,7 @@ from laila.pools.backend import (
     encode_records,
     require_open,
 )
+from laila.pools.backends import postgres_sql as sql
 from laila.pools.backends.name_index import indexed_name, name_range
 from laila.pools.backends.record_format import pack, peek_many, unpack
 from laila.pools.backends.server import ServerNamespace, ServerOptions, system_reason
@@ -44,11 +50,15 @@ from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.server_clock import ServerClock
 from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 from laila.system import buffers, forks
+from laila.system.concurrency import wait_until
 from laila.system.servers.postgres_session import (
-    SYNCHRONOUS_COMMIT,
+    INSUFFICIENT_PRIVILEGE,
     Failed,
     PostgresSession,
     PostgresSessions,
+    UnconfirmedError,
+    Value,
+    lost_client_settings,
 )
 from laila.system.servers.server_address import (
     UnsuitableServerError,
@@ -56,60 +66,16 @@ from laila.system.servers.server_address import (
 )
 
 CHUNK = 2 << 20  # libpq copies a row several times, and each connection keeps buffers of that size
-"""Bytes of an entry in one row."""
-
-_SCHEMA = """
-SELECT pg_advisory_xact_lock(7810199112030212205);
-CREATE TABLE IF NOT EXISTS laila_records (
-    pool text NOT NULL,
-    id bytea NOT NULL,       -- SHA-256 of the key
-    key bytea NOT NULL,      -- UTF-8
-    digest bytea NOT NULL,   -- SHA-256 of the content
-    size bigint NOT NULL,    -- bytes of the content
-    content bytea NOT NULL,  -- its first chunk
-    name bytea NOT NULL,     -- the beginning of its name in listings, or empty
-    PRIMARY KEY (pool, id)
-);
-CREATE INDEX IF NOT EXISTS laila_names ON laila_records (pool, name) WHERE name <> '';
-CREATE TABLE IF NOT EXISTS laila_chunks (
-    pool text NOT NULL,
-    id bytea NOT NULL,
-    number bigint NOT NULL,
-    data bytea NOT NULL,
-    PRIMARY KEY (pool, id, number),
-    FOREIGN KEY (pool, id) REFERENCES laila_records ON DELETE CASCADE
-);
-ALTER TABLE laila_records ALTER content SET STORAGE EXTERNAL;
-ALTER TABLE laila_chunks ALTER data SET STORAGE EXTERNAL;
-"""
-_INSERT = "INSERT INTO laila_records VALUES ($1, $2, $3, $4, $5, $6, $7) ON CONFLICT (pool, id) DO "
-_INSERT_OR_KEEP = _INSERT + "NOTHING"
-_INSERT_OR_REPLACE = _INSERT + (
-    "UPDATE SET digest = excluded.digest, size = excluded.size, content = excluded.content, name = excluded.name"
-)
-_UPDATE_IF = (
-    "UPDATE laila_records SET digest = $4, size = $5, content = $6, name = $7 "
-    "WHERE pool = $1 AND id = $2 AND key = $3 AND digest = $8"
-)
-_DELETE_IF = "DELETE FROM laila_records WHERE pool = $1 AND id = $2 AND digest = $3"
-_DROP_CHUNKS = "DELETE FROM laila_chunks WHERE pool = $1 AND id = $2"
-_ADD_CHUNK = "INSERT INTO laila_chunks VALUES ($1, $2, $3, $4)"
-_FIRST_CHUNK = (
-    "SELECT size, content, (SELECT coalesce(sum(length(data)), 0)::bigint FROM laila_chunks "
-    "WHERE pool = $1 AND id = $2) FROM laila_records WHERE pool = $1 AND id = $2"
-)
+"""Maximum bytes of an entry in one row."""
+_MIN_CHUNK = 128 << 10
+_READ_PATIENCE = 20  # timeouts; a reader blocks no entry, and may have to wait for memory or a slow link
 _MAX_NOTIFIED = 100  # ids in one notification, whose payload is limited to 8000 bytes
 _LOCK_RETRY = 0.25  # seconds
 _GROUP = 500  # entries per SELECT statement
-_SYNCS = """current_setting('fsync') = 'on' OR (
-  current_setting('synchronous_standby_names') = 'walproposer' AND current_setting('synchronous_commit') <> 'local')"""
-"""Whether a commit reaches a disk. Neon runs without fsync, and a commit waits for its storage nodes instead."""
-_PROBE = f"SELECT {_SYNCS} WHERE NOT EXISTS (SELECT FROM laila_records WHERE false)"  # noqa: S608 - ours
-_DURABILITY = f"SELECT {_SYNCS}, {SYNCHRONOUS_COMMIT}"
 _REASONS = {
     "53100": "ENOSPC", "53200": "ENOMEM", "53300": "EAGAIN", "25006": "EROFS", "42501": "EACCES", "57014": "ETIMEDOUT",
-    "55P03": "EBUSY", "40001": "EBUSY", "40P01": "EBUSY", "58030": "EIO", "3D000": "ENOENT", "42P01": "ENOENT",
-    "42703": "EINVAL",
+    "55P03": "ETIMEDOUT", "40001": "EBUSY", "40P01": "EBUSY", "58030": "EIO", "3D000": "ENOENT", "42P01": "ENOENT",
+    "42703": "EINVAL", "25P03": "ETIMEDOUT",
 }  # fmt: skip
 _CLASSES = {"28": "EACCES", "08": "ENOTCONN", "57": "ECONNRESET", "58": "EIO", "XX": "EIO"}
 _CONNECTION_ERRNOS = ("ECONNREFUSED", "ECONNRESET", "EHOSTUNREACH", "ENETUNREACH", "ETIMEDOUT", "EPIPE")
@@ -122,7 +88,8 @@ class PostgresPool(Pool):
 
     It connects on first use, creates the tables `laila_records` and `laila_chunks` if they are missing, and reconnects
     after a lost connection. Any number of processes and machines may share it, even through a connection pooler.
-    `put_many` and `delete_many` are one transaction each.
+    `put_many` and `delete_many` are one transaction each. At most ten calls use the server at once, and one that times
+    out is cancelled there.
 
     `synchronous_commit` is never off for the pool's transactions, so an acknowledged write is in the server's log on
     disk. Writes to a server with `fsync = off` are refused with StorageError (ENOTSUP). See docs/operate/servers.md.
@@ -169,11 +136,13 @@ class PostgresPool(Pool):
 class PostgresBackend(Backend, BatchRemoving, Searchable, Shared):
     def __init__(self, options: ServerOptions) -> None:
         self.name, self.timeout = options.name, options.timeout
-        self._sessions = PostgresSessions(options.url, timeout=self.timeout, silence=self.timeout)
+        self._sessions = PostgresSessions(
+            options.url, timeout=self.timeout, silence=self.timeout, prepare=partial(_configure, self.timeout)
+        )
         self._preparing = threading.Lock()
         self._prepared = False
         self._listening_lock = int.from_bytes(_id(f"laila/pool/{self.name}".encode())[:7])
-        self._channel = f"laila_{self._listening_lock}"
+        self._channel = sql.channel(self._listening_lock)
         forks.connected.add(self)
         self.server = self._sessions.server
         self._namespace = ServerNamespace(self.server, self.name)
@@ -183,73 +152,59 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Shared):
     def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
         batch = encode_records(self, records)
         rows = sorted((_Row.of(key, record) for key, record in batch.items()), key=lambda row: row.id)
-        insert = _INSERT_OR_REPLACE if replace else _INSERT_OR_KEEP
-
-        def store(session: PostgresSession) -> None:
-            for row in rows:
-                self._write(session, insert, row)
-
-        self._change("write", store, rows)
+        if len(rows) == 1 and len(rows[0].content) <= CHUNK:
+            insert = sql.INSERT_OR_REPLACE_UNCHUNKED if replace else sql.INSERT_OR_KEEP
+            if self._change_row("write", insert, rows[0].id, *rows[0].values(CHUNK)) or not replace:
+                return
+        self._write("write", sql.INSERT_OR_REPLACE if replace else sql.INSERT_OR_KEEP, rows)
 
     def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
         (encoded,) = encode_keys(self, [key])
+        old = b"" if before is None else b"".join(pack(encoded, before))
+        expected = [hashlib.sha256(old).digest()] if old else []
         if after is None:
-            return before is not None and self._remove_if(encoded, before)
-        return self._replace_if(encoded, before, after)
+            return bool(old) and self._change_row("delete", sql.DELETE_IF, _id(encoded), *expected)
+        row = _Row.of(encoded, after)
+        change = sql.UPDATE_IF if old else sql.INSERT_OR_KEEP
+        if len(old) <= min(CHUNK, _MIN_CHUNK) and len(row.content) <= CHUNK:  # neither has further chunks
+            return self._change_row("swap", change, row.id, *row.values(CHUNK), *expected)
+        return self._write("swap", change, [row], *expected)
 
-    def _replace_if(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
-        row = _Row.of(key, after)
-        expected = () if before is None else (_Row.of(key, before).digest,)
-        sql = _UPDATE_IF if expected else _INSERT_OR_KEEP
-        return self._change("swap", lambda session: self._write(session, sql, row, *expected), [row])
+    def _write(self, doing: str, change: str, rows: Sequence[_Row], *expected: bytes) -> bool:
+        """Write entries of any size in one transaction, and return whether any was written."""
 
-    def _write(self, session: PostgresSession, sql: str, row: _Row, *expected: bytes) -> bool:
-        """Run a statement that may write the row, and return whether it did.
+        def store(session: PostgresSession) -> bool:
+            upload = _Upload(session, self.timeout)
+            written: list[tuple[_Row, memoryview]] = []
+            for row in rows:
+                rest = row.content[upload.chunk :]
+                if upload.send(
+                    change.format("true"), self.name, row.id, *row.values(upload.chunk), *expected
+                ):
+                    written.append((row, rest))
+            for row, _ in () if change == sql.INSERT_OR_KEEP else written:  # a new row has no chunks
+                session.execute(sql.DROP_CHUNKS, self.name, row.id, cached=True)
+            for row, rest in written:
+                upload.add_chunks(self.name, row.id, rest)
+            return bool(written)
 
-        If it did, this transaction holds the row's lock, and goes on to write the remaining chunks.
-        """
-        pool, content = self.name, row.content
-        values = (pool, row.id, row.key, row.digest, len(content), content[:CHUNK], row.name)
-        if not session.execute(sql, *values, *expected).changed:
-            return False
-        if sql != _INSERT_OR_KEEP:  # a new row has no chunks
-            session.execute(_DROP_CHUNKS, pool, row.id)
-        for number, at in enumerate(range(CHUNK, len(content), CHUNK), 1):
-            session.execute(_ADD_CHUNK, pool, row.id, number, content[at : at + CHUNK])
-        return True
-
-    def _remove_if(self, key: bytes, record: Encoded) -> bool:
-        row = _Row.of(key, record)
-
-        def remove(session: PostgresSession) -> bool:
-            return bool(session.execute(_DELETE_IF, self.name, row.id, row.digest).changed)
-
-        return self._change("delete", remove)
+        return self._change(doing, store, [row.id for row in rows])
 
     def remove_unchanged(self, records: Mapping[str, Encoded]) -> int:
         rows = (_Row.of(key, record) for key, record in encode_records(self, records).items())
-        expected = sorted((row.id, row.digest) for row in rows)  # one order of locks prevents deadlocks
-
-        def remove(session: PostgresSession) -> int:
-            return sum(session.execute(_DELETE_IF, self.name, *row).changed for row in expected)
-
-        return self._change("delete", remove)
+        return self._remove(sql.DELETE_IF, [(row.id, row.digest) for row in rows])
 
     def remove(self, keys: Sequence[str]) -> int:
-        encoded = encode_keys(self, keys)
-        pool = self.name
+        return self._remove(sql.DELETE, [(_id(key),) for key in encode_keys(self, keys)])
 
-        def remove(session: PostgresSession) -> int:
-            return sum(
-                session.execute("DELETE FROM laila_records WHERE pool = $1 AND id = $2", pool, each).changed
-                for each in sorted(map(_id, encoded))
-            )
-
-        return self._change("delete", remove)
+    def _remove(self, change: str, rows: Sequence[tuple[bytes, ...]]) -> int:
+        if len(rows) == 1:
+            return int(self._change_row("delete", change, *rows[0]))
+        return self._change_rows("delete", change, sorted(rows))  # one order of locks prevents deadlocks
 
     def clear(self) -> None:
         drop = "DELETE FROM laila_records WHERE pool = $1"
-        self._change("delete", lambda session: session.execute(drop, self.name))
+        self._change("delete", lambda session: session.execute(drop, self.name), [sql.EVERY_ENTRY])
 
     def keys(self) -> list[str]:
         return self._keys("")
@@ -258,14 +213,13 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Shared):
         return self._keys("AND name <> '' AND name >= $2 AND name < $3", *name_range(prefix))
 
     def _keys(self, condition: str, *values: bytes) -> list[str]:
-        def select(columns: str) -> list[tuple[Any, ...]]:
-            sql = f"SELECT {columns} FROM laila_records WHERE pool = $1 {condition}"  # noqa: S608 - ours
-            return self._query("list", sql, self.name, *values)
-
+        source = f"FROM laila_records WHERE pool = $1 {condition}"
         if buffers.counting():
-            count, size = select("count(*), coalesce(sum(length(key)), 0)::bigint")[0]
+            totals = f"SELECT count(*), coalesce(sum(length(key)), 0)::bigint {source}"
+            count, size = self._query("list", totals, self.name, *values)[0]
             buffers.foresee(2 * (size + count * buffers.NAME_OVERHEAD))  # libpq has a copy of the result
-        return decode_keys(self, (key for (key,) in select("key")))
+        rows = self._confirmed_query("list", None, f"SELECT key {source}", *values)
+        return decode_keys(self, (key for (key,) in rows))
 
     def measure(self, *, sizes: bool) -> Usage:
         totals = "SELECT count(*), coalesce(sum(size), 0)::bigint FROM laila_records WHERE pool = $1"
@@ -273,7 +227,7 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Shared):
 
     def probe(self) -> None:
         self._prepare()
-        self._use("use", lambda session: _require_fsync(session.read(_PROBE)))
+        self._use("use", lambda session: self._confirm(session, self._markers(session, None)))
 
     def _server_time(self) -> float:
         microseconds = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint"
@@ -293,7 +247,7 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Shared):
         return peek_many(self._beginnings, encode_keys(self, keys))
 
     def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
-        rows = self._rows(keys, f"substring(content FROM 1 FOR {size})")
+        rows = self._rows(keys, "substring(content FROM 1 FOR $3::integer)", size)
         return [bytes(rows[id_][0]) if (id_ := _id(key)) in rows else None for key in keys]
 
     def find(self, keys: Sequence[str]) -> list[bool]:
@@ -301,20 +255,13 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Shared):
         rows = self._rows(encoded, "size")
         return [_id(key) in rows for key in encoded]
 
-    def _rows(self, keys: Sequence[bytes], columns: str) -> dict[bytes, tuple[Any, ...]]:
+    def _rows(self, keys: Sequence[bytes], columns: str, *values: int) -> dict[bytes, tuple[Any, ...]]:
         """Return the columns of the rows of these keys, by id."""
         by_key: dict[bytes, tuple[Any, ...]] = {}
         ids = list({_id(key): None for key in keys})
         for start in range(0, len(ids), _GROUP):
             group = ids[start : start + _GROUP]
-            # A join, because comparing a list with each row takes minutes when the planner chooses badly.
-            rows = self._query(
-                "read",
-                f"SELECT id, {columns} FROM unnest($2::text::bytea[]) AS wanted (id) "  # noqa: S608 - ours
-                "JOIN laila_records USING (id) WHERE pool = $1",
-                self.name,
-                "{" + ",".join(f'"\\\\x{each.hex()}"' for each in group) + "}",
-            )
+            rows = self._confirmed_query("read", group, sql.rows(columns), sql.array(group), *values)
             by_key.update({row[0]: row[1:] for row in rows})
         return by_key
 
@@ -322,15 +269,24 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Shared):
         size, content = row
         if size == len(content):
             return unpack(content, key, self._namespace.describe_entry(key))
-        return self._use("read", lambda session: self._read_chunked(session, key))
+
+        def read(session: PostgresSession) -> Encoded | None:
+            begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
+            limits = sql.limits(_READ_PATIENCE * self.timeout)
+            has_standby = session.execute(f"{begin}; SELECT {sql.HAS_STANDBY}, {limits}").rows[0][0]
+            record = self._read_chunked(session, key)
+            session.execute("COMMIT")
+            if has_standby:
+                self._require_confirmed(session, [_id(key)])
+            return record
+
+        return self._use("read", read)
 
     def _read_chunked(self, session: PostgresSession, key: bytes) -> Encoded | None:
-        """Return an entry of several rows, all from one snapshot; None when it was deleted meanwhile."""
+        """Return an entry of several rows, from the transaction's snapshot; None when it was deleted meanwhile."""
         pool, id_ = self.name, _id(key)
-        session.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
-        rows = session.read(_FIRST_CHUNK, pool, id_)
+        rows = session.read(sql.FIRST_CHUNK, pool, id_, cached=True)
         if not rows:
-            session.execute("COMMIT")
             return None
         size, content, total = rows[0]
         damaged = Corrupt(f"{self._namespace.describe_entry(key)} is damaged: some of its chunks are missing")
@@ -340,14 +296,11 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Shared):
         whole[: len(content)] = content
         at, number = len(content), 1
         while at < size:
-            rows = session.read(
-                "SELECT data FROM laila_chunks WHERE pool = $1 AND id = $2 AND number = $3", pool, id_, number
-            )
+            rows = session.read(sql.NEXT_CHUNK, pool, id_, number, cached=True)
             if not rows or at + len(rows[0][0]) > size:
                 raise damaged
             whole[at : at + len(rows[0][0])] = rows[0][0]
             at, number = at + len(rows[0][0]), number + 1
-        session.execute("COMMIT")
         return unpack(whole, key, self._namespace.describe_entry(key))
 
     # -- waiting for writes ------------------------------------------------------------------------------
@@ -360,8 +313,10 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Shared):
 
     def _notifications(self, keys: Collection[str]) -> Notifications:
         with closing(self._sessions.connect()) as session:
-            if session.read("SELECT pg_backend_pid()")[0][0] != session.announced_pid:
+            session.find_backend()
+            if not session.owns_backend:
                 return  # a pooler would pass the LISTEN and the lock on to its other clients
+            _configure(self.timeout, session)
             session.execute(f"LISTEN {self._channel}")
             yield keys
             locked, next_try = False, 0.0
@@ -373,45 +328,143 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Shared):
                 ids = set(b" ".join(session.notifications(FEED_TURN)).decode().split())
                 yield (key for key in keys if "*" in ids or _id(key.encode()).hex() in ids) if ids else ()
 
+    # -- commits that a standby may lack -----------------------------------------------------------------
+
+    def _confirmed_query(
+        self, doing: str, ids: Sequence[bytes] | None, query: str, *values: Value
+    ) -> list[tuple[Any, ...]]:
+        """Return the rows of a query about these entries, or with None about any, once no failover can undo them."""
+        self._prepare()
+
+        def read(session: PostgresSession) -> list[tuple[Any, ...]]:
+            has_standby, rows = session.read_with(
+                sql.HAS_STANDBY, query, self.name, *values, cached=bool(ids)
+            )
+            if has_standby:
+                self._require_confirmed(session, ids)
+            return rows
+
+        return self._use(doing, read)
+
+    def _markers(self, session: PostgresSession, ids: Sequence[bytes] | None) -> set[bytes]:
+        if ids is None:
+            rows = session.read(sql.ALL_MARKERS, self.name, cached=True)
+        else:
+            rows = session.read(sql.MARKERS, self.name, sql.array([sql.EVERY_ENTRY, *ids]), cached=True)
+        return {marker for (marker,) in rows}
+
+    def _require_confirmed(self, session: PostgresSession, ids: Sequence[bytes] | None) -> None:
+        """Return once the standbys have every change of these entries that is visible now."""
+        if not (markers := self._markers(session, ids)):
+            return
+        try:
+            self._confirm(session, markers)
+        except Failed as failed:
+            if failed.sqlstate != INSUFFICIENT_PRIVILEGE:
+                raise
+            session.execute("ROLLBACK")  # a user who may only read has to wait for the writers
+            if not wait_until(lambda: markers.isdisjoint(self._markers(session, ids)), self.timeout):
+                raise UnsuitableServerError(
+                    str(UnconfirmedError()),
+                    "start the standby, and then list the pool's keys as a user who may write",
+                    "ETIMEDOUT",
+                ) from None
+
+    def _confirm(self, session: PostgresSession, markers: Collection[bytes]) -> None:
+        """Commit a write that leaves nothing behind. That confirms all earlier commits, so their markers can go."""
+        self._begin(session)
+        own = self._mark(session, [sql.EVERY_ENTRY])
+        session.execute(sql.UNMARK, self.name, sql.array(own), cached=True)
+        session.execute("COMMIT")
+        self._unmark(session, markers)
+
+    def _mark(self, session: PostgresSession, ids: Sequence[bytes]) -> list[bytes]:
+        rows = session.execute(sql.MARK, self.name, sql.array(set(ids)), cached=True).rows
+        return [marker for (marker,) in rows]
+
+    def _unmark(self, session: PostgresSession, markers: Collection[bytes]) -> None:
+        if markers:
+            with suppress(Failed):  # the commit stands, and the next reader or probe removes them
+                session.execute(sql.UNMARK_LAZILY, self.name, sql.array(markers), cached=True)
+
     # -- transactions ------------------------------------------------------------------------------------
 
-    def _query(self, doing: str, sql: str, *values: str | bytes | int) -> list[tuple[Any, ...]]:
+    def _query(self, doing: str, query: str, *values: Value) -> list[tuple[Any, ...]]:
         self._prepare()
-        return self._use(doing, lambda session: session.read(sql, *values))
+        return self._use(doing, lambda session: session.read(query, *values))
+
+    def _change_row(self, doing: str, change: str, *values: Value) -> bool:
+        """Commit a change of the row whose id is the first value, and return whether its condition held."""
+        self._prepare()
+        statement = sql.whole_transaction(change, self.timeout, self._listening_lock)
+
+        def run(session: PostgresSession) -> bool | None:
+            if not (rows := session.commit(statement, self.name, *values).rows):
+                return None
+            changed, marker, _ = rows[0]
+            if marker:
+                self._unmark(session, [marker])
+            return bool(changed)
+
+        changed = self._use(doing, run)
+        return bool(self._change_rows(doing, change, [values])) if changed is None else changed
+
+    def _change_rows(self, doing: str, change: str, rows: Sequence[tuple[Any, ...]]) -> int:
+        """Commit a change for each tuple of values, which begins with an id. Return how many rows have changed."""
+        statement = change.format("true")
+
+        def run(session: PostgresSession) -> int:
+            return sum(session.execute(statement, self.name, *row, cached=True).changed for row in rows)
+
+        return self._change(doing, run, [row[0] for row in rows])
 
     def _change(
-        self,
-        doing: str,
-        operation: Callable[[PostgresSession], Result],
-        written: Sequence[_Row] = (),
+        self, doing: str, operation: Callable[[PostgresSession], Result], ids: Sequence[bytes] = ()
     ) -> Result:
-        """Run `operation` in a transaction: committed when this returns, rolled back when it raises.
+        """Run `operation` on these entries in a transaction: committed when this returns, rolled back when it raises.
 
         A StorageError may also say that the result is unknown.
         """
         self._prepare()
 
         def transaction(session: PostgresSession) -> Result:
-            session.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
-            checks = f"{_DURABILITY}, NOT pg_try_advisory_xact_lock_shared({self._listening_lock})"
-            answer = session.execute(checks).rows
-            _require_fsync(answer)
+            has_standby, has_listener = self._begin(session)
             result = operation(session)
-            if written and answer[0][-1]:
-                ids = " ".join(row.id.hex() for row in written) if len(written) <= _MAX_NOTIFIED else "*"
-                session.execute(f"NOTIFY {self._channel}, '{ids}'")
+            markers = self._mark(session, ids) if has_standby else []
+            if has_listener:
+                payload = " ".join(each.hex() for each in ids) if len(ids) <= _MAX_NOTIFIED else "*"
+                session.execute(f"NOTIFY {self._channel}, '{payload}'")
             session.commit()
+            self._unmark(session, markers)
             return result
 
         return self._use(doing, transaction)
 
+    def _begin(self, session: PostgresSession) -> tuple[bool, bool]:
+        """Begin a change, and return whether the server has synchronous standbys, and the pool a listener."""
+        begin = sql.begin(self.timeout, self._listening_lock)
+        syncs, has_standby, has_listener, _ = session.execute(begin).rows[0]
+        if not syncs:
+            raise UnsuitableServerError(
+                "it runs with fsync = off, so a power cut would lose acknowledged entries",
+                "set fsync = on in its configuration",
+            )
+        return has_standby, has_listener
+
     def _prepare(self) -> None:
         """Create the tables, unless they exist."""
         require_open(self)
-        with self._preparing:
+        if self._prepared:
+            return
+        # The lock only saves work. Without a timeout, callers would wait for a silent server one after the other.
+        is_locked = self._preparing.acquire(timeout=self.timeout)
+        try:
             if not self._prepared:
                 self._use("prepare", _create_tables)
                 self._prepared = True
+        finally:
+            if is_locked:
+                self._preparing.release()
 
     def _use(self, doing: str, operation: Callable[[PostgresSession], Result]) -> Result:
         """Run `operation` with a connection of its own, and return its result. Raises StorageError."""
@@ -433,18 +486,17 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Shared):
         self._preparing = threading.Lock()
 
 
-def _require_fsync(rows: list[tuple[Any, ...]]) -> None:
-    """Raise UnsuitableServerError unless the first value in `rows`, the result of `_SYNCS`, is true."""
-    if not rows[0][0]:
-        raise UnsuitableServerError(
-            "it runs with fsync = off, so a power cut would lose acknowledged entries",
-            "set fsync = on in its configuration",
-        )
+def _configure(timeout: float, session: PostgresSession) -> None:
+    if session.owns_backend:
+        # A plan that is cached while the table is small must use the index too.
+        plans = {"plan_cache_mode": "force_generic_plan", "enable_seqscan": "off", "jit": "off"}
+        isolation = {"default_transaction_isolation": "read committed"}
+        session.configure({**lost_client_settings(timeout), **plans, **isolation})
 
 
 def _create_tables(session: PostgresSession) -> None:
     if not session.read("SELECT 1::bigint WHERE to_regclass('laila_chunks') IS NOT NULL"):
-        session.execute(f"BEGIN; {_SCHEMA}; COMMIT")
+        session.execute(f"BEGIN; {sql.SCHEMA}; COMMIT")
     if not session.read(
         "SELECT 1::bigint FROM pg_attribute WHERE attrelid = 'laila_records'::regclass AND attname = 'name'"
     ):
@@ -487,3 +539,37 @@ class _Row(NamedTuple):
         content = b"".join(pack(key, record))
         name = indexed_name(key.decode(), record.head) or b""
         return cls(key, _id(key), hashlib.sha256(content).digest(), memoryview(content), name)
+
+    def values(self, chunk: int) -> tuple[Value, ...]:
+        """Return the columns after the id, with a first chunk of this size."""
+        return self.key, self.digest, len(self.content), self.content[:chunk], self.name
+
+
+class _Upload:
+    """Sends the chunks of one transaction. The server counts the time that one takes as silence of the client.
+
+    So chunks start small, and grow while they arrive quickly.
+    """
+
+    def __init__(self, session: PostgresSession, timeout: float) -> None:
+        self._session = session
+        self._timeout = timeout
+        self.chunk = min(CHUNK, _MIN_CHUNK)
+        """The size of the next chunk."""
+
+    def send(self, statement: str, *values: Value) -> bool:
+        """Run a statement, and return whether it has changed a row."""
+        began = time.monotonic()
+        changed = self._session.execute(statement, *values, cached=True).changed
+        sent = sum(len(value) for value in values if isinstance(value, memoryview))
+        rate = sent / max(time.monotonic() - began, 1e-6)
+        self.chunk = min(CHUNK, max(_MIN_CHUNK, int(rate * self._timeout / 20)))
+        return bool(changed)
+
+    def add_chunks(self, pool: str, id_: bytes, rest: memoryview) -> None:
+        number = 0
+        while rest:
+            number += 1
+            data = rest[: self.chunk]
+            rest = rest[len(data) :]
+            self.send(sql.ADD_CHUNK, pool, id_, number, data)

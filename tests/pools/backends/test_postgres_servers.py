@@ -14,7 +14,6 @@ from laila.errors import LockTimeout, LockUnavailable, StorageError
 from laila.locks import connect, postgres_lock
 from laila.pools import PostgresPool
 from laila.pools.backends import postgres as postgres_module
-from laila.system.servers import postgres_session
 from tests.locks.servers import WAIT_TIMEOUT, DurablePostgresServer, PostgresServer, running, started
 from tests.pools.proxies import PgBouncer, Pgpool, Standby
 from tests.support.waiting import wait_until
@@ -118,7 +117,6 @@ def test_a_server_without_fsync_is_refused_for_writes() -> None:
             with PostgresPool(
                 server.url
             ) as on_neon:  # no standby confirms a commit here, so nothing is written
-                on_neon.probe()
                 on_neon.backend._change("write", lambda session: None)
 
 
@@ -219,12 +217,12 @@ def test_a_standby_is_refused(pgpool: Pgpool) -> None:
             service.lock("a").acquire(0)
 
 
-def test_a_proxy_that_sends_reads_to_a_standby_anyway_is_refused(
-    pgpool: Pgpool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(postgres_session, "TO_PRIMARY", b"")
-    with PostgresPool(pgpool.at(pool="balanced")) as pool, connect(pgpool.url) as service:
-        pool.backend._prepared = True
+def test_a_proxy_that_sends_reads_to_a_standby_anyway_is_refused(pgpool: Pgpool) -> None:
+    with (
+        closing(started(Pgpool, pgpool.standby, **pgpool.settings, allow_sql_comments="on")) as proxy,
+        PostgresPool(proxy.at(pool="balanced")) as pool,
+        connect(proxy.url) as service,
+    ):
         for key in ("k", "absent"):
             with pytest.raises(StorageError, match="a standby answered"):
                 pool.get(key)
