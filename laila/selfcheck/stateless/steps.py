@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import http.client
-import json
-import operator
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -154,19 +152,25 @@ def _unreported_outage(context: StepContext) -> list[str]:
         "/metrics": (200, f'laila_pool_usable{{kind="{context.topology.name}",pool="{POOL}"}} 0'),
     }
 
+    unanswered: dict[str, str] = {}  # readiness may lag, but the other pages must work from the start
+
     def finding(path: str) -> str:
         status, body = _page(context, _WRITER, path)
         expected_status, text = expected[path]
-        if status != expected_status:
-            return f"{path} answers {status}: {json.dumps(body[:100])}"
-        return "" if text in body else f"{path} does not contain {text}"
+        if status == expected_status:
+            return "" if text in body else f"{path} does not contain {text}"
+        problem = f"{path} answers {status}: {body[:100].strip()}"
+        if expected_status == 200:
+            unanswered[path] = problem
+        return problem
 
-    return wait_until(
+    findings = wait_until(
         lambda: list(filter(None, in_parallel(finding, expected).values())),
         context.thresholds.heal_within,
         interval=0.5,
-        done=operator.not_,
+        done=lambda findings: unanswered or not findings,
     )
+    return list(unanswered.values()) or findings
 
 
 def _page(context: StepContext, node: str, path: str) -> tuple[int, str]:
