@@ -27,9 +27,10 @@ from laila.node.config import NodeConfig, misspelled_variables
 from laila.node.discovery import Discovery
 from laila.node.http import HttpServer
 from laila.node.logs import LinkLog
-from laila.node.pools import PoolConfig, default_max_bytes, open_pool
+from laila.node.pools import SERVED_KINDS, PoolConfig, default_max_bytes, open_pool
 from laila.node.replicas import ServedReplica
 from laila.node.secrets import NodeSecrets
+from laila.node.server_monitor import PATIENCE, ServerMonitor
 from laila.node.settings import ListenAddress
 from laila.node.status import NodeStatus, routes, write_problem
 from laila.node.stopping import StopGuard
@@ -95,6 +96,7 @@ class Daemon:
         undo.callback(lambda: policy.close(grace=self._grace))
         maintenance = undo.enter_context(contextlib.ExitStack())
         self._open_pools(policy)
+        self._monitor_servers(policy)
         with _attribute_errors(config, "access"):
             policy.communication.access.add(*config.access)
         policy.communication.access.allowed_nodes = frozenset(config.allow_nodes) or None
@@ -162,6 +164,14 @@ class Daemon:
                     policy.memory.alpha_pool = opened
                 else:
                     policy.memory.extend(opened, pool_nickname=pool.name)
+
+    def _monitor_servers(self, policy: Policy) -> None:
+        names = [pool.name for pool in self.config.pools if pool.kind in SERVED_KINDS]
+        self.state.monitors = {name: ServerMonitor(policy.memory.pools[name]) for name in names}
+        deadline = time.monotonic() + PATIENCE
+        for monitor in self.state.monitors.values():
+            self._undo.callback(monitor.close)
+            monitor.probed.wait(deadline - time.monotonic())  # so that a node that logs "ready" usually is
 
     def _serve_replicas(self, policy: Policy, undo: contextlib.ExitStack) -> Iterator[ServedReplica]:
         for replica in self.config.replicas:

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from laila.node.discovery import Discovery
     from laila.node.replicas import ServedReplica
     from laila.node.scaling import Scaler
+    from laila.node.server_monitor import ServerMonitor
     from laila.peering.policy import Policy
 
 log = logging.getLogger("laila.node")
@@ -55,18 +56,29 @@ MIN_FREE_SPACE = 1 << 20
 
 
 def pool_usage(
-    name: str, pool: Pool, gauge: CachedGauge, served: ServedReplica | None = None, *, silent: bool = False
+    name: str,
+    pool: Pool,
+    gauge: CachedGauge,
+    served: ServedReplica | None = None,
+    *,
+    silent: bool = False,
+    monitor: ServerMonitor | None = None,
 ) -> dict[str, Any]:
     """Return the state of one pool, as `/status.json` shows it. May block on a disk.
 
     The pool is probed on every call. If it is unusable, `error` says why, and `count` and `bytes` are None.
     A replicated pool is neither probed nor counted, which would wait for other nodes; `served` is its replica.
-    Nor is a pool that may block while a volume is `silent`.
+    Nor is a pool that may block while a volume is `silent`. A pool in a server has a `monitor` that does both.
     """
     usage = {"name": name, "kind": pool.kind, "durable": pool.capabilities.durable}
     usage |= dict.fromkeys(("count", "bytes", "error"))
     if served is not None:
         return usage | {"error": served.unavailable_reason()}
+    if monitor is not None:
+        usage["error"] = monitor.problem()
+        if usage["error"] is None:
+            usage["count"], usage["bytes"] = monitor.usage()
+        return usage
     if silent and pool.capabilities.blocking:
         return usage | {"error": "it was not probed, because a volume does not respond"}
     try:
@@ -151,6 +163,8 @@ class NodeStatus:
     replicas: tuple[ServedReplica, ...] = ()
     replicated_pools: Mapping[str, ServedReplica] = field(default_factory=dict)
     """The replica behind each replicated pool."""
+    monitors: Mapping[str, ServerMonitor] = field(default_factory=dict)
+    """The monitor of each pool in a server."""
     await_names: bool = False
     """Whether the node becomes ready only after every `dns:` name of its peers was found once."""
     directories: tuple[Path, ...] = ()
@@ -193,9 +207,13 @@ class NodeStatus:
         if self.policy is None or self.phase != "ready":
             return [f"the node is {self.phase}"]
         pools = self.policy.memory.pools
-        local = {name: pool for name, pool in pools.items() if name not in self.replicated_pools}
+        remote = {*self.replicated_pools, *self.monitors}
+        local = {name: pool for name, pool in pools.items() if name not in remote}
         reasons = sorted(silent) or [*pool_problems(local), *disk_problems(self.directories)]
         reasons += sorted(unwritable)
+        for name, monitor in self.monitors.items():
+            if problem := monitor.problem():
+                reasons.append(f"pool {name}: {problem}")
         if of_replicas := list(filter(None, (served.not_ready_reason() for served in self.replicas))):
             reasons += of_replicas
             if self.scaler is not None:
@@ -228,7 +246,14 @@ class NodeStatus:
             "advertise": self.advertise,
             "status": self.status,
             "pools": [
-                pool_usage(name, pool, self.gauge, self.replicated_pools.get(name), silent=bool(silent))
+                pool_usage(
+                    name,
+                    pool,
+                    self.gauge,
+                    self.replicated_pools.get(name),
+                    silent=bool(silent),
+                    monitor=self.monitors.get(name),
+                )
                 for name, pool in pools.items()
             ],
             "replicas": [served.view() for served in self.replicas],

@@ -163,7 +163,7 @@ class Shared(ABC):
 
     @abstractmethod
     def probe(self) -> None:
-        """Raise an error unless the records can be read."""
+        """Raise an error unless the records can be read, and in a server also written."""
 
     @abstractmethod
     def fingerprint(self, key: str) -> object:

@@ -558,7 +558,7 @@ class Pool(HtmlRepr, Closable):
         return self.backend.measure(sizes=True).nbytes
 
     def probe(self) -> None:
-        """Check that the backend can be read, and raise its error if it cannot."""
+        """Check that the backend can be read, and that a server accepts writes. Raises the backend's error."""
         if isinstance(self.backend, Shared):
             self.backend.probe()
         else:

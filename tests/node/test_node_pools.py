@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -153,7 +154,7 @@ def server() -> Iterator[Any]:
 @pytest.mark.real
 def test_a_node_with_a_pool_in_a_server_that_comes_and_goes(nodes: Nodes, server: RedisServer) -> None:
     """It starts without it and says so, is ready when it is there, serves peers from it; the password shows nowhere."""
-    address = nodes.file("address", server.at(pool="kept"))
+    address = nodes.file("address", server.at(pool="kept", timeout=600))
     server.stop()
     node = nodes.node("n1", "--pools", f"kept=redis:{address}", "--log-level", "debug").start()
     pages: list[str] = []
@@ -176,13 +177,17 @@ def test_a_node_with_a_pool_in_a_server_that_comes_and_goes(nodes: Nodes, server
         entry = constant({"a": [1, 2]})
         peer.memorize(entry, pool_nickname="kept").wait(60)
         assert peer.remember(entry.global_id, pool_nickname="kept").data == {"a": [1, 2]}
+    wait_until(lambda: node.status()["pools"][1]["count"])
     status = node.status()
     assert [(pool["name"], pool["kind"], pool["durable"], pool["count"]) for pool in status["pools"]] == [
         ("alpha", "memory", False, 0),
         ("kept", "redis", False, 1),
     ]
+    server.signal(signal.SIGSTOP)
+    assert node.get("/metrics").status == 200
+    assert f"127.0.0.1:{server.port}" in wait_until(reasons, "the reason why it is not ready any more")[0]
+    assert b'laila_pool_usable{kind="redis",pool="kept"} 0' in node.get("/metrics").body
     server.stop()
-    wait_until(reasons, "the reason why it is not ready any more")
     pages += [json.dumps(node.status()), node.get("/metrics").body.decode()]
     checked = laila("node", "--check", *node.flags, "--secret-file", str(nodes.secret_file))
     assert checked.returncode == 0

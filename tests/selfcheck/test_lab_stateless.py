@@ -46,6 +46,7 @@ def test_whole_nodes_pass_under_faults(kind: str, tmp_path: Path) -> None:
     assert result.verdict is RunVerdict.OK, "\n".join(evidence(result, key) for key in states(result))
     assert "judge-register" in states(result)
     assert ({"judge-cas", "judge-lock"} <= states(result).keys()) == (kind != "s3")
+    assert ({"silent", "vanish", "standby", "promotion"} <= states(result).keys()) == (kind == "postgres")
     assert len(result.faults) > len(FAULTS) + len(KINDS[kind].lost_replies)
 
 

@@ -68,6 +68,11 @@ _REMOVE_IF = """
 if redis.call('HGET', KEYS[1], ARGV[1]) ~= ARGV[2] then return 0 end
 return redis.call('HDEL', KEYS[1], ARGV[1])
 """
+_PROBE = """
+redis.call('HSET', KEYS[1], ARGV[1], '')
+return redis.call('HDEL', KEYS[1], ARGV[1])
+"""
+_NO_KEY = b"\xff"  # it is not UTF-8
 _BEGINNING = """
 local found = redis.call('HGET', KEYS[1], ARGV[1])
 return found and string.sub(found, 1, ARGV[2])
@@ -214,7 +219,7 @@ class RedisBackend(Backend, Searchable, Shared):
         return Usage(len(keys), sum(self._each("count", "HSTRLEN", keys)))
 
     def probe(self) -> None:
-        self.measure(sizes=False)
+        self._refuse_eviction("use", self._execute("use", ("EVAL", _PROBE, 1, self._hash, _NO_KEY)))
 
     # -- reading -----------------------------------------------------------------------------------------
 

@@ -22,6 +22,7 @@ import contextlib
 import functools
 import hashlib
 import io
+import math
 import secrets
 import threading
 import time
@@ -42,6 +43,7 @@ from laila.pools.backend import (
     Shared,
     Usage,
     after_change,
+    before_change,
     encode_keys,
     encode_records,
     remove_if,
@@ -78,6 +80,8 @@ MAX_PARALLEL = 8
 EXAMPLE = "s3://bucket/prefix?endpoint=https://s3.example.org&region=us-east-1"
 OPTIONS = ("endpoint", "region", "profile")
 TRIES = 3
+PROBE_WRITE_INTERVAL = 60.0
+"""Seconds for which a successful write spares a probe its own, since writes cost money and may leave versions."""
 
 _ACCESS_ADVICE = "check the bucket, the credentials and their permissions"
 _DIGEST = "laila-digest"
@@ -205,6 +209,8 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared):
         self._supported: dict[bool, _Conditions] = {}
         """By whether objects are uploaded in parts."""
         self._conditional_deletes: bool | None = None
+        self._written_at = -math.inf
+        """When the last write succeeded, unless one has failed since."""
         self.server = server_of(self._options, self._login, self.bucket)
         forks.connected.add(self)
         self._namespace = ServerNamespace(self.server, self.name)
@@ -316,8 +322,13 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared):
         return Usage(len(lengths), sum(lengths))
 
     def probe(self) -> None:
-        with self._translate_errors("read"):
-            self._client().list_objects_v2(Bucket=self.bucket, Prefix=self._prefix, MaxKeys=1)
+        name = f"{self._prefix}ready.probe"
+        self._head(name)
+        if time.monotonic() - self._written_at > PROBE_WRITE_INTERVAL:
+            with before_change():
+                self._put(name, [b"probe"], {})
+            with contextlib.suppress(StorageError):  # a user who may not delete can still store entries
+                self._delete(name, {})
 
     # -- reading -----------------------------------------------------------------------------------------
 
@@ -409,7 +420,16 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared):
 
     def _put(self, name: str, pieces: list[bytes | memoryview], condition: dict[str, str]) -> bool:
         large = _size(pieces) > PART
-        return self._change("write", lambda: self._upload(name, pieces, condition, large=large), condition)
+        try:
+            stored = self._change(
+                "write", lambda: self._upload(name, pieces, condition, large=large), condition
+            )
+        except StorageError:
+            self._written_at = -math.inf
+            raise
+        if stored:
+            self._written_at = time.monotonic()
+        return stored
 
     def _change(self, doing: str, request: Callable[[], object], condition: dict[str, str]) -> bool:
         """Make a request that takes effect at most once, and return whether its condition held."""

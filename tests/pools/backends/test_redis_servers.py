@@ -50,6 +50,25 @@ def test_a_user_who_may_not_publish_still_writes_and_is_refused_only_once(server
     assert [event["count"] for event in command(server, "ACL LOG")] == [1]
 
 
+@pytest.mark.parametrize("setting", ["min-replicas-to-write", "maxmemory"])
+def test_the_probe_fails_while_only_reads_work(server: RedisServer, setting: str) -> None:
+    with RedisPool(server.url) as pool:
+        pool.probe()
+        command(server, "CONFIG SET", setting, 1)
+        assert pool.count() == 0
+        with pytest.raises(StorageError):
+            pool.probe()
+
+
+def test_writes_that_time_out_end_on_the_server(server: RedisServer) -> None:
+    command(server, "CLIENT", "PAUSE", 600_000, "WRITE")
+    with RedisPool(server.url, timeout=0.05) as pool:
+        for use in (lambda: pool.put("k", constant(1).record), pool.probe):
+            with pytest.raises(StorageError, match="ETIMEDOUT"):
+                use()
+        wait_until(lambda: command(server, "INFO", "clients")["connected_clients"] == 1)
+
+
 # -- eviction ---------------------------------------------------------------------------------------------
 
 

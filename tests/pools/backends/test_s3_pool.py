@@ -198,6 +198,22 @@ def test_other_objects_in_the_bucket_are_left_alone(server: S3Server) -> None:
             assert body.read() == b"theirs"
 
 
+def test_the_probe_writes_only_when_writes_are_in_doubt(server: S3Server) -> None:
+    def time_out(**request: object) -> None:
+        raise TimeoutError
+
+    with S3Pool(server.at(pool="probed")) as pool:
+        pool.probe()
+        events = pool.backend._client(once=True).meta.events
+        events.register("before-send.s3.PutObject", time_out)
+        pool.probe()
+        for use in (lambda: pool.put("k", record()), pool.probe, pool.probe):
+            with pytest.raises(errors.StorageError, match="ETIMEDOUT"):
+                use()
+        events.unregister("before-send.s3.PutObject", time_out)
+        pool.probe()
+
+
 def test_a_bucket_that_is_not_there_is_enoent(server: S3Server) -> None:
     with S3Pool(server.url.replace(f"@{BUCKET}/", "@no-such-bucket/")) as pool:
         for use in (
