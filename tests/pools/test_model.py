@@ -422,3 +422,12 @@ def test_a_pool_follows_the_model(
     )
     with opened(kind, tmp_path) as subject:
         run_state_machine_as_test(lambda: Calls(subject), settings=effort)
+
+
+def test_a_call_that_is_refused_after_its_first_change_says_that_it_may_have_run(tmp_path: Path) -> None:
+    with opened("memory", tmp_path) as subject:
+        subject.memory.memorize(laila.variable(1, nickname="a", history=2)).wait()
+        subject.fault = Fault(WRITES, skip=1, count=1, lost=False)
+        with pytest.raises(StorageError) as caught:
+            subject.memory.forget("a").wait()
+        assert caught.value.executed == "maybe"

@@ -8,10 +8,11 @@ import itertools
 import os
 import random
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -77,20 +78,20 @@ class Acknowledged:
     names: dict[str, str] = field(default_factory=dict)
 
 
-def write(driver: Driver) -> Acknowledged:
+def write(driver: Driver, each: int = EACH) -> Acknowledged:
     """Everywhere something that is acknowledged."""
     found = Acknowledged()
     client = connected(driver)
     for name in driver.topology.names:
         for pool in POOLS:
             entries = [
-                {"nickname": f"{pool}-{n}", "value": {"kind": "small", "seed": n}} for n in range(EACH)
+                {"nickname": f"{pool}-{n}", "value": {"kind": "small", "seed": n}} for n in range(each)
             ]
             answer = client.must("memorize", **at(name), pool=pool, entries=entries, timeout=30)
             found.entries[name, pool] = (answer["ids"], answer["prints"])
     client.close()
     worker = opened(driver)
-    for kind, number in itertools.product(("", "entry:"), range(EACH)):
+    for kind, number in itertools.product(("", "entry:"), range(each)):
         name, value = f"{kind}name-{number}", f"value-{number}-100"
         worker.must("write", key=name, value=value, timeout=60)
         found.names[name] = value
@@ -138,29 +139,58 @@ def lost(driver: Driver, acknowledged: Acknowledged) -> list[str]:
     return missing
 
 
-def lose_power(context: FaultContext) -> str:
+def lose_power(context: FaultContext, while_down: Callable[[], None] = lambda: None) -> str:
     fault = faults.make(context, FaultSpec.parse("power-loss"))
     entry = fault_journal.inject(fault)
     proof = fault.prove()
+    while_down()
     fault_journal.heal(fault, entry)
     fault.prove_healed()
     return proof
 
 
+class Writeback:
+    """The kernel saves data that nobody has fsynced when it gets old, or when any program calls `sync`.
+
+    It begins with the oldest, so a file that is overwritten here shows later whether that has happened.
+    """
+
+    def __init__(self, driver: Driver) -> None:
+        self.devices = driver.require(Disks).devices
+        self.images: dict[str, bytes] = {}
+        for name in driver.topology.names:
+            witness = Path(driver.files.state_path(name), "witness")
+            witness.write_text("old")
+            subprocess.run(["fsfreeze", "--freeze", witness.parent], check=True)
+            try:
+                self.images[name] = (self.devices.directory / f"{name}.ext4").read_bytes()
+            finally:
+                subprocess.run(["fsfreeze", "--unfreeze", witness.parent], check=True)
+            with witness.open("r+") as file:
+                file.write("new")
+
+    def undo(self) -> None:
+        """Put the disks of the stopped nodes back if the kernel has saved any of them unasked."""
+        if any(map(self.has_happened, self.images)):
+            for name, image in self.images.items():
+                Path(self.devices.device(name)).write_bytes(image)
+
+    def has_happened(self, name: str) -> bool:
+        with self.devices.opened(name) as root:
+            return (root / "witness").read_text() == "new"
+
+
 def test_nodes_that_acknowledge_before_they_fsync_lose_what_they_acknowledged(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The kernel may write data back at any moment, and then it survives. So the test has three attempts."""
     break_nodes(monkeypatch, "hasty")
-    missing: list[str] = []
-    for _ in range(3):
-        with three_nodes() as context:
-            acknowledged = write(context.driver)
-            lose_power(context)
-            missing += lost(context.driver, acknowledged)
-        intact = [place for place in (*POOLS, "replicas") if not any(place in one for one in missing)]
-        if not intact:
-            break
+    with three_nodes() as context:
+        opened(context.driver).close()  # the creation of the store is durable
+        writeback = Writeback(context.driver)
+        acknowledged = write(context.driver, each=1)  # a sound pool syncs the whole disk for a batch
+        lose_power(context, writeback.undo)
+        missing = lost(context.driver, acknowledged)
+    intact = [place for place in (*POOLS, "replicas") if not any(place in one for one in missing)]
     assert intact == [], f"they lost nothing: {missing}"
 
 

@@ -39,12 +39,11 @@ def logs_to_memory(module):
     honest = module.WriteAheadLog.append
 
     def append(self, state, commit, first, entries, **options):
-        module.fdatasync = (
-            nothing if any(entry.membership is None and entry.data for entry in entries) else sync
-        )
+        if any(entry.membership is None and entry.data for entry in entries):
+            module.fdatasync = nothing  # for good, or the next election would save these entries
         honest(self, state, commit, first, entries, **options)
 
-    sync, module.WriteAheadLog.append = module.fdatasync, append
+    module.WriteAheadLog.append = append
 
 
 @broken.when_imported("laila.replication.timeouts")
