@@ -187,10 +187,11 @@ def _store_view(served: ServedReplica) -> dict[str, Any] | None:
 
 def _certify_replica(served: ServedReplica, trusted: Keyring, secrets: Sequence[str]) -> None:
     from laila.artifacts import TrustSet  # few nodes need these
-    from laila.artifacts.stores.replicated.rows import renew_certificates
+    from laila.artifacts.stores.rows import renew_certificates
+    from laila.replication.replica_table import ReplicaTable
 
     if served.client.transport.store:
-        renewed = renew_certificates(served.client, TrustSet(secret=trusted), secrets)
+        renewed = renew_certificates(ReplicaTable(lambda: served.client), TrustSet(secret=trusted), secrets)
         log.debug(
             "certified signers under every secret", extra={"replica": served.name, "keys": renewed.signers}
         )

@@ -41,6 +41,7 @@ from laila.peering.transport.multiplexer import Multiplexer
 from laila.peering.verbs.keyed_executor import KeyedExecutor
 from laila.peering.verbs.long_poll import LongPoll, LongPolls
 from laila.peering.verbs.pool_operations import Put, may_block, perform
+from laila.peering.verbs.table_operations import TABLE_SERVICE, TableRequest
 from laila.peering.verbs.versioned_operations import (
     READ,
     SERVICE,
@@ -129,7 +130,7 @@ class RequestHandler:
 
     def destination(self, call: Call) -> Hashable | None:
         op, name, route, arguments = call
-        if op is INVOKE and name == SERVICE:
+        if op is INVOKE and name in (SERVICE, TABLE_SERVICE):
             if type(arguments) is not dict or not isinstance(arguments.get("pool"), str | None):
                 return None
             name = arguments.get("pool")
@@ -201,6 +202,8 @@ class RequestHandler:
                 return
         if op is INVOKE and name == SERVICE:
             self._serve_versioned(link, request.request_id, call, request.buffers)
+        elif op is INVOKE and name == TABLE_SERVICE:
+            self._serve_table(link, request.request_id, call, request.buffers)
         else:
             self._serve(link, request.request_id, call, request.buffers)
 
@@ -398,6 +401,32 @@ class RequestHandler:
             op = MEMORIZE if request.do == WRITE else REMEMBER
             operation.add_done_callback(partial(self._reply, link, request_id, op, started))
         operation.start(link.peer_id)
+
+    def _serve_table(self, link: Multiplexer, request_id: int, call: Call, buffers: Sequence[Buffer]) -> None:
+        """Answer a call on a pool's table, under that pool's access rules and in its workers."""
+
+        def answer() -> Out:
+            if request.writes:
+                return _packed(request.answer(pool.table, buffers))
+            read, lease = self.answers.read(link, nickname, partial(request.answer, pool.table, ()))
+            return *_packed(read)[:2], lease
+
+        started = time.perf_counter()
+        try:
+            request = TableRequest.from_wire(call[3], buffers)
+            caller = _caller(link, call[2])
+            nickname, pool = self._find_pool(caller, request.pool, write=False)
+            if request.writes:
+                caller.require(Role.WRITE, f"write to pool {nickname!r}")
+                self.access.check(caller, nickname, write=True)
+            op = MEMORIZE if request.writes else REMEMBER
+            work = _while_awaited(link, request_id, answer)
+            self.executor().submit(
+                partial(self._run, link, request_id, op, work, started, Exception), pool=pool
+            )
+        except LailaError as error:
+            self.stats.served(_NAMES[INVOKE], time.perf_counter() - started, error)
+            link.reply(request_id, error)
 
     def _hold(self, link: Multiplexer, request_id: int, poll: LongPoll) -> None:
         """Answer a request when its poll ends. Half of the link's requests stay free for other calls."""

@@ -28,6 +28,7 @@ from laila.codec import Buffer
 from laila.errors import AccessDenied, BadConfig, BadValue, UnknownService
 from laila.peering.verbs.keyed_executor import KeyedExecutor
 from laila.peering.verbs.long_poll import LongPoll
+from laila.peering.verbs.table_operations import TABLE_SERVICE
 from laila.peering.verbs.versioned_operations import SERVICE
 from laila.peering.wire.messages import ServiceAnswer
 from laila.pools.ids import has_name, is_node_id
@@ -195,7 +196,7 @@ class Services:
         if not isinstance(name, str) or not name:
             raise BadValue(f"a service name must be a non-empty string, not {name!r}")
         with self._lock:
-            if name in self._handlers or name == SERVICE:
+            if name in self._handlers or name in (SERVICE, TABLE_SERVICE):
                 raise BadValue(f"service {name!r} is already offered; choose another name")
             self._handlers[name] = handler, role
             if inline:

@@ -219,6 +219,34 @@ class Versioned(ABC):
         """Store a record if its key has this version, or with None no record. Return the new version, or else None."""
 
 
+class Tagged(ABC):
+    """A backend whose server has a digest of each record, so that a conditional change needs no read before it."""
+
+    @abstractmethod
+    def read_tagged(self, keys: Sequence[str]) -> list[tuple[Encoded, str] | None]:
+        """Return each record and its tag."""
+
+    @abstractmethod
+    def tags(self, keys: Sequence[str]) -> list[str | None]:
+        """Return the tag of each record, even of a damaged one."""
+
+    @abstractmethod
+    def sizes(self, keys: Sequence[str]) -> list[int | None]:
+        """Return the `packed_size` of each record, in few requests."""
+
+    @abstractmethod
+    def write_tagged(self, key: str, tag: str | None, record: Encoded) -> str | None:
+        """Store a record if its key has this tag, or with None no record. Return the new tag, or else None."""
+
+    @abstractmethod
+    def remove_tagged(self, key: str, tag: str) -> bool:
+        """Remove a record if it has this tag, and return whether it did."""
+
+    @abstractmethod
+    def keys_from(self, prefix: str) -> Iterable[str]:
+        """Return at least the keys of a table's rows that begin with `prefix`."""
+
+
 class Transaction(Backend):
     """One attempt at a transaction: it notes what was read, and collects the writes."""
 

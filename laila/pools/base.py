@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, overload
 
 from laila.codec import Encoded
 from laila.errors import BadConfig, BadValue, EntryNotFound, LailaError
@@ -54,6 +54,9 @@ from laila.system.display.formatting import size
 from laila.system.display.prompt import Facts, HtmlRepr
 from laila.system.files.home import expanded
 from laila.system.forks import unlocked_in_child
+
+if TYPE_CHECKING:
+    from laila.pools.table import Table
 
 T = TypeVar("T")
 
@@ -136,7 +139,8 @@ class Pool(HtmlRepr, Closable):
     kind: ClassVar[str]
     """Short name of the store, such as "memory", for configuration and status pages."""
     _unlisted = (
-        "atomically atomically_if backend changes commits_groups expiry next_change put_group transactional"
+        "atomically atomically_if backend changes commits_groups expiry next_change put_group "
+        "table transactional"
     )
     _wraps_reads: ClassVar[bool] = False
     _wraps_writes: ClassVar[bool] = False
@@ -331,6 +335,17 @@ class Pool(HtmlRepr, Closable):
     def index(self) -> VariableIndex:
         """The stored versions of variables."""
         return VariableIndex(self)
+
+    @property
+    def table(self) -> Table:
+        """The rows in which stores and agents keep their data. Raises BadConfig for a pool that has an upstream."""
+        from laila.pools.table import PoolTable  # most programs do not need it
+
+        if self._upstream is not None:
+            raise BadConfig(
+                f"{self!r} reads through to another pool; keep artifacts and tasks in the last of the chain"
+            )
+        return PoolTable(self.backend, self.place)
 
     def __bool__(self) -> bool:
         return True  # an empty pool is true, so that `if pool:` tests for None

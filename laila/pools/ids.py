@@ -90,6 +90,8 @@ BLUEPRINT = "@manifest_blueprint="
 """A note in its lists, which also selects a manifest: see `manifest_index.manifest_reference`."""
 EXPIRY = "@expiry"
 """The record of expiry.py."""
+TABLE_ROW = "@table_row"
+"""The records of table.py."""
 MAX_ID = 255
 """The maximum number of characters in the id of a variable with a history."""
 MAX_NICKNAMES = 10_000
@@ -102,7 +104,8 @@ _OF_MANIFESTS = (
     rf"members(?:={_UUID})?|version=[0-9]{{1,18}}|id|lock)"
 )
 _SELECTOR = (
-    rf"@(?:evolution=-?[0-9]{{1,18}}|creation_timestamp=[0-9T:.+-]{{1,40}}|index|expiry|{_OF_MANIFESTS})\Z"
+    rf"@(?:evolution=-?[0-9]{{1,18}}|creation_timestamp=[0-9T:.+-]{{1,40}}|"
+    rf"index|expiry|table_row|{_OF_MANIFESTS})\Z"
 )
 
 

@@ -19,10 +19,10 @@ MAX_AGE = 10.0
 class ServerClock(Clock):
     """`ask` returns the server's Unix time, rounded down by at most `resolution` seconds."""
 
-    __slots__ = ("_ask", "_offset", "_read_at", "_resolution")
+    __slots__ = ("_ask", "_offset", "_read_at", "resolution")
 
     def __init__(self, ask: Callable[[], float], resolution: float) -> None:
-        self._ask, self._resolution = ask, resolution
+        self._ask, self.resolution = ask, resolution
         self._offset, self._read_at = 0.0, -math.inf
 
     @classmethod
@@ -46,6 +46,6 @@ class ServerClock(Clock):
         seconds = self._ask()
         now = self.now()  # after the answer, so that a slow one makes the estimate late, never early
         # A rounded reading must not set the estimate back, or an expired entry would return.
-        self._offset = min(max(self._offset, seconds - now), seconds + self._resolution - now)
+        self._offset = min(max(self._offset, seconds - now), seconds + self.resolution - now)
         self._read_at = now
         return seconds

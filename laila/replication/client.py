@@ -178,7 +178,7 @@ class Client:
                 return None
             return _Loader(self, buffers.allocate).load(Row._make(fields)) or self.get([key])[0]
 
-    def scan(self, prefix: bytes, convert: Callable[[Row], T]) -> list[T]:
+    def scan(self, prefix: bytes, convert: Callable[[Row], T], *, first_page: bool = False) -> list[T]:
         """Return what `convert` makes of the rows whose keys have this prefix, in order, at one revision.
 
         The rows have no values. They are converted page by page, because a million take much memory.
@@ -187,6 +187,9 @@ class Client:
         def request(last: Row | None, snapshot: bytes) -> Request:
             return protocol.Scan(ANY, prefix if last is None else last.key + b"\0", prefix + _END, snapshot)
 
+        if first_page:
+            with self.transport.exclusive():
+                return [convert(Row._make(fields)) for fields in self._read(request(None, b""))[0]]
         return self._list(request, convert)
 
     def labelled(self, prefix: bytes, convert: Callable[[Row], T]) -> list[T]:

@@ -61,7 +61,7 @@ from laila.replication.admin import Admin
 from laila.replication.client import Batch, Client, Value
 from laila.replication.commands import ABSENT, PRESENT, Row
 from laila.replication.opening import ForkSafeClient
-from laila.replication.protocol import ANY, GetStatus
+from laila.replication.replica_table import ReplicaTable, revision_of
 from laila.system.buffers import same
 from laila.system.clock import Clock
 from laila.system.keyring import Secret, cluster_keyring
@@ -145,17 +145,6 @@ def _summary_of(row: Row) -> tuple[str, EntrySummary]:
     return _key_of(row).decode(), summary
 
 
-def _revision(version: str | None) -> int | None:
-    """Return the revision that a version stands for, or None if this pool cannot have given it."""
-    if version is None:
-        return ABSENT
-    return (
-        int(version)
-        if version.isascii() and version.isdecimal() and 0 < int(version[:20]) < 1 << 63
-        else None
-    )
-
-
 class ReplicatedPool(Pool):
     """A pool on several replicas, which keeps working while a minority of them is down.
 
@@ -210,6 +199,10 @@ class ReplicatedPool(Pool):
         """The status of the replicas, and changes of their membership."""
         return Admin(self.backend.client)
 
+    @property
+    def table(self) -> ReplicaTable:
+        return ReplicaTable(lambda: self.backend.client)
+
     def close(self) -> None:
         self.backend.close()  # first, because that ends the long poll of the feed
         super().close()
@@ -240,7 +233,7 @@ class ReplicatedBackend(Backend, Transactional, Shared, GroupCommitting):
         return None if row is None else (record_of(row), str(row.revision))
 
     def write_if(self, key: str, record: Encoded, version: str | None) -> str | None:
-        batch, encoded, revision = Batch(), check_key(key), _revision(version)
+        batch, encoded, revision = Batch(), check_key(key), revision_of(version)
         if revision is None:
             return None
         batch.require(ENTRY + encoded, revision)
@@ -288,7 +281,7 @@ class ReplicatedBackend(Backend, Transactional, Shared, GroupCommitting):
         return row and row.revision
 
     def next_change(self, keys: Sequence[str], after: str | None) -> KeyChange:
-        revision = _revision(after) or None
+        revision = revision_of(after) or None
         now, change = self.client.next_change([ENTRY + check_key(key) for key in keys], revision)
         if change is None:
             return KeyChange(keys[0], str(now))
@@ -374,7 +367,7 @@ class ReplicatedBackend(Backend, Transactional, Shared, GroupCommitting):
                 start, size = start + size, min(_EMPTY_BATCH, 2 * size)
 
     def _server_time(self) -> float:
-        return float(self.client.request(GetStatus(ANY))["time"])
+        return ReplicaTable(lambda: self.client).time()
 
     def close(self) -> None:
         self._current_client.close()
@@ -417,7 +410,7 @@ class _Transaction(Transaction):
         self._exact.update(encoded)
         self._load(encoded, values=False)
         revisions = [row.revision if (row := self._rows[key]) else ABSENT for key in encoded]
-        return revisions == list(map(_revision, versions.values()))
+        return revisions == list(map(revision_of, versions.values()))
 
     def _load(self, keys: list[bytes], *, values: bool) -> None:
         rows = self._rows

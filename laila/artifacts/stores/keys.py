@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
@@ -14,11 +13,14 @@ from laila.system.keyring import Secret, cluster_keyring
 if TYPE_CHECKING:
     from laila.peering.transport.identity import Identity
 
+SAMPLE = 16
+"""The number of artifacts that show to which cluster a store belongs."""
+
 
 class StoreKeys:
     """The `identity`, `trust` and `secret` of a store, with their defaults.
 
-    `renewed` returns its renewed certificates, and `is_of_cluster` whether it has certified artifacts.
+    `renewed` returns its renewed certificates, and `signers` the keys and certificates of `SAMPLE` artifacts.
     """
 
     def __init__(
@@ -27,14 +29,15 @@ class StoreKeys:
         trust: TrustSet | None,
         secret: Secret | None,
         renewed: Callable[[], Iterable[CertifiedKey]],
-        is_of_cluster: Callable[[], bool],
+        signers: Callable[[], Iterable[tuple[bytes, bytes | None]]],
     ) -> None:
         identity = identity or default_identity()
         self.secret = cluster_keyring(secret)
         self.signer = Signer.of(identity, self.secret)
         self.trust = (trust or TrustSet.default(identity, self.secret)).with_certificate_source(renewed)
         self._has_default_trust = trust is None
-        self._is_of_cluster = functools.cache(is_of_cluster)
+        self._signers = signers
+        self._is_member = False
 
     def require_readable(self, name: str, signer: str | None = None, replaced: bytes | None = None) -> None:
         """Refuse a write that readers would not trust.
@@ -56,7 +59,9 @@ class StoreKeys:
             )
         if not self._has_default_trust:
             return
-        if certificate is None and (replaced or self.secret or (not signer and self._is_of_cluster())):
+        if not signer and not self._is_member:
+            signer, replaced = self._cluster_signer()
+        if certificate is None and (replaced or self.secret):
             has = "a read-only credential" if self.secret else "no secret"
             raise Denied(
                 f"this process has {has}, so the cluster could not read its version of {name!r}: name the secret or "
@@ -69,3 +74,17 @@ class StoreKeys:
                 path=name,
                 signer=signer,
             )
+
+    def _cluster_signer(self) -> tuple[str | None, bytes | None]:
+        """Return the key and the certificate of one of the store's writers, unless this process belongs with them."""
+        other: tuple[str | None, bytes | None] = None, None
+        count = 0
+        for key, certificate in self._signers():
+            count += 1
+            if certificate and self.signer.certificate and self.trust.trusts(key, certificate):
+                self._is_member = True
+                return None, None
+            if certificate:
+                other = key.hex(), certificate
+        self._is_member = count > 0 and other[0] is None
+        return other

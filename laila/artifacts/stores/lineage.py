@@ -1,34 +1,108 @@
 """The rule by which every store refuses a stale write: an artifact must contain the version that it replaces.
 
 For a version, its lineage decides. A file that a plain `save` wrote has no lineage. It is a new artifact, which may
-replace any version, unless the store has had it before. So each version lists such files: the first one and the latest.
+replace any version, unless the store has had it before. So each version lists the latest such files, and the store
+keeps an archive of the earlier ones.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Protocol
 from weakref import WeakKeyDictionary
 
 from laila.artifacts import Artifact, Head
-from laila.errors import AlreadyPublished, ArtifactError, ArtifactNotFound, BadValue
+from laila.errors import AlreadyPublished, BadValue
 
 _origins = WeakKeyDictionary[Artifact, tuple[str, str, str]]()
 _ID_DIGITS = 12
-_MAX_PLAIN_FILES = 32
+_MAX_PLAIN_FILES = 8
 
 
-class StoredVersion(Protocol):
-    """What a store knows of its current version without loading it. `sequence` is 0 for a file without a lineage."""
+class PlainFileArchive(Protocol):
+    """The ids of one name's files without a lineage that its versions no longer list."""
 
-    @property
-    def sequence(self) -> int: ...
-    @property
-    def root(self) -> str: ...
-    @property
-    def plain_files(self) -> tuple[str, ...]: ...
+    def __contains__(self, file_id: str) -> bool: ...
+    def add(self, file_ids: Sequence[str]) -> None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Base:
+    """The version that a new one follows, which may have been removed. `sequence` is 0 without a lineage."""
+
+    sequence: int = 0
+    root: str = ""
+    plain_files: tuple[str, ...] = ()
+    fence: int = 0
+    exists: bool = False
+    is_removal: bool = False
+
+    def require_fresh(
+        self,
+        name: str,
+        artifact: Artifact,
+        load: Callable[[], Artifact],
+        archive: PlainFileArchive,
+        *,
+        was_stored: bool,
+    ) -> None:
+        """Raise AlreadyPublished if the artifact would erase a write that its author has not seen.
+
+        `load` returns this version. `was_stored` is whether this process knows that the artifact comes from this store.
+        """
+        if not self.exists:
+            if (
+                self.is_removal and (was_stored or artifact.version)
+            ) or 0 < artifact.sequence < self.sequence:
+                raise _stale_error(name, artifact, None)
+        elif self.root and artifact.version is not None:
+            if not _descends_from(artifact, self.sequence, self.root):
+                raise _stale_error(name, artifact, self.sequence)
+        elif self.root and (was_stored or self._has_had(artifact, archive)) and not _contains(artifact, load):
+            raise _stale_error(name, artifact, self.sequence)
+
+    def name_successor(
+        self, name: str, artifact: Artifact, archive: PlainFileArchive, next_fence: Callable[[int], int]
+    ) -> None:
+        """Give a fresh artifact its next version, unless a save elsewhere has. `next_fence` gets its parent's token."""
+        if artifact.sequence > self.sequence and not artifact.changed:
+            return
+        listed = plain_files(artifact)
+        if artifact.version is None:
+            listed = tuple(dict.fromkeys((*self.plain_files, *listed)))
+        if len(listed) > _MAX_PLAIN_FILES:
+            archive.add(listed[:-1])
+            listed = listed[-1:]
+        parent = artifact.version or self
+        artifact.name_as(
+            name,
+            sequence=parent.sequence + 1,
+            parent=parent.root,
+            fence=next_fence(parent.fence),
+            plain_files=listed,
+        )
+
+    def _has_had(self, artifact: Artifact, archive: PlainFileArchive) -> bool:
+        return any(file_id in self.plain_files or file_id in archive for file_id in plain_files(artifact))
+
+
+def plain_files(file: Artifact | Head) -> tuple[str, ...]:
+    """Return the files without a lineage that a version lists, or the id of such a file itself."""
+    if file.version is not None:
+        return file.version.plain_files
+    return (file.file_id[:_ID_DIGITS],) if file.digest else ()
+
+
+@contextlib.contextmanager
+def editing(name: str, current: Artifact | None, publish: Callable[[Artifact], None]) -> Iterator[Artifact]:
+    """Yield the current version, or an empty artifact, and publish it if the block adds something."""
+    artifact = create_maif(agent_id_of(name)) if current is None else current
+    before = artifact.root
+    yield artifact
+    if artifact.changed or artifact.root != before:
+        publish(artifact)
 
 
 def note_origin(artifact: Artifact, store: str, name: str) -> Artifact:
@@ -60,46 +134,14 @@ def require_name(name: str, artifact: Artifact) -> None:
         raise BadValue(f"this is the tombstone of {name!r}; create a new artifact")
 
 
-def descends_from(artifact: Artifact, sequence: int, root: str) -> bool:
+def _descends_from(artifact: Artifact, sequence: int, root: str) -> bool:
     """Return whether this version is the artifact's own, is in its history, or directly precedes that history."""
     if sequence >= artifact.sequence:
         return (sequence, root) == (artifact.sequence, artifact.root)
     return any(root in (version.root, version.parent) for version in artifact.history)
 
 
-def plain_files(file: Artifact | Head, earlier: tuple[str, ...] = ()) -> tuple[str, ...]:
-    """Return the `Version.plain_files` of a store that has this file, after a version that listed `earlier`."""
-    if file.version is not None:
-        return file.version.plain_files
-    own = file.file_id[:_ID_DIGITS]
-    if not file.digest or own in earlier:
-        return earlier
-    first, *others = *earlier, own
-    return first, *others[1 - _MAX_PLAIN_FILES :]
-
-
-def is_stale(
-    artifact: Artifact, current: StoredVersion, load: Callable[[], Artifact], *, was_stored: bool
-) -> bool:
-    """Return whether the artifact would erase a write that its author has not seen.
-
-    Args:
-        artifact: The artifact to be saved.
-        current: The version that it would replace.
-        load: Loads that version. It is called only for a file without a lineage that the store has had.
-        was_stored: Whether this process knows that the artifact comes from this store.
-    """
-    if artifact.version is not None:
-        return not descends_from(artifact, current.sequence, current.root)
-    if not was_stored and artifact.file_id[:_ID_DIGITS] not in current.plain_files:
-        return False
-    try:
-        return not _item_ids(load()) <= _item_ids(artifact)
-    except (ArtifactError, ArtifactNotFound):
-        return True
-
-
-def stale_error(name: str, artifact: Artifact, current: int | None) -> AlreadyPublished:
+def _stale_error(name: str, artifact: Artifact, current: int | None) -> AlreadyPublished:
     """Return the error for a stale artifact. `current` is the number of the stored version, or None if it is gone."""
     own = f"version {artifact.sequence}" if artifact.sequence else "an earlier state"
     if current is None:
@@ -111,6 +153,13 @@ def stale_error(name: str, artifact: Artifact, current: int | None) -> AlreadyPu
         f"this artifact is {own} of {name!r}, and does not contain the stored {stored}: load it again and add to "
         "that, or save a copy() of this one in its place"
     )
+
+
+def _contains(artifact: Artifact, load: Callable[[], Artifact]) -> bool:
+    try:
+        return _item_ids(load()) <= _item_ids(artifact)
+    except (ArtifactError, ArtifactNotFound):
+        return False
 
 
 def _item_ids(artifact: Artifact) -> set[str]:

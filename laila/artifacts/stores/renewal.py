@@ -9,12 +9,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from laila.artifacts import TrustSet
-from laila.artifacts.stores.replicated import rows
+from laila.artifacts.stores import rows
 from laila.artifacts.stores.shared import certificate_file
 from laila.artifacts.trust import Renewed
 from laila.errors import LailaError, MixedReplicas
 from laila.replication.addresses import Location
 from laila.replication.opening import await_store, open_client
+from laila.replication.replica_table import ReplicaTable
 from laila.replication.storage.directory import Directory
 from laila.system.keyring import Keyring
 
@@ -63,12 +64,13 @@ def renew_replicas(
     client = open_client(replicas, secret=keyring, policy=policy)
     with contextlib.closing(client.transport):
         await_store(client, create=False)
-        renewed = rows.renew_certificates(client, TrustSet(secret=keyring), secrets)
+        table = ReplicaTable(lambda: client)
+        renewed = rows.renew_certificates(table, TrustSet(secret=keyring), secrets)
         for replica in replicas:
             if isinstance(
                 replica, Path
             ):  # for `laila artifact verify`, and for files that wait for their adoption
                 file = certificate_file.CertificateFile(replica)
-                file.write({*file.read(), *rows.certificates(client)})
+                file.write({*file.read(), *rows.certificates(table)})
                 certificate_file.renew(replica, secrets)
         return renewed

@@ -63,6 +63,14 @@ def pack(key: bytes, record: Encoded) -> list[bytes | memoryview]:
     return [struct.pack("<8sHHI", _MAGIC, _FORMAT, 0, checksum), *pieces]
 
 
+def packed_size(key: bytes, record: Encoded) -> int:
+    """Return the size of a record's file, without reading its buffers."""
+    size = _FIXED.size + 8 * len(record.buffers) + len(key) + len(record.head)
+    for buffer in record.buffers:
+        size += -size % _ALIGNMENT + memoryview(buffer).nbytes
+    return size
+
+
 def unpack(data: Buffer, key: bytes, path: Path | str) -> Encoded:
     """Return the record in a file's content, without copying buffers. Raises Corrupt, which names `path`."""
     view = memoryview(data).toreadonly()

@@ -23,9 +23,12 @@ import functools
 import hashlib
 import io
 import math
+import os.path
+import re
 import secrets
 import threading
 import time
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -41,6 +44,7 @@ from laila.pools.backend import (
     Peek,
     Searchable,
     Shared,
+    Tagged,
     Usage,
     after_change,
     before_change,
@@ -89,7 +93,12 @@ _CHANGED = ("PreconditionFailed", "ConditionalRequestConflict", "412", "409")
 _UNKNOWN = ("NotImplemented", "501")
 _ABSENT = ("NoSuchKey", "NotFound", "404")
 _TOMBSTONE = b"-"
+_EMPTY_TAG = hashlib.md5(usedforsecurity=False).hexdigest()
+_TAG = re.compile(r"[\w+/=.-]+", re.ASCII)
 _TEMPORARY_REFUSALS = ("SlowDown", "TooManyRequests", "429")
+_PAGE = 1000
+_NAMES_PER_REQUEST = 20
+"""Parsing this many names of a listing takes about as long as one request for an object."""
 _RETRY_DELAY = 0.2  # seconds; it doubles with each try
 _REASONS = {
     "AccessDenied": "EACCES", "InvalidAccessKeyId": "EACCES", "SignatureDoesNotMatch": "EACCES", "403": "EACCES",
@@ -191,7 +200,7 @@ class S3Pool(Pool):
         self.bucket = self.backend.bucket
 
 
-class S3Backend(Backend, BatchRemoving, Searchable, Shared):
+class S3Backend(Backend, BatchRemoving, Searchable, Shared, Tagged):
     durability = "depends on the server"
     peeks_cheaply = True
     writes_in_order = False
@@ -251,26 +260,52 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared):
         name = self._locate(key)
         head = self._head(name)
         if head is None:
-            return before is None and self._put(name, pieces, {"IfNoneMatch": "*"})
+            return before is None and self._put(name, pieces, {"IfNoneMatch": "*"}) is not None
         if head["Metadata"].get(_DIGEST) != _digest([_TOMBSTONE] if before is None else pack(key, before)):
             return False
         self._require(bool(supported.form), pieces)
-        return self._put(name, pieces, {"IfMatch": supported.form.format(head["ETag"].strip('"'))})
+        return self._put(name, pieces, {"IfMatch": supported.form.format(_tag(head))}) is not None
+
+    def write_tagged(self, key: str, tag: str | None, record: Encoded) -> str | None:
+        (encoded,) = encode_keys(self, [key])
+        pieces = pack(encoded, record)
+        supported = self._conditions(pieces)
+        self._require(supported.creates and supported.exact, pieces)
+        name = self._locate(encoded)
+        if tag is None:
+            created = self._put(name, pieces, {"IfNoneMatch": "*"})
+            if created is not None or (head := self._head(name)) is None or _is_record(head):
+                return created
+            tag = _tag(head)  # that of a tombstone
+        return (
+            self._put(name, pieces, {"IfMatch": supported.form.format(tag)}) if _TAG.fullmatch(tag) else None
+        )
 
     def _remove_if(self, key: bytes, record: Encoded) -> bool:
-        form = self._conditions([]).form
-        self._require(bool(form), [])
-        deletes = self._deletes_conditionally(form)
-        name = self._locate(key)
-        head = self._head(name)
+        self._require(bool(self._conditions([]).form), [])
+        head = self._head(self._locate(key))
         if head is None or head["Metadata"].get(_DIGEST) != _digest(pack(key, record)):
             return False
-        condition = {"IfMatch": form.format(head["ETag"].strip('"'))}
-        return self._delete(name, condition) if deletes else self._put(name, [_TOMBSTONE], condition)
+        return self._remove_object(key, _tag(head))
+
+    def remove_tagged(self, key: str, tag: str) -> bool:
+        # Some servers confirm the conditional deletion of an object that does not exist.
+        return self.tags([key]) == [tag] and self._remove_object(key.encode(), tag)
+
+    def _remove_object(self, key: bytes, tag: str) -> bool:
+        form = self._conditions([]).form
+        self._require(bool(form), [])
+        condition = {"IfMatch": form.format(tag)}
+        if self._deletes_conditionally(form):
+            return self._delete(self._locate(key), condition)
+        return self._put(self._locate(key), [_TOMBSTONE], condition) is not None
 
     def _delete(self, name: str, condition: dict[str, str]) -> bool:
         delete = self._client(once=True).delete_object
-        return self._change("delete", lambda: delete(Bucket=self.bucket, Key=name, **condition), condition)
+        return (
+            self._change("delete", lambda: delete(Bucket=self.bucket, Key=name, **condition), condition)
+            is not None
+        )
 
     def remove_unchanged(self, records: Mapping[str, Encoded]) -> int:
         return sum(self._change_each(lambda key: remove_if(self, key, records[key]), list(records)))
@@ -333,7 +368,40 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared):
     # -- reading -----------------------------------------------------------------------------------------
 
     def read(self, keys: Sequence[str]) -> list[Encoded | None]:
+        return [tagged and tagged[0] for tagged in self.read_tagged(keys)]
+
+    def read_tagged(self, keys: Sequence[str]) -> list[tuple[Encoded, str] | None]:
         return self._each(self._entry, encode_keys(self, keys))
+
+    def tags(self, keys: Sequence[str]) -> list[str | None]:
+        heads = self._each(lambda key: self._head(self._locate(key)), encode_keys(self, keys))
+        return [_tag(head) if head and _is_record(head) else None for head in heads]
+
+    def sizes(self, keys: Sequence[str]) -> list[int | None]:
+        names = list(map(self._locate, encode_keys(self, keys)))
+        wanted = sorted(set(names))
+        sizes: dict[str, int | None] = {}
+        while len(wanted) > 1:  # each page begins at the first name that is still unknown
+            with self._translate_errors("list"):
+                page = self._client().list_objects_v2(
+                    Bucket=self.bucket,
+                    Prefix=os.path.commonprefix([wanted[0], wanted[-1]]),  # noqa: RUF071  # they are no paths
+                    StartAfter=wanted[0][:-1],
+                    MaxKeys=min(_PAGE, _NAMES_PER_REQUEST * len(wanted)),
+                )
+            listed = {item["Key"]: item["Size"] for item in page.get("Contents", ())}
+            sizes |= listed
+            known = bisect_right(wanted, max(listed, default="")) if page.get("IsTruncated") else len(wanted)
+            del wanted[:known]
+            if known * _NAMES_PER_REQUEST <= len(listed):  # they are scattered among many others
+                break
+        sizes |= zip(wanted, map(_whole_size, self._each(self._head, wanted)), strict=True)
+        return [None if size == len(_TOMBSTONE) else size for size in map(sizes.get, names)]
+
+    def keys_from(self, prefix: str) -> Iterator[str]:
+        start = file_name(prefix.encode()).removesuffix(RECORD_SUFFIX)
+        names = (listed["Key"].removeprefix(self._prefix) for listed in self._list(start))
+        return buffers.foreseen(filter(None, (decode_file_name(name, MAX_NAME) for name in names)), len)
 
     def peek(self, keys: Sequence[str]) -> list[Peek | None]:
         return peek_many(self._beginnings, encode_keys(self, keys))
@@ -345,8 +413,8 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared):
     def find(self, keys: Sequence[str]) -> list[bool]:
         return self._each(lambda key: _is_record(self._head(self._locate(key))), encode_keys(self, keys))
 
-    def _entry(self, key: bytes) -> Encoded | None:
-        """Return an object's record; read it again when the connection ended in the middle."""
+    def _entry(self, key: bytes) -> tuple[Encoded, str] | None:
+        """Return an object's record and tag; read it again when the connection ended in the middle."""
         from botocore.exceptions import BotoCoreError, HTTPClientError
 
         name, whole = self._locate(key), memoryview(b"")
@@ -366,7 +434,7 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared):
                         if not again:
                             raise
                 if at == len(whole):
-                    return unpack(whole, key, self._namespace.describe_entry(key))
+                    return unpack(whole, key, self._namespace.describe_entry(key)), _tag(response)
             raise Corrupt(
                 f"{self._namespace.describe_entry(key)} ended after {at} of {len(whole)} bytes; try again"
             )
@@ -418,7 +486,7 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared):
 
     # -- writing -----------------------------------------------------------------------------------------
 
-    def _put(self, name: str, pieces: list[bytes | memoryview], condition: dict[str, str]) -> bool:
+    def _put(self, name: str, pieces: list[bytes | memoryview], condition: dict[str, str]) -> str | None:
         large = _size(pieces) > PART
         try:
             stored = self._change(
@@ -431,15 +499,16 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared):
             self._written_at = time.monotonic()
         return stored
 
-    def _change(self, doing: str, request: Callable[[], object], condition: dict[str, str]) -> bool:
-        """Make a request that takes effect at most once, and return whether its condition held."""
+    def _change(
+        self, doing: str, request: Callable[[], _Result], condition: dict[str, str]
+    ) -> _Result | None:
+        """Make a request that takes effect at most once. Return its result, or None if its condition failed."""
         tries = 1
         while True:
             try:
                 with self._translate_errors(doing, once=True, changed_is_none=bool(condition)):
-                    request()
-                    return True
-                return False
+                    return request()
+                return None
             except StorageError as error:
                 if (
                     tries == TRIES
@@ -452,14 +521,13 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared):
 
     def _upload(
         self, name: str, pieces: list[bytes | memoryview], condition: dict[str, str], *, large: bool
-    ) -> None:
-        """Upload an object, a `large` one in parts. The request that stores it is not repeated."""
+    ) -> str:
+        """Upload an object, a `large` one in parts, and return its tag. The request that stores it is not repeated."""
         place = {"Bucket": self.bucket, "Key": name}
         metadata = {"Metadata": {_DIGEST: _digest(pieces)}}
         client = self._client(once=True)
         if not large:
-            client.put_object(**place, **metadata, **condition, Body=b"".join(pieces))
-            return
+            return _tag(client.put_object(**place, **metadata, **condition, Body=b"".join(pieces)))
         again = self._client()
         upload = {**place, "UploadId": again.create_multipart_upload(**place, **metadata)["UploadId"]}
         try:
@@ -471,7 +539,9 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared):
                 for number, body in enumerate(chunks(pieces, PART), 1)
                 if body
             ]
-            client.complete_multipart_upload(**upload, **condition, MultipartUpload={"Parts": parts})
+            return _tag(
+                client.complete_multipart_upload(**upload, **condition, MultipartUpload={"Parts": parts})
+            )
         except BaseException:
             with contextlib.suppress(Exception):  # the bucket's own rules remove incomplete uploads
                 again.abort_multipart_upload(**upload)
@@ -741,6 +811,19 @@ def parse_address(url: str) -> tuple[tuple[str, str] | None, str, str]:
 
 def _is_record(answer: Mapping[str, Any] | None) -> bool:
     return answer is not None and answer["Metadata"].get(_DIGEST) != _digest([_TOMBSTONE])
+
+
+def _tag(answer: Mapping[str, Any]) -> str:
+    return str(answer.get("ETag", _EMPTY_TAG)).strip('"')
+
+
+def _whole_size(head: Mapping[str, Any] | None) -> int | None:
+    """Return the size of an object, given the answer to a request for its beginning."""
+    if head is None:
+        return None
+    return int(
+        head["ContentRange"].rpartition("/")[2] if "ContentRange" in head else head.get("ContentLength", 0)
+    )
 
 
 def _is_directory(answer: Mapping[str, Any]) -> bool:

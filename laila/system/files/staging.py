@@ -206,19 +206,18 @@ class Staging:
             os.unlink(new)  # noqa: PTH108  # it may be a str
             raise
 
-    @contextlib.contextmanager
-    def guarding(self, path: Path, publish: Callable[[Path], None] | None = None) -> Iterator[None]:
-        """Make `rename` publish to `path` through this directory, in whichever code the block calls it.
+    def guarding(self, path: Path) -> contextlib.AbstractContextManager[None]:
+        """Make `rename` publish to `path` through this directory, in whichever code the block calls it."""
 
-        With `publish`, `rename` passes its source to that function instead. A thread's innermost block counts.
-        """
-        guard = _Guard(path, self, threading.get_ident(), publish)
-        _guards.append(guard)
-        try:
-            yield
-        finally:
-            with contextlib.suppress(ValueError):  # in a forked child
-                _guards.remove(guard)
+        def publish(source: Path) -> None:
+            if os.path.lexists(path):
+                self.replace(source, path)
+            elif not self.create(source, path):
+                raise LockLost(
+                    f"{path} was missing, but another process has created it; load it and redo the work"
+                )
+
+        return intercepting(path, publish)
 
     def _next(self, prefix: str) -> str:
         self._count += 1
@@ -471,9 +470,8 @@ def _link(source: StrPath, target: StrPath, dir_fd: int | None) -> bool | None:
 @dataclass(frozen=True, slots=True, eq=False)
 class _Guard:
     path: Path
-    staging: Staging
     thread: int
-    publish: Callable[[Path], None] | None
+    publish: Callable[[Path], None]
 
     def covers(self, target: Path) -> bool:
         if target.name != self.path.name:
@@ -485,8 +483,20 @@ _guards: list[_Guard] = []
 os.register_at_fork(after_in_child=_guards.clear)
 
 
+@contextlib.contextmanager
+def intercepting(path: Path, publish: Callable[[Path], None]) -> Iterator[None]:
+    """Make `rename` to `path` pass its source to `publish` instead. A thread's innermost block counts."""
+    guard = _Guard(path, threading.get_ident(), publish)
+    _guards.append(guard)
+    try:
+        yield
+    finally:
+        with contextlib.suppress(ValueError):  # in a forked child
+            _guards.remove(guard)
+
+
 def rename(source: Path, target: Path) -> None:
-    """Rename a file over `target`, through the staging directory that is `guarding` it, if there is one.
+    """Rename a file over `target`, unless a block is `intercepting` that.
 
     Raises OSError and LockLost.
     """
@@ -495,9 +505,4 @@ def rename(source: Path, target: Path) -> None:
         source.replace(target)
         return
     guard = next((guard for guard in reversed(guards) if guard.thread == threading.get_ident()), guards[-1])
-    if guard.publish is not None:
-        guard.publish(source)
-    elif os.path.lexists(target):
-        guard.staging.replace(source, target)
-    elif not guard.staging.create(source, target):
-        raise LockLost(f"{target} was missing, but another process has created it; load it and redo the work")
+    guard.publish(source)

@@ -10,7 +10,6 @@ import pytest
 
 from laila import ReplicatedStore, SharedArtifactStore
 from laila.artifacts import TrustSet, default_identity
-from laila.artifacts.stores.replicated import rows
 from laila.errors import (
     AlreadyPublished,
     ArtifactCorrupt,
@@ -211,7 +210,7 @@ def test_edit_it_again(site: Site) -> None:
 def test_forget_what_is_no_artifact(site: Site) -> None:
     write(site)
     batch = Batch()
-    batch.put(rows.key_of("plan"), Value([b"rubbish"]))
+    batch.put(b"/plan.maif", Value([b"rubbish"]))
     client = open_client(site.directories)
     with contextlib.closing(client.transport):
         client.commit(batch)

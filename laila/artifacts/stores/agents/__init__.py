@@ -1,4 +1,4 @@
-"""Agents in a shared directory: registrations, heartbeats and results."""
+"""Agents in a shared directory or in a pool: registrations, heartbeats and results."""
 
 from __future__ import annotations
 

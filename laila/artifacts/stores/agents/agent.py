@@ -1,6 +1,6 @@
-"""Agents that find each other, and each other's results, in a shared directory.
+"""Agents that find each other, and each other's results, in a shared directory or a pool.
 
-signed_files.py describes the files, tasks.py the rules for tasks, and liveness.py the clock that determines which
+storage.py describes what they store, tasks.py the rules for tasks, and liveness.py the clock that determines which
 agents are alive.
 """
 
@@ -24,7 +24,8 @@ from laila.artifacts import Signer, TrustSet, default_identity
 from laila.artifacts.signing import agent_id_of
 from laila.artifacts.stores.agents.directory import AgentDirectory
 from laila.artifacts.stores.agents.leases import Holdings
-from laila.artifacts.stores.agents.liveness import Heartbeat, HeartbeatThread, write_in_place
+from laila.artifacts.stores.agents.liveness import Heartbeat, HeartbeatThread
+from laila.artifacts.stores.agents.on_volume import VolumeStorage
 from laila.artifacts.stores.agents.records import (
     ACTIVE,
     MAX_ERROR,
@@ -52,12 +53,11 @@ from laila.errors import (
 )
 from laila.peering.transport.identity import Identity
 from laila.system.clock import SYSTEM, Clock
-from laila.system.closable import Closable
-from laila.system.files.durable_files import reported
 from laila.system.files.volume_verdict import VolumeGuard
 from laila.system.forks import unlocked_in_child
 from laila.system.keyring import Secret, cluster_keyring
 from laila.system.name_rules import check_name
+from laila.tables.opening import Storage, directory_of
 
 if TYPE_CHECKING:
     from laila.locks import LockService
@@ -86,8 +86,8 @@ def _interruptible(method: _Method) -> _Method:
     return cast("_Method", call)
 
 
-class DistributedAgent(AgentDirectory, Closable):
-    """An agent that registers itself, finds others, claims tasks and exchanges results through a shared directory.
+class DistributedAgent(AgentDirectory):
+    """An agent that registers itself, finds others, claims tasks and exchanges results through shared storage.
 
     Call `register` once. Then call `heartbeat` more often than every `expiry` seconds, or let `start_heartbeat` do it.
     An agent that sends no heartbeats expires. Its next heartbeat makes it active again, unless another key has
@@ -104,11 +104,12 @@ class DistributedAgent(AgentDirectory, Closable):
 
     Args:
         agent_id: This agent's name.
-        shared_path: The directory that the agents share. It is created if it is missing.
+        shared_path: The directory that the agents share, which is created if it is missing. Or a pool, or its address:
+            `postgresql://…`, `s3://…`, or `laila://node1:7400,node2:7400/cluster` for the pool of nodes.
         identity: The key that signs this agent's files. Defaults to the identity of this node or user.
         trust: The keys to trust besides this agent's own. Defaults to every node that has the cluster's secret.
         secret: The cluster's secret. Defaults to the content of the file named by LAILA_SECRET_FILE.
-        locks: A lock service, or a URL for `laila.locks.connect`. Defaults to flock on the volume.
+        locks: A lock service, or a URL for `laila.locks.connect`. Defaults to flock on the volume. A pool takes none.
         capabilities: Names of things that this agent can do, at most 256. Other agents can search by them.
         expiry: Seconds without a heartbeat after which the agent counts as dead.
         max_attempts: How many attempts at a task may fail, by an error or a dead worker, before it is given up.
@@ -127,7 +128,7 @@ class DistributedAgent(AgentDirectory, Closable):
     def __init__(
         self,
         agent_id: str,
-        shared_path: str | os.PathLike[str],
+        shared_path: Storage,
         *,
         identity: Identity | Ed25519PrivateKey | Signer | None = None,
         trust: TrustSet | None = None,
@@ -154,20 +155,25 @@ class DistributedAgent(AgentDirectory, Closable):
         if not isinstance(identity, Signer):
             identity = Signer.of(identity or default_identity(), secret, agent_id=agent_id_of(agent_id))
         trust = (trust or TrustSet(secret=secret)).with_keys(identity)
-        super().__init__(shared_path, trust, clock=clock, create=True)
-        self.shared_path, self.node = str(self._files.root), node_name(node)
-        example = 'DistributedAgent(id, path, locks="redis://HOST")'
-        volume = VolumeGuard(self._files.root, file_locks=locks is None, example=example)
-        volume.admit()
-        locking = StoreLocks(self._files, volume, locks, timeout=self.timeout, node=node)
-        self._files.enable_writing(identity, locking, self._clock.now)
-        self._clock.own_heartbeat = weakref.WeakMethod(self._beat_if_registered)
+        directory_of(shared_path, locks)
+        super().__init__(shared_path, trust, secret=secret, clock=clock, create=True)
+        self.node = node_name(node)
+        self._storage.signatures.signer = identity
+        if isinstance(self._storage, VolumeStorage):
+            files = self._storage.files
+            example = 'DistributedAgent(id, path, locks="redis://HOST")'
+            volume = VolumeGuard(files.root, file_locks=locks is None, example=example)
+            volume.admit()
+            files.enable_writing(
+                identity, StoreLocks(files, volume, locks, timeout=self.timeout, node=node), self._clock.now
+            )
+            self._storage.clock.own_heartbeat = weakref.WeakMethod(self._beat_if_registered)
         self._registration_lock = unlocked_in_child(threading.RLock())
         self._mutex = unlocked_in_child(threading.RLock())
         self._beat = Heartbeat(uuid.uuid4().hex, 0, 0)
         self._registration: Registration | None = None
         self._heartbeat_thread: HeartbeatThread | None = None
-        self._holdings = Holdings(self._files)
+        self._holdings = Holdings(self._storage)
 
     # -- registration and heartbeats ---------------------------------------------------------------------
 
@@ -200,13 +206,15 @@ class DistributedAgent(AgentDirectory, Closable):
             capabilities=self.capabilities if capabilities is None else check_capabilities(capabilities),
             metadata=as_json("an agent's metadata", metadata or {}, "max_metadata", MAX_METADATA),
             expiry=self.expiry,
-            at=self._advance(),
+            at=self._storage.advance(),
             instance=self._beat.instance,
             node=self.node,
             host=socket.gethostname(),
             pid=os.getpid(),
         )
-        self._summary.merge(self._register(registration))
+        marker = self._register(registration)
+        if self._summary is not None:
+            self._summary.merge(marker)
         stored = self._registry.find(self.agent_id, expected=True)
         if stored is None:
             raise ArtifactNotFound(
@@ -227,7 +235,8 @@ class DistributedAgent(AgentDirectory, Closable):
         """
         self._require_open()
         self._send_heartbeat()
-        self._summary.merge_overdue()
+        if self._summary is not None:
+            self._summary.merge_overdue()
 
     def start_heartbeat(self, interval: float | None = None) -> Self:
         """Send heartbeats from a background thread, registering the agent first if necessary.
@@ -287,13 +296,12 @@ class DistributedAgent(AgentDirectory, Closable):
             if self._registration is not None:
                 with contextlib.suppress(ArtifactNotFound, Denied):  # the next call handles both
                     self._require_ownership()  # the registration may have been removed after it expired
-            marker = self._registry.deregister(self.agent_id, self._advance())
+            marker = self._registry.deregister(self.agent_id, self._storage.advance())
             with self._mutex:
                 self._registration = None
                 self._leases.revoke(self.agent_id)
-                with reported("remove the heartbeat file"):
-                    self._files.beat(self.agent_id).unlink(missing_ok=True)
-        if marker is not None:
+                self._storage.beats.remove(self.agent_id)
+        if marker is not None and self._summary is not None:
             self._summary.merge(marker)
 
     # -- tasks -------------------------------------------------------------------------------------------
@@ -346,7 +354,8 @@ class DistributedAgent(AgentDirectory, Closable):
 
         Returns:
             Whether this call claimed the task. False if it has finished or failed, or has a live holder, which may be
-            this agent. Also False while this agent leaves a task that it has failed to other workers.
+            this agent. Also False while this agent leaves a task that it has failed to other workers, and in a
+            pool possibly once for a task that another worker has claimed and released since `pending_tasks`.
 
         Raises:
             ArtifactNotFound: The agent is not registered.
@@ -382,7 +391,7 @@ class DistributedAgent(AgentDirectory, Closable):
             self._release(check_name("task", task_id), error)
 
     def _release(self, task_id: str, error: BaseException | str | None) -> None:
-        self._files.require()
+        self._storage.require()
         if not self._tasks.looks_finished(task_id):
             self._tasks.release(task_id, self._holdings.leases, "" if error is None else _error_text(error))
         self._holdings.drop(task_id)
@@ -394,8 +403,12 @@ class DistributedAgent(AgentDirectory, Closable):
         self._holdings.end_lease()
 
     def _own_claim(self) -> Claim:
-        """Return the claim of this process, under a lease that was renewed just now."""
-        recently = self._clock.now() - self.expiry * 1000 / _CLAIM_HEARTBEATS_PER_EXPIRY
+        """Return the claim of this process, under a lease that was renewed recently."""
+        thread = self._heartbeat_thread
+        relies_on_thread = self._storage.is_remote and thread is not None and thread.running
+        recently = self._clock.now() - self.expiry * 1000 / (
+            2 if relies_on_thread else _CLAIM_HEARTBEATS_PER_EXPIRY
+        )
         if (claim := self._holdings.claim_if_renewed_since(recently)) is not None:
             return claim
         instance = self._beat.instance
@@ -403,7 +416,7 @@ class DistributedAgent(AgentDirectory, Closable):
             raise Denied(
                 f"agent {self.agent_id!r} has been registered again elsewhere; give each worker its own id"
             )
-        if (thread := self._heartbeat_thread) is not None:
+        if thread is not None:
             self.start_heartbeat(thread.interval)  # a forked child has no threads
         claim = Claim(
             self.agent_id, instance, uuid.uuid4().hex, WorkerProcess.current(), self.expiry, self.max_attempts
@@ -442,6 +455,8 @@ class DistributedAgent(AgentDirectory, Closable):
         record = Result(task_id, self.agent_id, value, iso(self._clock.wall()))
         stored = self._tasks.publish(record, self._holdings.leases, claimed=claimed)
         self._holdings.drop(task_id)
+        if claimed and self._storage.is_remote:  # the last heartbeat has checked the registration
+            return stored.describe() | {"registered": self._registration is not None}
         return self._describe(stored)
 
     # -- cleaning up -------------------------------------------------------------------------------------
@@ -497,7 +512,7 @@ class DistributedAgent(AgentDirectory, Closable):
         self._leases.remove_expired(expiries, holders)
         idle = sorted(expiries.keys() - holders)
         removed = [agent_id for agent_id in idle if self._registry.remove_unless_active(agent_id)]
-        if removed:
+        if removed and self._summary is not None:
             self._summary.merge_all()
         return removed
 
@@ -510,12 +525,14 @@ class DistributedAgent(AgentDirectory, Closable):
         `sys.exit` ends a `with` block, the attempts count as failed.
         """
         self._closed = True
+        self._storage.close(self._leave)
+
+    def _leave(self) -> None:
         self.stop_heartbeat()
         self._release_all()
         if (registration := self._registration) is not None and registration.pid == os.getpid():
             with self._mutex, contextlib.suppress(LailaError):  # then the id is free after the expiry
                 self._registry.mark_closed(registration)
-        self._files.locking.close()
 
     def __exit__(self, *error: object) -> None:
         if error and isinstance(error[1], Exception | SystemExit):
@@ -533,9 +550,9 @@ class DistributedAgent(AgentDirectory, Closable):
         if thread is not None and thread.running:
             warnings.warn(f"{self!r} was not closed", ResourceWarning, source=self, stacklevel=2)
             thread.stop(0)
-        files = getattr(self, "_files", None)
-        if (locking := getattr(files, "locking", None)) is not None:
-            locking.close()
+        # Closing connections takes locks, which the garbage collector may have interrupted.
+        if isinstance(getattr(self, "_storage", None), VolumeStorage):
+            super().close()
 
     def _require_open(self) -> None:
         if self._closed:
@@ -572,12 +589,12 @@ class DistributedAgent(AgentDirectory, Closable):
                 if (
                     self._registration is own
                 ):  # or else another thread has registered or deregistered meanwhile
-                    self._register(replace(own, at=self._advance()), repair=True)
+                    self._register(replace(own, at=self._storage.advance()), repair=True)
             return own
         if stored.registration.status != ACTIVE:
             self._registration = None
             raise ArtifactNotFound(f"agent {self.agent_id!r} is no longer registered; call register() again")
-        if stored.signed.signer != self._files.own_key:
+        if stored.signed.signer != self._storage.signatures.own_key:
             self._registration = None
             raise Denied(
                 f"agent {self.agent_id!r} sent no heartbeat for {self.expiry:g} s, and node "
@@ -585,19 +602,12 @@ class DistributedAgent(AgentDirectory, Closable):
             )
         return stored.registration
 
-    def _advance(self) -> int:
-        self._files.make_directory(self._files.agents)
-        self._clock.refresh()
-        if self._clock.missing:
-            self._registry.catch_up()
-        return self._clock.advance()
-
     def _beat_if_registered(self) -> None:
         with self._mutex:
             if self._registration is not None:
-                self._beat = Heartbeat(self._beat.instance, self._beat.count + 1, self._advance())
+                self._beat = Heartbeat(self._beat.instance, self._beat.count + 1, self._storage.advance())
                 self._holdings.renew(self._beat.at)
-                write_in_place(self._files.beat(self.agent_id), self._beat.encode())
+                self._storage.beats.write(self.agent_id, self._beat)
 
 
 def _error_text(error: BaseException | str) -> str:

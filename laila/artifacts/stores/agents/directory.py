@@ -12,14 +12,14 @@ from typing import Any
 
 from laila.artifacts import TrustSet
 from laila.artifacts.stores.agents.leases import Leases
-from laila.artifacts.stores.agents.liveness import VolumeClock
+from laila.artifacts.stores.agents.on_volume import VolumeStorage
 from laila.artifacts.stores.agents.records import (
     ACTIVE,
 )
 from laila.artifacts.stores.agents.registry import AgentRegistry
 from laila.artifacts.stores.agents.signed_files import AgentFiles
+from laila.artifacts.stores.agents.storage import AgentStorage
 from laila.artifacts.stores.agents.summary import AgentSummary
-from laila.artifacts.stores.agents.task_logs import VolumeTaskLogs
 from laila.artifacts.stores.agents.tasks import Status, StoredResult, Tasks
 from laila.errors import (
     ArtifactError,
@@ -27,12 +27,15 @@ from laila.errors import (
     DeadlineExceeded,
 )
 from laila.system.clock import SYSTEM, Clock
+from laila.system.closable import Closable
+from laila.system.keyring import Secret, cluster_keyring
 from laila.system.name_rules import check_name
+from laila.tables.opening import Storage, directory_of, open_table
 
 _FIRST_POLL, _POLL_FACTOR, _MAX_POLL = 0.002, 1.6, 0.25
 
 
-class AgentDirectory:
+class AgentDirectory(Closable):
     """A read-only view of a directory of agents. It needs no lock, key or write access, and is thread-safe.
 
     Example:
@@ -42,8 +45,9 @@ class AgentDirectory:
         []
 
     Args:
-        shared_path: The directory that the agents share.
+        shared_path: The directory or the pool that the agents share, or the pool's address.
         trust: The keys whose registrations and results are trusted.
+        secret: Authenticates connections to nodes. Defaults to the content of the file named by LAILA_SECRET_FILE.
         clock: This process's clock. Tests can replace it.
         create: Whether to create the directory if it is missing.
 
@@ -57,23 +61,33 @@ class AgentDirectory:
 
     def __init__(
         self,
-        shared_path: str | os.PathLike[str],
+        shared_path: Storage,
         trust: TrustSet,
         *,
+        secret: Secret | None = None,
         clock: Clock = SYSTEM,
         create: bool = False,
     ) -> None:
         self.trust = trust
-        self._files = files = AgentFiles(shared_path, trust, create=create)
-        self._clock = VolumeClock(files.clock, clock, one_clock=files.mount.one_kernel, root=files.root)
-        self._registry = AgentRegistry(files, self._clock)
-        self._summary = AgentSummary(files, self._registry, self._clock)
-        self._leases = Leases(files, self._clock)
-        self._tasks = Tasks(VolumeTaskLogs(files), files.signatures, self._leases.is_alive, self._clock.now)
+        self._storage = storage = _open_storage(shared_path, trust, secret, clock, create=create)
+        self.shared_path = storage.location
+        self._clock = storage.clock
+        self._registry = AgentRegistry(storage)
+        self._summary = (
+            AgentSummary(storage.files, self._registry, storage.clock)
+            if isinstance(storage, VolumeStorage)
+            else None
+        )
+        self._leases = Leases(storage)
+        self._tasks = Tasks(storage.logs, storage.signatures, self._leases.is_alive, self._clock.now)
+
+    def close(self) -> None:
+        """Close the connections to a pool. Idempotent."""
+        self._storage.close(lambda: None)
 
     def _require_open(self) -> None:
         """Raise StorageError if the directory has become unreachable. Every operation calls this first."""
-        self._files.require()
+        self._storage.require()
 
     def get_active_agents(self, capability: str | None = None) -> list[dict[str, Any]]:
         """Return the trusted agents whose last heartbeat is within their expiry.
@@ -101,7 +115,8 @@ class AgentDirectory:
         """
         self._require_open()
         known = self._registry.all()
-        known += self._summary.foreign_agents({agent["agent_id"] for agent in known})
+        if self._summary is not None:
+            known += self._summary.foreign_agents({agent["agent_id"] for agent in known})
         return sorted(known, key=itemgetter("agent_id"))
 
     def get_result(self, task_id: str) -> dict[str, Any] | None:
@@ -150,7 +165,7 @@ class AgentDirectory:
             StorageError: The directory cannot be read.
         """
         self._require_open()
-        return [self._tasks.describe(task_id) for task_id in self._tasks.task_ids()]
+        return self._tasks.describe_all()
 
     def _describe(self, stored: StoredResult) -> dict[str, Any]:
         agent = None if stored.error else self._registry.usable(stored.result.agent_id)
@@ -205,7 +220,7 @@ class AgentDirectory:
         if task["status"] == Status.FAILED:
             advice = (
                 f"it was given up after {task['failures'][-1]}. Fix the cause, run `laila agents --store "
-                f"{shlex.quote(str(self._files.root))} --remove failed`, and start a worker"
+                f"{shlex.quote(self.shared_path)} --remove failed`, and start a worker"
             )
         waited = self.timeout if timeout is None else timeout
         return DeadlineExceeded(f"waited {waited:g} s for a result of task {task_id!r}; {advice}")
@@ -213,11 +228,22 @@ class AgentDirectory:
     def _poll_result(self, task_id: str) -> dict[str, Any] | None:
         # Opening a directory makes a network file system revalidate it with the server. Looking up a name in it may be
         # answered from the client's cache.
-        with contextlib.suppress(OSError):  # reading the directory next reports the error
-            os.close(os.open(self._files.results, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+        if isinstance(self._storage, VolumeStorage):
+            with contextlib.suppress(OSError):  # reading the directory next reports the error
+                os.close(os.open(self._storage.files.results, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
         try:
             return self.get_result(task_id)
         except ArtifactError:
             if self._tasks.describe(task_id)["status"] in (Status.FAILED, Status.UNTRUSTED):
                 raise
             return None  # workers run a task with an unusable result again
+
+
+def _open_storage(
+    shared_path: Storage, trust: TrustSet, secret: Secret | None, clock: Clock, *, create: bool
+) -> AgentStorage:
+    if (path := directory_of(shared_path)) is not None:
+        return VolumeStorage(AgentFiles(path, trust, create=create), clock)
+    from laila.artifacts.stores.agents.on_pool import PoolStorage  # agents on a directory need no pools
+
+    return PoolStorage(open_table(shared_path, cluster_keyring(secret)), trust, clock)

@@ -1,7 +1,7 @@
 """Leases: whether the process that claimed a task is still at work.
 
-A process takes a lease before its first claim, and all its claims name it. The lease is a file with the last heartbeat
-of that process alone, so a forked child has its own. Removing the file ends all its claims at once.
+A process takes a lease before its first claim, and all its claims name it. The lease is the last heartbeat
+of that process alone, so a forked child has its own. Removing it ends all its claims at once.
 
 A restored directory may contain claims that their process has long ended. So the process counts its writes to the
 lease, writes it whenever it ends a claim, and abandons it if it finds a lower count there.
@@ -17,15 +17,12 @@ import contextlib
 import threading
 from collections.abc import Container, Mapping
 from dataclasses import replace
-from pathlib import Path
 
-from laila.artifacts.stores.agents.liveness import Heartbeat, VolumeClock, write_in_place
+from laila.artifacts.stores.agents.liveness import Heartbeat
 from laila.artifacts.stores.agents.records import Claim
-from laila.artifacts.stores.agents.signed_files import AgentFiles
+from laila.artifacts.stores.agents.storage import AgentStorage
 from laila.artifacts.stores.agents.worker_process import ProcessState
-from laila.artifacts.stores.shared.store_directory import names_in
-from laila.errors import StorageError
-from laila.system.files.durable_files import reported
+from laila.errors import LailaError
 from laila.system.forks import connected, unlocked_in_child
 
 MAX_EXPIRIES = 64
@@ -33,19 +30,19 @@ MAX_EXPIRIES = 64
 
 
 class Leases:
-    """The leases in one directory. Thread-safe. All methods raise StorageError."""
+    """The leases in one storage. Thread-safe. All methods raise StorageError."""
 
-    def __init__(self, files: AgentFiles, clock: VolumeClock) -> None:
-        self._files = files
-        self._clock = clock
+    def __init__(self, storage: AgentStorage) -> None:
+        self._leases = storage.leases
+        self._clock = storage.clock
 
     def is_alive(self, claim: Claim, failures: int) -> bool:
         """Whether a claim still holds, after this many failed attempts at its task."""
-        path = _path(self._files, claim)
+        name = _name(claim)
         self._clock.refresh()
         self._clock.settle(claim.expiry)
         now = self._clock.now()  # before the heartbeat is read, in case this process is paused in between
-        beat = self._files.heartbeat(path)
+        beat = self._leases.read(name)
         if beat is None:
             return False
         self._clock.advance_to(beat.at)
@@ -55,42 +52,39 @@ class Leases:
         patience = claim.expiry * (
             _expiries(claim.process.state(beat.thread), failures) if beat.thread else 1
         )
-        return age < patience or self._clock.written_within(path, patience)
+        return age < patience or self._leases.written_within(name, patience)
 
     def revoke(self, agent_id: str, *, keep_instance: str = "") -> None:
         """End the leases of an agent, except those that were taken under one of its registrations."""
-        for path, owner, instance in self._all():
+        for name, owner, instance in self._all():
             if owner == agent_id and instance != keep_instance:
-                _remove(path)
+                self._leases.remove(name)
 
     def remove_expired(self, expiries: Mapping[str, float], holders: Container[str]) -> None:
         """Remove the expired leases of the agents in `expiries`. Those in `holders` hold tasks, and may be busy."""
         now = self._clock.refresh()
-        for path, owner, _ in self._all():
-            if owner in expiries and (beat := self._files.heartbeat(path)) is not None:
+        for name, owner, _ in self._all():
+            if owner in expiries and (beat := self._leases.read(name)) is not None:
                 patience = expiries[owner] * (MAX_EXPIRIES if owner in holders else 1)
-                if now - beat.at >= patience * 1000 and not self._clock.written_within(path, patience):
-                    _remove(path)
+                if now - beat.at >= patience * 1000 and not self._leases.written_within(name, patience):
+                    self._leases.remove(name)
 
-    def _all(self) -> list[tuple[Path, str, str]]:
-        """The file, agent id and instance of each lease."""
-        names = {name: name.rsplit(".", 2) for name in names_in(self._files.leases, checked=False)}
-        return [
-            (self._files.leases / name, parts[0], parts[1])
-            for name, parts in names.items()
-            if len(parts) == 3
-        ]
+    def _all(self) -> list[tuple[str, str, str]]:
+        """The name, agent id and instance of each lease."""
+        names = {name: name.rsplit(".", 2) for name in self._leases.names()}
+        return [(name, parts[0], parts[1]) for name, parts in names.items() if len(parts) == 3]
 
 
 class Holdings:
     """The lease and the tasks that one agent holds in this process. Thread-safe."""
 
-    def __init__(self, files: AgentFiles) -> None:
+    def __init__(self, storage: AgentStorage) -> None:
         self.tasks: set[str] = set()
         """The tasks that were claimed, and neither finished nor released. They may have been taken over."""
         self.leases: set[str] = set()
         """The ids of all its leases. A claim that outlives its lease still counts until it is taken over."""
-        self._files = files
+        self._stored = storage.leases
+        self._is_remote = storage.is_remote
         self._mutex = unlocked_in_child(threading.RLock())
         self._claim: Claim | None = None
         self._beat = Heartbeat("", 0, 0)
@@ -104,14 +98,15 @@ class Holdings:
     def claim_if_renewed_since(self, at: float) -> Claim | None:
         """The claim that names the lease, if that has a heartbeat from this time or later. Raises StorageError."""
         with self._mutex:
-            return self._intact_claim() if self._beat.at >= at else None
+            if self._beat.at < at:
+                return None
+            return self._claim if self._is_remote else self._intact_claim()
 
     def take_lease(self, claim: Claim, at: int) -> Claim:
         """Take the lease that `claim` names, unless there is one. Return the claim to use. Raises StorageError."""
         with self._mutex:
             if self._claim is not None:
                 return self._claim
-            self._files.make_directory(self._files.leases)
             self._write(claim, at)
             self.leases.add(claim.lease)
             self._claim = claim
@@ -134,29 +129,30 @@ class Holdings:
         with self._mutex:
             if task_id in self.tasks:
                 self.tasks.discard(task_id)
-                self._rewrite()
+                if not self._is_remote:
+                    self._rewrite()
 
     def end_lease(self) -> None:
-        with self._mutex, contextlib.suppress(StorageError):  # then it expires
+        with self._mutex, contextlib.suppress(LailaError):  # then it expires
             if (claim := self._claim) is not None:
                 self._claim = None
-                _remove(_path(self._files, claim))
+                self._stored.remove(_name(claim))
 
     def _intact_claim(self) -> Claim | None:
         """The claim that names the lease. A lease that was removed or replaced by an older one is ended."""
         if (claim := self._claim) is not None:
-            found = self._files.heartbeat(_path(self._files, claim))
+            found = self._stored.read(_name(claim))
             if found is None or found.count < self._beat.count:
                 self.end_lease()
         return self._claim
 
     def _rewrite(self) -> None:
-        with contextlib.suppress(StorageError):  # the next heartbeat tries again, and reports the error
+        with contextlib.suppress(LailaError):  # the next heartbeat tries again, and reports the error
             self.renew(self._beat.at)
 
     def _write(self, claim: Claim, at: int) -> None:
         beat = Heartbeat(claim.lease, self._beat.count + 1, at, self._beat.thread)
-        write_in_place(_path(self._files, claim), beat.encode())
+        self._stored.write(_name(claim), beat)
         self._beat = beat
 
 
@@ -171,10 +167,5 @@ def _expiries(state: ProcessState, failures: int) -> int:
             return min(1 << failures, MAX_EXPIRIES)
 
 
-def _path(files: AgentFiles, claim: Claim) -> Path:
-    return files.leases / f"{claim.agent_id}.{claim.instance}.{claim.lease}"
-
-
-def _remove(path: Path) -> None:
-    with reported(f"remove {path}"):
-        path.unlink(missing_ok=True)
+def _name(claim: Claim) -> str:
+    return f"{claim.agent_id}.{claim.instance}.{claim.lease}"

@@ -57,13 +57,33 @@ MAX_TIME = 10**14
 """A greater value (more than three thousand years) is invalid. Names and heartbeats have room for one more digit."""
 
 
-class VolumeClock:
+class AgentClock:
+    """The milliseconds by which heartbeats are compared. `seconds` reads a clock that all agents share."""
+
+    def __init__(self, seconds: Callable[[], float], clock: Clock) -> None:
+        self._seconds = seconds
+        self.wall = clock.wall
+
+    def now(self) -> int:
+        return int(self._seconds() * 1000)
+
+    def refresh(self) -> int:
+        return self.now()
+
+    def advance_to(self, value: int) -> None:
+        """A server's clock runs without the help of heartbeats."""
+
+    def settle(self, expiry: float) -> bool:
+        return False
+
+
+class VolumeClock(AgentClock):
     """The clock stored in `directory`, on the volume at `root`. `clock` is this process's own. Thread-safe."""
 
     def __init__(self, directory: Path, clock: Clock, *, one_clock: bool, root: Path | None = None) -> None:
         self._directory, self._root = directory, root
         self._clock = clock
-        self.wall = clock.wall
+        super().__init__(clock.now, clock)
         self._one_clock = one_clock
         self._mutex = unlocked_in_child(threading.RLock())  # a signal handler may close the agent
         self._first = True
@@ -311,9 +331,17 @@ class Heartbeat:
                     line = os.read(file, _SIZE + 1)
             except FileNotFoundError:
                 return None
-            match = _LINE.fullmatch(line)
-            if match is None or int(match[3]) > MAX_TIME:
-                continue
-            if int(match[5], 16) == zlib.crc32(line[: match.start(5) - 1]):
-                return cls(match[1].decode(), int(match[2]), int(match[3]), int(match[4]))
+            if (beat := cls.parse(line)) is not None:
+                return beat
         return None
+
+    @classmethod
+    def parse(cls, line: bytes) -> Heartbeat | None:
+        match = _LINE.fullmatch(line)
+        if (
+            match is None
+            or int(match[3]) > MAX_TIME
+            or int(match[5], 16) != zlib.crc32(line[: match.start(5) - 1])
+        ):
+            return None
+        return cls(match[1].decode(), int(match[2]), int(match[3]), int(match[4]))

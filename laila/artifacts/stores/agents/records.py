@@ -27,6 +27,8 @@ REGISTRATION, CLAIM, RESULT = "Agent Registration", "Claim", "Result"
 MAX_CAPABILITIES, MAX_METADATA, MAX_RESULT = 256, 64 << 10, 16 << 20
 MAX_ERROR = 1000
 """Characters of a failed attempt's error that are kept."""
+REMOVED = 0
+"""The sequence number in the marker of an agent that was removed."""
 _ID = re.compile("[0-9a-f]{32}")
 
 
@@ -118,6 +120,11 @@ class Claim:
         if not (_ID.fullmatch(claim.instance) and _ID.fullmatch(claim.lease) and 0 < claim.expiry < math.inf):
             raise ValueError("its instance, lease or expiry is invalid")
         return claim
+
+
+def marker_of(agent_id: str, sequence: int) -> str:
+    """Return the name of the file that tells the summary about a changed registration."""
+    return f"{agent_id}.{sequence}"
 
 
 def _object(text: str) -> dict[str, Any]:

@@ -13,21 +13,21 @@ deregistered, was closed, or has sent no heartbeat within its expiry.
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass, replace
+from pathlib import Path
 from typing import Any
 
 from laila.artifacts import create_maif
 from laila.artifacts.signing import agent_id_of
-from laila.artifacts.stores.agents.liveness import Heartbeat, VolumeClock, write_in_place
 from laila.artifacts.stores.agents.records import (
     ACTIVE,
     GONE,
     REGISTRATION,
     Registration,
     iso,
+    marker_of,
 )
 from laila.artifacts.stores.agents.signatures import SignedFile, status_of
-from laila.artifacts.stores.agents.signed_files import BEAT_SUFFIX, AgentFiles, FencedHold
-from laila.artifacts.stores.shared.store_directory import SUFFIX, names_in
+from laila.artifacts.stores.agents.storage import AgentStorage, RegistrationChange
 from laila.errors import (
     ArtifactCorrupt,
     ArtifactError,
@@ -36,17 +36,14 @@ from laila.errors import (
     Denied,
     RolledBack,
     StorageError,
+    UntrustedSigner,
 )
-from laila.system.files.durable_files import reported, sync_directory
-from laila.system.files.revalidation import SMB
 from laila.system.name_rules import refuse_case_clash
 
 _ATTEMPTS = 5  # another process may register after an invalid file was moved to quarantine
 EXPIRED = "expired"
 _CLOSED = 0
 """The count in the last heartbeat of an agent that was closed."""
-REMOVED = 0
-"""The sequence number in the marker of an agent that was removed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,11 +71,12 @@ def describe_agent(
 
 
 class AgentRegistry:
-    """The registrations in one directory. Thread-safe."""
+    """The registrations in one storage. Thread-safe."""
 
-    def __init__(self, files: AgentFiles, clock: VolumeClock) -> None:
-        self._files = files
-        self._clock = clock
+    def __init__(self, storage: AgentStorage) -> None:
+        self._storage = storage
+        self._signatures = storage.signatures
+        self._clock = storage.clock
         self._seen: dict[str, SignedRegistration] = {}
         self._written = 0
         """The sequence number of the last registration that this agent wrote."""
@@ -89,25 +87,26 @@ class AgentRegistry:
         Raises UntrustedSigner, Unsigned, ArtifactCorrupt, RolledBack (a newer one was seen before),
         StorageError.
         """
-        path = self._files.registration(agent_id)
         seen = self._seen.get(agent_id)  # first, because another thread may see a newer one meanwhile
-        signed = self._files.read(path, expected=expected)
-        if signed is None:
+        record = self._storage.registration(agent_id, expected=expected)
+        if record is None:
             return None
+        path = record.location
+        signed = self._signatures.verify(record.data, path)
         if seen is not None and seen.signed == signed:
             return seen
         registration, version = signed.record(Registration.parse, path), signed.version
-        refuse_case_clash(path, agent_id, registration.agent_id)
+        refuse_case_clash(Path(path), agent_id, registration.agent_id)
         if version is None or (version.name, version.sequence) != (agent_id, registration.sequence):
-            raise ArtifactCorrupt(f"{path} does not hold the registration of {agent_id!r}", path=str(path))
+            raise ArtifactCorrupt(f"{path} does not hold the registration of {agent_id!r}", path=path)
         if registration.agent_id != agent_id:
-            raise ArtifactCorrupt(f"{path} is the registration of {registration.agent_id!r}", path=str(path))
+            raise ArtifactCorrupt(f"{path} is the registration of {registration.agent_id!r}", path=path)
         # A new instance cannot know the sequence numbers of a directory that was deleted or restored.
         last = registration if seen is None else seen.registration
         if registration.instance == last.instance and registration.sequence < last.sequence:
             raise RolledBack(
                 f"{path} is an older registration of {agent_id!r} than one seen before; have the agent register again",
-                path=str(path),
+                path=path,
             )
         stored = SignedRegistration(registration, signed)
         self._seen[agent_id] = stored
@@ -124,7 +123,7 @@ class AgentRegistry:
         """Every agent that has a registration of its own. Raises StorageError."""
         descriptions: list[dict[str, Any]] = []
         stored: list[SignedRegistration] = []
-        agent_ids = names_in(self._files.agents, SUFFIX)
+        agent_ids = self._storage.agent_ids()
         for removed in set(self._seen).difference(agent_ids):
             self._seen.pop(removed, None)
         for agent_id in agent_ids:
@@ -162,20 +161,11 @@ class AgentRegistry:
         self._clock.advance_to(now)
         return {agent_id: max(0, now - at) / 1000 for agent_id, at in last.items()}
 
-    def catch_up(self) -> None:
-        """Set the clock to the newest heartbeat, for when the clock's files are missing. Raises StorageError."""
-        for agent_id in names_in(self._files.agents, BEAT_SUFFIX):
-            beat = self._heartbeat(agent_id)
-            self._clock.advance_to(0 if beat is None else beat.at)
-
-    def _heartbeat(self, agent_id: str) -> Heartbeat | None:
-        return self._files.heartbeat(self._files.beat(agent_id))
-
     def _last_alive(self, registration: Registration) -> int:
         """The last time, by the volume's clock, at which the agent was certainly alive."""
         if registration.status == GONE:
             return registration.at
-        beat = self._heartbeat(registration.agent_id)
+        beat = self._storage.beats.read(registration.agent_id)
         return registration.at if beat is None else max(beat.at, registration.at)
 
     # -- writing, by an agent ----------------------------------------------------------------------------
@@ -186,45 +176,52 @@ class AgentRegistry:
         With `repair`, a registration that this agent had superseded is replaced whatever its key.
         Raises Denied when another key owns the id, LockTimeout, LockLost, LockUnavailable, StorageError.
         """
-        path = self._files.registration(registration.agent_id)
-        # On SMB a missing file may be one that is being replaced.
-        is_new = self._files.mount.fstype not in SMB and not self._files.exists(path)
-        if is_new and (marker := self._write(None, registration, None)) is not None:
+        agent_id = registration.agent_id
+        if (first := self._storage.adding(agent_id)) and (marker := self._write(first, registration, None)):
             return marker
-        with self._files.lock(f"the registration of {registration.agent_id}", path) as hold:
-            for _ in range(_ATTEMPTS):
-                before = self._current(hold, registration.agent_id)
+        for _ in range(_ATTEMPTS):
+            with self._storage.changing(agent_id) as change:
+                before = self._current(change, agent_id)
                 if before is not None and not (repair and self.is_superseded(before)):
                     self.require_available(before)
-                if (marker := self._write(hold, registration, before)) is not None:
+                if marker := self._write(change, registration, before):
                     return marker
-        raise StorageError(
-            f"another process keeps putting untrusted files at {path}; check the permissions there"
-        )
+        raise self._contended(agent_id)
 
     def deregister(self, agent_id: str, at: int) -> str | None:
         """Deregister. Return the marker, or None when the agent had deregistered before.
 
         Raises ArtifactNotFound, Denied, and the errors of `register`.
         """
-        path = self._files.registration(agent_id)
-        with self._files.lock(f"the registration of {agent_id}", path) as hold:
-            before = self._current(hold, agent_id)
-            if before is None:
-                raise ArtifactNotFound(f"agent {agent_id!r} is not registered in {self._files.root}")
-            if before.signed.signer != self._files.own_key:
-                raise Denied(
-                    f"agent {agent_id!r} is registered by {before.signed.signed_by}; only that key can deregister it"
-                )
-            if before.registration.status == GONE:
-                return None
-            return self._write(hold, replace(before.registration, status=GONE, at=at), before)
+        for _ in range(_ATTEMPTS):
+            with self._storage.changing(agent_id) as change:
+                before = self._current(change, agent_id)
+                if before is None:
+                    raise ArtifactNotFound(
+                        f"agent {agent_id!r} is not registered in {self._storage.location}"
+                    )
+                if before.signed.signer != self._signatures.own_key:
+                    owner = before.signed.signed_by
+                    raise Denied(
+                        f"agent {agent_id!r} is registered by {owner}; only that key can deregister it"
+                    )
+                if before.registration.status == GONE:
+                    return None
+                if marker := self._write(change, replace(before.registration, status=GONE, at=at), before):
+                    return marker
+        raise self._contended(agent_id)
+
+    def _contended(self, agent_id: str) -> StorageError:
+        return StorageError(
+            f"another process keeps replacing the registration of {agent_id!r} in {self._storage.location}; give each "
+            "worker its own id, and check the permissions there"
+        )
 
     def mark_closed(self, registration: Registration) -> None:
         """Let another key register this id at once. It takes no lock, so a signal handler may call it."""
-        beat = self._heartbeat(registration.agent_id)
+        beat = self._storage.beats.read(registration.agent_id)
         if beat is not None and beat.instance == registration.instance:
-            write_in_place(self._files.beat(registration.agent_id), replace(beat, count=_CLOSED).encode())
+            self._storage.beats.write(registration.agent_id, replace(beat, count=_CLOSED))
 
     def is_superseded(self, stored: SignedRegistration) -> bool:
         """Whether this agent has written a later registration, so that this one must have been restored."""
@@ -232,41 +229,31 @@ class AgentRegistry:
 
     def remove_unless_active(self, agent_id: str) -> bool:
         """Remove a trusted agent that has expired or deregistered. Return whether it was removed."""
-        path = self._files.registration(agent_id)
-        with self._files.lock(f"the registration of {agent_id}", path) as hold:
+        with self._storage.changing(agent_id) as change:
             stored = self.usable(agent_id)
-            if stored is None or self.describe([stored])[0]["status"] == ACTIVE:
-                return False
-            self._mark(agent_id, REMOVED)
-            hold.remove(self._files.beat(agent_id))
-            hold.remove(path)
-            with reported(f"remove {path}"):
-                sync_directory(path.parent)
-        return True
+            return stored is not None and self.describe([stored])[0]["status"] != ACTIVE and change.remove()
 
-    def _mark(self, agent_id: str, sequence: int) -> str:
-        """Create the marker that tells the summary about a change, and return its name."""
-        marker = self._files.pending / f"{agent_id}.{sequence}"
-        self._files.make_directory(marker.parent)
-        write_in_place(marker)
-        return marker.name
-
-    def _current(self, hold: FencedHold, agent_id: str) -> SignedRegistration | None:
+    def _current(self, change: RegistrationChange, agent_id: str) -> SignedRegistration | None:
         """The current registration. A damaged or untrusted one is moved to quarantine."""
         try:
             return self.find(agent_id, expected=True)
         except ArtifactError as error:
-            if self._files.lacks_secret_for(self._files.registration(agent_id), error):
-                raise
-            hold.quarantine(self._files.registration(agent_id), error)
+            if isinstance(error, UntrustedSigner) and self._signatures.signer.certificate is None:
+                record = self._storage.registration(agent_id, expected=True)
+                if (
+                    record
+                    and self._signatures.verify(record.data, record.location, untrusted_ok=True).certificate
+                ):
+                    raise  # its signer belongs to a cluster, and this agent to none
+            change.quarantine(error)
             return None
 
     def require_available(self, before: SignedRegistration) -> None:
         """Raise Denied if this is the registration of a live agent with another key."""
         registration, signed = before.registration, before.signed
-        if signed.signer == self._files.own_key or registration.status != ACTIVE:
+        if signed.signer == self._signatures.own_key or registration.status != ACTIVE:
             return
-        beat = self._heartbeat(registration.agent_id)
+        beat = self._storage.beats.read(registration.agent_id)
         if beat is not None and (beat.instance, beat.count) == (registration.instance, _CLOSED):
             return
         if self.describe([before])[0]["status"] == ACTIVE:
@@ -277,28 +264,22 @@ class AgentRegistry:
             )
 
     def _write(
-        self, hold: FencedHold | None, registration: Registration, before: SignedRegistration | None
+        self, change: RegistrationChange, registration: Registration, before: SignedRegistration | None
     ) -> str | None:
         """Write the version that follows `before`, or the first one, and return its marker.
 
-        Returns None if another process wrote the first one in the meantime.
+        Returns None if another process wrote one in the meantime.
         """
         last = max(registration.at, self._written, 0 if before is None else before.registration.sequence)
         registration = replace(registration, sequence=last + 1)
-        agent_id, files = registration.agent_id, self._files
+        agent_id = registration.agent_id
         artifact = create_maif(agent_id_of(agent_id))
         artifact.add_text(registration.text(), title=f"{REGISTRATION}: {agent_id}")
-        parent, fence = "" if before is None else before.signed.root, 0 if hold is None else hold.fence
-        artifact.name_as(agent_id, sequence=registration.sequence, parent=parent, fence=fence)
-        path, data = files.registration(agent_id), artifact.to_bytes(key=files.signatures.signer)
-        marker = self._mark(agent_id, registration.sequence)
-        if before is not None:
-            assert hold is not None  # existing files are replaced under the lock
-            hold.replace(path, data)
-        elif files.add(path, data, hold):
-            with reported(f"make {path} durable"):
-                sync_directory(path.parent)
-        else:
+        parent = "" if before is None else before.signed.root
+        artifact.name_as(agent_id, sequence=registration.sequence, parent=parent, fence=change.fence)
+        if not change.write(
+            artifact.to_bytes(key=self._signatures.signer), registration.sequence, is_first=before is None
+        ):
             return None
         self._written = registration.sequence
-        return marker
+        return marker_of(agent_id, registration.sequence)

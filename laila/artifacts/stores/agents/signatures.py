@@ -104,6 +104,18 @@ class Signatures:
         self._trusted_keys: dict[bytes, tuple[bytes, bytes]] = {}
         """Each key that signed a trusted file, and the certificate in that file, by the hex digits of the key."""
 
+    @property
+    def own_key(self) -> str:
+        """The public key with which this program signs, in hex."""
+        return self.signer.public_key.hex()
+
+    @property
+    def own_mark(self) -> int:
+        """A byte other than 0 that the results of one cluster have in common, or without a secret those of one key."""
+        if self.signer.certificate is None:
+            return 1 + self.signer.public_key[0] % 127
+        return 128 + sum(authority[0] for authority in self._trust.authorities) % 128
+
     def sign(self, title: str, name: str, text: str) -> bytes:
         """Return a signed file with one text."""
         return _sign(self.signer, title, name, text)

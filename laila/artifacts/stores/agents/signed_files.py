@@ -41,7 +41,6 @@ from pathlib import Path
 
 from laila.artifacts import Signer, TrustSet
 from laila.artifacts.input_buffer import regular_file_size
-from laila.artifacts.stores.agents.liveness import Heartbeat
 from laila.artifacts.stores.agents.signatures import Signatures, SignedFile
 from laila.artifacts.stores.shared.certificate_file import CertificateFile
 from laila.artifacts.stores.shared.store_directory import SUFFIX, StoreDirectory
@@ -107,11 +106,6 @@ class AgentFiles(StoreDirectory):
         self.locking = locking
         self._now = now
 
-    @property
-    def own_key(self) -> str:
-        """The public key with which this program signs its files, in hex."""
-        return self.signatures.signer.public_key.hex()
-
     def make_directory(self, directory: Path) -> None:
         """Create a directory durably. Raises StorageError."""
         self.require()
@@ -155,10 +149,6 @@ class AgentFiles(StoreDirectory):
             return None
         except OSError as error:
             raise storage_error(f"read {path}", error) from error
-
-    def heartbeat(self, path: Path) -> Heartbeat | None:
-        """The heartbeat in this file; None when there is no valid one. Raises StorageError."""
-        return self.read_current(path, partial(Heartbeat.read, path))
 
     def lacks_secret_for(self, path: Path, error: ArtifactError) -> bool:
         """Whether reading a file raised `error` because its signer belongs to a cluster, and this agent to none."""

@@ -33,9 +33,8 @@ from typing import Any
 from laila.artifacts import create_maif
 from laila.artifacts.layout import unpack_file_header
 from laila.artifacts.stores.agents.liveness import VolumeClock, write_in_place
-from laila.artifacts.stores.agents.records import ACTIVE, GONE, REGISTRATION, Registration
+from laila.artifacts.stores.agents.records import ACTIVE, GONE, REGISTRATION, REMOVED, Registration
 from laila.artifacts.stores.agents.registry import (
-    REMOVED,
     AgentRegistry,
     SignedRegistration,
     describe_agent,

@@ -21,10 +21,10 @@ import hashlib
 import itertools
 import os
 import zlib
+from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
 
 from laila.artifacts.stores.agents.signed_files import REUSED_SUFFIX, AgentFiles, FencedHold
 from laila.artifacts.stores.shared.store_directory import SUFFIX, names_in
@@ -46,6 +46,10 @@ class Record:
     data: bytes
     location: str
     error: ArtifactError | None = field(default=None, compare=False)
+    version: str = ""
+    """In a table, the version of the row that has the log."""
+    mark: int = 0
+    """In a table, the mark of the last append."""
 
     @property
     def is_void(self) -> bool:
@@ -53,37 +57,51 @@ class Record:
         return self.data.startswith((_VOID, _TOMBSTONE))
 
 
-class TaskLogs(Protocol):
-    """The storage of tasks. The caller has checked their names. All methods raise StorageError."""
+class TaskLogs(ABC):
+    """The storage of tasks. The caller has checked their names. All methods raise the errors of the storage."""
 
+    @abstractmethod
     def task_ids(self) -> list[str]:
         """Return all stored tasks, sorted."""
 
-    def stored_among(self, task_ids: Collection[str]) -> set[str]:
-        """Return which of these tasks are stored."""
+    @abstractmethod
+    def survey(self, task_ids: Collection[str]) -> dict[str, int]:
+        """Return which of these tasks are stored, each with the mark of its last append, or with 0."""
 
+    @abstractmethod
     def read(self, task_id: str) -> Iterator[Record]:
         """Yield a task's log, oldest record first."""
 
+    @abstractmethod
     def append(
-        self, task_id: str, log: Sequence[Record], data: bytes, *, reused: bool = False
+        self, task_id: str, log: Sequence[Record], data: bytes, *, reused: bool = False, mark: int = 0
     ) -> Record | None:
         """Append a record, or return None if the log is no longer `log`. `reused` data recurs in many logs."""
 
-    def public_result(self, task_id: str) -> Record | None:
-        """Return the result that public MAIF programs read. They may also have written it, bypassing the log."""
-
-    def make_public(self, task_id: str, record: Record, damaged: Record | None) -> None:
-        """Make a record the public result, unless there is one other than `damaged`, whose `error` is set."""
-
-    def sync(self, task_id: str) -> None:
-        """Make a task's log and public result durable."""
-
+    @abstractmethod
     def remove(self, task_id: str, log: Sequence[Record]) -> bool:
         """Durably remove a task. Return False if its log is no longer `log`."""
 
+    def expected(self, task_id: str) -> list[Record] | None:
+        """Return a guess at a task's log that saves a read before an append. Each guess is returned once."""
+        return None
 
-class VolumeTaskLogs:
+    def was_taken(self, task_id: str) -> bool:
+        """Return True, once, if another process is known to have claimed a task since the last survey."""
+        return False
+
+    def public_result(self, task_id: str) -> Record | None:
+        """Return the result that public MAIF programs read. They may also have written it, bypassing the log."""
+        return None
+
+    def make_public(self, task_id: str, record: Record, damaged: Record | None) -> None:  # noqa: B027  # optional
+        """Make a record the public result, unless there is one other than `damaged`, whose `error` is set."""
+
+    def sync(self, task_id: str) -> None:  # noqa: B027  # optional
+        """Make a task's log and public result durable, if appending has not."""
+
+
+class VolumeTaskLogs(TaskLogs):
     """`TaskLogs` in a directory of agents. Thread-safe.
 
     Paths are strings where files are read, because building a Path takes longer than reading a record.
@@ -97,11 +115,11 @@ class VolumeTaskLogs:
     def task_ids(self) -> list[str]:
         return sorted(self._listed(names_in(self._files.logs)))
 
-    def stored_among(self, task_ids: Collection[str]) -> set[str]:
+    def survey(self, task_ids: Collection[str]) -> dict[str, int]:
         if self._files.mount.one_kernel:
-            return set(filter(self._exists, task_ids))
+            return dict.fromkeys(filter(self._exists, task_ids), 0)
         # On NFS, proving that a single file is missing takes a listing too.
-        return self._listed(set(map(_shard, task_ids))).intersection(task_ids)
+        return dict.fromkeys(self._listed(set(map(_shard, task_ids))).intersection(task_ids), 0)
 
     def read(self, task_id: str) -> Iterator[Record]:
         log: list[Record] = []
@@ -113,7 +131,7 @@ class VolumeTaskLogs:
             yield record
 
     def append(
-        self, task_id: str, log: Sequence[Record], data: bytes, *, reused: bool = False
+        self, task_id: str, log: Sequence[Record], data: bytes, *, reused: bool = False, mark: int = 0
     ) -> Record | None:
         if not log and self._files.mount.fstype in SMB and self._read(self._path(task_id, 2)) is not None:
             self._complete_removal(task_id)  # there the first record is missing while it is being replaced

@@ -89,7 +89,7 @@ class StoredResult:
 
 @dataclass(slots=True)
 class Task:
-    """What the storage held of one task when it was read."""
+    """The state of one task at the time that it was read."""
 
     task_id: str
     log: list[Record]
@@ -158,6 +158,8 @@ class Tasks:
         """The untrusted tasks about which a warning was logged."""
         self._suspect: set[str] = set()
         """The tasks with a result that failed verification in this process."""
+        self._trusted_marks: set[int] = set()
+        """The marks under which a trusted result was found. Other results with them are not read to skip a task."""
 
     # -- reading -----------------------------------------------------------------------------------------
 
@@ -189,14 +191,21 @@ class Tasks:
                 yield stored
         yield from self._outside_log(task_id, logged, self._logs.public_result(task_id))
 
-    def looks_finished(self, task_id: str) -> bool:
-        """Whether the public result is intact and names a trusted key. If not, the task may still be finished."""
+    def looks_finished(self, task_id: str, mark: int = 0) -> bool:
+        """Whether a task's mark or public result is a trusted signer's. If not, the task may still be finished."""
+        if mark in self._trusted_marks:
+            return task_id not in self._suspect
         record = None if task_id in self._suspect else self._logs.public_result(task_id)
         if record is None or not is_labeled(record.data, RESULT, task_id):
             return False
         return self._signatures.looks_trusted(record.data)
 
-    def describe(self, task_id: str) -> dict[str, Any]:
+    def describe_all(self) -> list[dict[str, Any]]:
+        task_ids = self._logs.task_ids()
+        marks = self._logs.survey(task_ids)
+        return [self.describe(task_id, marks[task_id]) for task_id in task_ids if task_id in marks]
+
+    def describe(self, task_id: str, mark: int = 0) -> dict[str, Any]:
         """Return a task's entry in a listing."""
         entry: dict[str, Any] = {
             "task_id": task_id,
@@ -205,7 +214,7 @@ class Tasks:
             "pid": None,
             "failures": [],
         }
-        if self.looks_finished(task_id):
+        if self.looks_finished(task_id, mark):
             return entry
         task = self._read(task_id)
         status = self._settle(task)
@@ -216,14 +225,17 @@ class Tasks:
         holder = {"agent_id": task.holder.agent_id, "pid": task.holder.process.pid} if task.holder else {}
         return {**entry, **holder, "status": status.value, "failures": task.failures}
 
-    def _read(self, task_id: str) -> Task:
-        task = Task(task_id, list(self._logs.read(task_id)), self._logs.public_result(task_id))
+    def _read(self, task_id: str, expected: list[Record] | None = None) -> Task:
+        records = list(self._logs.read(task_id)) if expected is None else expected
+        task = Task(task_id, records, self._logs.public_result(task_id))
         for record in task.log:
             if record.is_void:
                 continue
             if _is_result(record):
                 task.results.append(self._verified(task_id, record))
                 task.holder = None
+                if record.mark and record is records[-1] and task.results[-1].error is None:
+                    self._trusted_marks.add(record.mark)
                 continue
             try:
                 signed = self._signatures.verify(record.data, record.location, untrusted_ok=True)
@@ -277,11 +289,17 @@ class Tasks:
 
     def pending(self, task_ids: Sequence[str]) -> list[str]:
         """Return the tasks that are open or running."""
-        stored = self._logs.stored_among(task_ids)
-        return [task_id for task_id in task_ids if task_id not in stored or not self._has_ended(task_id)]
+        stored = self._logs.survey(task_ids)
+        return [
+            task_id
+            for task_id in task_ids
+            if task_id not in stored or not self._has_ended(task_id, stored[task_id])
+        ]
 
     def claim(self, task_id: str, claim: Claim) -> bool:
         """Append a claim if the task is open. Return whether it was appended."""
+        if self._logs.was_taken(task_id):
+            return False
         for task in self._readings(task_id):
             predecessor = task.holder
             if self._status_for_worker(task) is not Status.OPEN or self._leaves_to_others(
@@ -290,6 +308,8 @@ class Tasks:
                 return False
             if self._append_claim(task, claim):
                 break
+            if self._logs.was_taken(task_id):
+                return False
         if predecessor is not None:
             log.warning(
                 "took task %r over from agent %r, which died or sent no heartbeat for %g s; if it was only busy, give "
@@ -329,7 +349,9 @@ class Tasks:
                 break
             content = result if own is None else own.result
             data = self._signatures.sign(RESULT, task_id, content.text())
-            if (record := self._logs.append(task_id, task.log, data)) is not None:
+            if (
+                record := self._logs.append(task_id, task.log, data, mark=self._signatures.own_mark)
+            ) is not None:
                 published = StoredResult(record, content, *self._signatures.own_signer())
                 break
         self._make_public(task, earlier[0] if earlier else published)
@@ -383,7 +405,7 @@ class Tasks:
     def _readings(self, task_id: str) -> Iterator[Task]:
         """Read a task again each time that the caller has lost its place in the log. Raises StorageError in the end."""
         for _ in range(_MAX_APPENDS):
-            yield self._read(task_id)
+            yield self._read(task_id, self._logs.expected(task_id))
         raise StorageError(
             f"task {task_id!r} has changed during each of {_MAX_APPENDS} attempts to write it; try again"
         )
@@ -393,8 +415,8 @@ class Tasks:
         copies = [stored for stored in task.trusted_results if stored.result.agent_id == own.result.agent_id]
         return not any(self._signatures.is_certified_like_own(stored.record.data) for stored in copies)
 
-    def _has_ended(self, task_id: str) -> bool:
-        if self.looks_finished(task_id):
+    def _has_ended(self, task_id: str, mark: int) -> bool:
+        if self.looks_finished(task_id, mark):
             return True
         return self._status_for_worker(self._read(task_id)) not in (Status.OPEN, Status.RUNNING)
 

@@ -12,12 +12,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from laila.artifacts import Artifact
+from laila.artifacts.stores import rows
 from laila.artifacts.stores.keys import StoreKeys
-from laila.artifacts.stores.replicated import rows
 from laila.artifacts.stores.shared.certificate_file import CertificateFile
 from laila.errors import ArtifactError, BadValue
 from laila.replication.client import Batch, Client, Value
 from laila.replication.commands import FILE
+from laila.replication.replica_table import ReplicaTable, name_of
 from laila.system.name_rules import check_name
 
 log = logging.getLogger("laila.artifacts.stores.replicated")
@@ -39,7 +40,7 @@ def adopt_files(client: Client, directories: Sequence[Path], keys: StoreKeys) ->
         for path in directory.glob("*.maif"):
             if waiting is None or path.stem in waiting:
                 paths[path.stem].append(path)
-    names = sorted(paths.keys() - set(client.scan(FILE, lambda row: rows.name_of(row.key))))
+    names = sorted(paths.keys() - set(client.scan(FILE, name_of)))
     untrusted = [name for name in names if not _adopt(client, name, paths[name], keys)]
     if untrusted != waiting:
         batch = Batch()
@@ -76,14 +77,12 @@ def _adopt(client: Client, name: str, paths: Sequence[Path], keys: StoreKeys) ->
             ", ".join(map(str, winners)),
             ", ".join(map(str, losers)),
         )
-    batch = Batch()
     if _needs_certificate(artifact, keys):
         artifact = artifact if artifact.is_writable else artifact.copy()
         data = rows.signed(artifact, keys.signer)
     else:
         data = artifact.file_bytes()
-    rows.put_artifact(batch, name, artifact, data, replace=False)
-    client.commit(batch)
+    ReplicaTable(lambda: client).put(rows.key_of(name), None, data, rows.VersionSummary.of(artifact).packed())
     return True
 
 

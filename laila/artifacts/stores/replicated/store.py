@@ -15,32 +15,28 @@ from functools import partial, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from laila.artifacts import Artifact, TrustSet, Version, create_maif
+from laila.artifacts import Artifact, TrustSet, Version
 from laila.artifacts.artifact import require_artifact
-from laila.artifacts.signing import agent_id_of
-from laila.artifacts.stores import lineage
-from laila.artifacts.stores.keys import StoreKeys
-from laila.artifacts.stores.replicated import rows
+from laila.artifacts.stores import rows
 from laila.artifacts.stores.replicated.adoption import adopt_files
-from laila.artifacts.stores.replicated.lease import Lease, await_free
-from laila.artifacts.stores.replicated.rows import VersionSummary, key_of
+from laila.artifacts.stores.rows import VersionSummary, key_of
+from laila.artifacts.stores.table_store import TableStore
 from laila.errors import (
-    AlreadyPublished,
     ArtifactNotFound,
     LailaError,
-    OutcomeUnknown,
     QuorumLost,
 )
 from laila.locks.callers import in_thread
 from laila.pools.subscriptions import Subscriptions
 from laila.replication.addresses import Location, address_of, is_node
 from laila.replication.admin import Admin
-from laila.replication.client import Batch, Client
-from laila.replication.commands import ABSENT, FILE, Row
+from laila.replication.client import Client
+from laila.replication.commands import FILE, Row
 from laila.replication.opening import ForkSafeClient
+from laila.replication.replica_table import ReplicaTable, name_of, replica_key
 from laila.system.closable import Closable
 from laila.system.keyring import Secret
-from laila.system.name_rules import check_name, refuse_case_clash
+from laila.system.name_rules import check_name
 
 if TYPE_CHECKING:
     from laila.peering.policy import Policy
@@ -48,9 +44,6 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-_EDIT, _TURN = b"l", b"t"
-"""Begin the keys of an artifact's leases: that of an edit, and that of a save which others have overtaken."""
 
 
 def _for_coroutines(method: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
@@ -112,20 +105,16 @@ class ReplicatedStore(Closable):
         policy: Policy | None = None,
         timeout: float | None = None,
     ) -> None:
-        self._keys = StoreKeys(
-            identity,
-            trust,
-            secret,
-            lambda: rows.certificates(self._client()),
-            lambda: rows.is_of_cluster(self._client()),
-        )
+        table = ReplicaTable(lambda: self._client(), rows.allocate)  # it is opened below
+        self._keys = rows.store_keys(table, identity, trust, secret)
         self._client = ForkSafeClient(replicas, self._keys.secret, policy, timeout)
         self._subscriptions = Subscriptions()
         listed = () if isinstance(replicas, Client) else replicas
         self._labels = {address_of(location): os.fspath(location) for location in listed}
-        self._directories = [Path(address) for address in self._labels if not is_node(address)]
+        directories = [Path(address) for address in self._labels if not is_node(address)]
+        self._versions = TableStore(table, self._keys, self._client().timeout, directories=directories)
         try:
-            adopt_files(self._client(), self._directories, self._keys)
+            adopt_files(self._client(), directories, self._keys)
         except BaseException:
             self.close()
             raise
@@ -159,7 +148,11 @@ class ReplicatedStore(Closable):
             ArtifactCorrupt: The artifact is damaged.
             StorageError: The replicas are full, or the temporary file of a large artifact cannot be written.
         """
-        return self._save(check_name("artifact", name), artifact, if_absent=False)
+        check_name("artifact", name)
+        require_artifact("save", artifact)
+        self._versions.save(name, artifact)
+        assert artifact.version is not None
+        return artifact.version
 
     @contextlib.contextmanager
     def edit(self, name: str, *, create: bool = False) -> Iterator[Artifact]:
@@ -180,20 +173,11 @@ class ReplicatedStore(Closable):
 
         Raises:
             LockTimeout: One other edit held the lock for the store's whole `timeout`.
-            AlreadyPublished: Another version was saved during the block, by `save` or by an edit that took the lock
-                over. Nothing was saved. The other errors are those of `load` and `save`.
+            AlreadyPublished: Another version was saved during the block, by `save`. Nothing was saved.
+            LockLost: Another edit took the lock over. Nothing was saved. The other errors are those of `load` and `save`.
         """
-        with Lease(self._client(), _EDIT + check_name("artifact", name).encode()):
-            try:
-                artifact, new = self.load(name), False
-            except ArtifactNotFound:
-                if not create:
-                    raise
-                artifact, new = create_maif(agent_id_of(name)), True
-            before = artifact.root
+        with self._versions.edit(check_name("artifact", name), create=create) as artifact:
             yield artifact
-            if artifact.changed or artifact.root != before:
-                self._save(name, artifact, if_absent=new)
 
     def load(self, name: str) -> Artifact:
         """Return the newest version of an artifact, verified.
@@ -207,10 +191,7 @@ class ReplicatedStore(Closable):
             RolledBack: This process has already seen a later state of the store.
             BadName: The name is invalid.
         """
-        (row,) = self._client().get([key_of(check_name("artifact", name))], allocate=rows.allocate)
-        if row is None:
-            raise ArtifactNotFound(f"Artifact {name} not found in any replica")
-        return self._artifact_in(row)
+        return self._versions.load(check_name("artifact", name))
 
     def verify_replicas(self, name: str) -> dict[str, dict[str, Any]]:
         """Have each replica read and verify every byte of an artifact. `admin.scrub` repairs what this finds.
@@ -224,7 +205,7 @@ class ReplicatedStore(Closable):
             newest, or None if unknown) and `error` (empty if the replica has the newest version). The failure of a
             replica is reported there instead of being raised.
         """
-        answers = self.admin.check(key_of(check_name("artifact", name)))
+        answers = self.admin.check(replica_key(key_of(check_name("artifact", name))))
         stored = [
             answer[0] for answer in answers.values() if not isinstance(answer, LailaError) and answer[0]
         ]
@@ -238,6 +219,8 @@ class ReplicatedStore(Closable):
     def forget(self, name: str, *, missing_ok: bool = False) -> None:
         """Delete an artifact. It does not reappear when a replica that is offline now comes back.
 
+        If the name is used again, its version numbers continue.
+
         Args:
             name: The name of the artifact in the store.
             missing_ok: Do nothing if the artifact does not exist.
@@ -245,19 +228,16 @@ class ReplicatedStore(Closable):
         Raises:
             ArtifactNotFound: The artifact does not exist, and `missing_ok` is false.
         """
-        batch = Batch()
-        rows.delete_artifact(self._client(), batch, check_name("artifact", name))
-        result = self._client().commit(batch, frees_space=True)
-        if not (missing_ok or (result and result.deleted)):
-            raise ArtifactNotFound(f"Artifact {name} not found in any replica, so it cannot be forgotten")
+        with contextlib.suppress(ArtifactNotFound) if missing_ok else contextlib.nullcontext():
+            self._versions.delete(check_name("artifact", name))
 
     def names(self) -> list[str]:
         """Return the names of all artifacts, sorted."""
-        return sorted(self._client().scan(FILE, lambda row: rows.name_of(row.key)))
+        return self._versions.names()
 
     def exists(self, name: str) -> bool:
         """Return whether `load` would find an artifact. Raises BadName."""
-        return self._client().get([key_of(check_name("artifact", name))], values=False) != [None]
+        return self._versions.exists(check_name("artifact", name))
 
     def version(self, name: str) -> Version | None:
         """Return the newest version's number, root and time; None if it has no lineage. Raises like `load`."""
@@ -278,7 +258,9 @@ class ReplicatedStore(Closable):
             timeout: Stop after this many seconds without a new version. By default the iterator never stops.
         """
         self._client()
-        return self._watch(key_of(check_name("artifact", name)), math.inf if timeout is None else timeout)
+        return self._watch(
+            replica_key(key_of(check_name("artifact", name))), math.inf if timeout is None else timeout
+        )
 
     async def watch_async(self, name: str, *, timeout: float | None = None) -> AsyncIterator[Artifact]:
         """Yield the current version and then every later one, like `watch`."""
@@ -303,122 +285,6 @@ class ReplicatedStore(Closable):
         state = " closed" if self._client.closed else ""
         return f"<ReplicatedStore {self._client.store[:8]}…{state}>"
 
-    # -- saving --
-
-    def _save(self, name: str, artifact: Artifact, *, if_absent: bool) -> Version:
-        require_artifact("save", artifact)
-        lineage.require_name(name, artifact)
-        client, before, turn = self._client(), artifact.snapshot(), _TURN + name.encode()
-        loaded = lineage.origin_digest(artifact, client.transport.store, name)
-        with contextlib.ExitStack() as stack:
-            has_turn = False
-            while True:
-                row, waiting, forgotten = client.get(
-                    [key_of(name), turn, rows.forgotten_key(name)], values=False
-                )
-                if waiting is not None and not has_turn:
-                    await_free(client, turn)
-                    continue
-                if row is None:
-                    self._refuse_case_clash(name)
-                if if_absent and row is not None:
-                    raise AlreadyPublished(f"another process has created {name!r} meanwhile: edit it again")
-                current = None if row is None else VersionSummary.in_row(row)
-                earlier = rows.forgotten_files(forgotten) if current is None else current.plain_files
-                version = self._successor(name, before.snapshot(), current, loaded, earlier)
-                if version is None or self._commit(name, version, row, artifact, before):
-                    break
-                if (
-                    before.version is None and not has_turn
-                ):  # or small saves could overtake a large one for ever
-                    has_turn = stack.enter_context(Lease(client, turn)) is None
-        lineage.note_origin(artifact, client.transport.store, name)
-        assert artifact.version is not None
-        return artifact.version
-
-    def _files(self, name: str) -> list[Path]:
-        return [directory / f"{name}.maif" for directory in self._directories]
-
-    def _refuse_case_clash(self, name: str) -> None:
-        for path in self._files(name):
-            for other in self.names() if path.exists() else ():
-                refuse_case_clash(path, name, other)
-
-    def _successor(
-        self,
-        name: str,
-        artifact: Artifact,
-        current: VersionSummary | None,
-        loaded: str,
-        earlier: tuple[str, ...],
-    ) -> Artifact | None:
-        """Name an artifact as the version after `current`, or return None if it has been saved already.
-
-        `earlier` are the files without a lineage that the store has had under this name.
-        """
-        version = artifact.version
-        signer = self._keys.signer
-        if current is None:
-            self._keys.require_readable(name)
-            deleted = [file for file in self._files(name) if not os.path.lexists(file)]
-            if loaded or lineage.was_read_from(artifact, deleted):
-                raise lineage.stale_error(name, artifact, None)
-        else:
-            self._keys.require_readable(name, current.signer, current.certificate)
-        changes = artifact.changed or artifact.signer != signer.public_key.hex()
-        if (
-            current is not None
-            and current.digest != loaded
-            and self._is_stale(name, artifact, current, loaded)
-        ):
-            if version and not changes and loaded != artifact.digest and self._has_in_history(name, artifact):
-                return None  # an earlier save ended without an answer, but took effect
-            raise lineage.stale_error(name, artifact, current.sequence)
-        if version is None:
-            sequence, parent = (0, "") if current is None else current[:2]
-            plain_files = lineage.plain_files(artifact, earlier)
-            artifact.name_as(name, sequence=sequence + 1, parent=parent, plain_files=plain_files)
-        elif changes:
-            artifact.name_as(name, sequence=version.sequence + 1, parent=version.root, fence=version.fence)
-        elif (
-            current is not None
-            and current.digest == artifact.digest
-            and signer.certificate in (None, current.certificate)
-        ):
-            return None
-        return artifact
-
-    def _is_stale(self, name: str, artifact: Artifact, current: VersionSummary, loaded: str) -> bool:
-        was_stored = bool(loaded) or lineage.was_read_from(artifact, self._files(name))
-        return lineage.is_stale(artifact, current, lambda: self.load(name), was_stored=was_stored)
-
-    def _has_in_history(self, name: str, artifact: Artifact) -> bool:
-        return any(artifact.root in (version.root, version.parent) for version in self.history(name))
-
-    def _commit(
-        self, name: str, version: Artifact, row: Row | None, artifact: Artifact, before: Artifact
-    ) -> bool:
-        """Replace `row` with a version. Unless that certainly fails, the caller's artifact becomes that version."""
-        batch = Batch()
-        batch.require(key_of(name), ABSENT if row is None else row.revision)
-        rows.put_artifact(batch, name, version, rows.signed(version, self._keys.signer))
-        try:
-            committed = self._client().commit(batch) is not None
-        except (QuorumLost, OutcomeUnknown) as error:
-            if getattr(error, "executed", "maybe") != "no":
-                artifact.continue_from(version, before)
-            raise
-        if committed:
-            artifact.continue_from(version, before)
-        return committed
-
-    # -- reading --
-
-    def _artifact_in(self, row: Row) -> Artifact:
-        assert row.value is not None
-        name = rows.name_of(row.key)
-        return lineage.note_origin(rows.verified(name, row.value, self._keys.trust), self._client.store, name)
-
     def _verdict(self, answer: tuple[Row | None, str] | LailaError, newest: Row | None) -> dict[str, Any]:
         verdict: dict[str, Any] = {
             "exists": False,
@@ -432,10 +298,10 @@ class ReplicatedStore(Closable):
         row, error = answer
         if row is None or newest is None:
             return verdict | {"error": "it does not have the artifact"}
-        summary = VersionSummary.in_row(row)
+        summary = VersionSummary.parse(name_of(row), row.summary)
         if not error and self._keys.trust.trusts(bytes.fromhex(summary.signer), summary.certificate) is None:
             error = f"its signer is not trusted: {self._keys.trust.advice(summary.certificate)}"
-        lag = max(0, VersionSummary.in_row(newest).sequence - summary.sequence)
+        lag = max(0, VersionSummary.parse(name_of(newest), newest.summary).sequence - summary.sequence)
         verdict = {"exists": "missing" not in error, "valid": not error, "version": summary.sequence}
         behind = "it has an earlier version" if row.revision < newest.revision else ""
         return verdict | {"digest": summary.digest, "lag": lag, "error": error or behind}
@@ -452,7 +318,7 @@ class ReplicatedStore(Closable):
                     revision, change = self._client().next_change([key], after, rows.allocate)
                     after = revision if change is None else change.revision
                 if change is not None and change.row is not None:
-                    yield self._artifact_in(change.row)
+                    yield self._versions.verified(name_of(change.row), change.row.value or b"")
                     deadline = time.monotonic() + timeout
                 elif change is None:
                     if (left := deadline - time.monotonic()) <= 0:

@@ -141,6 +141,14 @@ class Cache:
             self._discard(head.digest, str(error))
             return None
 
+    def find(self, digest: str, trust: TrustSet) -> Artifact | None:
+        """Like `get`, for a caller that knows only the version's digest."""
+        with contextlib.suppress(OSError, ArtifactError):
+            head = read_head(self._path(digest))
+            head.require(trust)
+            return self.get(head, trust) if head.digest == digest else None
+        return None
+
     def fill(self, source: Path, check_version: Callable[[Head], None], trust: TrustSet) -> Artifact | None:
         """Copy `source` into the cache, verify the copy, and load it. `check_version` may reject the copied version.
 

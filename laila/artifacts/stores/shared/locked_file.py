@@ -21,6 +21,7 @@ from laila.artifacts.stores.shared.store_directory import Fingerprint
 from laila.artifacts.stores.shared.store_locks import WriterHold
 from laila.errors import ArtifactError, ArtifactNotFound, BadValue, LailaError, LockLost
 from laila.system.files.durable_files import reported_unless_missing, share
+from laila.system.files.staging import intercepting
 
 
 class LockedFile:
@@ -52,7 +53,7 @@ class LockedFile:
     def publishing(self) -> Iterator[None]:
         """Publish what the block writes, even if it raises. Raises ArtifactError, and like `Publisher.publish`."""
         try:
-            with self._hold.staging.guarding(self._path, self._publish_saved):
+            with intercepting(self._path, self._publish_saved):
                 yield
         except BaseException as error:
             try:
@@ -100,7 +101,9 @@ class LockedFile:
         publisher = self._publisher
         self._hold.check()
         lineage.require_name(self._name, artifact)
-        self._base.require_fresh(self._name, artifact, self._load_previous, was_stored=False)
+        self._base.require_fresh(
+            self._name, artifact, self._load_previous, publisher.archive(self._name), was_stored=False
+        )
         base = replace(self._base, current=publisher.read_current(self._name))
         publisher.write_version(self._name, artifact, base, self._hold)
         # The version is published, so nothing below may fail because the lock has been lost since.

@@ -17,18 +17,23 @@ version, so that the numbers continue when the name is used again.
 from __future__ import annotations
 
 import contextlib
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from laila.artifacts import Artifact, Head, create_maif, read_head
 from laila.artifacts.signing import agent_id_of
 from laila.artifacts.stores import lineage
-from laila.artifacts.stores.keys import StoreKeys
+from laila.artifacts.stores.keys import SAMPLE, StoreKeys
 from laila.artifacts.stores.shared.rollback_guard import HighWaterMark, RollbackGuard
-from laila.artifacts.stores.shared.store_directory import SUFFIX, Fingerprint, StoreDirectory, names_in
+from laila.artifacts.stores.shared.store_directory import (
+    SUFFIX,
+    Fingerprint,
+    PlainFileList,
+    StoreDirectory,
+    names_in,
+)
 from laila.artifacts.stores.shared.store_locks import StoreLocks, WriterHold
-from laila.artifacts.stores.shared.version_reader import RESTORED, VersionReader, head_of
+from laila.artifacts.stores.shared.version_reader import VersionReader, head_of
 from laila.errors import (
     ArtifactError,
     ArtifactNotFound,
@@ -47,7 +52,6 @@ from laila.system.files.durable_files import (
 )
 from laila.system.files.reserve import is_full
 
-_SAMPLE = 16
 _PORTION = 64 << 10
 """Bytes that are set aside for a removal on a full volume: for its lock, its directories and its tombstone."""
 _PORTIONS = 4
@@ -56,34 +60,20 @@ RESERVE = _PORTIONS * _PORTION
 
 
 @dataclass(frozen=True, slots=True)
-class BaseVersion:
+class BaseVersion(lineage.Base):
     """The version that a new one follows.
 
     `current` is the head of the current file, its fingerprint if the file is invalid, or None if there is no file.
     """
 
-    current: Head | Fingerprint | None
-    sequence: int = 0
-    root: str = ""
-    fence: int = 0
+    current: Head | Fingerprint | None = None
     next_fence: int = 0
     """The fencing token of the next version: greater than `fence`, from `StoreLocks.claim`."""
-    plain_files: tuple[str, ...] = ()
-    is_removal: bool = False
 
     @classmethod
     def of(cls, file: Artifact | Head, current: Head | Fingerprint | None) -> BaseVersion:
-        return cls(current, file.sequence, file.root, file.fence, plain_files=lineage.plain_files(file))
-
-    def require_fresh(
-        self, name: str, artifact: Artifact, load: Callable[[], Artifact], *, was_stored: bool
-    ) -> None:
-        """Raise AlreadyPublished if the artifact is stale. `load` returns this version; see `lineage.is_stale`."""
-        if self.current is not None:
-            if self.root and lineage.is_stale(artifact, self, load, was_stored=was_stored):
-                raise lineage.stale_error(name, artifact, self.sequence)
-        elif (self.is_removal and (was_stored or artifact.version)) or 0 < artifact.sequence < self.sequence:
-            raise lineage.stale_error(name, artifact, None)
+        listed = lineage.plain_files(file)
+        return cls(file.sequence, file.root, listed, file.fence, exists=current is not None, current=current)
 
 
 class Publisher:
@@ -192,27 +182,23 @@ class Publisher:
         was_stored = bool(
             lineage.origin_digest(artifact, self._directory.key, name)
         ) or lineage.was_read_from(artifact, [self._directory.artifact(name)])
-        base.require_fresh(name, artifact, lambda: self.load_base(name, base), was_stored=was_stored)
+        base.require_fresh(
+            name, artifact, lambda: self.load_base(name, base), self.archive(name), was_stored=was_stored
+        )
         self.write_version(name, artifact, base, hold)
 
     def write_version(self, name: str, artifact: Artifact, base: BaseVersion, hold: WriterHold) -> None:
         """Publish an artifact that is not stale. Saves to other files may have taken its lineage beyond `base`."""
-        is_next_version = (
-            base.current is not None and artifact.sequence > base.sequence and not artifact.changed
-        )
-        if not is_next_version:
-            parent = artifact.version or base
-            fence = base.next_fence
-            if parent.fence > base.fence and parent.fence >= fence:  # another lock service issued that token
-                fence = self._locks.raise_offset(parent.fence, hold.token)
-            artifact.name_as(
-                name,
-                sequence=parent.sequence + 1,
-                parent=parent.root,
-                fence=fence,
-                plain_files=lineage.plain_files(artifact, base.plain_files),
-            )
+
+        def next_fence(fence: int) -> int:
+            is_foreign = fence > base.fence and fence >= base.next_fence  # another lock service has issued it
+            return self._locks.raise_offset(fence, hold.token) if is_foreign else base.next_fence
+
+        base.name_successor(name, artifact, self.archive(name), next_fence)
         self._save(name, artifact, base, hold)
+
+    def archive(self, name: str) -> PlainFileList:
+        return PlainFileList(self._directory, name)
 
     def remove(self, name: str) -> None:
         """Remove an artifact, if need be with the space of the reserve. Raises ArtifactNotFound, and like `publish`."""
@@ -258,11 +244,7 @@ class Publisher:
         """
         self._require_member()
         self._reader.apply_restore_record()
-        # The backup has brought an older record back too, so only the time exceeds the numbers that readers know.
-        sequence = max(self._guard.last_restore(), time.time_ns() // 1000)
-        record = create_maif(RESTORED)
-        record.add_text("older versions were put back on purpose", title="Restored")
-        record.name_as(RESTORED, sequence=sequence + 1)
+        record = self._guard.restore_record()
         with reported_unless_missing(f"write {self._directory.restored}"):
             make_directory(self._directory.restored.parent, below=self._directory.root)
             record.save(self._directory.restored, key=self._keys.signer)
@@ -330,8 +312,8 @@ class Publisher:
     def _base_without_file(self, name: str, current: Head | Fingerprint | None) -> BaseVersion:
         """The base when there is no valid current file: from the versions seen and the version that a removal left."""
         self._reader.apply_restore_record()
-        floor = self._guard.highest(name)
-        known = BaseVersion(current) if floor is None else BaseVersion(current, floor.sequence, floor.root)
+        floor = self._guard.highest(name) or HighWaterMark(0, "")
+        known = BaseVersion(floor.sequence, floor.root, exists=current is not None, current=current)
         head = head_of(self._directory, self._directory.removed(name), self._keys.trust)
         if head is None or head.name != name or head.sequence < known.sequence:
             return known
@@ -353,12 +335,12 @@ class Publisher:
         )
 
 
-def is_of_cluster(directory: StoreDirectory) -> bool:
-    """Return whether one of the first few artifacts has a certificate. Raises StorageError."""
-    heads = (
-        head_of(directory, directory.artifact(name)) for name in names_in(directory.root, SUFFIX)[:_SAMPLE]
-    )
-    return any(head and head.certificate for head in heads)
+def some_signers(directory: StoreDirectory) -> Iterator[tuple[bytes, bytes | None]]:
+    """Yield the keys and certificates of the first few artifacts. Raises StorageError."""
+    for name in names_in(directory.root, SUFFIX)[:SAMPLE]:
+        head = head_of(directory, directory.artifact(name))
+        if head is not None and head.signer and _is_intact(head):
+            yield bytes.fromhex(head.signer), head.certificate
 
 
 def _is_intact(head: Head) -> bool:

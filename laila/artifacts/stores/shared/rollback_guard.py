@@ -19,17 +19,21 @@ import re
 import secrets
 import shutil
 import threading
+import time
 import zlib
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
+from laila.artifacts import Artifact, create_maif
 from laila.errors import RolledBack, StorageError
 from laila.system.files.durable_files import reported, storage_error
 from laila.system.forks import unlocked_in_child
 from laila.system.macos import IS_MACOS
 
 log = logging.getLogger("laila.artifacts.stores.shared")
+RESTORED = "laila-restored"
+"""The name of the record of a restored backup."""
 _MARK = re.compile(r"([1-9][0-9]{0,18})\.([0-9a-f]{8,128})", re.ASCII)
 _RESET = "reset."
 """Begins the file that tells running processes that the versions of a name were forgotten."""
@@ -82,6 +86,20 @@ class RollbackGuard:
                 self._remember(name, stored)
             return self._highest.get(name)
 
+    def require(
+        self,
+        name: str,
+        floor: HighWaterMark | None,
+        mark: HighWaterMark,
+        location: str,
+        apply_restore: Callable[[], None],
+    ) -> None:
+        """Raise RolledBack for a version below `floor`, unless `apply_restore` finds that a backup was restored."""
+        if rollback_error(name, floor, mark, location) is not None:
+            apply_restore()
+            if (error := rollback_error(name, self.highest(name), mark, location)) is not None:
+                raise error
+
     def record(self, name: str, mark: HighWaterMark) -> None:
         """Remember a version that was verified. One older than the highest changes nothing.
 
@@ -128,6 +146,15 @@ class RollbackGuard:
         """The number of the newest restore that a process has applied, or 0. Raises StorageError."""
         known = self.highest(_RESTORES)
         return 0 if known is None else known.sequence
+
+    def restore_record(self) -> Artifact:
+        """Return an unsigned record that a backup has been restored."""
+        # The backup has brought an older record back too, so only the time exceeds the numbers that readers know.
+        sequence = max(self.last_restore(), time.time_ns() // 1000)
+        record = create_maif(RESTORED)
+        record.add_text("older versions were put back on purpose", title="Restored")
+        record.name_as(RESTORED, sequence=sequence + 1)
+        return record
 
     def apply_restore(self, record: HighWaterMark) -> None:
         """Forget all versions seen: once in the directory, and once in each process. Raises StorageError."""

@@ -1,8 +1,7 @@
-"""Signed artifacts on a volume that several nodes share.
+"""Signed artifacts on a volume or in a pool that several nodes share.
 
 The store has the interface of the public MAIF library's store (`locked_artifact`, `create`, `load`, `load_cached`) and
-a few more methods. It checks their arguments, and delegates to a `VersionReader` and a `Publisher`. Those two share the
-store's directory (store_directory.py), locks (store_locks.py) and rollback guard (rollback_guard.py).
+a few more methods. It checks their arguments, and delegates to on_volume.py or on_pool.py.
 """
 
 from __future__ import annotations
@@ -18,23 +17,20 @@ from laila.artifacts import Artifact, TrustSet, Version, create_maif
 from laila.artifacts.artifact import require_artifact
 from laila.artifacts.signing import agent_id_of
 from laila.artifacts.stores.keys import StoreKeys
-from laila.artifacts.stores.shared.cache import Cache
 from laila.artifacts.stores.shared.certificate_file import CertificateFile
-from laila.artifacts.stores.shared.locked_file import LockedFile
-from laila.artifacts.stores.shared.publisher import Publisher, is_of_cluster
-from laila.artifacts.stores.shared.rollback_guard import RollbackGuard
-from laila.artifacts.stores.shared.store_directory import SUFFIX, StoreDirectory, names_in
-from laila.artifacts.stores.shared.store_locks import StoreLocks
-from laila.artifacts.stores.shared.version_reader import VersionReader
-from laila.errors import AlreadyPublished, ArtifactNotFound, BadValue, Closed
+from laila.artifacts.stores.shared.on_volume import OnVolume
+from laila.artifacts.stores.shared.publisher import some_signers
+from laila.artifacts.stores.shared.store_directory import StoreDirectory
+from laila.errors import BadValue, Closed
 from laila.peering.limits import GIB
 from laila.system.closable import Closable
-from laila.system.files.durable_files import cache_home, reported
-from laila.system.files.revalidation import SMB, await_current
-from laila.system.files.volume_verdict import VolumeGuard
-from laila.system.keyring import Secret
+from laila.system.files.durable_files import cache_home
+from laila.system.keyring import Secret, cluster_keyring
+from laila.system.name_rules import check_name
+from laila.tables.opening import Storage, directory_of, open_table
 
 if TYPE_CHECKING:
+    from laila.artifacts.stores.shared.on_pool import OnPool
     from laila.locks import Holder, LockService
     from laila.peering.transport.identity import Identity
 
@@ -42,7 +38,7 @@ CACHE_BYTES = 4 * GIB
 
 
 class SharedArtifactStore(Closable):
-    """A directory of named, versioned artifacts that any number of threads, processes and nodes can share.
+    """Named, versioned artifacts that any number of threads, processes and nodes can share.
 
     Writers exclude each other. A reader gets the latest version, complete, under its own name and signed by a trusted
     key, or else an error. A writer that is killed leaves either the old version or the new one. These guarantees need
@@ -60,13 +56,14 @@ class SharedArtifactStore(Closable):
         ['first', 'second']
 
     Args:
-        shared_path: The shared directory. It is created if it is missing.
+        shared_path: The shared directory, which is created if it is missing. Or a pool, or its address:
+            `postgresql://…`, `s3://…`, or `laila://node1:7400,node2:7400/cluster` for the pool of nodes.
         local_cache: A private directory for cached copies and for the record of versions seen. Each store uses its own
             subdirectory. Defaults to a directory in LAILA_STATE_DIR, or else in the user's cache directory.
         identity: The identity that signs new versions. Defaults to that of this node or user.
         trust: The keys to trust. Defaults to `identity` and every node that has the cluster's secret.
         secret: The cluster's secret. Defaults to the content of the file named by LAILA_SECRET_FILE.
-        locks: A lock service, or a URL for `laila.locks.connect`. Defaults to flock on the volume.
+        locks: A lock service, or a URL for `laila.locks.connect`. Defaults to flock on the volume. A pool takes none.
         timeout: Seconds to wait for a lock, or None for no limit.
         node: This node's name in messages about locks.
         cache_bytes: The maximum total size of the cached copies, in bytes. There are at most 10,000 of them.
@@ -74,13 +71,13 @@ class SharedArtifactStore(Closable):
     Raises:
         UnsafeVolume: Nodes are known to read stale files on the volume, or its locks are known not to work and `locks`
             was not given.
-        StorageError: A directory cannot be used.
-        BadConfig: The secret cannot be read, or the URL in `locks` is not valid.
+        StorageError: A directory or the server cannot be used, or the server has no safe conditional writes.
+        BadConfig: The secret cannot be read, or an address is not valid.
     """
 
     def __init__(
         self,
-        shared_path: str | os.PathLike[str],
+        shared_path: Storage,
         local_cache: str | os.PathLike[str] | None = None,
         *,
         identity: Identity | None = None,
@@ -94,22 +91,28 @@ class SharedArtifactStore(Closable):
         if not isinstance(cache_bytes, int) or cache_bytes < 0:
             raise BadValue(f"cache_bytes must be a non-negative integer, not {cache_bytes!r}")
         home = Path(local_cache).absolute() if local_cache is not None else cache_home()
-        self._directory = directory = StoreDirectory(shared_path, home)
-        self.shared_path = str(directory.root)
-        example = 'SharedArtifactStore(path, locks="redis://HOST")'
-        volume = VolumeGuard(directory.root, file_locks=locks is None, example=example)
-        volume.admit()
-        self._cache = Cache(home / directory.cache_name, cache_bytes)
-        self.local_cache = str(self._cache.directory)
-        existing = partial(names_in, directory.root, SUFFIX)
-        self._guard = RollbackGuard(self._cache.directory / "seen", self._cache.prepare, existing)
-        self._keys = StoreKeys(
-            identity, trust, secret, CertificateFile(directory.root).read, partial(is_of_cluster, directory)
-        )
-        self._locks = StoreLocks(directory, volume, locks, timeout=timeout, node=node)
-        self._reader = VersionReader(directory, self._locks, self._cache, self._guard, self._keys.trust)
-        self._reader.apply_restore_record()
-        self._publisher = Publisher(directory, self._locks, self._reader, self._guard, self._keys)
+        self._versions: OnVolume | OnPool
+        if (path := directory_of(shared_path, locks)) is not None:
+            directory = StoreDirectory(path, home)
+            keys = StoreKeys(
+                identity,
+                trust,
+                secret,
+                CertificateFile(directory.root).read,
+                partial(some_signers, directory),
+            )
+            self._versions = OnVolume(directory, keys, home, cache_bytes, timeout, node, locks)
+        else:
+            from laila.artifacts.stores import rows  # a store on a directory needs no pools
+            from laila.artifacts.stores.shared import on_pool
+
+            with contextlib.ExitStack() as undo:
+                table = undo.enter_context(open_table(shared_path, cluster_keyring(secret)))
+                keys = rows.store_keys(table, identity, trust, secret)
+                self._versions = on_pool.OnPool(table, keys, home, cache_bytes, timeout, node)
+                undo.pop_all()
+        self.shared_path = self._versions.location
+        self.local_cache = str(self._versions.cache.directory)
         self._closed = False
 
     # -- the interface of the public MAIF library --------------------------------------------------------
@@ -122,6 +125,9 @@ class SharedArtifactStore(Closable):
         changes nothing. Use `edit` for a change that an exception undoes. A file that is written there by other means
         is published when the block ends, and replaced with the previous version if it is refused. Such a write is
         not atomic, and nothing stops it after the lock was lost.
+
+        In a pool, the path is that of a local copy, which lasts as long as the block. Readers take no lock there, and a
+        file that is written by other means is discarded if the block raises.
 
         Args:
             name: The artifact's name.
@@ -136,26 +142,14 @@ class SharedArtifactStore(Closable):
             ArtifactError: The block left a file that readers would reject.
             BadName: `name` is not a valid name.
         """
-        path = self._path(name)
-        if mode == "r":
-            if self._directory.mount.fstype in SMB:
-                self._reader.exists(name)  # puts back a file that a dead writer has displaced
-            with self._locks.shared(name, "reading"):
-                self._directory.revalidate(path)
-                with reported(f"read {path}"):
-                    await_current(path, self._directory.mount.fstype)
-                yield str(path)
-        elif mode == "w":
-            self._publisher.prepare()
-            with self._publisher.exclusive(name, "writing", accept_invalid=True) as (hold, base):
-                self._publisher.refuse_takeover(base.current)
-                with LockedFile(self._publisher, name, path, base, hold, self._keys.trust).publishing():
-                    yield str(path)
-        else:
+        self._locate(name)
+        if mode not in ("r", "w"):
             raise BadValue(f"the mode of a locked artifact must be 'r' or 'w', not {mode!r}")
+        with self._versions.reading(name) if mode == "r" else self._versions.writing(name) as path:
+            yield str(path)
 
     def create(self, name: str, content: str, *, title: str | None = None, exclusive: bool = False) -> str:
-        """Publish an artifact that contains one text item, and return its path.
+        """Publish an artifact that contains one text item, and return its path, or in a pool `ADDRESS#NAME`.
 
         Args:
             name: The artifact's name. If it already exists, the new artifact replaces it as its next version.
@@ -172,7 +166,7 @@ class SharedArtifactStore(Closable):
             StorageError: The file could not be written. The old version is unchanged.
             BadName: `name` is not a valid name.
         """
-        self._path(name)
+        self._locate(name)
         artifact = create_maif(agent_id_of(name))
         artifact.add_text(content, title=title)
         return self.put(name, artifact, exclusive=exclusive)
@@ -187,16 +181,16 @@ class SharedArtifactStore(Closable):
             StorageError: The volume cannot be read.
             BadName: `name` is not a valid name.
         """
-        self._path(name)
-        return self._reader.load(name)
+        self._locate(name)
+        return self._versions.load(name)
 
     def load_cached(self, name: str) -> Artifact:
         """Like `load`, but use the verified copy in the local cache if there is one.
 
         The result is never stale, because the number of the latest version is always read from the volume.
         """
-        self._path(name)
-        return self._reader.load_cached(name)
+        self._locate(name)
+        return self._versions.load_cached(name)
 
     # -- other methods -----------------------------------------------------------------------------------
 
@@ -207,14 +201,10 @@ class SharedArtifactStore(Closable):
             AlreadyPublished: The artifact was loaded from a version that is no longer the latest.
             BadValue: It is a version of another name, or not an artifact at all.
         """
-        path = self._path(name)
+        location = self._locate(name)
         require_artifact("put", artifact)
-        self._publisher.prepare()
-        with self._publisher.exclusive(name, "publishing") as (hold, base):
-            if exclusive and base.current is not None:
-                raise AlreadyPublished(f"the artifact {name!r} already exists in {self.shared_path}")
-            self._publisher.publish(name, artifact, base, hold)
-        return str(path)
+        self._versions.put(name, artifact, exclusive=exclusive)
+        return location
 
     @contextlib.contextmanager
     def edit(self, name: str, *, create: bool = False) -> Iterator[Artifact]:
@@ -226,21 +216,9 @@ class SharedArtifactStore(Closable):
             name: The artifact's name.
             create: If True, start with an empty artifact instead of raising ArtifactNotFound.
         """
-        self._path(name)
-        self._publisher.prepare()
-        with self._publisher.exclusive(name, "editing") as (hold, base):
-            if base.current is not None:
-                artifact = self._publisher.load_base(name, base)
-            elif create:
-                artifact = create_maif(agent_id_of(name))
-            else:
-                raise ArtifactNotFound(
-                    f"there is no artifact {name!r} in {self.shared_path} to edit; create() it first"
-                )
-            before = artifact.root
+        self._locate(name)
+        with self._versions.edit(name, create=create) as artifact:
             yield artifact
-            if artifact.changed or artifact.root != before:
-                self._publisher.publish(name, artifact, base, hold)
 
     def add(
         self, name: str, text: str, title: str | None = None, metadata: Mapping[str, Any] | None = None
@@ -258,8 +236,8 @@ class SharedArtifactStore(Closable):
 
         Returns None for a file without a lineage, as other MAIF programs write. Raises the same errors as `load`.
         """
-        self._path(name)
-        return self._reader.head(name).version
+        self._locate(name)
+        return self._versions.version(name)
 
     def history(self, name: str) -> tuple[Version, ...]:
         """Return the versions in the artifact's lineage, oldest first. Raises the same errors as `load`."""
@@ -267,32 +245,31 @@ class SharedArtifactStore(Closable):
 
     def exists(self, name: str) -> bool:
         """Return whether a file with this name exists, without verifying it. Raises StorageError or BadName."""
-        self._path(name)
-        return self._reader.exists(name)
+        self._locate(name)
+        return self._versions.exists(name)
 
     def names(self) -> list[str]:
         """Return the sorted names of all artifacts, without verifying their files. Raises StorageError."""
         self._require_open()
-        self._directory.require()
-        return names_in(self._directory.root, SUFFIX)
+        return self._versions.names()
 
     def holder(self, name: str) -> Holder | None:
         """Return the exclusive holder of the artifact's lock, or None if none is known. Raises LockUnavailable."""
-        self._path(name)
-        return self._locks.lock(name).holder()
+        self._locate(name)
+        return self._versions.holder(name)
 
     def remove(self, name: str) -> None:
         """Durably remove an artifact, even a damaged one. If the name is used again, its version numbers continue.
 
         Raises ArtifactNotFound, LockTimeout, LockLost or StorageError.
         """
-        self._path(name)
-        self._publisher.remove(name)
+        self._locate(name)
+        self._versions.remove(name)
 
     def forget_seen(self, name: str) -> None:
         """Forget which versions of `name` this user has seen, so that a deliberately restored older one is accepted."""
-        self._path(name)
-        self._guard.forget(name)
+        self._locate(name)
+        self._versions.guard.forget(name)
 
     def restored(self) -> None:
         """Record that the volume was restored from a backup, so that every reader accepts the older versions.
@@ -305,26 +282,25 @@ class SharedArtifactStore(Closable):
             StorageError: The record could not be written.
         """
         self._require_open()
-        self._publisher.write_restore_record()
+        self._versions.restored()
 
     def close(self) -> None:
         """Release all locks and file descriptors. Loaded artifacts remain usable. Calling this again does nothing."""
         if not self._closed:
             self._closed = True
-            self._locks.close()
+            self._versions.close()
 
     def __repr__(self) -> str:
         return f"<SharedArtifactStore {self.shared_path!r}{' closed' if self._closed else ''}>"
 
     # -- checks ------------------------------------------------------------------------------------------
 
-    def _path(self, name: str) -> Path:
-        """Check the name and the store, and return the artifact's path. Raises BadName, Closed or StorageError."""
-        path = self._directory.artifact(name)
+    def _locate(self, name: str) -> str:
+        """Check the name and the store, and return the artifact's location. Raises BadName, Closed or StorageError."""
+        check_name("artifact", name)
         self._require_open()
-        self._directory.format.check()
-        return path
+        return self._versions.location_of(name)
 
     def _require_open(self) -> None:
         if self._closed:
-            raise Closed(f"the store {self._directory.root} was closed; open it again")
+            raise Closed(f"the store {self.shared_path} was closed; open it again")

@@ -8,6 +8,7 @@
 <shared>/.laila/vouchers                key certificates that were renewed
 <shared>/.laila/restored.maif           a signed record that a backup was restored
 <shared>/.laila/removed/<name>.maif     a signed version that records that the artifact was removed
+<shared>/.laila/plain/<name>.ids        the ids of earlier files without a lineage (lineage.py)
 
 A fingerprint shows whether a file may have changed, without reading it. Changing a file updates its ctime, which no
 program can set. But that clock moves in steps, so a second change within one step does not show (Git calls this
@@ -17,18 +18,28 @@ and is marked as `unsettled`.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 from pathlib import Path
 from typing import TypeVar
 
 from laila.errors import RolledBack, StorageError
-from laila.system.files.durable_files import identity, make_directory, refuse_links, reported_unless_missing
+from laila.system.files.durable_files import (
+    fsync,
+    identity,
+    make_directory,
+    open_shared,
+    refuse_links,
+    reported,
+    reported_unless_missing,
+    sync_directory,
+)
 from laila.system.files.format_file import SHARED, FormatFile
 from laila.system.files.mounts import Mount, mount_of, remember, require_mounted
 from laila.system.files.reserve import Reserve
@@ -139,6 +150,28 @@ class StoreDirectory:
             "directory was deleted, restore it, or open the store again to start over",
             reason="ESTALE",
         )
+
+
+class PlainFileList:
+    """The `PlainFileArchive` of one name. Only the holder of its lock uses it. Raises StorageError."""
+
+    def __init__(self, directory: StoreDirectory, name: str) -> None:
+        self._directory = directory
+        self._path = directory.root / METADATA_DIR / "plain" / f"{name}.ids"
+
+    def __contains__(self, file_id: str) -> bool:
+        with contextlib.suppress(FileNotFoundError), reported_unless_missing(f"read {self._path}"):
+            return file_id.encode() in self._directory.read_current(self._path, self._path.read_bytes)
+        return False
+
+    def add(self, file_ids: Sequence[str]) -> None:
+        with reported(f"write {self._path}"):
+            refuse_links(self._path.parent)
+            make_directory(self._path.parent, below=self._directory.root)
+            with os.fdopen(open_shared(self._path, os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW), "a") as file:
+                print(*file_ids, file=file, flush=True)
+                fsync(file.fileno())
+            sync_directory(self._path.parent)
 
 
 def names_in(directory: Path, suffix: str = "", *, checked: bool = True) -> list[str]:

@@ -24,7 +24,11 @@ from laila.artifacts import Artifact, Head, TrustSet, Version, read_head
 from laila.artifacts.input_buffer import READ_UP_TO
 from laila.artifacts.stores.lineage import note_origin
 from laila.artifacts.stores.shared.cache import Cache
-from laila.artifacts.stores.shared.rollback_guard import HighWaterMark, RollbackGuard, rollback_error
+from laila.artifacts.stores.shared.rollback_guard import (
+    RESTORED,
+    HighWaterMark,
+    RollbackGuard,
+)
 from laila.artifacts.stores.shared.store_directory import StoreDirectory
 from laila.artifacts.stores.shared.store_locks import StoreLocks
 from laila.errors import (
@@ -41,8 +45,6 @@ from laila.system.files.revalidation import SMB
 from laila.system.name_rules import refuse_case_clash
 
 T = TypeVar("T")
-RESTORED = "laila-restored"
-"""The name of the record of a restored backup."""
 
 
 class VersionReader:
@@ -135,12 +137,7 @@ class VersionReader:
                 findings=(f"the lineage names {version.name!r} instead of {name!r}",),
             )
         mark = HighWaterMark(loaded.sequence, loaded.root)
-        error = rollback_error(name, floor, mark, str(path))
-        if error is not None:
-            self.apply_restore_record()
-            error = rollback_error(name, self._guard.highest(name), mark, str(path))
-        if error is not None:
-            raise error
+        self._guard.require(name, floor, mark, str(path), self.apply_restore_record)
 
     def _record_seen(self, name: str, version: Version | None) -> None:
         """Remember a version that was verified."""

@@ -16,13 +16,11 @@ import pytest
 
 import laila
 from laila import Manifest, ReplicatedPool, constant, variable
-from laila.artifacts.stores.replicated.lease import await_free
 from laila.errors import AccessDenied, ConditionFailed, HistoryCompacted, LailaError, Unreachable
 from laila.peering.transport.authorities import credential
 from laila.peering.verbs.memory_api import MemoryApi
 from laila.replication import pool as replicated
-from laila.replication import remote, timeouts
-from laila.replication.client import Batch, Value
+from laila.replication import remote
 from laila.replication.links import Links
 from laila.system.keyring import Role
 from tests.artifacts.stores.replicated.support import Cluster, artifact, url
@@ -353,19 +351,3 @@ def test_a_long_list_is_read_at_one_revision(cluster: Cluster, api: MemoryApi, s
     with repeating(write) as done:
         while len(done) < amount(3, 100):
             assert len({value[0] for value in api.remember(names).data}) == 1
-
-
-def test_the_lock_of_a_dead_writer_is_taken_over_even_if_it_does_not_expire(
-    pool: ReplicatedPool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A wrong clock can delay its expiry by hours."""
-    monkeypatch.setattr(timeouts, "LEASE", 0.05)
-    batch = Batch()
-    batch.put(b"lock", Value([b"a dead writer"]), ttl=3600.0)
-    pool.backend.client.commit(batch)
-    with ThreadPoolExecutor(1) as thread:
-        try:
-            thread.submit(await_free, pool.backend.client, b"lock").result(60)
-        finally:
-            batch.delete(b"lock")
-            pool.backend.client.commit(batch)

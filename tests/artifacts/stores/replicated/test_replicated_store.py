@@ -13,7 +13,7 @@ import pytest
 import laila
 from laila import ReplicatedPool, ReplicatedStore
 from laila.artifacts import TrustSet
-from laila.artifacts.stores.replicated import rows
+from laila.artifacts.stores import rows
 from laila.artifacts.trust import Renewed
 from laila.errors import (
     AlreadyPublished,
@@ -198,13 +198,13 @@ def test_an_edit_saves_only_what_was_added_to_the_current_version(store: Replica
 def test_an_edit_names_the_holder_that_it_waited_for(
     store: ReplicatedStore, places: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("laila.artifacts.stores.replicated.lease.RENEWALS", 100)
+    monkeypatch.setattr("laila.tables.lease.RENEWALS", 100)
     with (
         ReplicatedStore(places) as other,
         store.edit("plan"),
         pytest.raises(LockTimeout, match=f"pid {os.getpid()}"),
     ):
-        other._client().timeout = 0.01
+        other._versions._timeout = 0.01
         with other.edit("plan"):
             pass
 
@@ -269,7 +269,9 @@ def test_signers_are_trusted_under_a_new_secret_once_they_are_certified(places: 
         with pytest.raises(UntrustedSigner):
             new.load("ours")
         both = Keyring([NEW_SECRET, OLD_SECRET])
-        assert rows.renew_certificates(old._client(), TrustSet(secret=both), both.secrets) == Renewed(1, 1, 1)
+        assert rows.renew_certificates(old._versions.table, TrustSet(secret=both), both.secrets) == Renewed(
+            1, 1, 1
+        )
     with opened(NEW_SECRET) as new:
         assert new.load("ours").texts == ["ours"]
         assert not any(row["valid"] for row in new.verify_replicas("theirs").values())

@@ -112,7 +112,9 @@ def test_many_processes_at_once(tmp_path: Path) -> None:
 @pytest.fixture
 def networked(store: SharedArtifactStore) -> SharedArtifactStore:
     """A store that takes its volume for one of many kernels, where a rename may leave nothing for a moment."""
-    store._directory.mount = replace(store._directory.mount, fstype="fuse.glusterfs", source="server:/volume")
+    store._versions._directory.mount = replace(
+        store._versions._directory.mount, fstype="fuse.glusterfs", source="server:/volume"
+    )
     return store
 
 

@@ -47,9 +47,9 @@ def copies(store: SharedArtifactStore) -> list[Path]:
 
 def settle(store: SharedArtifactStore, name: str) -> None:
     """Load until the copy is served by its fingerprint."""
-    hits = store._cache.counts["hits"]
+    hits = store._versions.cache.counts["hits"]
     deadline = time.monotonic() + 60
-    while store._cache.counts["hits"] == hits:
+    while store._versions.cache.counts["hits"] == hits:
         assert time.monotonic() < deadline
         store.load_cached(name)
 
@@ -71,7 +71,7 @@ def change(path: Path, at: int = -600) -> None:
 def test_an_unchanged_copy_is_served_without_hashing_it(store: SharedArtifactStore) -> None:
     store.put("blob", blob(1, 5 * MIB))
     settle(store, "blob")
-    counts = store._cache.counts
+    counts = store._versions.cache.counts
     checks, hits = counts["checks"], counts["hits"]
     for _ in range(5):
         assert first(store.load_cached("blob")) == 1
@@ -82,7 +82,7 @@ def test_a_large_copy_is_served_so_from_the_second_time_on(store: SharedArtifact
     store.put("blob", blob(1, 5 * MIB))
     store.load_cached("blob")
     store.load_cached("blob")
-    assert (store._cache.counts["hits"], store._cache.counts["checks"]) == (1, 0)
+    assert (store._versions.cache.counts["hits"], store._versions.cache.counts["checks"]) == (1, 0)
 
 
 def test_a_new_process_verifies_the_copy_once(open_store: Open) -> None:
@@ -91,7 +91,11 @@ def test_a_new_process_verifies_the_copy_once(open_store: Open) -> None:
         settle(store, "blob")
     with open_store() as store:
         assert first(store.load_cached("blob")) == 1
-        assert (store._cache.counts["fills"], store._cache.counts["checks"], store._cache.counts["hits"]) == (
+        assert (
+            store._versions.cache.counts["fills"],
+            store._versions.cache.counts["checks"],
+            store._versions.cache.counts["hits"],
+        ) == (
             0,
             1,
             0,
@@ -111,7 +115,7 @@ def test_a_changed_copy_is_noticed_and_fetched_again(
     change(copy, at=500)
     with caplog.at_level(logging.WARNING, "laila.artifacts.stores.shared"):
         assert first(store.load_cached("blob")) == 1
-    assert store._cache.counts["damaged"] == 1
+    assert store._versions.cache.counts["damaged"] == 1
     assert "fetched again" in caplog.text
     assert first(load_maif(copies(store)[0])) == 1
 
@@ -135,7 +139,7 @@ def test_a_spoiled_copy_is_fetched_again(store: SharedArtifactStore, spoil: Call
     copy.chmod(0o600)
     spoil(copy)
     assert first(store.load_cached("blob")) == 1
-    assert store._cache.counts["fills"] == 2
+    assert store._versions.cache.counts["fills"] == 2
 
 
 def test_a_copy_that_was_exchanged_for_another_good_artifact(store: SharedArtifactStore) -> None:
@@ -148,7 +152,7 @@ def test_a_copy_that_was_exchanged_for_another_good_artifact(store: SharedArtifa
     two.replace(one)
     assert first(store.load_cached("one")) == 1
     assert first(store.load_cached("two")) == 2
-    assert (store._cache.counts["damaged"], store._cache.counts["fills"]) == (1, 4)
+    assert (store._versions.cache.counts["damaged"], store._versions.cache.counts["fills"]) == (1, 4)
 
 
 def test_a_copy_changed_while_an_artifact_of_it_is_in_use_never_gives_other_bytes(
@@ -238,16 +242,16 @@ def test_the_least_recently_used_copies_go(open_store: Open) -> None:
         store.load_cached(f"blob{number}")
     for age, copy in enumerate(sorted(copies(store), key=lambda path: path.stat().st_mtime_ns)):
         os.utime(copy, (1000 + age, 1000 + age))
-    store._cache._touched.clear()
+    store._versions.cache._touched.clear()
     store.load_cached("blob0")  # used again
     store.put("blob3", blob(3))
     store.load_cached("blob3")
-    assert store._cache.counts["evicted"] == 1
-    fills = store._cache.counts["fills"]
+    assert store._versions.cache.counts["evicted"] == 1
+    fills = store._versions.cache.counts["fills"]
     assert [first(store.load_cached(name)) for name in ("blob0", "blob2", "blob3")] == [0, 2, 3]
-    assert store._cache.counts["fills"] == fills
+    assert store._versions.cache.counts["fills"] == fills
     assert first(store.load_cached("blob1")) == 1
-    assert store._cache.counts["fills"] == fills + 1
+    assert store._versions.cache.counts["fills"] == fills + 1
 
 
 def test_all_processes_together_keep_the_number_of_copies_bounded(
@@ -260,7 +264,7 @@ def test_all_processes_together_keep_the_number_of_copies_bounded(
         with open_store(cache_bytes=40 * MIB) as store:
             store.create("status", str(number))
             store.load_cached("status")
-            evictions += bool(store._cache.counts["evicted"])
+            evictions += bool(store._versions.cache.counts["evicted"])
             assert len(copies(store)) <= 40
     assert evictions == 4
 
@@ -274,8 +278,8 @@ def test_the_versions_seen_of_removed_names_are_bounded(
     for number in range(6):
         store.create(f"job-{number}", "text")
         store.remove(f"job-{number}")
-    assert len(store._guard.names()) == 4
-    assert "kept" in store._guard.names()
+    assert len(store._versions.guard.names()) == 4
+    assert "kept" in store._versions.guard.names()
 
 
 def test_the_cache_may_vanish_before_any_system_call(
@@ -342,7 +346,7 @@ def test_what_killed_fillers_left_is_removed(store: SharedArtifactStore) -> None
         os.utime(path, (1000, 1000))
     with alive.open("r+b") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
-        store._cache._evict(0)
+        store._versions.cache._evict(0)
         assert sorted(path.name for path in new.iterdir()) == ["alive", "fresh"]
 
 

@@ -40,7 +40,7 @@ def clock(root: Path, stack: contextlib.ExitStack) -> Write:
 
 
 def registration(root: Path, stack: contextlib.ExitStack) -> Write:
-    files = stack.enter_context(DistributedAgent("worker", root))._files
+    files = stack.enter_context(DistributedAgent("worker", root))._storage.files
     return lambda: stack.enter_context(files.new_file(b"record"))
 
 

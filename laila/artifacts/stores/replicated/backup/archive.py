@@ -30,7 +30,7 @@ from typing import IO
 
 from laila.artifacts import Artifact, Signer, TrustSet
 from laila.artifacts.signing import verify_signature
-from laila.artifacts.stores.replicated import rows
+from laila.artifacts.stores import rows
 from laila.artifacts.trust import raw_key
 from laila.codec import Buffer, Encoded
 from laila.errors import BadValue, Corrupt, UntrustedSigner

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from laila.artifacts import Signer, TrustSet
-from laila.artifacts.stores.replicated import rows
+from laila.artifacts.stores import rows
 from laila.artifacts.stores.replicated.backup.archive import (
     BackupSummary,
     BackupWriter,
@@ -21,6 +21,7 @@ from laila.errors import ArtifactError, Corrupt, UntrustedSigner
 from laila.replication.client import Client
 from laila.replication.commands import FILE, Row
 from laila.replication.pool import ENTRY, record_of
+from laila.replication.replica_table import ReplicaTable, name_of
 
 
 def dump(
@@ -30,13 +31,13 @@ def dump(
     write: Callable[[Buffer], object],
     progress: OnProgress = no_progress,
 ) -> BackupSummary:
-    """Write a backup through `write`. What cannot be trusted is listed as `missing`. Raises QuorumLost."""
+    """Write a backup through `write`. Untrusted artifacts are listed as `missing`. Raises QuorumLost."""
 
     def write_and_renew(data: Buffer) -> None:
         write(data)
         renew()
 
-    trust.learn(rows.certificates(client))
+    trust.learn(rows.certificates(ReplicaTable(lambda: client)))
     with client.snapshot(rows.allocate) as (header, snapshot, renew):
         writer = BackupWriter(write_and_renew, client.transport.store, header.revision, signer)
         summary, total = writer.summary, sum(header.totals.get(space, (0, 0))[0] for space in (ENTRY, FILE))
@@ -50,7 +51,7 @@ def _add(writer: BackupWriter, row: Row, trust: TrustSet) -> None:
     assert row.value is not None
     missing = writer.summary.missing
     if row.key.startswith(FILE):
-        name = rows.name_of(row.key)
+        name = name_of(row)
         try:
             artifact = rows.verified(name, row.value, trust)
         except UntrustedSigner as error:

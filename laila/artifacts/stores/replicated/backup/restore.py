@@ -14,20 +14,21 @@ from dataclasses import dataclass
 from typing import Literal, TypeVar
 
 from laila.artifacts import TrustSet
-from laila.artifacts.stores.replicated import rows
+from laila.artifacts.stores import rows
 from laila.artifacts.stores.replicated.backup.archive import OnProgress, VerifiedBackup, no_progress
-from laila.artifacts.stores.replicated.rows import VersionSummary
 from laila.artifacts.stores.replicated.store import ReplicatedStore
+from laila.artifacts.stores.rows import VersionSummary
 from laila.codec import Encoded
 from laila.errors import ConditionFailed, UntrustedSigner
 from laila.pools.base import Pool
 from laila.pools.expiry import NOTICE_KEY
 from laila.pools.ids import INDEX, NAMED_ID, NAMED_VERSION, split_reference
 from laila.replication.admin import revision_floor
-from laila.replication.client import Batch, Client
+from laila.replication.client import Batch, Client, Value
 from laila.replication.commands import MAX_INLINE_OPERATIONS
 from laila.replication.pool import ReplicatedPool
 from laila.replication.protocol import ANY, SkipTo
+from laila.replication.replica_table import ReplicaTable, replica_key
 from laila.system.buffers import same
 from laila.system.keyring import Keyring
 
@@ -112,9 +113,13 @@ class _Restore:
 
     def compare_artifacts(self, client: Client) -> None:
         digests = self._backup.artifact_digests
-        for name, row in zip(digests, client.get(list(map(rows.key_of, digests)), values=False), strict=True):
+        for name, row in zip(
+            digests,
+            ReplicaTable(lambda: client).get(list(map(rows.key_of, digests)), values=False),
+            strict=True,
+        ):
             if row is not None:
-                self._artifacts[name] = VersionSummary.in_row(row).digest == digests[name].hex()
+                self._artifacts[name] = VersionSummary.parse(name, row.summary).digest == digests[name].hex()
 
     def require_no_conflict(self) -> None:
         conflicts = sorted(name for name, equal in (self._artifacts | self._entries).items() if not equal)
@@ -134,7 +139,12 @@ class _Restore:
                     if name in self._artifacts:
                         store.save(name, artifact.copy())
                     else:
-                        rows.put_artifact(batch, name, artifact, data, replace=False)
+                        batch.put(
+                            replica_key(rows.key_of(name)),
+                            Value([data]),
+                            summary=VersionSummary.of(artifact).packed(),
+                            replace=False,
+                        )
             client.commit(batch)
 
     def write_entries(self, pool: Pool) -> None:
@@ -199,7 +209,7 @@ def _certify_writers(
         if current.trusts(bytes.fromhex(key), bytes.fromhex(certificate) or None) is None
     }
     if secret is not None:
-        rows.add_certificates(client, keys, secret.secrets)
+        rows.add_certificates(ReplicaTable(lambda: client), keys, secret.secrets)
     elif keys:
         options = " ".join(f"--trust {key.hex()}" for key in sorted(keys))
         raise UntrustedSigner(

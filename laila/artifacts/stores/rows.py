@@ -1,7 +1,6 @@
-"""Artifacts as rows of the replicated table, and the certificates that keep their signers trusted.
+"""Artifacts as the rows of a `Table`, and the certificates that keep their signers trusted.
 
-The key of an artifact is that of the published file `NAME.maif`. The row's summary describes the version, so that a
-save and a rotation of the secret need not read the file.
+A row's summary describes the version, so that a save and a rotation of the secret need not read the file.
 """
 
 from __future__ import annotations
@@ -11,6 +10,7 @@ import mmap
 import tempfile
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,19 +19,19 @@ import msgspec
 from laila.artifacts import Artifact, Signer, TrustSet
 from laila.artifacts.signing import certify
 from laila.artifacts.stores import lineage
+from laila.artifacts.stores.keys import SAMPLE, StoreKeys
 from laila.artifacts.trust import KEY_SIZE, CertifiedKey, Renewed, unpack_certificates
 from laila.codec import Buffer
 from laila.errors import ArtifactCorrupt, RolledBack
-from laila.replication.client import Batch, Client, Value
-from laila.replication.commands import FILE, Row, pack
+from laila.peering.transport.identity import Identity
+from laila.pools.table import ANY_VERSION, ARTIFACTS, StoredRow, Table
 from laila.system.files.durable_files import reported
+from laila.system.keyring import Secret
 
 IN_MEMORY = 16 << 20
 """The size up to which a version is kept in memory. A larger one is in an anonymous file in TMPDIR."""
-_SUFFIX = ".maif"
-_CERTIFICATE = b"c"
-_FORGOTTEN = b"g"
-"""Begins the key that keeps the `plain_files` of a forgotten artifact, for the next one with its name."""
+CERTIFICATES = "certificates"
+RESTORE_RECORD = "restores/latest"
 
 
 class VersionSummary(NamedTuple):
@@ -56,49 +56,26 @@ class VersionSummary(NamedTuple):
         )
 
     @classmethod
-    def in_row(cls, row: Row) -> VersionSummary:
+    def parse(cls, name: str, data: bytes | None) -> VersionSummary:
         """Raises ArtifactCorrupt, since whoever may write can put anything there."""
         try:
-            summary: VersionSummary = msgspec.msgpack.decode(row.summary or b"", type=cls)
+            summary: VersionSummary = msgspec.msgpack.decode(data or b"", type=cls)
             bytes.fromhex(summary.signer)
+            bytes.fromhex(summary.digest)
         except (msgspec.DecodeError, ValueError) as error:
             raise ArtifactCorrupt(
-                f"it was not saved as an artifact ({error}); forget it", path=name_of(row.key)
+                f"it is damaged, or was not saved as an artifact ({error}); remove or forget it", path=name
             ) from None
         return summary
 
-
-def key_of(name: str) -> bytes:
-    return FILE + f"{name}{_SUFFIX}".encode()
-
-
-def name_of(key: bytes) -> str:
-    return key.removeprefix(FILE).decode().removesuffix(_SUFFIX)
+    def packed(self) -> bytes:
+        return msgspec.msgpack.encode(
+            self if self.plain_files else self[:-1]
+        )  # the last field is rarely needed
 
 
-def put_artifact(batch: Batch, name: str, artifact: Artifact, data: Buffer, *, replace: bool = True) -> None:
-    """Add a version to a transaction. `data` is the artifact's file."""
-    summary = VersionSummary.of(artifact)
-    fields = summary if summary.plain_files else summary[:-1]  # the last one is optional, and rarely needed
-    batch.put(key_of(name), Value([data]), summary=pack(fields), replace=replace)
-
-
-def delete_artifact(client: Client, batch: Batch, name: str) -> None:
-    """Add the deletion of an artifact to a transaction."""
-    (row,) = client.get([key_of(name)], values=False)
-    batch.delete(key_of(name))
-    with contextlib.suppress(ArtifactCorrupt):
-        if row is not None and (plain_files := VersionSummary.in_row(row).plain_files):
-            batch.put(forgotten_key(name), Value([]), summary=" ".join(plain_files).encode())
-
-
-def forgotten_key(name: str) -> bytes:
-    return _FORGOTTEN + name.encode()
-
-
-def forgotten_files(row: Row | None) -> tuple[str, ...]:
-    """Return the `plain_files` in the row of a `forgotten_key`."""
-    return () if row is None else tuple((row.summary or b"").decode(errors="replace").split())
+def key_of(name: str) -> str:
+    return f"{ARTIFACTS}/{name}"
 
 
 def signed(artifact: Artifact, signer: Signer) -> Buffer:
@@ -128,6 +105,8 @@ def allocate(size: int) -> memoryview:
 
 def verified(name: str, data: Buffer, trust: TrustSet | None) -> Artifact:
     """Return the artifact in a file. Raises ArtifactError unless it is a trusted version of this name."""
+    if not len(data):
+        raise ArtifactCorrupt("its row is damaged; remove or forget it, and restore a backup", path=name)
     artifact = Artifact.from_bytes(memoryview(data).toreadonly(), trust=trust, path=name)
     if (version := artifact.version) is not None and version.name != name:
         raise RolledBack(
@@ -136,47 +115,51 @@ def verified(name: str, data: Buffer, trust: TrustSet | None) -> Artifact:
     return artifact
 
 
-def certificates(client: Client) -> list[CertifiedKey]:
-    """Return the certificates that were issued after their keys had signed."""
-    return [
-        pair
-        for data in client.scan(_CERTIFICATE, lambda row: row.summary)
-        for pair in unpack_certificates(data or b"")
-    ]
+def store_keys(
+    table: Table, identity: Identity | None, trust: TrustSet | None, secret: Secret | None
+) -> StoreKeys:
+    return StoreKeys(
+        identity, trust, secret, partial(certificates, table), lambda: filter(None, signers(table, SAMPLE))
+    )
 
 
-def add_certificates(client: Client, keys: Iterable[bytes], secrets: Sequence[str]) -> None:
+def certificates(table: Table) -> list[CertifiedKey]:
+    """Return the certificates that were issued after their keys had signed. They are not verified."""
+    pairs = []
+    for name in table.names(CERTIFICATES):
+        with contextlib.suppress(ValueError):
+            pairs += unpack_certificates(bytes.fromhex(name))
+    return pairs
+
+
+def add_certificates(table: Table, keys: Iterable[bytes], secrets: Sequence[str]) -> None:
     """Certify these keys under each secret."""
-    batch, known = Batch(), set(certificates(client))
-    missing = [
-        pair for key in keys for secret in secrets if (pair := (key, certify(secret, key))) not in known
-    ]
-    for key, certificate in missing:
-        batch.put(_CERTIFICATE + (key + certificate).hex().encode(), Value([]), summary=key + certificate)
-    if missing:
-        client.commit(batch, frees_space=True)
+    wanted = {(key, certify(secret, key)) for key in keys for secret in secrets}
+    for key, certificate in wanted.difference(certificates(table)):
+        table.put(f"{CERTIFICATES}/{(key + certificate).hex()}", ANY_VERSION)
 
 
-def renew_certificates(client: Client, trust: TrustSet, secrets: Sequence[str]) -> Renewed:
+def renew_certificates(table: Table, trust: TrustSet, secrets: Sequence[str]) -> Renewed:
     """Certify the trusted signers of all artifacts under each secret."""
-    trust.learn(certificates(client))
-    artifacts = Counter(client.scan(FILE, _signer_of))
+    trust.learn(certificates(table))
+    artifacts = Counter(signers(table))
     trusted = [signer for signer in artifacts if signer and trust.trusts(*signer)]
     keys = {key for key, _ in trusted}
-    add_certificates(client, keys, secrets)
+    add_certificates(table, keys, secrets)
     files = sum(artifacts[signer] for signer in trusted)
     return Renewed(files, artifacts.total() - files, len(keys))
 
 
-def is_of_cluster(client: Client) -> bool:
-    """Return whether any artifact has a certificate."""
-    return any(signer and signer[1] for signer in client.scan(FILE, _signer_of))
+def signers(table: Table, limit: int | None = None) -> list[tuple[bytes, bytes | None] | None]:
+    """Return the `signer_of` each artifact."""
+    keys = list(map(key_of, table.names(ARTIFACTS, limit)))
+    return [signer_of(row) for row in table.get(keys, values=False) if row]
 
 
-def _signer_of(row: Row) -> tuple[bytes, bytes | None] | None:
-    """A writer whose credential is about to be revoked must not be able to stop that with an invalid row."""
+def signer_of(row: StoredRow) -> tuple[bytes, bytes | None] | None:
+    """Return the key and the certificate in a summary. An invalid row must not stop the revocation of its writer."""
     with contextlib.suppress(ArtifactCorrupt):
-        summary = VersionSummary.in_row(row)
+        summary = VersionSummary.parse("", row.summary)
         if len(key := bytes.fromhex(summary.signer)) == KEY_SIZE:
             return key, summary.certificate
     return None

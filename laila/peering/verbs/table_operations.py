@@ -1,0 +1,83 @@
+"""The calls on a pool's `Table`, as requests to the built-in service `TABLE_SERVICE`. Values travel as buffers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from laila.codec import Buffer
+from laila.errors import BadValue
+from laila.peering.wire.messages import ServiceAnswer
+
+if TYPE_CHECKING:
+    from laila.pools.table import Table
+
+TABLE_SERVICE = "laila/table"
+MAX_KEYS = 4096
+"""The most keys in one request."""
+MAX_FIELD = 1024
+"""The longest key, version or summary."""
+_WRITES = ("put", "delete")
+_KEY_COUNTS = {"info": 0, "time": 0, "names": 1, "put": 1, "delete": 1}
+_BATCHES = ("get", "summaries", "marks")
+
+
+class TableRequest(NamedTuple):
+    """One call. For "names", the only key is the space."""
+
+    do: str
+    pool: str
+    keys: Sequence[str] = ()
+    version: str | None = None
+    summary: bytes = b""
+    limit: int | None = None
+
+    @classmethod
+    def from_wire(cls, fields: Any, buffers: Sequence[Buffer]) -> TableRequest:
+        """Return a peer's request. Raises BadValue."""
+        match fields:
+            case {
+                "do": str(do),
+                "pool": str(pool),
+                "keys": list(keys),
+                "version": None | str() as version,
+                "summary": bytes(summary),
+                "limit": None | int() as limit,
+            } if (
+                (len(keys) <= MAX_KEYS if do in _BATCHES else len(keys) == _KEY_COUNTS.get(do))
+                and all(type(key) is str for key in keys)
+                and max(map(len, (pool, version or "", summary, *keys))) <= MAX_FIELD
+                and len(buffers) <= (do == "put")
+                and 0 <= (limit or 0) <= MAX_KEYS
+            ):
+                return cls(do, pool, keys, version, summary, limit)
+        raise BadValue(
+            f"this is not a valid request to the service {TABLE_SERVICE}; see docs/reference/wire.md"
+        )
+
+    @property
+    def writes(self) -> bool:
+        return self.do in _WRITES
+
+    def answer(self, table: Table, buffers: Sequence[Buffer]) -> ServiceAnswer:
+        """Make the call on a table."""
+        result: object = None
+        values: list[Buffer] = []
+        match self.do:
+            case "info":
+                result = list(table.info())
+            case "time":
+                result = table.time()
+            case "get" | "summaries":
+                rows = table.get(self.keys, values=self.do == "get")
+                result = [row and [row.version, row.summary, len(row.value) > 0] for row in rows]
+                values = [row.value for row in rows if row and len(row.value)]
+            case "marks":
+                result = table.marks(self.keys)
+            case "names":
+                result = table.names(self.keys[0], self.limit)
+            case "put":
+                result = table.put(self.keys[0], self.version, buffers[0] if buffers else b"", self.summary)
+            case "delete":
+                result = table.delete(self.keys[0], self.version or "")
+        return ServiceAnswer({"result": result}, values)

@@ -1,0 +1,278 @@
+"""`Table`: what stores and agents need of a pool, which is rows of bytes that are replaced on a condition.
+
+A key is `SPACE/NAME`, such as `tasks/image-1`. Rows are no entries: listings omit them, and they never expire. One
+conformance suite (tests/tables/test_table_conformance.py) tests every implementation.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from abc import abstractmethod
+from collections.abc import Callable, Sequence
+from functools import cached_property
+from itertools import islice
+from typing import NamedTuple
+
+import msgspec
+
+from laila.codec import Buffer, Encoded
+from laila.errors import BadConfig, Busy, Corrupt, StorageError
+from laila.pools.backend import Backend, Searchable, Tagged, before_change
+from laila.pools.backends import record_format
+from laila.pools.entries import record_digest
+from laila.pools.expiry import recent_time
+from laila.pools.ids import TABLE_ROW
+from laila.pools.server_clock import ServerClock
+from laila.system.closable import Closable
+
+ANY_VERSION = "*"
+"""Makes a write unconditional."""
+ARTIFACTS = "artifacts"
+"""The space whose rows a replica also publishes as files."""
+FORMAT = b"table 1"
+_IDENTITY = "table/identity"
+_PREFIX = "laila-"
+_HASHED = "#"
+_MAX_STEM = 240
+"""A longer key is replaced by its hash here, because S3 could not list it by its space otherwise."""
+_MARKS = 256
+_MAX_CONFLICTS = 1000
+
+
+class StoredRow(NamedTuple):
+    """A row as it was read. A damaged one has only its `version`, so that it can be replaced or deleted.
+
+    Attributes:
+        version: An opaque string that changes with every write, and never returns.
+        summary: A few hundred bytes that can be read without the value. The first one is the row's *mark*.
+    """
+
+    version: str
+    summary: bytes = b""
+    value: Buffer = b""
+
+
+class TableInfo(NamedTuple):
+    """The constant facts about a table.
+
+    Attributes:
+        id: The same for all its users, whichever address they have. Empty if it is new and cannot be written.
+        detects_rollback: Whether the storage notices by itself that an older state was put back.
+        resolution: The seconds by which its clock may lag.
+    """
+
+    id: str
+    detects_rollback: bool = False
+    resolution: float = 0.0
+
+
+class Table(Closable):
+    """Rows by key. Thread-safe. Each call on one row is atomic, and a write is as durable as the pool's.
+
+    All methods raise the errors of the pool, whose `executed` says whether a write may have taken effect.
+    """
+
+    location: str
+    """How messages refer to it. It has no password."""
+
+    @abstractmethod
+    def info(self) -> TableInfo:
+        """Describe the table. Raises BadConfig if it has an unknown format."""
+
+    @abstractmethod
+    def time(self) -> float:
+        """Return the Unix time by the server's clock."""
+
+    @abstractmethod
+    def get(self, keys: Sequence[str], *, values: bool = True) -> list[StoredRow | None]:
+        """Return the row of each key. Without `values`, a summary may be newer than the version beside it."""
+
+    @abstractmethod
+    def put(self, key: str, version: str | None, value: Buffer = b"", summary: bytes = b"") -> str | None:
+        """Write a row if it has this version, or with None if there is none. Return the new version, or else None."""
+
+    @abstractmethod
+    def delete(self, key: str, version: str) -> bool:
+        """Delete a row if it has this version, and return whether it did."""
+
+    @abstractmethod
+    def names(self, space: str, limit: int | None = None) -> list[str]:
+        """Return the names in a space, sorted. With a `limit`, return any that many."""
+
+    def marks(self, keys: Sequence[str]) -> list[int | None]:
+        """Return the mark of each row, in few requests however many there are. An empty summary has the mark 0."""
+        return [row and _mark(row.summary) for row in self.get(keys, values=False)]
+
+    def update(self, key: str, change: Callable[[bytes], bytes]) -> None:
+        """Replace a value, which is empty if there is no row, with what `change` makes of it."""
+        for _ in range(_MAX_CONFLICTS):
+            (row,) = self.get([key])
+            if self.put(key, row and row.version, change(bytes(row.value) if row else b"")):
+                return
+        raise Busy(f"others keep changing {key} in {self.location}; try again")
+
+    def close(self) -> None:
+        """Release what the table has opened itself."""
+
+    @cached_property
+    def clock(self) -> ServerClock:
+        """The server's clock, for readings that need no request each."""
+        return ServerClock.of(self.time)
+
+
+class _Head(NamedTuple):
+    nonce: bytes
+    """Tags are digests, so without it an equal row would have its former version again."""
+    key: str
+    summary: bytes
+
+
+class PoolTable(Table):
+    """Rows as the records of a backend.
+
+    A listing of S3 shows no content, but it does show sizes. So each record is padded until its size tells its mark.
+    """
+
+    def __init__(self, backend: Backend, location: str) -> None:
+        self.location = location
+        self._backend = backend
+        self._tagged = backend if isinstance(backend, Tagged) else _Digests(backend)
+
+    def info(self) -> TableInfo:
+        (row,) = self.get([_IDENTITY])
+        if row is None:
+            try:
+                self.put(_IDENTITY, None, os.urandom(16), FORMAT)
+            except StorageError as error:
+                if error.reason not in ("EACCES", "EROFS"):
+                    raise
+            (row,) = self.get([_IDENTITY])
+        if row is not None and row.summary != FORMAT:
+            raise BadConfig(
+                f"the artifacts and tasks in {self.location} have a format that this version of laila does not know; "
+                "use the version that wrote them, or another pool"
+            )
+        clock = self._backend.clock
+        resolution = clock.resolution if isinstance(clock, ServerClock) else 0.0
+        return TableInfo(bytes(row.value).hex() if row else "", resolution=resolution)
+
+    def time(self) -> float:
+        return recent_time(self._backend.clock)
+
+    def get(self, keys: Sequence[str], *, values: bool = True) -> list[StoredRow | None]:
+        stored = list(map(_record_key, keys))
+        if values or self._tagged is not self._backend:
+            rows = self._read(stored)
+            return rows if values else [row and row._replace(value=b"") for row in rows]
+        tags = {key: tag for key, tag in zip(stored, self._tagged.tags(stored), strict=True) if tag}
+        peeks = dict(zip(tags, self._backend.peek(list(tags)), strict=True))
+        return [(peek := peeks.get(key)) and StoredRow(tags[key], _head(peek[0]).summary) for key in stored]
+
+    def _read(self, keys: Sequence[str]) -> list[StoredRow | None]:
+        try:
+            return [tagged and _row(*tagged) for tagged in self._tagged.read_tagged(keys)]
+        except Corrupt:
+            if len(keys) > 1:
+                return [self._read([key])[0] for key in keys]
+            return [StoredRow(tag) if tag else None for tag in self._tagged.tags(keys)]
+
+    def put(self, key: str, version: str | None, value: Buffer = b"", summary: bytes = b"") -> str | None:
+        if self._backend.swap_refusal:
+            raise BadConfig(self._backend.swap_refusal)
+        stored = _record_key(key)
+        head = msgspec.msgpack.encode(_Head(os.urandom(12), key, summary))
+        value = value if isinstance(value, bytes) else memoryview(value).toreadonly()
+        size = record_format.packed_size(stored.encode(), Encoded(head, (value, b"")))
+        record = Encoded(head, (value, bytes((_mark(summary) - size) % _MARKS)))
+        if version != ANY_VERSION:
+            return self._tagged.write_tagged(stored, version, record)
+        self._backend.write({stored: record})
+        return ANY_VERSION
+
+    def delete(self, key: str, version: str) -> bool:
+        if version == ANY_VERSION:
+            return bool(self._backend.remove([_record_key(key)]))
+        return self._tagged.remove_tagged(_record_key(key), version)
+
+    def names(self, space: str, limit: int | None = None) -> list[str]:
+        prefix = f"{_PREFIX}{space}/"
+        keys = (
+            key
+            for key in self._tagged.keys_from(prefix)
+            if key.startswith(prefix) and key.endswith(TABLE_ROW)
+        )
+        names = {key[len(prefix) : -len(TABLE_ROW)] for key in islice(keys, limit)}
+        hashed = [name for name in names if name.startswith(_HASHED)]
+        peeks = self._backend.peek([prefix + name + TABLE_ROW for name in hashed]) if hashed else ()
+        long_names = [_head(peek[0]).key.partition("/")[2] for peek in peeks if peek]
+        return sorted([*names.difference(hashed), *filter(None, long_names)])
+
+    def marks(self, keys: Sequence[str]) -> list[int | None]:
+        return [size and size % _MARKS for size in self._tagged.sizes(list(map(_record_key, keys)))]
+
+
+class _Digests(Tagged):
+    """Tags for any backend, at the cost of reading a record before it is changed."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def read_tagged(self, keys: Sequence[str]) -> list[tuple[Encoded, str] | None]:
+        return [record and (record, record_digest(record)) for record in self._backend.read(keys)]
+
+    def tags(self, keys: Sequence[str]) -> list[str | None]:
+        return [tagged and tagged[1] for tagged in self.read_tagged(keys)]
+
+    def sizes(self, keys: Sequence[str]) -> list[int | None]:
+        records = (
+            self._backend.read([key])[0] if exists else None
+            for key, exists in zip(keys, self._backend.find(keys), strict=True)
+        )
+        return [
+            record and record_format.packed_size(key.encode(), record)
+            for key, record in zip(keys, records, strict=True)
+        ]
+
+    def write_tagged(self, key: str, tag: str | None, record: Encoded) -> str | None:
+        return record_digest(record) if self._swap(key, tag, record) else None
+
+    def remove_tagged(self, key: str, tag: str) -> bool:
+        return self._swap(key, tag, None)
+
+    def _swap(self, key: str, tag: str | None, after: Encoded | None) -> bool:
+        if tag is None:
+            return self._backend.swap(key, None, after)
+        with before_change():
+            (current,) = self.read_tagged([key])
+        return current is not None and current[1] == tag and self._backend.swap(key, current[0], after)
+
+    def keys_from(self, prefix: str) -> list[str]:
+        backend = self._backend
+        return list(backend.keys_named(prefix)) if isinstance(backend, Searchable) else backend.keys()
+
+
+def _record_key(key: str) -> str:
+    space, _, name = key.partition("/")
+    stored = f"{_PREFIX}{key}{TABLE_ROW}"
+    is_long = 3 * len(stored.encode()) > _MAX_STEM and record_format.file_name(
+        stored.encode(), _MAX_STEM
+    ).endswith(record_format.HASHED_SUFFIX)
+    if is_long or name.startswith(_HASHED):
+        return f"{_PREFIX}{space}/{_HASHED}{hashlib.sha256(name.encode()).hexdigest()}{TABLE_ROW}"
+    return stored
+
+
+def _head(data: bytes) -> _Head:
+    try:
+        return msgspec.msgpack.decode(data, type=_Head)
+    except (msgspec.DecodeError, UnicodeError):
+        return _Head(b"", "", b"")
+
+
+def _row(record: Encoded, tag: str) -> StoredRow:
+    return StoredRow(tag, _head(record.head).summary, record.buffers[0] if record.buffers else b"")
+
+
+def _mark(summary: bytes) -> int:
+    return summary[0] if summary else 0

@@ -1,0 +1,92 @@
+"""The `Table` of a replicated store. An artifact is the row of a published file; other rows have their own prefix."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from laila.codec import Buffer
+from laila.pools.table import ANY_VERSION, ARTIFACTS, StoredRow, Table, TableInfo
+from laila.replication.client import Allocate, Batch, Client, Value
+from laila.replication.commands import ABSENT, FILE, FILE_SUFFIX, Row
+from laila.replication.protocol import ANY, GetStatus
+from laila.system import buffers
+
+ROW = b"r"
+"""Begins the key of every row that is no artifact."""
+_UPKEEP = ("certificates/", "locks/", "turns/", "plain/", "removed/")
+"""Full disks accept these small rows, because a removal and a rotation of the secret need them."""
+
+
+def replica_key(key: str) -> bytes:
+    """Return the key under which the replicas have a row of the table."""
+    space, _, name = key.partition("/")
+    return FILE + (name + FILE_SUFFIX).encode() if space == ARTIFACTS else ROW + key.encode()
+
+
+def table_key(key: bytes) -> str:
+    """Return the table's key for one of the replicas that begins with `FILE` or `ROW`."""
+    text = key[1:].decode()
+    return f"{ARTIFACTS}/{text.removesuffix(FILE_SUFFIX)}" if key.startswith(FILE) else text
+
+
+def revision_of(version: str | None) -> int | None:
+    """Return the revision that a version stands for, or None if replicas cannot have given it."""
+    if version is None:
+        return ABSENT
+    is_revision = (
+        version.isascii() and version.isdecimal() and len(version) < 20 and 0 < int(version) < 1 << 63
+    )
+    return int(version) if is_revision else None
+
+
+class ReplicaTable(Table):
+    """`client` returns the client of the calling process, and `allocate` the memory for a large value."""
+
+    def __init__(self, client: Callable[[], Client], allocate: Allocate = buffers.allocate) -> None:
+        self.location = "the replicas"
+        self._client = client
+        self._allocate = allocate
+
+    def info(self) -> TableInfo:
+        client = self._client()
+        if not client.transport.store:  # a node's member is still joining
+            client.revision()
+        return TableInfo(client.transport.store, detects_rollback=True)
+
+    def time(self) -> float:
+        return float(self._client().request(GetStatus(ANY))["time"])
+
+    def get(self, keys: Sequence[str], *, values: bool = True) -> list[StoredRow | None]:
+        rows = self._client().get(list(map(replica_key, keys)), values=values, allocate=self._allocate)
+        return [row and StoredRow(str(row.revision), row.summary or b"", row.value or b"") for row in rows]
+
+    def put(self, key: str, version: str | None, value: Buffer = b"", summary: bytes = b"") -> str | None:
+        if (batch := _conditional(key, version)) is None:
+            return None
+        batch.put(replica_key(key), Value([value]), summary=summary)
+        result = self._client().commit(batch, frees_space=key.startswith(_UPKEEP))
+        return None if result is None else str(result.revision)
+
+    def delete(self, key: str, version: str) -> bool:
+        if (batch := _conditional(key, version)) is None:
+            return False
+        batch.delete(replica_key(key))
+        result = self._client().commit(batch, frees_space=True)
+        return result is not None and result.deleted > 0
+
+    def names(self, space: str, limit: int | None = None) -> list[str]:
+        prefix = FILE if space == ARTIFACTS else replica_key(f"{space}/")
+        return sorted(self._client().scan(prefix, name_of, first_page=limit is not None)[:limit])
+
+
+def _conditional(key: str, version: str | None) -> Batch | None:
+    batch = Batch()
+    if version != ANY_VERSION:
+        if (revision := revision_of(version)) is None:
+            return None
+        batch.require(replica_key(key), revision)
+    return batch
+
+
+def name_of(row: Row) -> str:
+    return table_key(row.key).partition("/")[2]

@@ -1,0 +1,167 @@
+"""The table of a pool that nodes serve, so that an application needs no credentials of the server behind them."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import msgspec
+
+from laila.codec import Buffer
+from laila.errors import (
+    BadConfig,
+    Closed,
+    DeadlineExceeded,
+    LailaError,
+    PeerLost,
+    PoolClosed,
+    ProtocolError,
+    Unreachable,
+)
+from laila.peering.peer import Peer
+from laila.peering.policy import local
+from laila.peering.verbs.table_operations import MAX_KEYS, TABLE_SERVICE, TableRequest
+from laila.pools.table import StoredRow, Table, TableInfo
+from laila.replication.addresses import SCHEME, node_address
+from laila.replication.links import Links
+from laila.system.forks import unlocked_in_child
+from laila.system.host_port import split_address
+from laila.system.keyring import Secret
+from laila.tables.retrying_table import is_transient
+
+DEFAULT_POOL = "cluster"
+_EXAMPLE = f"{SCHEME}node1:7400,node2:7400,node3:7400/{DEFAULT_POOL}"
+_Rows = list[tuple[str, bytes, bool] | None]
+
+
+class NodeTable(Table):
+    """Sends each call once. After a failure, the next call goes to another node. Raises BadConfig."""
+
+    def __init__(self, address: str, secret: Secret | None) -> None:
+        nodes, _, pool = address.removeprefix(SCHEME).rstrip("/").partition("/")
+        if (
+            "/" in pool
+            or "@" in address
+            or "?" in address
+            or not all(":" in node for node in nodes.split(","))
+        ):
+            raise BadConfig(
+                f"this is not the address of a pool of nodes; write it like {_EXAMPLE}, and name the "
+                "credential in LAILA_SECRET_FILE"
+            )
+        self._pool = pool or DEFAULT_POOL
+        self.location = f"{SCHEME}{nodes}/{self._pool}"
+        self._addresses = []
+        for node in nodes.split(","):
+            split_address(node)
+            self._addresses.append(node_address(node, self._pool))
+        self._secret = secret
+        self._mutex = unlocked_in_child(threading.Lock())
+        self._links = Links(local(), secret)
+        self._pid = os.getpid()
+        self._preferred = 0
+        self._info: TableInfo | None = None
+        self._checked: set[str] = set()
+        """The ids of the nodes that are known to serve this very table."""
+
+    def info(self) -> TableInfo:
+        info: TableInfo = self._call(TableRequest("info", self._pool), TableInfo)[0]
+        return info
+
+    def time(self) -> float:
+        return float(self._call(TableRequest("time", self._pool), float)[0])
+
+    def get(self, keys: Sequence[str], *, values: bool = True) -> list[StoredRow | None]:
+        rows = []
+        for request in self._batches("get" if values else "summaries", keys):
+            fields, buffers = self._call(request, _Rows)
+            remaining = iter(buffers)
+            rows += [
+                row and StoredRow(row[0], row[1], next(remaining, b"") if row[2] else b"") for row in fields
+            ]
+        return rows
+
+    def marks(self, keys: Sequence[str]) -> list[int | None]:
+        return [
+            mark
+            for request in self._batches("marks", keys)
+            for mark in self._call(request, list[int | None])[0]
+        ]
+
+    def put(self, key: str, version: str | None, value: Buffer = b"", summary: bytes = b"") -> str | None:
+        request = TableRequest("put", self._pool, [key], version, summary)
+        written: str | None = self._call(request, str | None, [value] if len(value) else ())[0]
+        return written
+
+    def delete(self, key: str, version: str) -> bool:
+        return bool(self._call(TableRequest("delete", self._pool, [key], version), bool)[0])
+
+    def names(self, space: str, limit: int | None = None) -> list[str]:
+        return list(self._call(TableRequest("names", self._pool, [space], limit=limit), list[str])[0])
+
+    def close(self) -> None:
+        if self._pid == os.getpid():
+            self._links.close()
+
+    def _batches(self, do: str, keys: Sequence[str]) -> Iterator[TableRequest]:
+        for start in range(0, len(keys), MAX_KEYS):
+            yield TableRequest(do, self._pool, keys[start : start + MAX_KEYS])
+
+    def _call(
+        self, request: TableRequest, shape: Any, buffers: Sequence[Buffer] = ()
+    ) -> tuple[Any, Sequence[Buffer]]:
+        index, peer = self._connected()
+        try:
+            if peer.global_id not in self._checked:
+                self._require_same_table(peer)
+            return _ask(peer, request, shape, buffers)
+        except LailaError as error:
+            if is_transient(error):
+                self._preferred = index + 1
+                self._links.redial(self._addresses[index])  # a load balancer may choose another node
+            raise
+
+    def _connected(self) -> tuple[int, Peer]:
+        with self._mutex:
+            if self._pid != os.getpid():
+                self._links = Links(local(), self._secret)
+                self._pid = os.getpid()
+        errors = []
+        for offset in range(len(self._addresses)):
+            index = (self._preferred + offset) % len(self._addresses)
+            try:
+                return index, self._links.peer(self._addresses[index])
+            except LailaError as error:
+                errors.append(error)
+        if not any(map(is_transient, errors)):
+            raise errors[0]
+        raise Unreachable(f"no node of {self.location} answers: {'; '.join(map(str, errors))}")
+
+    def _require_same_table(self, peer: Peer) -> None:
+        info = _ask(peer, TableRequest("info", self._pool), TableInfo)[0]
+        self._info = self._info or info
+        if info.id != self._info.id:
+            raise BadConfig(
+                f"the pool {self._pool!r} of {peer.name or peer.global_id} is not the one that this process has "
+                f"used so far; use a pool that all nodes share, such as {DEFAULT_POOL!r}, and "
+                "open it again after a restore"
+            )
+        self._checked.add(peer.global_id)
+
+
+def _ask(
+    peer: Peer, request: TableRequest, shape: Any, buffers: Sequence[Buffer] = ()
+) -> tuple[Any, Sequence[Buffer]]:
+    future = peer.invoke(TABLE_SERVICE, request._asdict() | {"keys": list(request.keys)}, buffers)
+    try:
+        fields, values = future.wait()
+    except (Closed, PoolClosed, DeadlineExceeded) as error:  # the node is stopping, or is stuck
+        raise PeerLost(str(error)) from error
+    finally:
+        future.abandon()
+    try:
+        return msgspec.convert(fields.get("result"), shape), values
+    except msgspec.ValidationError as error:
+        raise ProtocolError(f"the answer of the service {TABLE_SERVICE} is invalid: {error}") from None

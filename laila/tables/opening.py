@@ -1,0 +1,77 @@
+"""Opens the table of a pool, or of its address."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from typing import TYPE_CHECKING, TypeAlias
+
+from laila.errors import BadConfig
+from laila.system.keyring import Secret
+
+if TYPE_CHECKING:
+    from laila.pools.base import Pool
+    from laila.tables.retrying_table import RetryingTable
+
+Storage: TypeAlias = "str | os.PathLike[str] | Pool"
+"""A directory, a pool, or the address of a pool."""
+_SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
+_CHOICES = (
+    "a directory, a pool, postgresql://USER@HOST/DATABASE, s3://BUCKET/PREFIX or laila://HOST:PORT/POOL"
+)
+
+
+def directory_of(storage: Storage, locks: object = None) -> str | os.PathLike[str] | None:
+    """Return `storage` if it is a path, and None if it is a pool or an address, for which `locks` raise BadConfig."""
+    if isinstance(storage, os.PathLike) or (isinstance(storage, str) and not _SCHEME.match(storage)):
+        return storage
+    if locks is not None:
+        raise BadConfig("a pool needs no lock service, because its writes are conditional; leave out `locks`")
+    return None
+
+
+def open_table(storage: Storage, secret: Secret | None = None) -> RetryingTable:
+    """Connect to the table of a pool or an address. Closing it leaves a pool of the caller open.
+
+    Args:
+        storage: A pool, the address of a server, or `laila://HOST:PORT[,HOST:PORT…]/POOL` for the pool of nodes.
+        secret: Authenticates connections to nodes.
+
+    Raises:
+        BadConfig: The address cannot be served. The message has no password.
+        StorageError: The server does not answer, or has no safe conditional writes.
+        LinkError: No node answers.
+    """
+    from laila.tables.retrying_table import RetryingTable  # a store on a directory needs no pools
+
+    with contextlib.ExitStack() as opened:
+        if isinstance(storage, str) and storage.startswith("laila://"):
+            from laila.tables.node_table import NodeTable
+
+            nodes = opened.enter_context(NodeTable(storage, secret))
+            info = RetryingTable(nodes).info()  # nodes may start together with their applications
+            return RetryingTable(nodes, info, opened.pop_all().close)
+        pool = opened.enter_context(open_pool(storage)) if isinstance(storage, str) else _checked(storage)
+        table = pool.table
+        return RetryingTable(table, table.info(), opened.pop_all().close)
+
+
+def open_pool(address: str) -> Pool:
+    """Return the pool at the address of a server. Raises BadConfig."""
+    from laila import pools
+
+    scheme = address.partition("://")[0] if _SCHEME.match(address) else ""
+    if scheme in ("postgresql", "postgres"):
+        return pools.PostgresPool(address)
+    if scheme == "s3":
+        return pools.S3Pool(address)
+    raise BadConfig(f"artifacts and agents cannot be kept at {scheme}://…; use {_CHOICES}")
+
+
+def _checked(pool: object) -> Pool:
+    from laila.pools.base import Pool
+
+    if not isinstance(pool, Pool):
+        raise BadConfig(f"expected {_CHOICES}, not {type(pool).__name__}")
+    return pool

@@ -1,0 +1,153 @@
+"""A table that waits for a failover or a restart of its server, so that a worker loop needs no error handling for it.
+
+A conditional write can be sent again after its answer was lost, because its first success has ended the version that it
+requires. If it then fails, the row shows whose write has won.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TypeVar
+
+from laila.codec import Buffer
+from laila.errors import Closed, LailaError, OutcomeUnknown, QuorumLost, StorageError
+from laila.pools.backend import MAYBE_CHANGED, may_have_run
+from laila.pools.table import StoredRow, Table, TableInfo
+
+T = TypeVar("T")
+
+MAX_OUTAGE = 30.0
+"""Seconds for which calls are repeated. Once an outage has lasted longer, each call is tried only once."""
+_FIRST_PAUSE = 0.01
+_MAX_PAUSE = 1.0
+_LASTING = ("EACCES", "EDQUOT", "EFBIG", "EINVAL", "ENOENT", "ENOSPC", "ENOTSUP")
+
+
+class Overwritten(OutcomeUnknown):
+    """A write got no answer, and the row is another writer's now. Only its content can tell which came first."""
+
+
+class _Calls(threading.local):
+    deferred: list[Callable[[], None]] | None = None
+    """A list while this thread is in a call."""
+
+
+_calls = _Calls()
+
+
+def between_calls(action: Callable[[], None]) -> None:
+    """Run an action that uses a table. In a signal handler, it waits for the end of the call that was interrupted.
+
+    That call may hold locks of its connection, on which another call in the same thread would deadlock.
+    """
+    if _calls.deferred is None:
+        action()
+    else:
+        _calls.deferred.append(action)
+
+
+def is_transient(error: LailaError) -> bool:
+    """Whether a call that has failed with this error may succeed a moment later, or on another node."""
+    if isinstance(error, StorageError) and error.reason in _LASTING:
+        return False
+    return error.retryable or isinstance(error, OutcomeUnknown | QuorumLost)
+
+
+class RetryingTable(Table):
+    """Repeats the calls on another table. `on_close` releases that one. A closed table raises Closed."""
+
+    def __init__(
+        self, table: Table, info: TableInfo | None = None, on_close: Callable[[], None] = lambda: None
+    ) -> None:
+        self.location = table.location
+        self._table = table
+        self._info = info
+        self._on_close = on_close
+        self._closed = False
+        self._first_failure = -math.inf
+        self._last_failure = -math.inf
+
+    def info(self) -> TableInfo:
+        return self._info or self._repeat(self._table.info)
+
+    def time(self) -> float:
+        return self._repeat(self._table.time)
+
+    def get(self, keys: Sequence[str], *, values: bool = True) -> list[StoredRow | None]:
+        return self._repeat(partial(self._table.get, keys, values=values))
+
+    def marks(self, keys: Sequence[str]) -> list[int | None]:
+        return self._repeat(partial(self._table.marks, keys))
+
+    def names(self, space: str, limit: int | None = None) -> list[str]:
+        return self._repeat(partial(self._table.names, space, limit))
+
+    def put(self, key: str, version: str | None, value: Buffer = b"", summary: bytes = b"") -> str | None:
+        """Like `Table.put`. Two writers must not have equal rows. Raises Overwritten."""
+        doubts: list[LailaError] = []
+        written = self._repeat(partial(self._table.put, key, version, value, summary), doubts)
+        if written is not None or not doubts:
+            return written
+        (row,) = self._repeat(partial(self._table.get, [key]), doubts)
+        if row is None or row.summary != summary or row.value != value:
+            raise Overwritten(
+                f"another process has changed {key} in {self.location}; {MAYBE_CHANGED}"
+            ) from doubts[0]
+        return row.version
+
+    def delete(self, key: str, version: str) -> bool:
+        doubts: list[LailaError] = []
+        deleted = self._repeat(partial(self._table.delete, key, version), doubts)
+        return deleted or (bool(doubts) and self._repeat(partial(self._table.marks, [key]), doubts) == [None])
+
+    def close(self) -> None:
+        self._closed = True
+        between_calls(self._on_close)
+
+    def _repeat(self, call: Callable[[], T], doubts: list[LailaError] | None = None) -> T:
+        """For a write, `doubts` collects the errors of the attempts that may have taken effect."""
+        pause = _FIRST_PAUSE
+        began = time.monotonic()
+        while True:
+            try:
+                result = self._once(call)
+            except LailaError as error:
+                if doubts is not None and may_have_run(error):
+                    doubts.append(error)
+                if self._closed:
+                    raise Closed(
+                        f"{self.location} was closed" + (f"; {MAYBE_CHANGED}" if doubts else "")
+                    ) from None
+                if not (is_transient(error) and self._outage(began) < MAX_OUTAGE):
+                    if doubts and not may_have_run(error):
+                        raise OutcomeUnknown(f"{error}; {MAYBE_CHANGED}") from error
+                    raise
+            else:
+                self._last_failure = -math.inf
+                return result
+            time.sleep(pause)
+            pause = min(2 * pause, _MAX_PAUSE)
+
+    def _outage(self, call_began: float) -> float:
+        """Note a failure, and return the seconds for which this call, or all calls, have been failing."""
+        if call_began - self._last_failure > MAX_OUTAGE:
+            self._first_failure = call_began
+        now = self._last_failure = time.monotonic()
+        return now - min(self._first_failure, call_began)
+
+    def _once(self, call: Callable[[], T]) -> T:
+        if self._closed:
+            raise Closed("it was closed")
+        outer = _calls.deferred
+        deferred: list[Callable[[], None]] = []
+        try:
+            _calls.deferred = deferred
+            return call()
+        finally:
+            _calls.deferred = outer
+            for action in deferred:
+                between_calls(action)
