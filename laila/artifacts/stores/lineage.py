@@ -7,14 +7,17 @@ keeps an archive of the earlier ones.
 
 from __future__ import annotations
 
+import contextlib
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 from weakref import WeakKeyDictionary
 
-from laila.artifacts import Artifact, Head
-from laila.errors import AlreadyPublished, BadValue
+from laila.artifacts import Artifact, Head, create_maif
+from laila.artifacts.signing import agent_id_of
+from laila.errors import AlreadyPublished, ArtifactError, ArtifactNotFound, BadValue
 
 _origins = WeakKeyDictionary[Artifact, tuple[str, str, str]]()
 _ID_DIGITS = 12

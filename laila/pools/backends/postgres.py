@@ -21,6 +21,7 @@ from __future__ import annotations
 import errno
 import hashlib
 import os
+import re
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -36,6 +37,7 @@ from laila.pools.backend import (
     Peek,
     Searchable,
     Shared,
+    Tagged,
     Usage,
     decode_keys,
     encode_keys,
@@ -44,7 +46,7 @@ from laila.pools.backend import (
 )
 from laila.pools.backends import postgres_sql as sql
 from laila.pools.backends.name_index import indexed_name, name_range
-from laila.pools.backends.record_format import pack, peek_many, unpack
+from laila.pools.backends.record_format import pack, packed_size, peek_many, unpack
 from laila.pools.backends.server import ServerNamespace, ServerOptions, system_reason
 from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.server_clock import ServerClock
@@ -133,7 +135,7 @@ class PostgresPool(Pool):
         self.name, self.timeout, self.server = self.backend.name, self.backend.timeout, self.backend.server
 
 
-class PostgresBackend(Backend, BatchRemoving, Searchable, Shared):
+class PostgresBackend(Backend, BatchRemoving, Searchable, Shared, Tagged):
     def __init__(self, options: ServerOptions) -> None:
         self.name, self.timeout = options.name, options.timeout
         self._sessions = PostgresSessions(
@@ -160,15 +162,25 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Shared):
 
     def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
         (encoded,) = encode_keys(self, [key])
-        old = b"" if before is None else b"".join(pack(encoded, before))
-        expected = [hashlib.sha256(old).digest()] if old else []
+        tag = before and _tag_of(encoded, before)
         if after is None:
-            return bool(old) and self._change_row("delete", sql.DELETE_IF, _id(encoded), *expected)
-        row = _Row.of(encoded, after)
-        change = sql.UPDATE_IF if old else sql.INSERT_OR_KEEP
-        if len(old) <= min(CHUNK, _MIN_CHUNK) and len(row.content) <= CHUNK:  # neither has further chunks
-            return self._change_row("swap", change, row.id, *row.values(CHUNK), *expected)
-        return self._write("swap", change, [row], *expected)
+            return tag is not None and self.remove_tagged(key, tag)
+        return self.write_tagged(key, tag, after) is not None
+
+    def write_tagged(self, key: str, tag: str | None, record: Encoded) -> str | None:
+        (encoded,) = encode_keys(self, [key])
+        row = _Row.of(encoded, record)
+        digest, size = _parse_tag(tag or "")
+        change, expected = (sql.INSERT_OR_KEEP, []) if tag is None else (sql.UPDATE_IF, [digest])
+        if size <= min(CHUNK, _MIN_CHUNK) and len(row.content) <= CHUNK:  # neither has further chunks
+            written = self._change_row("swap", change, row.id, *row.values(CHUNK), *expected)
+        else:
+            written = self._write("swap", change, [row], *expected)
+        return _tag(row.digest, len(row.content)) if written else None
+
+    def remove_tagged(self, key: str, tag: str) -> bool:
+        (encoded,) = encode_keys(self, [key])
+        return self._change_row("delete", sql.DELETE_IF, _id(encoded), _parse_tag(tag)[0])
 
     def _write(self, doing: str, change: str, rows: Sequence[_Row], *expected: bytes) -> bool:
         """Write entries of any size in one transaction, and return whether any was written."""
@@ -212,6 +224,9 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Shared):
     def keys_named(self, prefix: str) -> list[str]:
         return self._keys("AND name <> '' AND name >= $2 AND name < $3", *name_range(prefix))
 
+    def keys_from(self, prefix: str) -> list[str]:
+        return self.keys_named(prefix)
+
     def _keys(self, condition: str, *values: bytes) -> list[str]:
         source = f"FROM laila_records WHERE pool = $1 {condition}"
         if buffers.counting():
@@ -251,9 +266,22 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Shared):
         return [bytes(rows[id_][0]) if (id_ := _id(key)) in rows else None for key in keys]
 
     def find(self, keys: Sequence[str]) -> list[bool]:
+        return [size is not None for size in self.sizes(keys)]
+
+    def read_tagged(self, keys: Sequence[str]) -> list[tuple[Encoded, str] | None]:
+        records = zip(keys, self.read(keys), strict=True)
+        return [record and (record, _tag_of(key.encode(), record)) for key, record in records]
+
+    def tags(self, keys: Sequence[str]) -> list[str | None]:
+        return [_tag(*row) if row else None for row in self._columns(keys, "digest, size")]
+
+    def sizes(self, keys: Sequence[str]) -> list[int | None]:
+        return [row[0] if row else None for row in self._columns(keys, "size")]
+
+    def _columns(self, keys: Sequence[str], columns: str) -> list[tuple[Any, ...] | None]:
         encoded = encode_keys(self, keys)
-        rows = self._rows(encoded, "size")
-        return [_id(key) in rows for key in encoded]
+        rows = self._rows(encoded, columns)
+        return [rows.get(_id(key)) for key in encoded]
 
     def _rows(self, keys: Sequence[bytes], columns: str, *values: int) -> dict[bytes, tuple[Any, ...]]:
         """Return the columns of the rows of these keys, by id."""
@@ -519,6 +547,23 @@ def _reason(failed: Failed) -> str:
     if "authentication" in text or "pg_hba.conf" in text or "password" in text:
         return "EACCES"
     return system_reason(failed.error)
+
+
+def _tag(digest: bytes, size: int) -> str:
+    return f"{digest.hex()}.{size}"
+
+
+def _tag_of(key: bytes, record: Encoded) -> str:
+    digest = hashlib.sha256()
+    for piece in pack(key, record):
+        digest.update(piece)
+    return _tag(digest.digest(), packed_size(key, record))
+
+
+def _parse_tag(tag: str) -> tuple[bytes, int]:
+    """Return the digest and the size in a tag. Any other string gets a digest that no row has."""
+    match = re.fullmatch(r"([0-9a-f]{64})\.([0-9]{1,18})", tag)
+    return (bytes.fromhex(match[1]), int(match[2])) if match else (b"-", 0)
 
 
 def _id(key: bytes) -> bytes:

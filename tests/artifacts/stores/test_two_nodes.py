@@ -251,3 +251,22 @@ def test_a_shared_store_becomes_a_replica_after_a_rotation(site: Site) -> None:
         assert site.renew("first", "second") == 0
     with site.store_on("two", "second"):
         assert site.texts(secret="second") == ["old"]
+
+
+def test_a_stale_plain_file_is_recognized_after_many_others(site: Site) -> None:
+    with site.store_on("one") as store:
+        files = [artifact_with("plain").save(site.root / f"{number}.maif") for number in range(36)]
+        for file in files:
+            put(store, "plan", load_maif(file))
+        add(store, "plan", "acknowledged")
+    with site.store_on("two") as store:
+        for file in files:
+            with pytest.raises(AlreadyPublished):
+                put(store, "plan", load_maif(file))
+
+
+def test_a_node_with_another_secret_cannot_add_a_name(site: Site) -> None:
+    with site.store_on("one") as store:
+        put(store, "plan", artifact_with("one"))
+    with site.store_on("two", "other") as store, pytest.raises(UntrustedSigner, match="different secrets"):
+        put(store, "notes", artifact_with("two"))

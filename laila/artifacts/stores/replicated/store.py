@@ -174,7 +174,7 @@ class ReplicatedStore(Closable):
         Raises:
             LockTimeout: One other edit held the lock for the store's whole `timeout`.
             AlreadyPublished: Another version was saved during the block, by `save`. Nothing was saved.
-            LockLost: Another edit took the lock over. Nothing was saved. The other errors are those of `load` and `save`.
+            LockLost: Another edit took the lock over. The other errors are those of `load` and `save`.
         """
         with self._versions.edit(check_name("artifact", name), create=create) as artifact:
             yield artifact

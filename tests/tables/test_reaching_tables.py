@@ -1,0 +1,92 @@
+"""Tables through nodes, across outages, and the lease in them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgpack
+import pytest
+
+import laila
+from laila.errors import AccessDenied, BadConfig, BadValue, StorageError, UnknownPool
+from laila.peering.verbs.table_operations import TABLE_SERVICE
+from laila.pools import MemoryPool, SqlitePool
+from laila.pools.backends.s3 import S3Backend
+from laila.replication import timeouts
+from laila.system.keyring import Role, credential
+from laila.tables import retrying_table
+from laila.tables.lease import Lease
+from laila.tables.opening import open_table
+from tests.peering.support import SECRET
+from tests.tables.storages import S3, opened_storage, serving
+
+
+def test_calls_go_on_while_any_node_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pools = [SqlitePool(tmp_path / "pool") for _ in range(3)]
+    with serving(*pools) as (address, nodes), open_table(address, SECRET) as table:
+        version = None
+        for node in nodes:
+            version = table.put("tasks/a", version)
+            assert version
+            node.close()
+        monkeypatch.setattr(retrying_table, "MAX_OUTAGE", 0.0)
+        with pytest.raises(laila.errors.LinkError):
+            table.get(["tasks/a"])
+
+
+def test_nodes_with_pools_of_their_own_are_refused() -> None:
+    pools = [MemoryPool(), MemoryPool()]
+    with serving(*pools) as (address, nodes), open_table(address, SECRET) as table:
+        nodes[[pool.count() for pool in pools].index(1)].close()
+        with pytest.raises(BadConfig, match="a pool that all nodes share"):
+            table.put("tasks/a", None)
+
+
+def test_a_node_applies_roles_and_access_rules() -> None:
+    with serving(MemoryPool()) as (address, (node,)):
+        with open_table(address, credential(SECRET, Role.READ)) as table:
+            assert table.names("tasks") == []
+            for write in (table.put, table.delete):
+                with pytest.raises(AccessDenied, match="read-only"):
+                    write("tasks/a", "*")
+        with open_table(address, SECRET) as table:
+            with pytest.raises(BadValue, match="not a valid request"):
+                laila.peers[node.global_id].ask(TABLE_SERVICE, {"do": "put"})
+            with pytest.raises(UnknownPool):
+                open_table(f"{address}2", SECRET)
+            node.communication.access.add("deny * write cluster")
+            with pytest.raises(AccessDenied, match="access rules"):
+                table.put("tasks/a", None)
+            node.communication.access.add("deny * cluster")
+            with pytest.raises(AccessDenied, match="access rules"):
+                table.get(["tasks/a"])
+
+
+@pytest.mark.parametrize("kind", [S3])
+def test_a_server_that_ignores_conditions_is_refused(
+    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def unsupported(*arguments: object) -> None:
+        raise StorageError("it does not know the header", reason="NotImplemented")
+
+    monkeypatch.setattr(S3Backend, "probe_conditions", unsupported)
+    with opened_storage(kind, tmp_path) as address, pytest.raises(StorageError, match="ignores If-Match"):
+        open_table(address)
+
+
+@pytest.mark.parametrize("kind", [S3])
+def test_marks_are_found_among_many_other_rows(kind: str, tmp_path: Path) -> None:
+    with opened_storage(kind, tmp_path) as address, open_table(address) as table:
+        for number in range(10, 75):
+            table.put(f"tasks/{number}", None, summary=bytes([number]))
+        assert table.marks(["tasks/74", "tasks/10", "tasks/99"]) == [74, 10, None]
+
+
+def test_the_lease_of_a_dead_writer_ends_even_if_the_clock_was_set_back(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(timeouts, "LEASE", 0.05)
+    with MemoryPool() as pool:
+        pool.table.put("locks/plan", None, msgpack.packb([b"dead", 1e12]))
+        with Lease(pool.table, "locks/plan", 0, "testing") as lease:
+            assert lease.took_over

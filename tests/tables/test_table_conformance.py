@@ -1,0 +1,64 @@
+"""What every `Table` promises."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from laila.pools.table import ANY_VERSION, Table
+from laila.tables.opening import open_table
+from tests.peering.support import SECRET
+from tests.tables.storages import POSTGRES, REDIS, S3, opened_storage
+
+
+@pytest.fixture(params=["memory", "files", "sqlite", "replicas", "nodes", REDIS, POSTGRES, S3])
+def table(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Table]:
+    with opened_storage(request.param, tmp_path) as storage, open_table(storage, SECRET) as opened:
+        yield opened
+
+
+def test_a_change_needs_the_current_version_which_never_returns(table: Table) -> None:
+    key = "artifacts/plan"
+    large = os.urandom(3 << 20)
+    first = table.put(key, None, b"one", b"summary")
+    assert table.put(key, None, b"two") is None
+    second = table.put(key, first, large, b"large")
+    assert table.get([key, "artifacts/none"]) == [(second, b"large", large), None]
+    assert table.get([key, "artifacts/none"], values=False) == [(second, b"large", b""), None]
+    third = table.put(key, second, b"one", b"summary")
+    for stale in (first, second, "no version", ""):
+        assert table.put(key, stale, b"late") is None
+        assert not table.delete(key, stale)
+    assert table.get([key]) == [(third, b"summary", b"one")]
+    assert [table.delete(key, third), table.delete(key, third)] == [True, False]
+    assert table.put(key, third, b"late") is None
+    assert table.put(key, None, b"one", b"summary") not in (None, first, third)
+    assert table.put(key, ANY_VERSION)
+    assert table.get([key])[0].value == b""
+    assert table.delete(key, ANY_VERSION)
+    assert table.names("artifacts") == []
+
+
+def test_names_and_marks_need_no_values(table: Table) -> None:
+    marks = {"a": 0, "a.b": 1, "A": 64, "a@index": 77, "#a": 200, "Ä" * 60: 255}
+    for name, mark in marks.items():
+        table.put(f"tasks/{name}", None, bytes(mark * 3), bytes([mark, 9]))
+    table.put("tasks2/other", None)
+    assert table.names("tasks") == sorted(marks)
+    assert len(table.names("tasks", 2)) == 2
+    assert table.marks([f"tasks/{name}" for name in (*marks, "b")]) == [*marks.values(), None]
+    assert (table.marks(["tasks/A"]), table.marks([]), table.get([])) == ([64], [], [])
+
+
+def test_no_concurrent_update_is_lost(table: Table) -> None:
+    began = time.time()
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(lambda _: table.update("plain/count", lambda value: value + b"x"), range(9)))
+    assert table.get(["plain/count"])[0].value == b"x" * 9
+    assert table.info().id
+    assert began - 60 < table.time() <= time.time()
