@@ -30,6 +30,7 @@ from laila.codec.msgpack_head import (
     too_deep,
 )
 from laila.codec.scalars import decode_scalar
+from laila.codec.snapshot import Snapshot
 from laila.codec.type_registry import Convert, unregister
 from laila.codec.unknown_fields import Rewrite
 from laila.errors import BadValue, Corrupt, UnsupportedType
@@ -204,7 +205,7 @@ def decode(encoded: Encoded | tuple[bytes, tuple[Buffer, ...]], rewrite: Rewrite
         if size > msgpack_head.UNPROVEN or size > msgpack_head.MAX_ITEMS:
             msgpack_head.prove(head, msgpack_head.MAX_ITEMS)
         if buffers or (_FIRST in head and MARK in head):
-            return Decoder(buffers, rewrite).value(msgpack_head.unpack(head, extension))
+            return _decode_tree(head, buffers, rewrite)
         # Without marks the tree is the value. Its depth is at most the number of bytes that can begin a container.
         tree = msgpack_head.unpack(head, decode_scalar)
         depth = size if size > _SMALL else head.translate(_BEGINS_CONTAINER).count(1)
@@ -221,6 +222,20 @@ def decode(encoded: Encoded | tuple[bytes, tuple[Buffer, ...]], rewrite: Rewrite
         raise out_of_memory() from error
     except Exception as error:
         raise Corrupt(f"not an encoded value: {str(error)[:200] or type(error).__name__}") from error
+
+
+def _decode_tree(head: bytes, buffers: tuple[Buffer, ...], rewrite: Rewrite | None) -> Any:
+    try:
+        return Decoder(buffers, Snapshot, rewrite).value(msgpack_head.unpack(head, extension))
+    except UnsupportedType as error:
+        # numpy raises ValueError if a constructor or a decode function writes to a read-only array.
+        if not isinstance(error.__cause__, ValueError) or not any(
+            memoryview(data).readonly for data in buffers
+        ):
+            raise
+    if rewrite is not None:
+        rewrite.objects.clear()
+    return _decode_tree(head, tuple(map(bytearray, buffers)), rewrite)
 
 
 @overload

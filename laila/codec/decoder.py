@@ -12,8 +12,8 @@ checks all its input.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Protocol
 
 from msgpack import ExtType
 
@@ -81,12 +81,24 @@ def is_deeper(tree: Any, allowed: int) -> bool:
     return True
 
 
+class Restorable(Protocol):
+    """A snapshot of decoded fields. It is passed to the decoder, because taking one needs the encoder."""
+
+    def restore(self) -> None: ...
+
+
 class Decoder:
     """The state of one decoding: the buffers, and which of them are not used yet."""
 
-    __slots__ = ("buffers", "rewrite", "shared", "unused")
+    __slots__ = ("buffers", "rewrite", "shared", "snapshot", "unused")
 
-    def __init__(self, buffers: Sequence[Buffer], rewrite: Rewrite | None = None) -> None:
+    def __init__(
+        self,
+        buffers: Sequence[Buffer],
+        snapshot: Callable[[dict[str, Any]], Restorable],
+        rewrite: Rewrite | None = None,
+    ) -> None:
+        self.snapshot = snapshot
         self.rewrite = rewrite
         self.buffers = buffers
         self.unused = set(range(len(buffers)))
@@ -311,21 +323,21 @@ def _dataclass(decoder: Decoder, node: list[Any], depth: int) -> Any:
         if missing := registration.required.difference(fields):
             raise missing_field(registration, min(missing))
     # The dict of the fields is not a level of the head.
-    value = _call_dataclass(registration, decoder.build(fields, depth - 1))
+    value = _call_dataclass(decoder, registration, decoder.build(fields, depth - 1))
     if unknown or outdated or decoder.rewrite is not None:
         decoder.note_object(registration, value, unknown, depth - 1)
     return value
 
 
-def _call_dataclass(registration: RegisteredClass, fields: dict[str, Any]) -> Any:
+def _call_dataclass(decoder: Decoder, registration: RegisteredClass, fields: dict[str, Any]) -> Any:
     late = registration.late
     taken = {name: part for name, part in fields.items() if name not in late} if late else fields
-    stored = list(_contents(taken.values())) if hasattr(registration.cls, "__post_init__") else ()
+    may_change = registration.runs_code and not FLAT.issuperset(map(type, taken.values()))
+    snapshot = decoder.snapshot(fields) if may_change else None
     try:
         value = registration.cls(**taken)
-        for container, content in stored:  # the writer's __post_init__ has changed them already
-            container.clear()
-            (container.extend if type(container) is list else container.update)(content)
+        if snapshot is not None:
+            snapshot.restore()
         # Set all fields, because __post_init__ may have changed a field that was already computed when it was encoded.
         for name, part in fields.items():
             object.__setattr__(value, name, part)
@@ -338,15 +350,6 @@ def _call_dataclass(registration: RegisteredClass, fields: dict[str, Any]) -> An
         if not hasattr(value, name):
             raise missing_field(registration, name)
     return value
-
-
-def _contents(values: Iterable[Any]) -> Iterator[tuple[Any, Any]]:
-    """Yield the lists, dicts and sets among these values and inside them, each with a shallow copy."""
-    for value in values:
-        if type(value) in (list, dict, set):
-            yield value, value.copy()
-        if type(value) in (list, dict, tuple):
-            yield from _contents(value.values() if type(value) is dict else value)
 
 
 def _custom(decoder: Decoder, node: list[Any]) -> Any:

@@ -26,7 +26,8 @@ class RegisteredClass(NamedTuple):
     """How one class is encoded.
 
     `late` are the dataclass fields that `__init__` does not take, and `required` those that it needs. `members` are the
-    names in an enum. `removed` are former fields, whose stored values are discarded.
+    names in an enum. `removed` are former fields, whose stored values are discarded. `runs_code` is true if the
+    constructor of a dataclass may do more than set its fields.
     """
 
     cls: type
@@ -39,6 +40,7 @@ class RegisteredClass(NamedTuple):
     members: frozenset[str] = frozenset()
     required: frozenset[str] = frozenset()
     removed: frozenset[str] = frozenset()
+    runs_code: bool = False
 
 
 _lock = threading.Lock()
@@ -138,8 +140,15 @@ def _describe_dataclass(cls: Any, name: str) -> RegisteredClass:
     if not needed <= taken or not (any_name or taken <= named):
         raise BadValue(f"{_describe(cls)} cannot be built from its fields alone: give encode= and decode=")
     names = tuple(field.name for field in fields)
+    is_generated = inspect.isfunction(cls.__init__) and cls.__init__.__code__.co_filename == "<string>"
     return RegisteredClass(
-        cls, name, "dataclass", fields=names, late=frozenset(names) - taken, required=frozenset(needed)
+        cls,
+        name,
+        "dataclass",
+        fields=names,
+        late=frozenset(names) - taken,
+        required=frozenset(needed),
+        runs_code=hasattr(cls, "__post_init__") or not is_generated,
     )
 
 

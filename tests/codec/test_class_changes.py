@@ -5,10 +5,11 @@ from __future__ import annotations
 import dataclasses
 import decimal
 import enum
+import operator
 import subprocess
 import sys
 import weakref
-from collections import namedtuple
+from collections import Counter, deque, namedtuple
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -286,16 +287,48 @@ def test_an_update_that_converts_an_object_is_refused(release: Release, policy: 
     policy.update("job", lambda jobs: [])
 
 
-def test_post_init_changes_no_container_twice(deploy: Release) -> None:
+@pytest.mark.parametrize("method", ["__post_init__", "__init__"])
+@pytest.mark.parametrize(
+    "part",
+    [[1], deque([1]), Counter(a=1), bytearray(b"a"), np.ones(3), np.ones(5000), np.ma.ones(5000)],
+    ids=lambda part: f"{type(part).__name__} of {len(part)}",
+)
+def test_a_constructor_changes_no_field_twice(deploy: Release, method: str, part: Any) -> None:
+    def double(job: Any, **fields: Any) -> None:
+        vars(job).update(fields)
+        (inner,) = job.parts["inner"]
+        operator.iadd(inner, inner.copy())
+
+    cls = deploy(dataclasses.make_dataclass("Job", ["parts"], namespace={method: double}))
+    job = cls(parts={"inner": (part.copy(),)})
+    assert essence(laila.constant(job).data.parts) == essence(job.parts)
+
+
+@pytest.mark.parametrize("release", TRACEABLE, indirect=True)
+def test_a_constructor_changes_no_inner_object_twice(release: Release, deploy: Release) -> None:
     @deploy
     @dataclasses.dataclass
     class Job:
-        logs: dict[str, list[str]]
+        step: Any
+        weights: Any
 
         def __post_init__(self) -> None:
-            self.logs["events"].append("created")
+            self.step.depth += 1
+            self.index = [self.step, self.weights]
 
-    assert decode(encode(Job({"events": []}))).logs == {"events": ["created"]}
+    job = decode(encode(Job(release("depth", "app.Step")(depth=0), np.ones(3))))
+    assert job.step.depth == 1
+    assert job.index[0] is job.step
+    assert job.index[1] is job.weights
+
+
+def test_a_decode_function_may_write_to_a_large_array(deploy: Release) -> None:
+    class Job(list[float]):
+        pass
+
+    deploy(Job, encode=np.negative, decode=lambda array: Job(np.negative(array, out=array)))
+    entry = laila.constant(Job([1.0] * 600))
+    assert entry.data == entry.data == [1.0] * 600
 
 
 def test_a_dataclass_computes_its_new_fields(deploy: Release) -> None:
