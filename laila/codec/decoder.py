@@ -250,7 +250,7 @@ def _invalid_keys(keys: Iterable[Any], fault: str) -> Exception:
         if cls is tuple or cls is frozenset:
             items += item
         elif cls in type_registry.by_class or type_registry.field_names(cls) is not None:
-            lacking = f", and lacks the fields {names}" if (names := outdated.get(cls)) else ""
+            lacking = f", and lacks the fields {names[:20]}" if (names := outdated.get(cls)) else ""
             return UnsupportedType(
                 f"would have {fault}, because this program's {cls.__qualname__} differs from the writer's{lacking}: "
                 "read it with the writer's definition of the class",

@@ -270,7 +270,7 @@ def _adapted(encoder: Encoder, value: Any, depth: int) -> list[Any]:
     except Exception as error:
         raise adapter.refusal(value, f"that cannot be encoded: {error}") from error
     if kind in outdated:
-        parts = unknown_fields.merge(parts, encoder.unknown_fields_of(value))
+        parts = unknown_fields.merge(kind, parts, encoder.unknown_fields_of(value))
     return encoder.extend(node, parts[len(node) - 2 :], inner, lambda index: type_adapter.step)
 
 

@@ -10,6 +10,8 @@ knows which unknown fields belong to it. No unknown field is dropped silently:
 - A new entry with an untraceable object of an outdated class cannot be stored with `if_version=`.
 - Any other write of an untraceable object of an outdated class warns. It cannot be refused, because an old program must
   still be able to store new objects.
+
+A model with `extra="allow"` shows its unknown fields as extra values, so a copy that has them all is traceable too.
 """
 
 from __future__ import annotations
@@ -30,6 +32,10 @@ UnknownFields = dict[int, Any]
 """The index of an object's part -> what was taken out of it: a dict of fields, or a list of their names."""
 FIELDS = 1
 """The index of the part with the fields, which follows the name of the class."""
+EXTRA = 3
+"""The index of a model's extra values. Unknown fields among them are only listed, until they are inherited."""
+_MAX_NAMES = 1024
+"""The most names of unknown fields that are remembered for a class."""
 _Path = tuple[Any, ...]
 
 _by_object: dict[int, tuple[weakref.ref[Any], UnknownFields]] = {}
@@ -49,14 +55,19 @@ def take(stored: dict[str, Any], known: Container[str]) -> dict[str, Any]:
     return {name: stored.pop(name) for name in list(stored) if name not in known}
 
 
-def merge(parts: Sequence[Any], unknown: UnknownFields) -> list[Any]:
+def merge(cls: type, parts: Sequence[Any], unknown: UnknownFields) -> list[Any]:
     """Return the parts of an object with its unknown fields put back."""
     merged = list(parts)
     for index, taken in unknown.items():
         if type(taken) is dict:
             merged[index] = (parts[index] or {}) | taken
-        else:
+        elif index != EXTRA:
             merged[index] = sorted({*parts[index], *taken})
+    if len(merged) > EXTRA and merged[EXTRA]:
+        # They are stored as fields again, or the next old program would take them for ordinary extra values.
+        names = type_registry.outdated.get(cls, ())
+        extra = merged[EXTRA] = dict(merged[EXTRA])
+        merged[FIELDS] = merged[FIELDS] | {name: extra.pop(name) for name in list(extra) if name in names}
     return merged
 
 
@@ -68,7 +79,7 @@ def keep(registration: RegisteredClass, value: Any, unknown: UnknownFields) -> U
             kept[index] = {name: taken[name] for name in names} if type(taken) is dict else names
     if kept:
         earlier = type_registry.outdated.get(type(value), [])
-        type_registry.outdated[type(value)] = _names(earlier, *kept.values())
+        type_registry.outdated[type(value)] = _names(earlier, *kept.values(), limit=_MAX_NAMES)
     if type(value) in type_registry.outdated and type(value).__weakrefoffset__:
         key = id(value)
         forget = _by_object.pop  # the module's globals may be gone when the callback runs at exit
@@ -79,7 +90,24 @@ def keep(registration: RegisteredClass, value: Any, unknown: UnknownFields) -> U
 def of(value: Any, rewrite: Rewrite | None) -> UnknownFields | None:
     """Return the unknown fields of an object, or None if it is not traceable."""
     found = (rewrite and rewrite.objects.get(id(value))) or _by_object.get(id(value))
-    return found[1] if found else None
+    if found:
+        return found[1]
+    extra = _extra_values(value)
+    return (
+        {} if extra and all(name in extra for name in type_registry.outdated.get(type(value), ())) else None
+    )
+
+
+def _extra_values(value: Any) -> dict[str, Any]:
+    return (value.__pydantic_extra__ or {}) if type_registry.is_model(type(value)) else {}
+
+
+def _inherited(unknown: UnknownFields, owner: Any, successor: Any) -> UnknownFields:
+    """Return what an object gets from the one that it replaces. Its own extra values stay."""
+    if EXTRA not in unknown:
+        return unknown
+    lacking = set(unknown[EXTRA]).difference(_extra_values(successor))
+    return unknown | {EXTRA: {name: part for name, part in _extra_values(owner).items() if name in lacking}}
 
 
 def untraceable(objects: dict[int, Any], rewrite: Rewrite | None) -> set[type]:
@@ -89,7 +117,7 @@ def untraceable(objects: dict[int, Any], rewrite: Rewrite | None) -> set[type]:
 
 def warning(cls: type) -> str:
     """Return the warning for writing an untraceable object of an outdated class."""
-    names = type_registry.outdated.get(cls, [])
+    names = _names(type_registry.outdated.get(cls, []))
     return (
         f"this program has read a {cls.__qualname__} with the fields {names}, which its class lacks, and now stores "
         f"one without them. To change a stored value without losing them, use laila.update, and put each "
@@ -99,7 +127,7 @@ def warning(cls: type) -> str:
 
 def unchecked_replacement(cls: type) -> UnsupportedType:
     """Return the error for replacing a version by a new entry with an untraceable object of an outdated class."""
-    names = type_registry.outdated.get(cls, [])
+    names = _names(type_registry.outdated.get(cls, []))
     return UnsupportedType(
         f"this write may lose the stored fields {names} of a {cls.__qualname__}, which this program's class lacks: "
         f"use laila.update, or `evolve` of the variable that you read. {_remedy(cls, names)}",
@@ -107,8 +135,8 @@ def unchecked_replacement(cls: type) -> UnsupportedType:
     )
 
 
-def _names(*groups: Iterable[str]) -> list[str]:
-    return sorted({name[:100] for group in groups for name in group})[:20]
+def _names(*groups: Iterable[str], limit: int = 20) -> list[str]:
+    return sorted({name[:100] for group in groups for name in group})[:limit]
 
 
 def _remedy(cls: type, names: list[str]) -> str:
@@ -174,7 +202,9 @@ class Rewrite:
             fields = frozenset(type_registry.field_names(cls) or ())
             if id(owner) in kept or (cls, fields) in shapes:  # `inherit` decides about copies
                 continue
-            if fields and any(fields <= names for _, names in shapes):
+            lacking = set().union(*unknown.values())
+            is_shown = lacking <= _extra_values(owner).keys()
+            if fields and any(fields <= names and not (is_shown and lacking <= names) for _, names in shapes):
                 why = "which this program's class lacks, by converting it to another type"
                 raise _refusal(cls, _names(*unknown.values()), why)
 
@@ -215,7 +245,8 @@ class Rewrite:
                     "laila.update, and either change objects in place, or replace one object per update and leave its "
                     "key or position, and the length of its list, as they are",
                 )
-            self.objects[new[0]] = written[new[0]], gone[owner]
+            successor = written[new[0]]
+            self.objects[new[0]] = successor, _inherited(gone[owner], self.objects[owner][0], successor)
             has_inherited = True
         return has_inherited
 

@@ -215,6 +215,36 @@ def test_a_new_field_is_an_extra_value_where_those_are_allowed(deploy: Release, 
     assert decode(stored) == new(c=8)
 
 
+def test_a_rebuilt_model_keeps_the_new_fields_among_its_extra_values(
+    deploy: Release, pydantic: Any, policy: Any
+) -> None:
+    new = deploy(pydantic.create_model("Job", a=(int, 0), c=(int, 0), d=(int, 0)))
+    store(policy, new(a=0, c=7, d=8))
+    for function in (lambda job: job, copied, lambda job: type(job)(a=1), lambda job: type(job)(a=2, d=9)):
+        deploy(pydantic.create_model("Job", a=(int, 0), __config__={"extra": "allow"}))
+        policy.update("job", function)
+    deploy(new)
+    assert policy.remember("job").data.model_dump(exclude_unset=True) == {"a": 2, "c": 7, "d": 9}
+
+
+def test_models_with_extra_values_are_refused_only_if_they_lose_a_field(
+    deploy: Release, pydantic: Any, policy: Any
+) -> None:
+    new = deploy(pydantic.create_model("Job", a=(int, 0), c=(int, 0)))
+    store(policy, [new(c=7), new(c=8)])
+    old = deploy(pydantic.create_model("Job", a=(int, 0), __config__={"extra": "allow"}))
+    for function in (lambda jobs: [old(), old()], lambda jobs: [{"a": 0}] * 2):
+        with pytest.raises(UnsupportedType, match=r"lose the stored fields \['c'\]"):
+            policy.update("job", function)
+    policy.update("job", lambda jobs: [copied(job, a=1) for job in jobs])
+    entry = policy.remember("job").result
+    jobs = entry.data
+    del jobs[0].c
+    assert entry.evolve(jobs).data == [old(a=1), old(a=1, c=8)]
+    dumped = policy.update("job", lambda jobs: [job.model_dump() for job in jobs]).data
+    assert dumped == [{"a": 1, "c": 7}, {"a": 1, "c": 8}]
+
+
 def test_evolve_refuses_functions_that_drop_a_nested_key(deploy: Release) -> None:
     class Job(int):
         pass

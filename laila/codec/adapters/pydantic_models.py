@@ -16,7 +16,7 @@ from pydantic_core import PydanticUndefined
 from laila.codec import type_registry, unknown_fields
 from laila.codec.adapter import Adapter
 from laila.codec.type_registry import RegisteredClass
-from laila.codec.unknown_fields import FIELDS, UnknownFields
+from laila.codec.unknown_fields import EXTRA, FIELDS, UnknownFields
 from laila.errors import UnsupportedType
 
 # The indexes of the parts of a model.
@@ -43,12 +43,12 @@ def _match(
     registration = type_registry.class_for_reading(name, "pydantic model", names)
     cls: Any = registration.cls
     unknown: UnknownFields = {}
-    if names != registration.fields and (
-        taken := unknown_fields.take(fields, _readable(registration, names))
-    ):
-        unknown[FIELDS] = taken
-        unknown[_GIVEN] = [field for field in given if field in taken]
-        given[:] = [field for field in given if field not in taken]
+    if names != registration.fields:
+        lacking = fields.keys() - registration.fields
+        unknown[FIELDS] = unknown_fields.take(fields, _readable(registration, names))
+        unknown[EXTRA] = [field for field in fields if field in lacking]
+        unknown[_GIVEN] = [field for field in given if field in lacking]
+        given[:] = [field for field in given if field not in unknown[FIELDS]]
     if private and not private.keys() <= cls.__private_attributes__.keys():
         unknown[_PRIVATE] = unknown_fields.take(private, cls.__private_attributes__)
     return registration, unknown
