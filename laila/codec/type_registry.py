@@ -285,4 +285,6 @@ def _is_plain(cls: type) -> bool:
 
 
 def _describe(cls: type) -> str:
-    return f"{cls.__module__}.{cls.__qualname__}"
+    # A worker that multiprocessing has spawned imports the main script under another name.
+    module = "__main__" if cls.__module__ == "__mp_main__" else cls.__module__
+    return f"{module}.{cls.__qualname__}"

@@ -482,6 +482,16 @@ def test_an_update_refuses_functions_that_drop_a_key(deploy: Release, policy: An
     assert policy.update("job", Job).data == 1
 
 
+def test_a_spawned_worker_reads_the_classes_of_its_script(deploy: Release) -> None:
+    def define(module: str) -> Any:
+        return deploy(enum.Enum("State", "DONE", module=module), name=None)
+
+    stored = encode(define("__main__").DONE)
+    in_worker = define("__mp_main__")
+    assert decode(stored) is in_worker.DONE
+    assert encode(in_worker.DONE) == stored
+
+
 def test_a_decimal_does_not_depend_on_the_context_of_its_writer() -> None:
     with decimal.localcontext(capitals=0):
         assert decode(encode(decimal.Decimal("1E+9"))) == 10**9
