@@ -341,6 +341,9 @@ def _call_dataclass(decoder: Decoder, registration: RegisteredClass, fields: dic
         # Set all fields, because __post_init__ may have changed a field that was already computed when it was encoded.
         for name, part in fields.items():
             object.__setattr__(value, name, part)
+        for name in registration.with_setters:
+            if name in fields and _differs(getattr(value, name), fields[name]):
+                raise TypeError(f"the setter of {name!r} changes its stored value")
     except Exception as error:
         raise mismatch(
             registration,
@@ -350,6 +353,16 @@ def _call_dataclass(decoder: Decoder, registration: RegisteredClass, fields: dic
         if not hasattr(value, name):
             raise missing_field(registration, name)
     return value
+
+
+def _differs(first: Any, second: Any) -> bool:
+    """Whether two values certainly differ. `!=` alone is true for NaN, and gives no single answer for arrays."""
+    if first is second or repr(first) == repr(second):
+        return False
+    try:
+        return bool(first != second)
+    except (ValueError, TypeError, RuntimeError):
+        return True
 
 
 def _custom(decoder: Decoder, node: list[Any]) -> Any:

@@ -27,7 +27,8 @@ class RegisteredClass(NamedTuple):
 
     `late` are the dataclass fields that `__init__` does not take, and `required` those that it needs. `members` are the
     names in an enum. `removed` are former fields, whose stored values are discarded. `runs_code` is true if the
-    constructor of a dataclass may do more than set its fields.
+    constructor of a dataclass may do more than set its fields, and `with_setters` are the fields that are properties
+    or other descriptors.
     """
 
     cls: type
@@ -41,6 +42,7 @@ class RegisteredClass(NamedTuple):
     required: frozenset[str] = frozenset()
     removed: frozenset[str] = frozenset()
     runs_code: bool = False
+    with_setters: tuple[str, ...] = ()
 
 
 _lock = threading.Lock()
@@ -129,7 +131,7 @@ def _describe_dataclass(cls: Any, name: str) -> RegisteredClass:
     import dataclasses
     import inspect
 
-    if issubclass(cls, _VALUES):
+    if issubclass(cls, _VALUES) or getattr(cls, "__pydantic_config__", {}).get("extra") == "allow":
         raise BadValue(f"{_describe(cls)} has state other than its fields: give encode= and decode=")
     fields = dataclasses.fields(cls)
     taken = {field.name for field in fields if field.init}
@@ -140,6 +142,12 @@ def _describe_dataclass(cls: Any, name: str) -> RegisteredClass:
     if not needed <= taken or not (any_name or taken <= named):
         raise BadValue(f"{_describe(cls)} cannot be built from its fields alone: give encode= and decode=")
     names = tuple(field.name for field in fields)
+    attributes = {name: inspect.getattr_static(cls, name, None) for name in names}
+    with_setters = tuple(
+        name
+        for name, attribute in attributes.items()
+        if inspect.isdatadescriptor(attribute) and not inspect.ismemberdescriptor(attribute)
+    )
     is_generated = inspect.isfunction(cls.__init__) and cls.__init__.__code__.co_filename == "<string>"
     return RegisteredClass(
         cls,
@@ -149,6 +157,7 @@ def _describe_dataclass(cls: Any, name: str) -> RegisteredClass:
         late=frozenset(names) - taken,
         required=frozenset(needed),
         runs_code=hasattr(cls, "__post_init__") or not is_generated,
+        with_setters=with_setters,
     )
 
 

@@ -352,6 +352,25 @@ def test_a_constructor_changes_no_inner_object_twice(release: Release, deploy: R
     assert job.index[1] is job.weights
 
 
+def test_a_setter_must_not_change_a_stored_value(deploy: Release) -> None:
+    cls: Any = dataclasses.make_dataclass("Job", ["cost"])
+    cls.cost = property(lambda job: job.cents, lambda job, cost: setattr(job, "cents", cost * 100))
+    deploy(cls)
+    for cost in (0, float("nan"), np.zeros(2)):
+        assert essence(decode(encode(cls(cost))).cost) == essence(cost)
+    for cost in (2, np.ones(2)):
+        with pytest.raises(UnsupportedType, match="the setter of 'cost' changes"):
+            decode(encode(cls(cost)))
+
+
+def test_a_dataclass_with_extra_values_needs_functions(deploy: Release, pydantic: Any) -> None:
+    cls = pydantic.dataclasses.dataclass(type("Job", (), {}), config={"extra": "allow"})
+    with pytest.raises(BadValue, match="give encode= and decode="):
+        deploy(cls)
+    deploy(cls, encode=vars, decode=lambda stored: cls(**stored))
+    assert decode(encode(cls(more=1))).more == 1
+
+
 def test_a_decode_function_may_write_to_a_large_array(deploy: Release) -> None:
     class Job(list[float]):
         pass
