@@ -1,12 +1,15 @@
-"""Runs a function in a thread that stops just before one of its system calls."""
+"""Runs a function in a thread that stops just before one of its system calls, or makes such calls fail."""
 
 from __future__ import annotations
 
+import contextlib
+import os
 import sys
 import threading
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterator
 from types import FrameType
 from typing import Any
+from unittest import mock
 
 _MODULES = ("posix", "fcntl", "io", "_io")
 _NOT_CALLS = ("fspath", "getpid", "geteuid", "urandom", "_path_normpath", "text_encoding", "strerror")
@@ -28,6 +31,13 @@ def calls_of(work: Callable[[], Any]) -> list[str]:
     finally:
         sys.setprofile(None)
     return calls
+
+
+@contextlib.contextmanager
+def failing(call: str, number: int) -> Iterator[None]:
+    """Make the function of `os` with this name fail with this error number."""
+    with mock.patch.object(os, call, side_effect=OSError(number, os.strerror(number))):
+        yield
 
 
 class Stopped:

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from laila import ReplicatedStore, SharedArtifactStore
-from laila.artifacts import TrustSet, default_identity
+from laila.artifacts import Signer, TrustSet, default_identity
+from laila.artifacts.stores.replicated import rows
 from laila.errors import (
     AlreadyPublished,
     ArtifactCorrupt,
     ArtifactNotFound,
+    BadConfig,
     BadValue,
     Closed,
     Denied,
@@ -30,6 +35,7 @@ from laila.replication.opening import open_client
 from laila.system.keyring import Role
 from tests.artifacts.stores.machines import Site, add, artifact_with, command, put, remove
 from tests.artifacts.stores.replicated.support import Cluster
+from tests.support.system_calls import failing
 
 shared_only = pytest.mark.parametrize("site", ["shared"], indirect=True)
 replicated_only = pytest.mark.parametrize("site", ["replicated"], indirect=True)
@@ -219,6 +225,152 @@ def test_forget_what_is_no_artifact(site: Site) -> None:
     with site.store_on("writer") as store:
         store.forget("plan")
     write(site)
+
+
+@shared_only
+def test_list_the_names_and_create_a_new_artifact(site: Site) -> None:
+    write(site)
+    with site.store_on("writer") as store:
+        with pytest.raises(ArtifactNotFound, match=r"names\(\) lists"):
+            store.load("plans")
+        (name,) = store.names()
+        removed = artifact_with()
+        removed.name_as(name, sequence=2, parent=store.load(name).root, tombstone=True)
+        removed.save(site.root / "tombstone.maif")
+        with pytest.raises(BadValue, match="create a new artifact"):
+            store.put(name, removed)
+        store.create(name, "new")
+    assert site.texts() == ["new"]
+
+
+@shared_only
+def test_redo_a_save_after_losing_the_lock(site: Site) -> None:
+    def overtake() -> None:
+        site.file().with_suffix(".lock").unlink()
+        with site.open() as other, ThreadPoolExecutor(1) as thread:
+            thread.submit(add, other, "plan", "two").result()
+
+    def work(**options: Any) -> None:
+        with store.locked_artifact("plan", "w") as path:
+            plan = load_maif(path)
+            plan.add_text("three")
+            plan.save(path, **options)
+
+    write(site)
+    with site.store_on("writer") as store:
+        with pytest.raises(LockLost, match="removed this save; load it again and redo"):
+            work(before_publish=overtake)
+        work()
+    assert site.texts() == ["one", "two", "three"]
+
+
+# -- disks --
+
+
+@shared_only
+@pytest.mark.parametrize(
+    ("number", "advice"),
+    [
+        (errno.ENOSPC, "free space"),
+        (errno.EACCES, "permission"),
+        (errno.EIO, "check the mount, then try again"),
+    ],
+)
+def test_repair_the_disk_and_put_it_again(site: Site, number: int, advice: str) -> None:
+    write(site)
+    with site.store_on("writer") as store:
+        plan = store.load("plan")
+        plan.add_text("two")
+        with failing("replace", number), pytest.raises(StorageError, match=advice):
+            store.put("plan", plan)
+        assert site.texts() == ["one"]
+        store.put("plan", plan)
+    assert site.texts() == ["one", "two"]
+
+
+@shared_only
+def test_open_a_deleted_store_again(site: Site) -> None:
+    write(site)
+    with site.store_on("writer") as store:
+        shutil.rmtree(site.volume)
+        with pytest.raises(StorageError, match="open the store again to start over"):
+            store.names()
+    write(site)
+    assert site.texts() == ["one"]
+
+
+@shared_only
+def test_remove_a_link_and_make_the_cache_private(site: Site) -> None:
+    link = site.directories[0] / ".laila"
+    link.symlink_to(site.root)
+    with pytest.raises(StorageError, match="remove the link"):
+        write(site)
+    link.unlink()
+    with site.store_on("writer") as store:
+        cache = Path(store.local_cache)
+    cache.chmod(0o777)
+    with pytest.raises(BadConfig, match="chmod go-w"):
+        write(site)
+    cache.chmod(0o755)
+    write(site)
+
+
+@replicated_only
+def test_recover_replicas_that_were_rolled_back(site: Site) -> None:
+    write(site)
+    snapshot = shutil.copytree(site.volume, site.root / "snapshot")
+    with site.store_on("writer") as running:
+        add(running, "plan", "a mistake")
+        shutil.rmtree(site.volume)
+        shutil.copytree(snapshot, site.volume)
+        with pytest.raises(RolledBack, match="laila replicas recover"):
+            running.load("plan")
+        assert command("replicas", "recover", "--replica", site.directories[0]) == 0
+        add(running, "plan", "two")
+    assert site.texts() == ["one", "two"]
+
+
+# -- backups --
+
+
+@replicated_only
+def test_name_an_intact_backup_and_trust_its_signers(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
+    write(site)
+    backup = site.root / "backup"
+    with site.store_on("job") as store:
+        assert command("replicas", "backup", backup, "--replica", site.directories[0]) == 0
+        trust_job = "--trust", Signer.of(default_identity()).public_key.hex()
+        trust_writer = "--trust", store.load("plan").signer
+    truncated = site.root / "truncated"
+    truncated.write_bytes(backup.read_bytes()[:-1])
+    restore = "replicas", "restore", "--replica", site.root / "new"
+    with site.machine("operator", None):
+        for words, advice in (
+            ([site.file()], "name a file that"),
+            ([truncated], "copy it again"),
+            ([backup], " ".join(trust_job)),
+            ([backup, *trust_job], " ".join(trust_writer)),
+        ):
+            assert command(*restore, *words) != 0
+            assert advice in capsys.readouterr().err
+        assert command(*restore, backup, *trust_job, *trust_writer) == 0
+    with site.machine("reader"), ReplicatedStore([site.root / "new"]) as store:
+        assert store.load("plan").texts == ["one"]
+
+
+@replicated_only
+@pytest.mark.parametrize("remedy", ["laila secret renew", "forget"])
+def test_complete_a_backup(site: Site, remedy: str, capsys: pytest.CaptureFixture[str]) -> None:
+    write(site)
+    backup = "replicas", "backup", site.root / "backup", "--replica", site.directories[0]
+    with site.store_on("job", "second") as store:
+        assert command(*backup) == 1
+        assert remedy in capsys.readouterr().err
+        if remedy == "forget":
+            store.forget("plan")
+        else:
+            assert site.renew("first", "second") == 0
+        assert command(*backup) == 0
 
 
 # -- files that were changed --

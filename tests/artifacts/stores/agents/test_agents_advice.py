@@ -5,6 +5,8 @@ test_registration.py does so for full and unsafe volumes.
 
 from __future__ import annotations
 
+import errno
+import os
 import shlex
 from collections.abc import Callable
 from pathlib import Path
@@ -25,6 +27,7 @@ from laila.errors import (
     Denied,
     LimitExceeded,
     LockLost,
+    StorageError,
     Unsigned,
     UntrustedSigner,
 )
@@ -32,7 +35,7 @@ from laila.peering.transport.identity import Identity
 from laila.system.secret import new_secret
 from tests.artifacts.stores.agents.support import Nodes, flip, ids, seed_class
 from tests.support.clock import ManualClock
-from tests.support.system_calls import Stopped
+from tests.support.system_calls import Stopped, failing
 
 Make = Callable[..., DistributedAgent]
 
@@ -162,6 +165,49 @@ def test_try_again_after_losing_the_lock(make: Make, shared: Path) -> None:
     make("other").register()
     assert "acquire it again" in str(paused.finish())
     agent.register()
+
+
+def test_deregister_with_the_key_that_registered(make: Make, nodes: Nodes) -> None:
+    make("worker", **nodes.options(0)).register()
+    with pytest.raises(Denied, match="only that key"):
+        make("worker", **nodes.options(1)).deregister()
+    owner = make("worker", **nodes.options(0))
+    owner.deregister()
+    assert owner.get_active_agents() == []
+
+
+@pytest.mark.parametrize("call", ["link", "fsync"])
+def test_check_the_mount_and_publish_again(make: Make, call: str) -> None:
+    agent = make("worker")
+    agent.register()
+    assert agent.claim_task("task")
+    with failing(call, errno.EIO), pytest.raises(StorageError, match="check the mount, then try again"):
+        agent.publish_result("task", {})
+    assert [agent.publish_result("task", {})] == agent.get_results("task")
+
+
+def test_try_again_after_repeated_conflicts(make: Make) -> None:
+    agent = make("worker")
+    agent.register()
+    with failing("link", errno.EEXIST), pytest.raises(StorageError, match="attempts to write it; try again"):
+        agent.claim_task("task")
+    assert agent.claim_task("task")
+
+
+def test_stop_the_process_that_plants_registrations(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    link = os.link
+
+    def plant_first(source: Path, target: Path, **options: bool) -> None:
+        if Path(target).match("agents/worker.maif"):
+            Path(target).write_text("rubbish")
+        link(source, target, **options)
+
+    make("other").register()
+    agent = make("worker")
+    with monkeypatch.context() as patch, pytest.raises(StorageError, match="check the permissions"):
+        patch.setattr(os, "link", plant_first)
+        agent.register()
+    assert agent.register()["status"] == "active"
 
 
 def test_restore_a_damaged_result_from_a_copy(make: Make, shared: Path) -> None:

@@ -198,15 +198,15 @@ def test_an_edit_saves_only_what_was_added_to_the_current_version(store: Replica
 def test_an_edit_names_the_holder_that_it_waited_for(
     store: ReplicatedStore, places: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("laila.tables.lease.RENEWALS", 100)
-    with (
-        ReplicatedStore(places) as other,
-        store.edit("plan"),
-        pytest.raises(LockTimeout, match=f"pid {os.getpid()}"),
-    ):
-        other._versions._timeout = 0.01
-        with other.edit("plan"):
-            pass
+    monkeypatch.setattr("laila.artifacts.stores.replicated.lease.RENEWALS", 100)
+    with ReplicatedStore(places) as other:
+        with store.edit("plan"), pytest.raises(LockTimeout, match=f"pid {os.getpid()}.*try again"):
+            other._client().timeout = 0.01
+            with other.edit("plan"):
+                pass
+        other._client().timeout = 30
+        with other.edit("plan") as plan:
+            plan.add_text("after the wait")
 
 
 @pytest.mark.real
