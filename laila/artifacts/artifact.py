@@ -46,6 +46,7 @@ from laila.artifacts.trust import TrustSet
 from laila.artifacts.verification import UNSIGNED, Finding, Verification, raise_for, untrusted, verify
 from laila.errors import ArtifactCorrupt, ArtifactError, BadValue, UnsupportedType
 from laila.peering.transport.identity import Identity
+from laila.system.files.paths import local_path
 from laila.system.secret import check_secret
 
 P = ParamSpec("P")
@@ -917,7 +918,7 @@ class Artifact(Versioned):
             ArtifactCorrupt: The loaded file fails verification.
             BadValue: The arguments are invalid, or the version does not follow the loaded one.
         """
-        target = Path(path)
+        target = local_path(path, "the file of an artifact")
         if not target.name or "\0" in str(target):
             raise BadValue(
                 f"{os.fspath(path)!r} does not name a file; pass the path of the .maif file to write"

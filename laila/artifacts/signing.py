@@ -13,7 +13,6 @@ import unicodedata
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from hashlib import sha256
-from pathlib import Path
 from typing import Any, TypeVar
 
 from cryptography.exceptions import InvalidSignature
@@ -24,6 +23,7 @@ from laila.errors import BadConfig, BadName, BadValue, WeakSecret
 from laila.peering.transport.identity import Identity
 from laila.system.concurrency import in_parallel
 from laila.system.files.home import expanded
+from laila.system.files.paths import local_path
 from laila.system.keyring import Keyring, Role, Secret, cluster_keyring, keyring_of, role_of
 
 T = TypeVar("T")
@@ -141,11 +141,11 @@ def default_identity() -> Identity:
     BadConfig if it cannot be loaded or created.
     """
     if state := os.environ.get("LAILA_STATE_DIR"):
-        return _identity_at(Path(state))
+        return _identity_at(local_path(state, "LAILA_STATE_DIR"))
     home = os.environ.get("XDG_STATE_HOME") or expanded(
         "~/.local/state", "set LAILA_STATE_DIR to a directory"
     )
-    return _identity_at(Path(home) / "laila")
+    return _identity_at(local_path(home, "XDG_STATE_HOME") / "laila")
 
 
 def default_signer() -> Signer:

@@ -19,7 +19,6 @@ Option = Callable[[argparse.ArgumentParser], object]
 Command = Callable[["argparse._SubParsersAction[Parser]"], None]
 """Adds a command to the commands of a parser."""
 
-_TYPES = {"N": int, "SECONDS": float}
 _TEST_PROGRAMS = (
     "pytest",
     "python",
@@ -80,11 +79,25 @@ class Parser(argparse.ArgumentParser):
         raise UsageError(f"{message}; see `{self.prog} --help`")
 
 
+def path_argument(text: str) -> str:
+    """Refuse an address in place of a path. For a ValueError, argparse would print it with its password."""
+    from laila.system.files.paths import local_path  # `laila health` has no paths, and must start quickly
+
+    try:
+        local_path(text, "it")
+    except BadConfig as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+    return text
+
+
+_TYPES = {"N": int, "SECONDS": float, **dict.fromkeys(("FILE", "DIR", "DIRECTORY"), path_argument)}
+
+
 def option(usage: str, text: str, **overrides: Any) -> Option:
     """Declare an option in the notation of a usage line: `--keep`, `--out DIR=default`, `FILE`, `[RUN]`, `ID...`.
 
-    The metavar N is parsed as an integer, and SECONDS as a float. `text` is the help, and `overrides` are passed to
-    `add_argument`.
+    The metavar N is parsed as an integer, and SECONDS as a float. FILE, DIR and DIRECTORY must not be addresses. `text`
+    is the help, and `overrides` are passed to `add_argument`.
     """
     usage, _, default = usage.partition("=")
     flag, _, metavar = usage.partition(" ")
@@ -93,7 +106,13 @@ def option(usage: str, text: str, **overrides: Any) -> Option:
     if not flags:
         metavar = flag.strip("[.]")
         nargs = {f"[{metavar}]": "?", f"{metavar}...": "+", f"[{metavar}...]": "*"}.get(flag)
-        settings = {"dest": metavar.lower(), "metavar": metavar, "nargs": nargs, "default": default or None}
+        settings = {
+            "dest": metavar.lower(),
+            "metavar": metavar,
+            "type": _TYPES.get(metavar),
+            "nargs": nargs,
+            "default": default or None,
+        }
     elif metavar:
         settings = {"metavar": metavar, "type": _TYPES.get(metavar), "default": default or None}
     else:

@@ -9,7 +9,7 @@ import sys
 import time
 from pathlib import Path
 
-from laila.cli.command import command, group, option
+from laila.cli.command import command, group, option, path_argument
 from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import print_result
 from laila.errors import BadConfig
@@ -46,7 +46,7 @@ examples:
 Exit codes: 0 SAFE, 1 UNSAFE, 2 UNKNOWN or an error."""
 
 _CODES = {SAFE: 0, UNSAFE: 1}
-_PATH = option("PATH", "the volume, or a directory on it")
+_PATH = option("PATH", "the volume, or a directory on it", type=path_argument)
 
 
 @command(

@@ -44,6 +44,7 @@ from laila.locks.lockfile import LockDirectory, LockFile
 from laila.system.files.bounded_calls import NoResponse
 from laila.system.files.durable_files import make_directory
 from laila.system.files.mounts import remember, require_mounted
+from laila.system.files.paths import local_path
 from laila.system.files.volume_verdict import VolumeGuard
 
 _MAX_CACHED_NAMES = 128
@@ -100,7 +101,7 @@ class FlockService(LockService):
     capabilities: ClassVar[LockCapabilities] = LockCapabilities(leased=False, survives_holder_pause=True)
 
     def __init__(self, directory: str | os.PathLike[str], *, node: str = "", create: bool = True) -> None:
-        self.directory = Path(directory).absolute()
+        self.directory = local_path(directory, "the directory of lock files").absolute()
         self._directory = LockDirectory(self.directory)
         self._mutex = threading.Lock()
         self._states: weakref.WeakValueDictionary[str, LockFileState] = weakref.WeakValueDictionary()

@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import os
 import tomllib
-from pathlib import Path
 from typing import Any
 
 from laila.errors import BadConfig
 from laila.macros.modules import unsupported_reason
+from laila.system.files.paths import local_path
 
 
 class Settings(dict[str, Any]):
@@ -40,7 +40,7 @@ def read_args(source: str | os.PathLike[str]) -> None:
     Raises:
         BadConfig: The file cannot be read or parsed, or has another suffix than `.toml` or `.json`.
     """
-    path = Path(source)
+    path = local_path(source, "the file of arguments")
     if path.suffix not in (".toml", ".json"):
         raise BadConfig(
             f"read_args reads a .toml or a .json file, not {str(path)!r}; use argparse for a command line"

@@ -24,6 +24,7 @@ from laila.node.replicas import ReplicaConfig, check_pools
 from laila.node.replicas import replicas as read_replicas
 from laila.node.settings import InvalidSetting, ListenAddress, PeerSource, nearest
 from laila.peering.limits import Limits
+from laila.system.files.paths import local_path
 from laila.system.secret import CONTAINER_SECRET, read_text
 from laila.system.tables import parse_toml
 
@@ -299,7 +300,7 @@ def load(
     `flags` maps the names of keys to the text of their flags, None where a flag is absent.
     """
     chosen = config_file or environ.get(CONFIG_ENV)
-    raws = _read_file(Path(chosen)) if chosen else {}
+    raws = _read_file(local_path(chosen, "the configuration file")) if chosen else {}
     known = [key.name for key in KEYS]
     for name, raw in raws.items():
         if name not in known:

@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 from laila.errors import BadConfig
 from laila.peering.limits import GIB, MIB, Limits, memory
 from laila.system.files.home import expanded
+from laila.system.files.paths import local_path
 from laila.system.host_port import format_address, split_address
 
 _WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 -- mapped away from, never bound here
@@ -171,7 +172,7 @@ def absolute_paths(value: Any, base: Path) -> tuple[Path, ...]:
     """Read absolute paths: peers name volumes by them, so they must not depend on a directory."""
     paths = items(value, 'a list of absolute paths, such as ["/mnt/shared"]')
     for text in paths:
-        if not text.startswith("/") or "\0" in text:
+        if not local_path(text, "the value").is_absolute() or "\0" in text:
             raise BadConfig(f"{text!r} is not an absolute path; expected one like '/mnt/shared'")
     return tuple(dict.fromkeys(map(Path, paths)))
 

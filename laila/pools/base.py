@@ -53,6 +53,7 @@ from laila.system.closable import Closable
 from laila.system.display.formatting import size
 from laila.system.display.prompt import Facts, HtmlRepr
 from laila.system.files.home import expanded
+from laila.system.files.paths import local_path
 from laila.system.forks import unlocked_in_child
 
 if TYPE_CHECKING:
@@ -92,7 +93,7 @@ class PoolCapabilities:
 def pool_path(path: str | os.PathLike[str] | None, nickname: str | None, suffix: str = "") -> Path:
     """Return `path` made absolute, or else the nickname's path in the user's data directory. Raises BadConfig."""
     if path is not None:
-        return Path(path).absolute()
+        return local_path(path, "the location of a pool on a disk").absolute()
     if not isinstance(nickname, str) or not NAME.fullmatch(nickname):
         raise BadConfig(
             "a pool on a disk needs a path, or a nickname of up to 63 letters, digits, '.', '_' and '-'"

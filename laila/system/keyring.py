@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.errors import BadConfig
+from laila.system.files.paths import local_path
 from laila.system.forks import unlocked_in_child
 from laila.system.secret import (
     CONTAINER_SECRET,
@@ -212,7 +213,7 @@ def command_keyring(flag: str | None, also_accept: str | None = None) -> Keyring
         )
     others = _paths(also_accept) if also_accept else _also_accept_files()
     try:
-        return ReloadingKeyring([Path(named or CONTAINER_SECRET), *others])
+        return ReloadingKeyring([local_path(named or CONTAINER_SECRET, "LAILA_SECRET_FILE"), *others])
     except BadConfig as error:
         source = "--secret-file" if flag else "LAILA_SECRET_FILE" if named else "default"
         raise BadConfig(f"secret_file ({source}){' or also_accept' if others else ''}: {error}") from error
@@ -221,7 +222,7 @@ def command_keyring(flag: str | None, also_accept: str | None = None) -> Keyring
 def _secret_file() -> Path | None:
     """Return the file in LAILA_SECRET_FILE, unless it is empty or was not mounted."""
     named = os.environ.get("LAILA_SECRET_FILE")
-    if not named or _not_mounted(file := Path(named)):
+    if not named or _not_mounted(file := local_path(named, "LAILA_SECRET_FILE")):
         return None
     with contextlib.suppress(OSError):  # whoever reads it reports the error
         if file.is_file() and not file.read_bytes().strip():
@@ -234,7 +235,7 @@ def _also_accept_files() -> list[Path]:
 
 
 def _paths(text: str) -> list[Path]:
-    return [Path(name.strip()) for name in text.split(",") if name.strip()]
+    return [local_path(name.strip(), "the file of a secret") for name in text.split(",") if name.strip()]
 
 
 def _not_mounted(file: Path) -> bool:

@@ -17,6 +17,7 @@ from collections import Counter
 from pathlib import Path
 
 from laila.errors import BadConfig, WeakSecret
+from laila.system.files.paths import local_path
 
 SECRETS_DIR = Path("/run/secrets")
 """The directory where container engines put secrets."""
@@ -108,7 +109,7 @@ def read_text(path: Path, advice: str, max_bytes: int = MAX_FILE_BYTES) -> str:
     Raises BadConfig, whose message ends with `advice` and never shows the content, which may be a secret.
     """
     try:
-        with path.open("rb") as file:
+        with local_path(path, "the file to read").open("rb") as file:
             content = file.read(max_bytes + 1)
     except OSError as error:
         raise BadConfig(f"{path} cannot be read: {error.strerror}; {advice}") from error

@@ -284,10 +284,12 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     from laila.errors import LailaError
     from laila.lab.campaign.options import CampaignOptions
     from laila.lab.run.plan import NEED_CLOCKS, NEED_DISK, NEED_RELAYS
+    from laila.system.files.paths import local_path
     from laila.testing.lab import EVIDENCE, Lab
 
     config = request.config
-    labs, out = config.stash[_LABS], config.invocation_params.dir / config.getoption("--lab-out")
+    labs = config.stash[_LABS]
+    out = config.invocation_params.dir / local_path(config.getoption("--lab-out"), "--lab-out")
     topology, options = _lab_marker(request)
     seconds, shard = config.getoption("--lab-campaign"), config.getoption("--lab-shard")
     if seconds:

@@ -19,6 +19,7 @@ from laila.lab.workloads import user_code
 from laila.selfcheck import topologies as own
 from laila.selfcheck.services import is_node
 from laila.selfcheck.system import LailaSystem
+from laila.system.files.paths import local_path
 
 SUFFIXES = (".toml", ".yaml", ".yml")
 """The suffixes of the files that are topologies."""
@@ -99,6 +100,8 @@ def _kubernetes_setting(name: str) -> str:
     if path.name in ("Chart.yaml", "kustomization.yaml"):
         path = path.parent
         name = str(path)
+    if not name.startswith("oci://") or "@" in name.split("/")[2]:
+        local_path(name, "the file of a topology")
     if name.startswith("oci://") or path.suffix == ".tgz" or (path / "Chart.yaml").is_file():
         return f'chart = "{name}"'
     if (path / "kustomization.yaml").is_file():

@@ -9,11 +9,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from laila.cli.command import UsageError, command, group, option, timeout_option
+from laila.cli.command import UsageError, command, group, option, path_argument, timeout_option
 from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import address_of, print_result
 from laila.cli.secret.report import SecretReport, node_report
 from laila.errors import BadConfig, LailaError, StorageError
+from laila.system.files.paths import local_path
 from laila.system.keyring import Role, command_keyring
 from laila.system.secret import new_secret
 
@@ -166,7 +167,7 @@ def _deployment_options(parser: argparse.ArgumentParser) -> None:
     option(
         "--save-old FILE",
         "where to keep the old secret for earlier backups, or /dev/null (default: in ~/.local/state/laila/old-secrets)",
-        type=Path,
+        type=lambda text: Path(path_argument(text)),
     ),
     option("--min-round SECONDS=0", "the least time between two rounds, for programs that are not connected"),
     timeout_option(300.0, "time to wait in each round"),
@@ -219,6 +220,8 @@ def _copy(text: str) -> SecretCopy:
     from laila.cli.secret.deployments import LocalSecretFile, RemoteSecretFile
 
     host, colon, path = text.partition(":")
+    if path.startswith("//"):  # with one slash, it is a file on a host
+        local_path(text, "--secret-file")
     return (
         RemoteSecretFile(host, path) if colon and "/" not in host else LocalSecretFile(Path(text).resolve())
     )

@@ -25,6 +25,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab.drivers.process_id import ProcessId
 from laila.system.files.durable_files import TEMPORARY, add_name, closing, replace_durably
 from laila.system.files.home import expanded
+from laila.system.files.paths import local_path
 from laila.system.tables import build
 
 _RUN_IDS = f"{'[0-9]' * 8}-{'[0-9]' * 6}-{'[0-9a-f]' * 8}"
@@ -33,7 +34,7 @@ _RUN_IDS = f"{'[0-9]' * 8}-{'[0-9]' * 6}-{'[0-9a-f]' * 8}"
 def home() -> Path:
     """Return the registry's directory, creating it with owner-only access if necessary."""
     if chosen := os.environ.get("LAILA_LAB_HOME"):
-        path = Path(chosen)
+        path = local_path(chosen, "LAILA_LAB_HOME")
     else:
         state = os.environ.get("XDG_STATE_HOME")
         path = (

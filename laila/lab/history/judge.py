@@ -19,6 +19,7 @@ from laila.lab.checkers.verdict import Judgement, Verdict, worst, worst_first
 from laila.lab.history import edn, jepsen
 from laila.lab.history import read as saved_history
 from laila.lab.history.models import MODELS, HistoryModel, JudgeOptions, Recorded
+from laila.system.files.paths import local_path
 
 MAX_LISTED = 10
 """The maximum number of keys in the text."""
@@ -60,7 +61,7 @@ def judge_file(path: str | Path, model: str, options: JudgeOptions | None = None
     options = options or JudgeOptions()
     _check_options(model, options)
     with gc_paused():
-        file = _read(Path(path), MODELS[model])
+        file = _read(local_path(path, "the file of a history"), MODELS[model])
         judgements = MODELS[model].judge(file.ops, options, file.recorded)
     if file.recorded is None:
         judgements = [_with_indexes(judgement) for judgement in judgements]

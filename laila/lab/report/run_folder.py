@@ -23,6 +23,7 @@ from laila.lab.drivers.base import Driver
 from laila.lab.history import read as saved_history
 from laila.lab.history.record import HistorySummary
 from laila.lab.report.result import RunResult, StepResult
+from laila.system.files.paths import local_path
 from laila.system.tables import build
 
 HISTORY, RESULT, ENVIRONMENT = "history.jsonl", "result.json", "environment.json"
@@ -116,7 +117,7 @@ def read(directory: str | Path, *, history: bool = True) -> SavedRun:
 
     Raises BadConfig if the directory does not hold a run, or if its result cannot be read.
     """
-    path = Path(directory)
+    path = local_path(directory, "the directory of a run")
     if not (path / HISTORY).is_file():
         raise BadConfig(f"{path} is not a run directory: it has no {HISTORY}")
     environment = _json(path / ENVIRONMENT) or {}

@@ -22,6 +22,7 @@ from laila.lab.run.system import DEFAULT_FAULTS, system_of
 from laila.lab.topology import Topology
 from laila.lab.workloads import user_code
 from laila.lab.workloads.base import Workload
+from laila.system.files.paths import local_path
 
 ALL = "all"
 """The value of `Plan.faults` that asks for every supported fault."""
@@ -59,6 +60,9 @@ class RunOptions:
     driver: str | Choice = "auto"
     name: str = ""
     command: str = ""
+
+    def __post_init__(self) -> None:
+        local_path(self.directory, "the directory for reports")
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from laila.errors import BadConfig, StorageError
 from laila.pools.ids import node_id
+from laila.system.files.paths import local_path
 
 KEY_FILE = "identity.key"
 
@@ -41,7 +42,7 @@ class Identity:
 
         Raises: StorageError when the directory cannot be written or read, BadConfig when the file holds no key.
         """
-        path = Path(directory) / KEY_FILE
+        path = local_path(directory, "the directory of an identity") / KEY_FILE
         try:
             if not path.exists():
                 _create(path)

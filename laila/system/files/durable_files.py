@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Self
 
 from laila.errors import BadConfig, LailaError, StorageError
 from laila.system.files.home import expanded
+from laila.system.files.paths import local_path
 from laila.system.files.revalidation import revalidate
 
 if TYPE_CHECKING:
@@ -395,7 +396,7 @@ def cache_home() -> Path:
     Raises BadConfig for a user without a home.
     """
     if state := os.environ.get("LAILA_STATE_DIR"):
-        return Path(state).absolute() / "cache"
+        return local_path(state, "LAILA_STATE_DIR").absolute() / "cache"
     home = Path(os.environ.get("XDG_CACHE_HOME", ""))
     if not home.is_absolute():  # the XDG specification says to ignore a relative path
         home = expanded("~/.cache", "set LAILA_STATE_DIR or XDG_CACHE_HOME to a directory")

@@ -29,6 +29,7 @@ from typing import Any
 from laila.errors import BadValue, StorageError, UnsafeVolume
 from laila.system.files.durable_files import closing
 from laila.system.files.mounts import Mount, mount_of
+from laila.system.files.paths import local_path
 from laila.system.files.revalidation import SMB, revalidate
 from laila.system.forks import unlocked_in_child
 from laila.system.tables import build
@@ -174,7 +175,7 @@ def assess(path: str | os.PathLike[str]) -> VolumeVerdict:
 
     Raises StorageError when its mount is unknown.
     """
-    mount = mount_of(path)
+    mount = mount_of(local_path(path, "a volume"))
     verdict, why_not = find_verdict(path, mount)
     evidence = option_evidence(mount)
     if verdict is not None and (verdict.answer == UNSAFE or not evidence):
