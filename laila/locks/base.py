@@ -417,7 +417,7 @@ class LockService(Closable):
 
     kind: ClassVar[str]
     """Short name of the backend, such as "flock", for addresses and messages."""
-    capabilities: ClassVar[LockCapabilities]
+    capabilities: LockCapabilities
 
     def __init__(self, node: str = "") -> None:
         self.node = node_name(node)

@@ -98,7 +98,7 @@ class FlockService(LockService):
     """
 
     kind: ClassVar[str] = "flock"
-    capabilities: ClassVar[LockCapabilities] = LockCapabilities(leased=False, survives_holder_pause=True)
+    capabilities = LockCapabilities(leased=False, survives_holder_pause=True)
 
     def __init__(self, directory: str | os.PathLike[str], *, node: str = "", create: bool = True) -> None:
         self.directory = local_path(directory, "the directory of lock files").absolute()

@@ -12,11 +12,13 @@ Rules
 - A lock belongs to a backend, the server's process for one connection. A pooler in transaction mode shares backends
   between clients, and each of them would get the same lock again. So a session claims its backend by a setting, is
   refused if another session has claimed it, and locks only in a statement that finds its own claim there.
+- Behind a pooler, the server's keep-alives reach only the pooler. There a hold is a lease: the server ends a session
+  that is idle for `ttl` seconds, and a thread of the holder keeps it busy.
 - Tokens come from a row, not from a sequence: after a crash `nextval` can return a number a second time.
 
-Limit: a hold lasts as long as its connection. A holder that is stopped keeps it. A holder whose machine failed, or was
-cut off, loses it after about `ttl` seconds (TCP keep-alives on both sides), and its next `lost` or `check` reports
-that. After a failover the new server does not have the locks; the tokens are in a table, and still increase.
+Limit: a hold lasts as long as its connection. Without a pooler, a holder that is stopped keeps it. A holder whose
+machine failed, or was cut off, loses it after about `ttl` seconds, and its next `lost` or `check` reports that. After a
+failover the new server does not have the locks; the tokens are in a table, and still increase.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ from typing import Any, TypeVar
 from laila.errors import LockUnavailable
 from laila.locks.base import Deadline, Hold, Holder, Lock, LockCapabilities, LockService
 from laila.locks.callers import holder_record
+from laila.locks.leases import LEASED, RENEWALS_PER_LEASE
 from laila.locks.lock_server import ActiveRequests, ServerSettings
 from laila.system.servers.postgres_session import (
     LOCK_TIMED_OUT,
@@ -96,8 +99,8 @@ class PostgresService(LockService):
     holder whose machine has failed is released. The table `laila_locks` is created if it is missing, and all nodes must
     use the same database and schema. Raises BadConfig.
 
-    A connection pooler must be in session mode. In transaction mode, acquiring a lock raises LockUnavailable. See
-    docs/operate/servers.md.
+    A connection pooler must be in session mode. In transaction mode, acquiring a lock raises LockUnavailable. Behind a
+    pooler, holds are leases, which `capabilities` shows after the first use. See docs/operate/servers.md.
     """
 
     kind = "postgresql"
@@ -125,7 +128,11 @@ class PostgresService(LockService):
         if not session.owns_backend and not self._pooler_tested:
             self.check_pooler(session)
             self._pooler_tested = True
-        session.configure({**dict.fromkeys(_TIMEOUTS, 0), **lost_client_settings(self.settings.ttl)})
+        settings = {**dict.fromkeys(_TIMEOUTS, 0), **lost_client_settings(self.settings.ttl)}
+        if not session.owns_backend:
+            self.capabilities = LEASED
+            settings["idle_session_timeout"] = int(self.settings.ttl * 1000)
+        session.configure(settings)
 
     def check_pooler(self, session: PostgresSession) -> None:
         """Refuse a pooler in transaction mode before the first lock, which might never be released there.
@@ -190,6 +197,9 @@ class PostgresService(LockService):
         session.held = True
         hold = PostgresHold(lock, token, shared, since, purpose)
         hold._service, hold._session, hold._session_lock = self, session, threading.Lock()
+        hold._ended = threading.Event()
+        if not session.owns_backend:
+            threading.Thread(target=hold._renew, name="laila-lock-lease", daemon=True).start()
         return hold
 
     def _try_lock(self, session: PostgresSession, row: str, deadline: Deadline, shared: bool) -> bool:
@@ -279,11 +289,17 @@ def lock_key(text: str) -> int:
 class PostgresHold(Hold):
     """An advisory lock held by one connection. `lost` queries the server, and treats a timeout as a lost lock."""
 
-    __slots__ = ("_service", "_session", "_session_lock")
+    __slots__ = ("_ended", "_service", "_session", "_session_lock")
 
     _session_lock: threading.Lock
     _service: PostgresService
     _session: PostgresSession
+    _ended: threading.Event
+
+    def _renew(self) -> None:
+        while not self._ended.wait(self._service.settings.ttl / RENEWALS_PER_LEASE):
+            if self.lost:  # the query restarts the server's idle timeout
+                return
 
     def _check_loss(self) -> str:
         with self._session_lock:
@@ -306,6 +322,7 @@ class PostgresHold(Hold):
             return "another client has taken it" if (token or 0) > self.token else ""
 
     def _unlock(self) -> None:
+        self._ended.set()
         with self._session_lock:  # waits for a query in progress; later ones see the release
             session = self._session
         suffix = "_shared" if self.shared else ""

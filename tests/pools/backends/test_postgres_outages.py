@@ -260,6 +260,21 @@ def test_the_server_frees_the_entry_of_a_client_that_vanishes_in_a_chunk(front, 
         assert pool["k"] == "new"
 
 
+def test_behind_a_pooler_a_holder_renews_its_lock_until_it_vanishes(server, admin) -> None:
+    for pooler in running(PgBouncer, server, pool_mode="session"):
+        with (
+            Vanishing(pooler.port, 1 << 30) as link,
+            connect(pooler.url.replace(f":{pooler.port}", f":{link.port}"), ttl=2) as doomed,
+            connect(server.url) as other,
+        ):
+            hold = doomed.lock("a").acquire(WAIT_TIMEOUT)
+            link.limit = 0  # it vanishes with its next renewal
+            assert link.vanished.wait(WAIT_TIMEOUT)
+            assert doomed.capabilities.leased
+            other.lock("a").acquire(WAIT_TIMEOUT).release()
+            assert hold.lost
+
+
 # -- round trips ------------------------------------------------------------------------------------------
 
 
