@@ -5,9 +5,11 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
 
 from laila.errors import BadConfig
+from laila.system.files.paths import local_path
 from laila.system.keyring import Secret
 
 if TYPE_CHECKING:
@@ -22,10 +24,10 @@ _CHOICES = (
 )
 
 
-def directory_of(storage: Storage, locks: object = None) -> str | os.PathLike[str] | None:
+def directory_of(storage: Storage, locks: object = None) -> Path | None:
     """Return `storage` if it is a path, and None if it is a pool or an address, for which `locks` raise BadConfig."""
     if isinstance(storage, os.PathLike) or (isinstance(storage, str) and not _SCHEME.match(storage)):
-        return storage
+        return local_path(storage, "the shared directory (an address must be a string)")
     if locks is not None:
         raise BadConfig("a pool needs no lock service, because its writes are conditional; leave out `locks`")
     return None

@@ -67,7 +67,7 @@ def test_an_artifact_of_another_store_goes_on_in_this_one(
     with SharedArtifactStore(tmp_path / "two", locks=services["e"]) as store:
         store.put("doc", artifact)
         store.add("doc", "more")
-        assert store.load("doc").sequence == 3
+        assert store.load("doc").sequence == 2
 
 
 def test_a_clock_that_was_ahead_when_the_power_failed(

@@ -9,11 +9,12 @@ import pytest
 
 import laila
 from laila.errors import AccessDenied, BadConfig, BadValue, StorageError, UnknownPool
+from laila.peering.transport.authorities import credential
 from laila.peering.verbs.table_operations import TABLE_SERVICE
 from laila.pools import MemoryPool, SqlitePool
 from laila.pools.backends.s3 import S3Backend
 from laila.replication import timeouts
-from laila.system.keyring import Role, credential
+from laila.system.keyring import Role
 from laila.tables import retrying_table
 from laila.tables.lease import Lease
 from laila.tables.opening import open_table

@@ -13,7 +13,6 @@ import pytest
 
 from laila import ReplicatedStore, SharedArtifactStore
 from laila.artifacts import Signer, TrustSet, default_identity
-from laila.artifacts.stores.replicated import rows
 from laila.errors import (
     AlreadyPublished,
     ArtifactCorrupt,

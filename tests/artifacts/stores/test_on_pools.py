@@ -79,7 +79,7 @@ def around_next_put(
     real = PoolTable.put
 
     def put(table: PoolTable, written: str, *arguments: Any) -> Any:
-        if written != key:
+        if written != key or PoolTable.put is real:
             return real(table, written, *arguments)
         monkeypatch.setattr(PoolTable, "put", real)
         return action(lambda: real(table, key, *arguments))

@@ -10,7 +10,6 @@ import contextlib
 import os
 from collections.abc import Iterator, Mapping
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from laila.artifacts import Artifact, TrustSet, Version, create_maif
@@ -25,6 +24,7 @@ from laila.errors import BadValue, Closed
 from laila.peering.limits import GIB
 from laila.system.closable import Closable
 from laila.system.files.durable_files import cache_home
+from laila.system.files.paths import local_path
 from laila.system.keyring import Secret, cluster_keyring
 from laila.system.name_rules import check_name
 from laila.tables.opening import Storage, directory_of, open_table
@@ -90,7 +90,7 @@ class SharedArtifactStore(Closable):
     ) -> None:
         if not isinstance(cache_bytes, int) or cache_bytes < 0:
             raise BadValue(f"cache_bytes must be a non-negative integer, not {cache_bytes!r}")
-        home = Path(local_cache).absolute() if local_cache is not None else cache_home()
+        home = local_path(local_cache, "local_cache").absolute() if local_cache is not None else cache_home()
         self._versions: OnVolume | OnPool
         if (path := directory_of(shared_path, locks)) is not None:
             directory = StoreDirectory(path, home)

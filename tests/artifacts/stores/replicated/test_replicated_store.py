@@ -163,7 +163,7 @@ def test_of_two_overlapping_saves_one_fails(store: ReplicatedStore) -> None:
 def test_a_save_whose_answer_was_lost_is_stored_once(
     store: ReplicatedStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def lose_answer(client: Client, *arguments: Any) -> None:
+    def lose_answer(client: Client, *arguments: Any, **options: Any) -> None:
         monkeypatch.undo()
         client.commit(*arguments)
         raise QuorumLost("no answer", executed="maybe")
@@ -198,13 +198,11 @@ def test_an_edit_saves_only_what_was_added_to_the_current_version(store: Replica
 def test_an_edit_names_the_holder_that_it_waited_for(
     store: ReplicatedStore, places: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("laila.artifacts.stores.replicated.lease.RENEWALS", 100)
     with ReplicatedStore(places) as other:
         with store.edit("plan"), pytest.raises(LockTimeout, match=f"pid {os.getpid()}.*try again"):
-            other._client().timeout = 0.01
+            other._versions._timeout = 0.01
             with other.edit("plan"):
                 pass
-        other._client().timeout = 30
         with other.edit("plan") as plan:
             plan.add_text("after the wait")
 
@@ -261,7 +259,9 @@ def test_trusted_files_of_the_seeds_program_are_adopted(places: list[Path]) -> N
 
 def test_signers_are_trusted_under_a_new_secret_once_they_are_certified(places: list[Path]) -> None:
     def opened(secret: Any) -> ReplicatedStore:
-        return ReplicatedStore(places, identity=Identity.ephemeral(), secret=secret)
+        return ReplicatedStore(
+            places, identity=Identity.ephemeral(), secret=secret, trust=TrustSet(secret=secret)
+        )
 
     with opened(OLD_SECRET) as old, opened(laila.new_secret()) as stranger, opened(NEW_SECRET) as new:
         old.save("ours", artifact("ours"))

@@ -117,10 +117,10 @@ def test_agents_and_results_are_trusted_under_the_new_secret_after_they_were_ren
 
 
 def test_untrusted_signers_are_not_certified_and_old_certificates_are_dropped(tmp_path: Path) -> None:
-    with store(tmp_path, new_secret(), "stranger") as stranger:
-        stranger.create("theirs", "not ours")
     with store(tmp_path, OLD, "before") as before:
         before.create("ours", "ours")
+    with store(tmp_path / "elsewhere", new_secret(), "stranger") as stranger:
+        Path(stranger.create("theirs", "not ours")).rename(tmp_path / "shared" / "theirs.maif")
     renewed = renew(tmp_path / "shared", [NEW, OLD])
     assert (renewed.files, renewed.untrusted, renewed.signers) == (1, 1, 1)
     assert "1 signers of 1 artifacts are certified" in str(renewed)

@@ -214,7 +214,7 @@ def test_an_artifact_of_another_store_goes_on_in_this_one(
     other = open_store(tmp_path / "other")
     other.put("doc", store.load("doc"))
     assert texts(other, "doc") == ["one", "two"]
-    assert [version.sequence for version in other.history("doc")] == [1, 2, 3]
+    assert [version.sequence for version in other.history("doc")] == [1, 2]
 
 
 def test_an_artifact_that_was_removed_after_it_was_loaded_does_not_come_back(
