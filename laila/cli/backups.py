@@ -60,9 +60,25 @@ _MAX_LISTED = 20
 _INCOMPLETE = ".incomplete"
 
 
+@contextlib.contextmanager
+def _as_job() -> Iterator[None]:
+    # A Job is stopped with SIGTERM, and should remove its unfinished file or upload.
+    handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    directory = tempfile.tempdir
+    # In a node's container, /tmp is small and counts as memory.
+    state = os.environ.get("LAILA_STATE_DIR")
+    if state and "TMPDIR" not in os.environ and os.access(state, os.W_OK):
+        tempfile.tempdir = state
+    try:
+        yield
+    finally:
+        tempfile.tempdir = directory
+        signal.signal(signal.SIGTERM, handler)
+
+
+@_as_job()
 def back_up(arguments: argparse.Namespace, open_store: OpenStore) -> int:
     """Run `laila replicas backup`, and return its exit code."""
-    _prepare_process()
     to_pipe = arguments.target == _PIPE
     if arguments.keep is not None and (to_pipe or arguments.keep < 1):
         raise BadConfig(_KEEP_USAGE)
@@ -139,6 +155,7 @@ def _dump(store: OpenedStore, write: Callable[[Any], object], bar: ProgressBar) 
     return dump(store.client, Signer.of(default_identity(), store.secret), store.trust, write, bar.update)
 
 
+@_as_job()
 def restore(arguments: argparse.Namespace, open_store: OpenStore) -> int:
     """Run `laila replicas restore`, and return its exit code."""
     if arguments.keep_existing + arguments.overwrite + arguments.verify_only > 1:
@@ -146,7 +163,6 @@ def restore(arguments: argparse.Namespace, open_store: OpenStore) -> int:
     on_conflict: OnConflict = (
         "keep" if arguments.keep_existing else "overwrite" if arguments.overwrite else "fail"
     )
-    _prepare_process()
     secret = command_keyring(arguments.secret_file) if is_known(arguments.secret_file) else None
     trust = _backup_signers(arguments, secret)
     with _open_source(arguments.source, seekable=not arguments.verify_only) as (file, location):
@@ -221,15 +237,6 @@ def _open_source(source: str, *, seekable: bool) -> Iterator[tuple[IO[bytes], st
 def _verified(file: IO[bytes], location: str, trust: TrustSet) -> VerifiedBackup:
     with ProgressBar("verifying") as bar:
         return VerifiedBackup(file, location, trust, bar.update)
-
-
-def _prepare_process() -> None:
-    # A Job is stopped with SIGTERM, and should remove its unfinished file or upload.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    # In a node's container, /tmp is small and counts as memory.
-    state = os.environ.get("LAILA_STATE_DIR")
-    if state and "TMPDIR" not in os.environ and os.access(state, os.W_OK):
-        tempfile.tempdir = state
 
 
 def _described(summary: BackupSummary, location: str) -> dict[str, Any]:

@@ -114,7 +114,7 @@ class TableStore:
                     lease.check()  # after the read, so that any write of a successor fails this one
                 if if_absent and row is not None:
                     raise AlreadyPublished(
-                        f"the artifact {name!r} exists in {self.table.location} by now; edit it again, or choose another name"
+                        f"the artifact {name!r} exists in {self.table.location} by now; edit it again"
                     )
                 current = row and VersionSummary.parse(name, row.summary)
                 version = self._successor(
