@@ -26,6 +26,7 @@ from tools.lib.benchmarks import (
     peer_group,
     pool_group,
     replica_group,
+    server_group,
 )
 from tools.lib.benchmarks.__main__ import parse
 from tools.lib.benchmarks.artifact_works import LARGE, damage
@@ -51,6 +52,7 @@ GROUPS = (
     campaign_group.GROUP,
     pool_group.GROUP,
     agent_group.GROUP,
+    server_group.GROUP,
     command_group.GROUP,
     data_group.GROUP,
 )

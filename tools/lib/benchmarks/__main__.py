@@ -30,6 +30,7 @@ from . import (
     peer_group,
     pool_group,
     replica_group,
+    server_group,
 )
 from .bars import Verdict, judge
 from .group import Group, Plan
@@ -49,6 +50,7 @@ GROUPS: dict[str, Group] = {
         controller_group,
         pool_group,
         agent_group,
+        server_group,
         command_group,
         data_group,
         campaign_group,
