@@ -39,7 +39,7 @@ from laila.codec import Buffer
 from laila.errors import ArtifactCorrupt, BadValue
 from laila.system import buffers
 from laila.system.files import staging
-from laila.system.files.durable_files import TEMPORARY, fsync, reported, sync_directory
+from laila.system.files.durable_files import TEMPORARY, fsync, hand_over, reported, sync_directory
 from laila.system.files.mounts import mount_of
 
 LARGE_BLOCK = 1 << 20
@@ -74,6 +74,7 @@ class FileOutput:
             undo.callback(self.__exit__)
             with contextlib.suppress(FileNotFoundError):  # there is no old version
                 os.fchmod(self._descriptor, stat.S_IMODE(self.path.stat().st_mode))
+            hand_over(self._temporary)
             undo.pop_all()
         return self
 

@@ -33,7 +33,7 @@ from pathlib import Path
 from laila.errors import LockUnavailable, StorageError
 from laila.locks.callers import Holder, printable_line
 from laila.system import forks
-from laila.system.files.durable_files import drop_cached, identity, open_or_create, share
+from laila.system.files.durable_files import drop_cached, hand_over, identity, open_or_create, share
 from laila.system.files.mounts import ONE_KERNEL, mount_of
 from laila.system.files.record_locks import OPEN_FLAGS, RecordLock
 from laila.system.files.revalidation import SMB, revalidate
@@ -152,6 +152,7 @@ class LockFile:
         file = cls(fd, write_errno, path, record_lock)
         if create and not write_errno and not file.mode & 0o020 and os.fstat(fd).st_size == 0:
             share(fd, Path(path).parent)
+            hand_over(path)
         if not stat.S_ISREG(file.mode):
             file.close()
             raise LockUnavailable(f"{path} is not a regular file, so it cannot be a lock; remove it")

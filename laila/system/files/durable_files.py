@@ -97,8 +97,10 @@ def share(path: Path | int, directory: Path) -> bool:
     """Give a new file or directory the group permissions of its parent directory, independent of the umask.
 
     Users of one group, and containers that run as different users, change the same files. Returns False if it had
-    these permissions already.
+    these permissions already. For a path, this includes `hand_over`.
     """
+    if not isinstance(path, int):
+        hand_over(path)
     with contextlib.suppress(OSError):  # a volume without modes, or a file that another user has replaced
         group_bits = directory.stat().st_mode & 0o070
         mode = os.stat(path).st_mode  # noqa: PTH116  # the path may be a descriptor
@@ -107,6 +109,27 @@ def share(path: Path | int, directory: Path) -> bool:
             return False
         os.chmod(path, stat.S_IMODE(wanted))  # noqa: PTH101  as above
     return True
+
+
+def hand_over(path: Path | str) -> None:
+    """As root, give a new file of a store to the owner of its directory, whom `sudo` would otherwise lock out.
+
+    Files outside stores, such as keys and backups, stay root's.
+    """
+    if os.geteuid() != 0:
+        return
+    file = Path(path)
+    # The owner can replace any part of the path with a link, so the directory is opened once, and no link is followed.
+    with (
+        contextlib.suppress(OSError),
+        closing(os.open(file.parent, _DIRECTORY & ~os.O_NOFOLLOW)) as directory,
+    ):
+        owner = os.fstat(directory)
+        if owner.st_uid == 0 or not (".laila" in file.parts or file.with_name(".laila").is_dir()):
+            return
+        status = os.lstat(file.name, dir_fd=directory)
+        if status.st_uid == 0 and (status.st_nlink == 1 or stat.S_ISDIR(status.st_mode)):
+            os.chown(file.name, owner.st_uid, owner.st_gid, dir_fd=directory, follow_symlinks=False)
 
 
 @contextlib.contextmanager
@@ -135,6 +158,7 @@ def open_shared(path: Path | str, flags: int) -> int:
     status = os.fstat(descriptor)
     if status.st_uid == os.geteuid() and not status.st_mode & 0o020:
         share(descriptor, Path(path).parent)
+    hand_over(path)
     return descriptor
 
 
@@ -250,6 +274,7 @@ class AtomicWrite:
             self._descriptor = os.open(self.path, flags, 0o600 if self._private else 0o666)
         if not self._private:
             share(self._descriptor, self._directory)
+            hand_over(self.path)
         if self._locked:
             with contextlib.suppress(OSError):  # volumes without flock are refused, or never swept
                 fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

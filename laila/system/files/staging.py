@@ -46,7 +46,14 @@ from typing import Protocol, Self
 from urllib.parse import unquote
 
 from laila.errors import LockLost, StorageError
-from laila.system.files.durable_files import NO_LINKS, TEMPORARY, closing, make_directory, refuse_links
+from laila.system.files.durable_files import (
+    NO_LINKS,
+    TEMPORARY,
+    closing,
+    hand_over,
+    make_directory,
+    refuse_links,
+)
 from laila.system.files.revalidation import MISSING, SMB, refresh_listing, revalidate
 
 EVIDENCE_LIFETIME = 24 * 3600.0
@@ -433,6 +440,7 @@ def _copy_mode(directory: StrPath, model: os.stat_result) -> None:
     with contextlib.suppress(OSError):  # a volume without modes, or the directory of another user
         if stat.S_IMODE(os.lstat(directory).st_mode) != wanted:
             os.chmod(directory, wanted)  # noqa: PTH101  # it may be a str
+    hand_over(os.fspath(directory))
 
 
 def _exists(path: str) -> bool:
