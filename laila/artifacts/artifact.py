@@ -806,6 +806,15 @@ class Artifact(Versioned):
             other._drafts, other._key, other._written_valid = [*self._drafts], self._key, self._written_valid
             return other
 
+    def __deepcopy__(self, memo: dict[int, object]) -> Artifact:
+        with self._lock:
+            other = self.snapshot()
+            other._drafts = [
+                replace(draft) for draft in self._drafts
+            ]  # a save writes their offsets into them
+            other._next_version = self._next_version
+            return other
+
     def continue_from(self, saved: Artifact, snapshot: Artifact) -> None:
         """Become the version that was saved from a snapshot. Items that were added since stay unsaved. For stores."""
         with self._lock:

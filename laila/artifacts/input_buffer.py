@@ -41,6 +41,8 @@ _scratch = memoryview(bytearray(1 << 20))
 class InputBuffer:
     """The bytes of one artifact, in any buffer. `message` changes a writable buffer for a moment and restores it."""
 
+    _descriptor = -1  # `__del__` also runs if the object was never initialized
+
     def __init__(
         self, memory: bytes | bytearray | memoryview | mmap.mmap, path: str = "", descriptor: int = -1
     ) -> None:
