@@ -12,7 +12,7 @@ from pathlib import Path
 from laila.cli.command import command, group, option, path_argument
 from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import print_result
-from laila.errors import BadConfig
+from laila.errors import BadConfig, LailaError
 from laila.system.files.volume_verdict import SAFE, UNSAFE, VolumeVerdict, assess
 
 _CHECK = """\
@@ -115,23 +115,53 @@ def show(arguments: argparse.Namespace) -> int:
 @command(
     "Readers of shared artifacts refuse versions that are older than those they have seen. After a\n"
     "backup has been restored, this command writes a signed record that makes all readers accept the restored\n"
-    "versions. Run it once for each SharedArtifactStore directory. The readers must trust the key of this node\n"
+    "versions. Run it once for each volume or pool. The readers must trust the key of this node\n"
     "or user, for example because LAILA_SECRET_FILE names the cluster's secret.",
     "example:\n  laila volume restored /mnt/shared/artifacts\n\nexit codes: 0 done, 2 an error",
-    option("DIRECTORY", "the directory of the store", dest="path"),
+    option("STORE", "the directory of a shared store, a volume with several, or the address of a pool"),
     option("--locks URL", "the store's lock service, if it has one"),
     summary="record that a backup of shared artifacts was restored",
     failures=(),
 )
 def restored(arguments: argparse.Namespace) -> None:
-    if not Path(arguments.path).is_dir():
-        raise BadConfig(f"{arguments.path} is not a directory; specify the directory of the shared store")
     from laila.artifacts.stores.shared import SharedArtifactStore
+    from laila.tables.opening import directory_of
 
-    with SharedArtifactStore(arguments.path, locks=arguments.locks) as store:
-        store.restored()
-    message = f"every reader accepts the versions in {arguments.path} from now on"
-    print_result(arguments, {"restored": arguments.path}, message)
+    errors: list[Exception] = []
+    volume = directory_of(arguments.store)
+    for storage in [arguments.store] if volume is None else _shared_stores(volume, errors):
+        try:
+            with SharedArtifactStore(storage, locks=arguments.locks) as store:
+                store.restored()
+        except LailaError as error:
+            errors.append(error)
+        else:
+            message = f"every reader accepts the versions in {store.shared_path} from now on"
+            print_result(arguments, {"restored": store.shared_path}, message)
+    if errors:
+        raise BadConfig("; ".join(map(str, errors)))
+
+
+def _shared_stores(volume: Path, errors: list[Exception]) -> list[Path]:
+    """Return the directories of the shared stores on a volume. Raises BadConfig if there is none."""
+    from laila.artifacts.stores.shared.certificate_file import store_directories
+    from laila.artifacts.stores.shared.store_directory import FORMAT, SUFFIX, names_in
+    from laila.replication.storage.directory import Directory
+
+    if volume.is_dir() and not names_in(volume, checked=False):  # a store that starts over
+        return [volume]
+    stores = [
+        directory
+        for directory in store_directories(volume, errors.append)
+        if (directory / FORMAT).exists() or names_in(directory, SUFFIX)
+        if Directory(directory).stored_identity() is None
+    ]
+    if not stores and not errors:
+        raise BadConfig(
+            f"there is no shared store in {volume}; specify its directory or its volume, or for replicas run "
+            "`laila replicas recover`"
+        )
+    return stores
 
 
 def _print_verdict(arguments: argparse.Namespace, verdict: VolumeVerdict) -> int:

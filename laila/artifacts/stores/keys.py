@@ -61,18 +61,36 @@ class StoreKeys:
             return
         if not signer and not self._is_member:
             signer, replaced = self._cluster_signer()
-        if certificate is None and (replaced or self.secret):
-            has = "a read-only credential" if self.secret else "no secret"
-            raise Denied(
-                f"this process has {has}, so the cluster could not read its version of {name!r}: name the secret or "
-                "the read-write credential in LAILA_SECRET_FILE, or pass `trust` if the readers pin its key"
-            )
+        self.require_certificate(name, replaced)
         if signer and replaced and self.trust.trusts(bytes.fromhex(signer), replaced) is None:
             raise UntrustedSigner(
                 f"{name!r} was not changed, because {self.trust.advice(replaced)}. To get rid of an artifact of "
                 "another cluster, open the store with `trust=TrustSet.default()`",
                 path=name,
                 signer=signer,
+            )
+
+    def require_certificate(self, name: str, replaced: bytes | None) -> None:
+        """Raise Denied if this process cannot sign for its cluster, or for that of the certificate `replaced`."""
+        if self._has_default_trust and self.signer.certificate is None and (replaced or self.secret):
+            has = "a read-only credential" if self.secret else "no secret"
+            raise Denied(
+                f"this process has {has}, so it cannot change {name!r} for the cluster: name the secret or "
+                "the read-write credential in LAILA_SECRET_FILE, or pass `trust` if the readers pin its key"
+            )
+
+    def require_known_writer(self, location: str) -> None:
+        """Like `require_readable`, and raise UntrustedSigner if this process trusts none of the store's writers."""
+        self.require_readable(location)
+        signers = list(self._signers())
+        if signers and not any(self.trust.trusts(*signer) for signer in signers):
+            key = signers[0][0].hex()
+            raise UntrustedSigner(
+                f"the readers of {location} would ignore this process, which does not know their writers: run it as "
+                f"the user, and with the LAILA_STATE_DIR, of a writer such as key {key[:16]}…, or call restored() on "
+                "the store in that writer's program",
+                path=location,
+                signer=key,
             )
 
     def _cluster_signer(self) -> tuple[str | None, bytes | None]:

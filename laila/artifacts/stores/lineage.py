@@ -70,7 +70,9 @@ class Base:
         self, name: str, artifact: Artifact, archive: PlainFileArchive, next_fence: Callable[[int], int]
     ) -> None:
         """Give a fresh artifact its next version, unless a save elsewhere has. `next_fence` gets its parent's token."""
-        if artifact.sequence > self.sequence and not artifact.changed:
+        # A new number for the same content would make every other copy of this version stale.
+        is_current = artifact.version is not None and artifact.root == self.root
+        if (is_current or artifact.sequence > self.sequence) and not artifact.changed:
             return
         listed = plain_files(artifact)
         if artifact.version is None:

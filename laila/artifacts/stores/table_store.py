@@ -14,10 +14,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from weakref import WeakKeyDictionary
 
 from laila.artifacts import Artifact
 from laila.artifacts.stores import lineage, rows
@@ -29,6 +30,9 @@ from laila.pools.backend import may_have_run
 from laila.pools.table import ANY_VERSION, ARTIFACTS, StoredRow, Table
 from laila.system.name_rules import refuse_case_clash
 from laila.tables.lease import Lease, await_free
+
+_unanswered = WeakKeyDictionary[Artifact, str]()
+"""The artifacts whose last save may or may not have taken effect, with the root of that version."""
 
 
 class TableStore:
@@ -117,24 +121,26 @@ class TableStore:
                         f"the artifact {name!r} exists in {self.table.location} by now; edit it again"
                     )
                 current = row and VersionSummary.parse(name, row.summary)
-                version = self._successor(
-                    name, before.snapshot(), current, self.base(name, current, removal), loaded
-                )
-                if version is None or self._commit(
-                    name, version, row, partial(artifact.continue_from, version, before)
-                ):
+                base = self.base(name, current, removal)
+                if current and current.root != before.root and self._took_effect(name, artifact):
+                    break
+                version = self._successor(name, before.snapshot(), current, base, loaded)
+                if version is None or self._commit(name, version, row, artifact, before):
                     break
                 # Or else small saves could overtake a large one for ever.
                 if before.version is None and own_turn is None:
                     own_turn = stack.enter_context(
                         Lease(self.table, turn, self._timeout, "saving", self._node)
                     )
+        _unanswered.pop(artifact, None)
         lineage.note_origin(artifact, self.table.info().id, name)
 
     def delete(self, name: str, lease: Lease | None = None) -> None:
-        """Delete an artifact, even a damaged one. Raises ArtifactNotFound."""
+        """Delete an artifact, even a damaged one. Raises ArtifactNotFound and Denied."""
         while True:
             row = self.row(name, values=False)
+            if signer := rows.signer_of(row):
+                self.keys.require_certificate(name, signer[1])
             if lease is not None:
                 lease.check()
             self.table.put(f"removed/{name}", ANY_VERSION, summary=row.summary)
@@ -174,26 +180,21 @@ class TableStore:
             # A file that is there although the store lacks the name is waiting for its adoption.
             files = [file for file in self._files(name) if current or not os.path.lexists(file)]
             was_stored = bool(loaded) or lineage.was_read_from(artifact, files)
-            try:
-                base.require_fresh(name, artifact, partial(self.load, name), archive, was_stored=was_stored)
-            except AlreadyPublished:
-                if (
-                    current
-                    and is_own_version
-                    and loaded != artifact.digest
-                    and self._has_in_history(name, artifact)
-                ):
-                    return None  # an earlier save ended without an answer, but took effect
-                raise
+            base.require_fresh(name, artifact, partial(self.load, name), archive, was_stored=was_stored)
         if current and is_own_version and current.digest == artifact.digest:
             return None if signer.certificate in (None, current.certificate) else artifact
         base.name_successor(name, artifact, archive, lambda fence: fence)
         return artifact
 
-    def _has_in_history(self, name: str, artifact: Artifact) -> bool:
+    def _took_effect(self, name: str, artifact: Artifact) -> bool:
+        """Return whether this save repeats one that ended without an answer, but has stored its version."""
+        if artifact.changed or _unanswered.get(artifact) != artifact.root:
+            return False
         return any(artifact.root in (version.root, version.parent) for version in self.load(name).history)
 
-    def _commit(self, name: str, version: Artifact, row: StoredRow | None, adopt: Callable[[], None]) -> bool:
+    def _commit(
+        self, name: str, version: Artifact, row: StoredRow | None, artifact: Artifact, before: Artifact
+    ) -> bool:
         """Replace `row` with a version. Unless that certainly fails, the caller's artifact adopts that version."""
         data = rows.signed(version, self.keys.signer)
         try:
@@ -202,10 +203,11 @@ class TableStore:
             )
         except LailaError as error:
             if may_have_run(error):
-                adopt()
+                artifact.continue_from(version, before)
+                _unanswered[artifact] = version.root
             raise
         if written is not None:
-            adopt()
+            artifact.continue_from(version, before)
         return written is not None
 
 

@@ -16,6 +16,7 @@ from laila.artifacts.stores import rows
 from laila.artifacts.stores.keys import StoreKeys
 from laila.artifacts.stores.shared.certificate_file import CertificateFile
 from laila.errors import ArtifactError, BadValue
+from laila.replication.admin import Admin
 from laila.replication.client import Batch, Client, Value
 from laila.replication.commands import FILE
 from laila.replication.replica_table import ReplicaTable, name_of
@@ -27,7 +28,7 @@ _ADOPTED = b"a"
 
 
 def adopt_files(client: Client, directories: Sequence[Path], keys: StoreKeys) -> None:
-    """Store the trusted files of these directories, unless that has been done. Raises like `ReplicatedStore.save`."""
+    """Store the trusted files of all members, unless that has been done. Raises like `ReplicatedStore.save`."""
     if not directories:
         return
     (row,) = client.get([_ADOPTED])
@@ -35,7 +36,8 @@ def adopt_files(client: Client, directories: Sequence[Path], keys: StoreKeys) ->
     if waiting == [""]:
         return
     paths: dict[str, list[Path]] = defaultdict(list)
-    for directory in directories:
+    members = [Path(member.address) for member in Admin(client).members()]
+    for directory in dict.fromkeys([*directories, *members]):
         keys.trust.learn(CertificateFile(directory).read())
         for path in directory.glob("*.maif"):
             if waiting is None or path.stem in waiting:

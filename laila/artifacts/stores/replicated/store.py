@@ -227,6 +227,7 @@ class ReplicatedStore(Closable):
 
         Raises:
             ArtifactNotFound: The artifact does not exist, and `missing_ok` is false.
+            Denied: The artifact belongs to a cluster, and this process has no secret.
         """
         with contextlib.suppress(ArtifactNotFound) if missing_ok else contextlib.nullcontext():
             self._versions.delete(check_name("artifact", name))

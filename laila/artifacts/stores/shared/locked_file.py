@@ -132,6 +132,18 @@ class LockedFile:
                 self._hold.staging.remove(self._path)
 
 
+def refusing_saves(name: str, path: Path, purpose: str) -> contextlib.AbstractContextManager[None]:
+    """Make `Artifact.save` to `path` raise BadValue in a block that would not check or publish it."""
+
+    def refuse(saved: Path) -> None:
+        raise BadValue(
+            f"{name!r} is locked for {purpose}, so nothing was saved to its file; save it in "
+            f"locked_artifact({name!r}, 'w'), or use edit() without a save, which publishes when its block ends"
+        )
+
+    return intercepting(path, refuse)
+
+
 def _fingerprint(path: Path) -> Fingerprint | None:
     with contextlib.suppress(FileNotFoundError), reported_unless_missing(f"stat {path}"):
         return Fingerprint.of(path.lstat())

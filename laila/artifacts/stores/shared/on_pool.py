@@ -15,10 +15,11 @@ from laila.artifacts.stores import lineage, rows
 from laila.artifacts.stores.keys import StoreKeys
 from laila.artifacts.stores.rows import VersionSummary
 from laila.artifacts.stores.shared.cache import Cache
+from laila.artifacts.stores.shared.locked_file import refusing_saves
 from laila.artifacts.stores.shared.rollback_guard import RESTORED, HighWaterMark, RollbackGuard
 from laila.artifacts.stores.shared.store_directory import SUFFIX
 from laila.artifacts.stores.table_store import TableStore
-from laila.errors import ArtifactError, ArtifactNotFound, BadValue, LockReentered
+from laila.errors import ArtifactError, ArtifactNotFound, LockReentered
 from laila.locks.callers import Deadline, Holder, current_owner
 from laila.pools.table import ANY_VERSION, StoredRow, Table
 from laila.system.files import staging
@@ -114,21 +115,19 @@ class OnPool(TableStore):
 
     @contextlib.contextmanager
     def reading(self, name: str) -> Iterator[Path]:
-        def refuse(saved: Path) -> None:
-            raise BadValue(f"{name!r} is locked for reading; save it in locked_artifact({name!r}, 'w')")
-
-        with _local_file(name, self._current(name)) as path, staging.intercepting(path, refuse):
+        with _local_file(name, self._current(name)) as path, refusing_saves(name, path, "reading"):
             yield path
 
     @contextlib.contextmanager
     def writing(self, name: str) -> Iterator[Path]:
+        current: Artifact | None
+
         def publish(saved: Path) -> None:
             nonlocal current
             artifact = Artifact.load(saved)
             artifact.require()  # any key will do: this process has signed it, and the store signs it again
-            if current is None or artifact.root != current.root:
-                self.save(name, artifact, lease)
-                current = artifact
+            self.save(name, artifact, lease)
+            current = artifact
             saved.unlink()
             _write_copy(path, current)
 
@@ -144,7 +143,7 @@ class OnPool(TableStore):
                     self.delete(name, lease)
 
     def restored(self) -> None:
-        self.keys.require_readable(RESTORED)
+        self.keys.require_known_writer(self.location)
         self._apply_restore_record()
         record = self.guard.restore_record()
         self.table.put(rows.RESTORE_RECORD, ANY_VERSION, record.to_bytes(key=self.keys.signer))

@@ -12,7 +12,7 @@ from laila.artifacts import Artifact, Version
 from laila.artifacts.stores import lineage
 from laila.artifacts.stores.keys import StoreKeys
 from laila.artifacts.stores.shared.cache import Cache
-from laila.artifacts.stores.shared.locked_file import LockedFile
+from laila.artifacts.stores.shared.locked_file import LockedFile, refusing_saves
 from laila.artifacts.stores.shared.publisher import Publisher
 from laila.artifacts.stores.shared.rollback_guard import RollbackGuard
 from laila.artifacts.stores.shared.store_directory import SUFFIX, StoreDirectory, names_in
@@ -79,7 +79,7 @@ class OnVolume:
         path = self._directory.artifact(name)
         if self._directory.mount.fstype in SMB:
             self._reader.exists(name)  # puts back a file that a dead writer has displaced
-        with self._locks.shared(name, "reading"):
+        with self._locks.shared(name, "reading"), refusing_saves(name, path, "reading"):
             self._directory.revalidate(path)
             with reported(f"read {path}"):
                 await_current(path, self._directory.mount.fstype)
@@ -110,7 +110,7 @@ class OnVolume:
                     f"there is no artifact {name!r} in {self.location} to edit; create() it first"
                 )
             current = self._publisher.load_base(name, base) if base.exists else None
-            with lineage.editing(
-                name, current, partial(self._publisher.publish, name, base=base, hold=hold)
-            ) as edited:
+            publish = partial(self._publisher.publish, name, base=base, hold=hold)
+            path = self._directory.artifact(name)
+            with lineage.editing(name, current, publish) as edited, refusing_saves(name, path, "editing"):
                 yield edited

@@ -8,6 +8,7 @@ Protocol, under the exclusive lock and its fencing token:
 3. write it to a temporary file in the same directory, fsync (a crash up to here leaves the old version).
 4. check that the volume is mounted, the hold is valid, and no program without the lock has replaced the base.
 5. rename it through the staging directory, fsync of the directory.
+6. check that the directory has not become a replica meanwhile.
 
 A holder that was overtaken fails at 4 or 5 with LockLost, and the current version stays. Tokens increase in each
 lineage: a holder whose token is not greater than the base's was overtaken, too. Removing an artifact leaves a signed
@@ -26,8 +27,10 @@ from laila.artifacts.stores import lineage
 from laila.artifacts.stores.keys import SAMPLE, StoreKeys
 from laila.artifacts.stores.shared.rollback_guard import HighWaterMark, RollbackGuard
 from laila.artifacts.stores.shared.store_directory import (
+    FORMAT,
     SUFFIX,
     Fingerprint,
+    LatestVersionFile,
     PlainFileList,
     StoreDirectory,
     names_in,
@@ -41,10 +44,10 @@ from laila.errors import (
     LockLost,
     LockUnavailable,
     StorageError,
-    UntrustedSigner,
 )
 from laila.system.files.durable_files import (
     make_directory,
+    replace_durably,
     reported_unless_missing,
     share,
     storage_error,
@@ -242,30 +245,16 @@ class Publisher:
 
         Raises StorageError, and Denied or UntrustedSigner if the cluster would ignore a record of this process.
         """
-        self._require_member()
+        self._keys.require_known_writer(str(self._directory.root))
+        self._directory.format.write()
         self._reader.apply_restore_record()
         record = self._guard.restore_record()
         with reported_unless_missing(f"write {self._directory.restored}"):
             make_directory(self._directory.restored.parent, below=self._directory.root)
-            record.save(self._directory.restored, key=self._keys.signer)
+            replace_durably(self._directory.restored, record.to_bytes(key=self._keys.signer))
         self._reader.apply_restore_record()
 
     # -- steps -------------------------------------------------------------------------------------------
-
-    def _require_member(self) -> None:
-        """Raise unless this process trusts one of the cluster's artifacts, if there are any, and can sign like it."""
-        refusal = None
-        for name in names_in(self._directory.root, SUFFIX):
-            head = head_of(self._directory, self._directory.artifact(name))
-            if head is None or head.certificate is None:
-                continue
-            try:
-                self._require_readable(name, head)
-                return
-            except UntrustedSigner as error:
-                refusal = error
-        if refusal is not None:
-            raise refusal
 
     def _save(
         self, name: str, artifact: Artifact, base: BaseVersion, hold: WriterHold, *, tombstone: bool = False
@@ -282,10 +271,16 @@ class Publisher:
         except StorageError as error:
             raise self._save_error(name, base, error) from error
         share(path, path.parent)
+        mark = HighWaterMark(saved.sequence, saved.root)
+        latest = LatestVersionFile(self._directory, name)
         if tombstone:
             hold.staging.remove(self._directory.artifact(name))
             sync_directory(self._directory.root)
-        self._guard.record(name, HighWaterMark(saved.sequence, saved.root))
+            latest.remove()
+        else:
+            latest.write(mark)
+        self._check_after_rename(name)
+        self._guard.record(name, mark)
 
     def _save_error(self, name: str, base: BaseVersion, error: StorageError) -> StorageError:
         """The error of a failed save, with advice, and a note if the new version is in place regardless."""
@@ -310,17 +305,29 @@ class Publisher:
             return Fingerprint.of(path.lstat())
 
     def _base_without_file(self, name: str, current: Head | Fingerprint | None) -> BaseVersion:
-        """The base when there is no valid current file: from the versions seen and the version that a removal left."""
+        """The base when there is no valid current file: the highest version that was seen, published or removed."""
         self._reader.apply_restore_record()
-        floor = self._guard.highest(name) or HighWaterMark(0, "")
+        marks = self._guard.highest(name), LatestVersionFile(self._directory, name).read()
+        floor = max(filter(None, marks), default=HighWaterMark(0, ""))
         known = BaseVersion(floor.sequence, floor.root, exists=current is not None, current=current)
         head = head_of(self._directory, self._directory.removed(name), self._keys.trust)
         if head is None or head.name != name or head.sequence < known.sequence:
             return known
         return replace(BaseVersion.of(head, current), is_removal=True)
 
+    def _check_after_rename(self, name: str) -> None:
+        """A replica changes the format before it adopts the files, so it has every write that passes this check."""
+        try:
+            self._directory.revalidate(self._directory.root / FORMAT)
+            self._directory.format.check(now=True)
+        except StorageError as error:
+            raise StorageError(
+                f"{error}; then check whether the change of {name!r} has taken effect", reason=error.reason
+            ) from error
+
     def _check_before_rename(self, name: str, base: BaseVersion, hold: WriterHold) -> None:
         self._directory.require()
+        self._directory.format.check(now=True)
         hold.check()
         now = self.read_current(name)
         if now == base.current:

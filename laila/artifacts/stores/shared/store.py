@@ -139,6 +139,7 @@ class SharedArtifactStore(Closable):
             LockReentered: This thread already holds the lock.
             LockLost: The lock was lost before the version was published.
             AlreadyPublished: The block wrote an artifact that does not contain the latest version.
+            BadValue: An "r" block saved to the path.
             ArtifactError: The block left a file that readers would reject.
             BadName: `name` is not a valid name.
         """
@@ -210,7 +211,8 @@ class SharedArtifactStore(Closable):
     def edit(self, name: str, *, create: bool = False) -> Iterator[Artifact]:
         """Lock an artifact exclusively, yield its latest version, and publish your additions when the block ends.
 
-        Nothing is published if the block raises or adds nothing. Raises the same errors as `create` and `load`.
+        Nothing is published if the block raises or adds nothing. Raises the same errors as `create` and `load`, and
+        BadValue if the block saves to the artifact's file in the store.
 
         Args:
             name: The artifact's name.
@@ -278,7 +280,7 @@ class SharedArtifactStore(Closable):
 
         Raises:
             Denied: The artifacts belong to a cluster, and this process does not have its secret.
-            UntrustedSigner: This process has another secret than the artifacts' writers.
+            UntrustedSigner: This process trusts none of the artifacts' writers, so they would not trust it.
             StorageError: The record could not be written.
         """
         self._require_open()

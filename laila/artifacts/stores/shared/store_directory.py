@@ -8,6 +8,7 @@
 <shared>/.laila/vouchers                key certificates that were renewed
 <shared>/.laila/restored.maif           a signed record that a backup was restored
 <shared>/.laila/removed/<name>.maif     a signed version that records that the artifact was removed
+<shared>/.laila/latest/<name>.version   the number and the root of the latest version
 <shared>/.laila/plain/<name>.ids        the ids of earlier files without a lineage (lineage.py)
 
 A fingerprint shows whether a file may have changed, without reading it. Changing a file updates its ctime, which no
@@ -29,8 +30,10 @@ from operator import attrgetter
 from pathlib import Path
 from typing import TypeVar
 
+from laila.artifacts.stores.shared.rollback_guard import HighWaterMark
 from laila.errors import RolledBack, StorageError
 from laila.system.files.durable_files import (
+    closing,
     fsync,
     identity,
     make_directory,
@@ -53,6 +56,7 @@ _TEMPORARY = re.compile(r"\.(?P<name>.+)\.maif\.[0-9a-f]{12}\.tmp", re.DOTALL)
 METADATA_DIR = ".laila"
 FORMAT = f"{METADATA_DIR}/format"
 _REMOVED = "removed"
+_LATEST = re.compile(rb"0([0-9]{18}) ([0-9a-f]{64})\n")
 _VOLATILE = ("tmpfs", "ramfs")
 
 
@@ -147,7 +151,8 @@ class StoreDirectory:
     def _unmounted_error(self) -> StorageError:
         return StorageError(
             f"{self.root} is unreachable: {self.mount} is no longer mounted there; mount it, then try again. If the "
-            "directory was deleted, restore it, or open the store again to start over",
+            "directory was deleted, restore it, or open the store again to start over; then run "
+            f"`laila volume restored {self.root}`",
             reason="ESTALE",
         )
 
@@ -172,6 +177,37 @@ class PlainFileList:
                 print(*file_ids, file=file, flush=True)
                 fsync(file.fileno())
             sync_directory(self._path.parent)
+
+
+class LatestVersionFile:
+    """Lets the version numbers of a name continue on any node after its artifact was damaged or deleted by hand.
+
+    It can only raise the next number, and readers never use it. So it is neither signed nor fsynced, and its errors
+    fail no write.
+    """
+
+    def __init__(self, directory: StoreDirectory, name: str) -> None:
+        self._directory = directory
+        self._path = directory.root / METADATA_DIR / "latest" / f"{name}.version"
+
+    def read(self) -> HighWaterMark | None:
+        self._directory.revalidate(self._path)
+        with contextlib.suppress(OSError), closing(os.open(self._path, os.O_RDONLY | os.O_NONBLOCK)) as file:
+            if match := _LATEST.match(os.read(file, 100)):
+                return HighWaterMark(int(match[1]), match[2].decode())
+        return None
+
+    def write(self, mark: HighWaterMark) -> None:
+        with contextlib.suppress(OSError):
+            refuse_links(self._path.parent)
+            make_directory(self._path.parent, below=self._directory.root)
+            with closing(open_shared(self._path, os.O_WRONLY | os.O_NOFOLLOW | os.O_NONBLOCK)) as file:
+                os.write(file, f"{mark.sequence:019} {mark.root}\n".encode())
+
+    def remove(self) -> None:
+        with contextlib.suppress(OSError):
+            refuse_links(self._path.parent)
+            self._path.unlink()
 
 
 def names_in(directory: Path, suffix: str = "", *, checked: bool = True) -> list[str]:

@@ -16,7 +16,7 @@ import pytest
 
 import laila
 from laila import Manifest, ReplicatedPool, constant, variable
-from laila.errors import AccessDenied, ConditionFailed, HistoryCompacted, LailaError, Unreachable
+from laila.errors import AccessDenied, ConditionFailed, Denied, HistoryCompacted, LailaError, Unreachable
 from laila.peering.transport.authorities import credential
 from laila.peering.verbs.memory_api import MemoryApi
 from laila.replication import pool as replicated
@@ -324,7 +324,6 @@ def test_credentials_limit_what_a_program_may_do(cluster: Cluster) -> None:
         lambda: reader.put("k", constant(1).record),
         lambda: reader.put("k", constant(large).record),
         lambda: reader.delete("k"),
-        lambda: loader.forget("plan"),
         lambda: loader.edit("plan").__enter__(),
         *(lambda one=one: one.admin.remove_member(cluster.urls[0]) for one in (writer, reader, saver)),
         writer.admin.recover,
@@ -332,6 +331,8 @@ def test_credentials_limit_what_a_program_may_do(cluster: Cluster) -> None:
     for call in refused:
         with pytest.raises(AccessDenied):
             call()
+    with pytest.raises(Denied, match="read-only"):
+        loader.forget("plan")
     with pytest.raises(LailaError):
         loader.save("plan", artifact("two"))
     assert (writer["k"], saver.load("plan").texts, len(writer.admin.members())) == (large, ["one"], 3)

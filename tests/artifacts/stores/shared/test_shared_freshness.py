@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from laila.artifacts import TrustSet
 from laila.artifacts.stores.shared import SharedArtifactStore
 from laila.errors import RolledBack
 from laila.maif import create_maif
@@ -288,7 +289,8 @@ def test_a_stranger_restores_nothing(store: SharedArtifactStore, shared: Path, t
     store.create("doc", "two")
     (shared / "doc.maif").write_bytes(older)
     stranger = Identity.ephemeral()
-    with SharedArtifactStore(shared, tmp_path / "theirs", identity=stranger) as theirs:
+    trust = TrustSet.default().with_keys(stranger)
+    with SharedArtifactStore(shared, tmp_path / "theirs", identity=stranger, trust=trust) as theirs:
         theirs.restored()
     with pytest.raises(RolledBack):
         store.load("doc")

@@ -169,7 +169,7 @@ def test_a_version_that_somebody_writes_without_the_lock_is_not_overwritten(
         artifact.add_text("mine")
         other = load_maif(shared / "doc.maif")
         other.add_text("by somebody")
-        other.save(shared / "doc.maif")
+        (shared / "doc.maif").write_bytes(other.to_bytes())
     assert texts(another) == ["first", "by somebody"]
 
 
