@@ -284,7 +284,7 @@ class Calls(RuleBasedStateMachine):
     def lose_a_reply_while_another_program_writes(self, name: str) -> None:
         """The backend's own retries are below the other faults, so this one is on the wire."""
         subject, first, second = self.subject, self.new(name), self.new(name)
-        marker = {"redis": b"HSET", "postgres": b"COMMIT\0", "s3": b"LAILA"}[subject.pool.kind]
+        marker = b"LAILA"  # the beginning of a stored record
         mishap = subject.proxy.lose_reply(marker, pause=True)
         call = self.memory.memorize(self.entries[first])
         assert mishap.answered.wait(60)
