@@ -24,7 +24,7 @@ WORKERS = 4
 FEW = 100
 SERVERS = {
     "postgres": ("tests.locks.servers", "DurablePostgresServer"),
-    "s3": ("tests.pools.s3_server", "SeaweedServer"),
+    "s3": ("tests.pools.seaweedfs", "SeaweedServer"),
 }
 
 
@@ -123,7 +123,8 @@ def fill(agent: DistributedAgent, store: SharedArtifactStore, address: str, coun
                             (key, record)
                             for key in batch.keys(include_index=True)
                             if (record := batch.get(key))
-                        ]
+                        ],
+                        replace=False,
                     )
 
 
