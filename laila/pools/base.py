@@ -156,6 +156,8 @@ class Pool(HtmlRepr, Closable):
         self.nickname = nickname
         """The name under which `laila.memory.extend` registers the pool, unless it is given another."""
         self.global_id = str(uuid.uuid4())
+        self.opener: Callable[[], Pool] | None = None
+        """A picklable function that opens the same storage in another process, if one can. It holds the login."""
         self.fill_failures = 0
         self.last_fill_failure: LailaError | None = None
         self._upstream: Pool | None = None

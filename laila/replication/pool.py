@@ -19,6 +19,7 @@ import random
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from laila.codec import Encoded
@@ -56,7 +57,7 @@ from laila.pools.listing import listed_name, summary_of
 from laila.pools.server_clock import ServerClock
 from laila.pools.subscriptions import Feed
 from laila.replication import timeouts
-from laila.replication.addresses import Location
+from laila.replication.addresses import Location, address_of, is_node
 from laila.replication.admin import Admin
 from laila.replication.client import Batch, Client, Value
 from laila.replication.commands import ABSENT, PRESENT, Row
@@ -190,9 +191,10 @@ class ReplicatedPool(Pool):
         timeout: float | None = None,
         policy: Policy | None = None,
     ) -> None:
-        super().__init__(
-            ReplicatedBackend(ForkSafeClient(replicas, cluster_keyring(secret), policy, timeout)), nickname
-        )
+        secret = cluster_keyring(secret)
+        super().__init__(ReplicatedBackend(ForkSafeClient(replicas, secret, policy, timeout)), nickname)
+        if isinstance(replicas, Sequence) and is_node(address_of(replicas[0])):
+            self.opener = partial(ReplicatedPool, list(replicas), secret=secret, timeout=timeout)
 
     @property
     def admin(self) -> Admin:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -57,6 +59,21 @@ def open_table(storage: Storage, secret: Secret | None = None) -> RetryingTable:
         pool = opened.enter_context(open_pool(storage)) if isinstance(storage, str) else _checked(storage)
         table = pool.table
         return RetryingTable(table, table.info(), opened.pop_all().close)
+
+
+def table_opener(storage: Storage, secret: Secret | None) -> Callable[[], RetryingTable] | None:
+    """Return a picklable function that opens the same table in another process, or None if no other can."""
+    if isinstance(storage, str):
+        return partial(open_table, storage, secret)
+    opener = _checked(storage).opener
+    return None if opener is None else partial(_table_of_new_pool, opener)
+
+
+def _table_of_new_pool(opener: Callable[[], Pool]) -> RetryingTable:
+    from laila.tables.retrying_table import RetryingTable
+
+    pool = opener()
+    return RetryingTable(pool.table, on_close=pool.close)
 
 
 def open_pool(address: str) -> Pool:

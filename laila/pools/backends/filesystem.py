@@ -141,6 +141,7 @@ class FilesystemPool(Pool):
     def __init__(self, path: str | os.PathLike[str] | None = None, *, nickname: str | None = None) -> None:
         self.path = pool_path(path, nickname)
         super().__init__(FilesystemBackend(self.path), nickname)
+        self.opener = partial(FilesystemPool, self.path)
 
 
 class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):

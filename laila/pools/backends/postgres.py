@@ -132,6 +132,7 @@ class PostgresPool(Pool):
             url, pool = os.environ.get("POSTGRES_URL") or "postgresql://", pool or nickname
         client_library("a postgres pool", "psycopg", "postgres")
         super().__init__(PostgresBackend(ServerOptions.parse(url, login, pool, timeout)), nickname)
+        self.opener = partial(PostgresPool, url, login=login, pool=pool, timeout=timeout)
         self.name, self.timeout, self.server = self.backend.name, self.backend.timeout, self.backend.server
 
 

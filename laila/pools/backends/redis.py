@@ -18,6 +18,7 @@ from __future__ import annotations
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
+from functools import partial
 from typing import Any, ClassVar
 
 from laila.codec import Buffer, Encoded
@@ -131,6 +132,7 @@ class RedisPool(Pool):
             url, pool = os.environ.get("REDIS_URL") or "redis://127.0.0.1:6379", pool or nickname
         client_library("a redis pool", "redis", "redis")
         super().__init__(RedisBackend(ServerOptions.parse(url, login, pool, timeout)), nickname)
+        self.opener = partial(RedisPool, url, login=login, pool=pool, timeout=timeout)
         self.name, self.timeout, self.server = self.backend.name, self.backend.timeout, self.backend.server
 
 

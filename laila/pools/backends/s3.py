@@ -196,6 +196,7 @@ class S3Pool(Pool):
             url = f"s3://{bucket_name}?{urlencode(query)}"
         client_library("an s3 pool", "boto3", "s3")
         super().__init__(S3Backend(ServerOptions.parse(url, login, pool, timeout, OPTIONS)), nickname)
+        self.opener = functools.partial(S3Pool, url, login=login, pool=pool, timeout=timeout)
         self.name, self.timeout, self.server = self.backend.name, self.backend.timeout, self.backend.server
         self.bucket = self.backend.bucket
 

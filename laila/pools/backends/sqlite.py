@@ -16,6 +16,7 @@ import struct
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
@@ -94,6 +95,7 @@ class SqlitePool(Pool):
     def __init__(self, path: str | os.PathLike[str] | None = None, *, nickname: str | None = None) -> None:
         self.path = pool_path(path, nickname, ".sqlite")
         super().__init__(SqliteBackend(self.path), nickname)
+        self.opener = partial(SqlitePool, self.path)
 
 
 class SqliteBackend(Backend, BatchRemoving, Searchable, Shared):
