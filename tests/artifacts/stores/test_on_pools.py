@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import shutil
+import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -37,6 +39,7 @@ from laila.tables import lease
 from tests.artifacts.stores.machines import artifact_with
 from tests.peering.support import SECRET
 from tests.support.clock import ManualClock
+from tests.support.waiting import wait_until
 from tests.tables.storages import POSTGRES, S3, opened_storage
 
 SEEDS = Path(__file__).parents[2] / "seeds"
@@ -240,6 +243,52 @@ def test_a_write_whose_answer_is_lost_counts_once(
     worker.publish_result("result", {})
     users.store().create("plan", "one")
     assert (len(worker.get_results("result")), users.store().load("plan").sequence) == (1, 1)
+
+
+@pytest.mark.parametrize("step", ["claim", "release"])
+@pytest.mark.parametrize("arrives", ["at once", "late"])
+def test_a_write_that_has_failed_blocks_no_task(
+    users: Users, monkeypatch: pytest.MonkeyPatch, step: str, arrives: str
+) -> None:
+    def fail(put: Callable[[], Any]) -> None:
+        delayed.append(put)
+        if arrives == "at once":
+            put()
+        raise StorageError("the disk is full", reason="ENOSPC")
+
+    delayed: list[Callable[[], Any]] = []
+    worker = users.agent("worker")
+    worker.register()
+    assert worker.claim_task("release")
+    around_next_put(monkeypatch, f"tasks/{step}", fail)
+    with pytest.raises(StorageError):
+        worker.claim_task(step) or worker.release_task(step, "an error")
+    worker.heartbeat()
+    assert delayed[0]() is None
+    task = worker.tasks()[0]
+    assert (task["status"], len(task["failures"])) == ("open", 1 if step == "release" else 0)
+
+
+def test_an_outage_ousts_only_a_worker_that_had_died_before(
+    users: Users, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def hang(put: Callable[[], Any]) -> Any:
+        time.sleep(0.1)
+        over.set()
+        return put()
+
+    clock = ManualClock(1000.0)
+    for name in ("dead", "punctual"):
+        worker = users.agent(name, clock=clock)
+        worker.register()
+        assert worker.claim_task(name)
+        clock.advance(5000)
+    over = threading.Event()
+    with DistributedAgent("other", users.storage, secret=SECRET, expiry=0.1, clock=clock) as other:
+        other.start_heartbeat()
+        around_next_put(monkeypatch, "beats/other", hang)
+        wait_until(over.is_set)
+        assert (other.claim_task("dead"), other.claim_task("punctual")) == (True, False)
 
 
 def test_a_signal_handler_may_close_an_agent_during_a_request(

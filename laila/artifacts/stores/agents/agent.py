@@ -11,6 +11,7 @@ import functools
 import os
 import socket
 import threading
+import time
 import uuid
 import warnings
 import weakref
@@ -39,7 +40,6 @@ from laila.artifacts.stores.agents.records import (
     iso,
 )
 from laila.artifacts.stores.agents.tasks import Status
-from laila.artifacts.stores.agents.worker_process import WorkerProcess
 from laila.artifacts.stores.shared.store_locks import StoreLocks
 from laila.errors import (
     ArtifactError,
@@ -68,6 +68,8 @@ HEARTBEATS_PER_EXPIRY = 3
 """Heartbeats per expiry: two may be late or lost."""
 _CLAIM_HEARTBEATS_PER_EXPIRY = 100
 """The most heartbeats per expiry that `claim_task` sends."""
+_INTERRUPTIONS = (KeyboardInterrupt, GeneratorExit)
+"""The exceptions that say nothing about a task."""
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 
 
@@ -152,6 +154,7 @@ class DistributedAgent(AgentDirectory):
         self.max_attempts = max_attempts
         self._closed = False
         secret = cluster_keyring(secret)
+        self._needs_certificate = secret is not None and trust is None and not isinstance(identity, Signer)
         if not isinstance(identity, Signer):
             identity = Signer.of(identity or default_identity(), secret, agent_id=agent_id_of(agent_id))
         trust = (trust or TrustSet(secret=secret)).with_keys(identity)
@@ -173,7 +176,7 @@ class DistributedAgent(AgentDirectory):
         self._beat = Heartbeat(uuid.uuid4().hex, 0, 0)
         self._registration: Registration | None = None
         self._heartbeat_thread: HeartbeatThread | None = None
-        self._holdings = Holdings(self._storage)
+        self._holdings = Holdings(self._storage, self.expiry)
 
     # -- registration and heartbeats ---------------------------------------------------------------------
 
@@ -191,7 +194,7 @@ class DistributedAgent(AgentDirectory):
             This agent, as `get_active_agents` lists it.
 
         Raises:
-            Denied: Another key has registered this id, and that agent is alive.
+            Denied: Another key has registered this id, and that agent is alive. Or the credential is read-only.
             UntrustedSigner: An agent of a cluster has registered this id, and this agent lacks the secret.
             LockError: The lock timed out, was lost or is unavailable. The registration may have been written, and it is
                 safe to register again.
@@ -199,7 +202,7 @@ class DistributedAgent(AgentDirectory):
             BadValue: The arguments cannot be stored.
             LimitExceeded: There are too many capabilities, or the metadata is too large.
         """
-        self._require_open()
+        self._require_writer()
         registration = Registration(
             agent_id=self.agent_id,
             registered_at=iso(self._clock.wall()),
@@ -235,6 +238,7 @@ class DistributedAgent(AgentDirectory):
         """
         self._require_open()
         self._send_heartbeat()
+        self._release_abandoned()
         if self._summary is not None:
             self._summary.merge_overdue()
 
@@ -242,6 +246,7 @@ class DistributedAgent(AgentDirectory):
         """Send heartbeats from a background thread, registering the agent first if necessary.
 
         `stop_heartbeat` and `close` stop the thread. If a heartbeat fails, `heartbeat_error` holds the exception.
+        From the first claim on, a small process keeps the claims alive while native code holds the GIL.
 
         Args:
             interval: Seconds between heartbeats. Defaults to a third of `expiry`.
@@ -259,17 +264,26 @@ class DistributedAgent(AgentDirectory):
             self.register()
         with self._mutex:
             if self._heartbeat_thread is None or not self._heartbeat_thread.running:
-                self._heartbeat_thread = HeartbeatThread(self.heartbeat, period, self.agent_id)
-                self._holdings.set_thread(self._heartbeat_thread.native_id)
+                self._heartbeat_thread = HeartbeatThread(
+                    self.heartbeat, period, self.expiry / HEARTBEATS_PER_EXPIRY, self.agent_id
+                )
+                self._leases.own_heartbeats = self._heartbeat_thread
+        self._start_keeper()
         if self._closed:  # by another thread or a signal handler, which has missed this thread
             self.close()
         return self
+
+    def _start_keeper(self) -> None:
+        if self._heartbeat_thread is not None:
+            self._holdings.keeper.start()
+        if self._heartbeat_thread is None:  # it may have been stopped meanwhile
+            self._holdings.keeper.stop()
 
     def stop_heartbeat(self) -> None:
         """Stop the background heartbeats, if they are running."""
         with self._mutex:
             thread, self._heartbeat_thread = self._heartbeat_thread, None
-            self._holdings.set_thread(0)
+            self._holdings.keeper.stop()
         if thread is not None:
             thread.stop(self.timeout)
 
@@ -362,18 +376,31 @@ class DistributedAgent(AgentDirectory):
             Denied: Another process or key has registered this id since.
             UntrustedSigner: A cluster has finished the task, and this agent has no secret.
             BadName: `task_id` is not a valid name.
-            StorageError: The directory cannot be used. The claim may have been written, so call `release_task`.
+            StorageError: The directory cannot be used. If the claim was written, the next heartbeat releases it.
         """
         self._require_open()
         if self._tasks.looks_finished(check_name("task", task_id)):
             return False
-        if not self._tasks.claim(task_id, self._own_claim()):
-            return False
-        self._holdings.tasks.add(task_id)
+        claim = self._own_claim()
+        self._start_keeper()
+        with self._holdings.changing(task_id) as is_first:
+            if not (is_first and self._claim(task_id, claim)):
+                return False
         if self._closed:  # by another thread or a signal handler, which has missed this task
             self._release_all()
             return False
         return True
+
+    def _claim(self, task_id: str, claim: Claim) -> bool:
+        self._release_if_abandoned(task_id)
+        try:
+            if claimed := self._tasks.claim(task_id, claim):
+                self._holdings.tasks.add(task_id)
+        except BaseException as error:
+            if task_id not in self._holdings.tasks and not isinstance(error, UntrustedSigner):
+                self._holdings.abandoned[task_id] = claim
+            raise
+        return claimed
 
     @_interruptible
     def release_task(self, task_id: str, error: BaseException | str | None = None) -> None:
@@ -385,20 +412,42 @@ class DistributedAgent(AgentDirectory):
 
         Raises:
             BadName: `task_id` is not a valid name.
-            StorageError: The directory cannot be used.
+            StorageError: The directory cannot be used. The next successful heartbeat releases the task.
         """
         if not self._closed:  # closing has released all tasks
             self._release(check_name("task", task_id), error)
 
     def _release(self, task_id: str, error: BaseException | str | None) -> None:
-        self._storage.require()
+        with self._holdings.changing(task_id):
+            if task_id in self._holdings.tasks:
+                self._holdings.abandoned.setdefault(task_id, "" if error is None else _error_text(error))
+            try:
+                self._storage.require()
+                self._release_if_abandoned(task_id)
+            finally:
+                self._holdings.drop(task_id)
+
+    def _release_if_abandoned(self, task_id: str) -> None:
+        if (unwritten := self._holdings.abandoned.get(task_id)) is None:
+            return
         if not self._tasks.looks_finished(task_id):
-            self._tasks.release(task_id, self._holdings.leases, "" if error is None else _error_text(error))
-        self._holdings.drop(task_id)
+            if isinstance(unwritten, Claim):  # its request may yet arrive, and must find its place taken
+                self._tasks.claim(task_id, unwritten)
+            self._tasks.release(
+                task_id, self._holdings.leases, unwritten if isinstance(unwritten, str) else ""
+            )
+        self._holdings.abandoned.pop(task_id, None)
+
+    def _release_abandoned(self) -> None:
+        for task_id in list(self._holdings.abandoned):
+            # The caller has seen the error, and the next heartbeat tries again.
+            with self._holdings.changing(task_id) as is_first, contextlib.suppress(LailaError):
+                if is_first:
+                    self._release_if_abandoned(task_id)
 
     def _release_all(self, error: BaseException | None = None) -> None:
         with contextlib.suppress(LailaError):  # the other claims end with the lease
-            for task_id in list(self._holdings.tasks):
+            for task_id in [*self._holdings.tasks, *self._holdings.abandoned]:
                 self._release(task_id, error)
         self._holdings.end_lease()
 
@@ -411,6 +460,7 @@ class DistributedAgent(AgentDirectory):
         )
         if (claim := self._holdings.claim_if_renewed_since(recently)) is not None:
             return claim
+        began = time.monotonic()
         instance = self._beat.instance
         if self._send_heartbeat().instance != instance:
             raise Denied(
@@ -418,10 +468,10 @@ class DistributedAgent(AgentDirectory):
             )
         if thread is not None:
             self.start_heartbeat(thread.interval)  # a forked child has no threads
-        claim = Claim(
-            self.agent_id, instance, uuid.uuid4().hex, WorkerProcess.current(), self.expiry, self.max_attempts
-        )
-        return self._holdings.take_lease(claim, self._beat.at)
+        claim = Claim(self.agent_id, instance, uuid.uuid4().hex, os.getpid(), self.expiry, self.max_attempts)
+        claim = self._holdings.take_lease(claim, self._beat.at)
+        self._holdings.report_renewal(began)
+        return claim
 
     @_interruptible
     def publish_result(self, task_id: str, result: Mapping[str, Any]) -> dict[str, Any]:
@@ -437,14 +487,14 @@ class DistributedAgent(AgentDirectory):
         Raises:
             AlreadyPublished: This agent has published a different result for the task.
             LockLost: The task has been claimed, and this agent does not hold it, or no longer. Nothing was published.
-            Denied: A live agent with another key has registered this id.
+            Denied: A live agent with another key has registered this id, or the credential is read-only.
             UnsupportedType: `result` is not a JSON-serializable mapping.
             BadValue: `result` contains a value that JSON cannot represent, such as NaN.
             LimitExceeded: `result` is too large.
             BadName: `task_id` is not a valid name.
             StorageError: The result could not be written.
         """
-        self._require_open()
+        self._require_writer()
         check_name("task", task_id)
         value = as_json("a result", result, "max_result", MAX_RESULT)
         claimed = task_id in self._holdings.tasks
@@ -496,9 +546,10 @@ class DistributedAgent(AgentDirectory):
 
     @_interruptible
     def remove_expired_agents(self) -> list[str]:
-        """Durably remove the trusted agents that have expired or deregistered, and hold no task.
+        """Durably remove the agents that have expired or deregistered, and hold no task.
 
         Their results stay readable. An agent that was only paused registers again with its next heartbeat.
+        An untrusted agent is removed only if this agent has a secret, and that one had none.
 
         Returns:
             The ids of the removed agents.
@@ -508,7 +559,7 @@ class DistributedAgent(AgentDirectory):
             StorageError: The directory cannot be used.
         """
         holders = {task["agent_id"] for task in self.tasks()}
-        expiries = {agent["agent_id"]: agent["expiry"] for agent in self._registry.all() if agent["expiry"]}
+        expiries = self._registry.removable_expiries()
         self._leases.remove_expired(expiries, holders)
         idle = sorted(expiries.keys() - holders)
         removed = [agent_id for agent_id in idle if self._registry.remove_unless_active(agent_id)]
@@ -521,8 +572,8 @@ class DistributedAgent(AgentDirectory):
     def close(self) -> None:
         """Release the tasks of this process, stop the heartbeats and close the locks. Idempotent.
 
-        The registration stays until it expires, but another key may replace it at once. If an exception or
-        `sys.exit` ends a `with` block, the attempts count as failed.
+        The registration stays until it expires, but another key may replace it at once. If `sys.exit` or an
+        exception other than Ctrl-C ends a `with` block, the attempts count as failed.
         """
         self._closed = True
         self._storage.close(self._leave)
@@ -535,7 +586,7 @@ class DistributedAgent(AgentDirectory):
                 self._registry.mark_closed(registration)
 
     def __exit__(self, *error: object) -> None:
-        if error and isinstance(error[1], Exception | SystemExit):
+        if error and isinstance(error[1], BaseException) and not isinstance(error[1], _INTERRUPTIONS):
             self._release_all(error[1])
         self.close()
 
@@ -558,6 +609,14 @@ class DistributedAgent(AgentDirectory):
         if self._closed:
             raise Closed(f"agent {self.agent_id!r} was closed; create a new DistributedAgent")
         super()._require_open()
+
+    def _require_writer(self) -> None:
+        self._require_open()
+        if self._needs_certificate and self._storage.signatures.signer.certificate is None:
+            raise Denied(
+                f"agent {self.agent_id!r} has a read-only credential, so the cluster could not read what it writes: "
+                "name the secret or the read-write credential in LAILA_SECRET_FILE"
+            )
 
     def _register(self, registration: Registration, *, repair: bool = False) -> str:
         """Write a registration, end the claims of earlier instances, and return the marker for the summary."""
@@ -605,8 +664,10 @@ class DistributedAgent(AgentDirectory):
     def _beat_if_registered(self) -> None:
         with self._mutex:
             if self._registration is not None:
+                began = time.monotonic()
                 self._beat = Heartbeat(self._beat.instance, self._beat.count + 1, self._storage.advance())
                 self._holdings.renew(self._beat.at)
+                self._holdings.report_renewal(began)
                 self._storage.beats.write(self.agent_id, self._beat)
 
 

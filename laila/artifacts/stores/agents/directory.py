@@ -30,7 +30,7 @@ from laila.system.clock import SYSTEM, Clock
 from laila.system.closable import Closable
 from laila.system.keyring import Secret, cluster_keyring
 from laila.system.name_rules import check_name
-from laila.tables.opening import Storage, directory_of, open_table
+from laila.tables.opening import Storage, directory_of, open_table, table_opener
 
 _FIRST_POLL, _POLL_FACTOR, _MAX_POLL = 0.002, 1.6, 0.25
 
@@ -179,8 +179,8 @@ class AgentDirectory(Closable):
             timeout: Seconds to wait. Defaults to `self.timeout`.
 
         Raises:
-            DeadlineExceeded: No result appeared in time. The errors of `get_result` are raised too; if the task
-                can run again, only when the time is up.
+            DeadlineExceeded: No result appeared in time, or the task has been given up. The errors of `get_result`
+                are raised too; if the task can run again, only when the time is up.
         """
         delays = self._poll_delays(timeout)
         while (result := self._poll_result(task_id)) is None:
@@ -215,15 +215,10 @@ class AgentDirectory(Closable):
             self.get_result(task_id)
         except ArtifactError as error:
             return error
-        task = self._tasks.describe(task_id)
-        advice = "wait longer, or check that an agent is working on it"
-        if task["status"] == Status.FAILED:
-            advice = (
-                f"it was given up after {task['failures'][-1]}. Fix the cause, run `laila agents --store "
-                f"{shlex.quote(self.shared_path)} --remove failed`, and start a worker"
-            )
         waited = self.timeout if timeout is None else timeout
-        return DeadlineExceeded(f"waited {waited:g} s for a result of task {task_id!r}; {advice}")
+        return DeadlineExceeded(
+            f"waited {waited:g} s for a result of task {task_id!r}; wait longer, or check that an agent works on it"
+        )
 
     def _poll_result(self, task_id: str) -> dict[str, Any] | None:
         # Opening a directory makes a network file system revalidate it with the server. Looking up a name in it may be
@@ -232,11 +227,17 @@ class AgentDirectory(Closable):
             with contextlib.suppress(OSError):  # reading the directory next reports the error
                 os.close(os.open(self._storage.files.results, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
         try:
-            return self.get_result(task_id)
+            result = self.get_result(task_id)
         except ArtifactError:
             if self._tasks.describe(task_id)["status"] in (Status.FAILED, Status.UNTRUSTED):
                 raise
             return None  # workers run a task with an unusable result again
+        if result is None and (task := self._tasks.describe(task_id))["status"] == Status.FAILED:
+            raise DeadlineExceeded(
+                f"task {task_id!r} was given up after {task['failures'][-1]}. Fix the cause, run `laila agents --store "
+                f"{shlex.quote(self.shared_path)} --remove failed`, and start a worker"
+            )
+        return result
 
 
 def _open_storage(
@@ -246,4 +247,5 @@ def _open_storage(
         return VolumeStorage(AgentFiles(path, trust, create=create), clock)
     from laila.artifacts.stores.agents.on_pool import PoolStorage  # agents on a directory need no pools
 
-    return PoolStorage(open_table(shared_path, cluster_keyring(secret)), trust, clock)
+    secret = cluster_keyring(secret)
+    return PoolStorage(open_table(shared_path, secret), trust, clock, table_opener(shared_path, secret))

@@ -6,24 +6,23 @@ of that process alone, so a forked child has its own. Removing it ends all its c
 A restored directory may contain claims that their process has long ended. So the process counts its writes to the
 lease, writes it whenever it ends a claim, and abandons it if it finds a lower count there.
 
-Work that holds the GIL stops the heartbeat thread. An agent that can see the process running therefore waits much
-longer than the expiry. One on another machine cannot tell busy from dead, and waits twice as long after each failed
-attempt.
+Work that holds the GIL stops the heartbeat thread. A keeper process then renews the lease (laila.system.keeper).
+
+An outage of the storage stops all heartbeats. So an agent whose own were interrupted gives the others one more expiry.
 """
 
 from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Container, Mapping
-from dataclasses import replace
+from collections.abc import Container, Iterator, Mapping
 
-from laila.artifacts.stores.agents.liveness import Heartbeat
+from laila.artifacts.stores.agents.liveness import Heartbeat, HeartbeatThread
 from laila.artifacts.stores.agents.records import Claim
 from laila.artifacts.stores.agents.storage import AgentStorage
-from laila.artifacts.stores.agents.worker_process import ProcessState
 from laila.errors import LailaError
 from laila.system.forks import connected, unlocked_in_child
+from laila.system.keeper.client import Keeper
 
 MAX_EXPIRIES = 64
 """Expiries without a heartbeat after which even a running process counts as stuck."""
@@ -35,9 +34,10 @@ class Leases:
     def __init__(self, storage: AgentStorage) -> None:
         self._leases = storage.leases
         self._clock = storage.clock
+        self.own_heartbeats: HeartbeatThread | None = None
 
-    def is_alive(self, claim: Claim, failures: int) -> bool:
-        """Whether a claim still holds, after this many failed attempts at its task."""
+    def is_alive(self, claim: Claim) -> bool:
+        """Whether a claim still holds."""
         name = _name(claim)
         self._clock.refresh()
         self._clock.settle(claim.expiry)
@@ -47,11 +47,12 @@ class Leases:
             return False
         self._clock.advance_to(beat.at)
         age = (now - beat.at) / 1000
-        if age < claim.expiry:
+        if age < claim.expiry or self._leases.written_within(name, claim.expiry):
             return True
-        patience = claim.expiry * (
-            _expiries(claim.process.state(beat.thread), failures) if beat.thread else 1
-        )
+        outage = None if self.own_heartbeats is None else self.own_heartbeats.outage_age(claim.expiry)
+        if outage is None:
+            return False
+        patience = outage + 2 * claim.expiry  # an outage does not excuse a lease that had long expired
         return age < patience or self._leases.written_within(name, patience)
 
     def revoke(self, agent_id: str, *, keep_instance: str = "") -> None:
@@ -78,11 +79,16 @@ class Leases:
 class Holdings:
     """The lease and the tasks that one agent holds in this process. Thread-safe."""
 
-    def __init__(self, storage: AgentStorage) -> None:
+    def __init__(self, storage: AgentStorage, expiry: float) -> None:
         self.tasks: set[str] = set()
         """The tasks that were claimed, and neither finished nor released. They may have been taken over."""
         self.leases: set[str] = set()
         """The ids of all its leases. A claim that outlives its lease still counts until it is taken over."""
+        self.abandoned: dict[str, Claim | str] = {}
+        """The tasks that must still be released, each with the claim or the error that could not be written."""
+        self.keeper = Keeper(expiry, MAX_EXPIRIES * expiry)
+        self._changing: list[str] = []
+        self._changing_mutex = unlocked_in_child(threading.RLock())
         self._stored = storage.leases
         self._is_remote = storage.is_remote
         self._mutex = unlocked_in_child(threading.RLock())
@@ -94,6 +100,19 @@ class Holdings:
         self.tasks = set()
         self.leases = set()
         self._claim = None
+        self.abandoned = {}
+        self._changing = []
+
+    @contextlib.contextmanager
+    def changing(self, task_id: str) -> Iterator[bool]:
+        """Mark a task as being claimed or released, and yield whether no other thread is doing that."""
+        with self._changing_mutex:
+            is_first = task_id not in self._changing
+            self._changing.append(task_id)
+        try:
+            yield is_first
+        finally:
+            self._changing.remove(task_id)
 
     def claim_if_renewed_since(self, at: float) -> Claim | None:
         """The claim that names the lease, if that has a heartbeat from this time or later. Raises StorageError."""
@@ -118,11 +137,11 @@ class Holdings:
             if (claim := self._intact_claim()) is not None:
                 self._write(claim, at)
 
-    def set_thread(self, native_id: int) -> None:
-        """Record which thread sends the heartbeats, or 0 if none does."""
+    def report_renewal(self, began: float) -> None:
+        """Tell the keeper that the lease has a heartbeat from this monotonic time or later."""
         with self._mutex:
-            self._beat = replace(self._beat, thread=native_id)
-            self._rewrite()
+            if (claim := self._claim) is not None and (renewal := self._stored.renewal(_name(claim))):
+                self.keeper.report(began, renewal)
 
     def drop(self, task_id: str) -> None:
         """Record that a task was finished or released."""
@@ -130,12 +149,14 @@ class Holdings:
             if task_id in self.tasks:
                 self.tasks.discard(task_id)
                 if not self._is_remote:
-                    self._rewrite()
+                    with contextlib.suppress(LailaError):  # the next heartbeat reports the error
+                        self.renew(self._beat.at)
 
     def end_lease(self) -> None:
         with self._mutex, contextlib.suppress(LailaError):  # then it expires
             if (claim := self._claim) is not None:
                 self._claim = None
+                self.keeper.stop()
                 self._stored.remove(_name(claim))
 
     def _intact_claim(self) -> Claim | None:
@@ -146,25 +167,10 @@ class Holdings:
                 self.end_lease()
         return self._claim
 
-    def _rewrite(self) -> None:
-        with contextlib.suppress(LailaError):  # the next heartbeat tries again, and reports the error
-            self.renew(self._beat.at)
-
     def _write(self, claim: Claim, at: int) -> None:
-        beat = Heartbeat(claim.lease, self._beat.count + 1, at, self._beat.thread)
+        beat = Heartbeat(claim.lease, self._beat.count + 1, at)
         self._stored.write(_name(claim), beat)
         self._beat = beat
-
-
-def _expiries(state: ProcessState, failures: int) -> int:
-    """How many expiries to wait for a heartbeat thread that has fallen silent."""
-    match state:
-        case ProcessState.RUNNING:
-            return MAX_EXPIRIES
-        case ProcessState.HALTED:
-            return 1
-        case ProcessState.UNKNOWN:
-            return min(1 << failures, MAX_EXPIRIES)
 
 
 def _name(claim: Claim) -> str:

@@ -25,6 +25,7 @@ a dead agent look alive, or vice versa. The keys of agents and their results do 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import re
 import tempfile
@@ -250,20 +251,31 @@ class HeartbeatThread:
 
     `last_error` is the error of the last heartbeat, or None if it succeeded. The thread exits when the agent is no
     longer registered under this key. After any other error (a full or missing volume) it retries at the next interval.
+    An *outage* is a gap between two successful heartbeats that exceeds the interval by `tolerance` seconds.
     """
 
-    def __init__(self, beat: Callable[[], None], interval: float, name: str) -> None:
+    def __init__(self, beat: Callable[[], None], interval: float, tolerance: float, name: str) -> None:
         self.interval = interval
         self.last_error: LailaError | None = None
+        self._max_gap = interval + tolerance
+        self._succeeded_at = time.monotonic()
+        self._outage = (-math.inf, -math.inf)
         self._beat = weakref.WeakMethod(beat)
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"laila-heart-{name}", daemon=True)
         self._thread.start()
-        self.native_id = self._thread.native_id or 0
 
     @property
     def running(self) -> bool:
         return self._thread.is_alive() and not self._stop.is_set()
+
+    def outage_age(self, within: float) -> float | None:
+        """Return the seconds since an outage began, if it continues or has ended `within` this many seconds."""
+        now = time.monotonic()
+        if (gap := now - self._succeeded_at) > self._max_gap:
+            return gap if self.running else None
+        began, ended = self._outage
+        return now - began if now - ended < within else None
 
     def stop(self, timeout: float) -> None:
         """Stop sending heartbeats, and wait up to `timeout` seconds for one that is in progress."""
@@ -278,6 +290,9 @@ class HeartbeatThread:
                 return
             try:
                 beat()
+                if (now := time.monotonic()) - self._succeeded_at > self._max_gap:
+                    self._outage = (self._succeeded_at, now)
+                self._succeeded_at = now
                 self.last_error = None
             except LailaError as error:
                 self.last_error = error
@@ -295,8 +310,8 @@ def write_in_place(path: Path, data: bytes = b"", flags: int = 0) -> None:
         os.write(file, data)  # other clients of a network file system see it only after the close
 
 
-_LINE = re.compile(rb"laila beat 1 ([0-9a-f]{32}) ([0-9]{15}) ([0-9]{15}) ([0-9]{20}) ([0-9a-f]{8})\n")
-_SIZE = 108
+_LINE = re.compile(rb"laila beat 1 ([0-9a-f]{32}) ([0-9]{15}) ([0-9]{15}) ([0-9a-f]{8})\n")
+_SIZE = 87
 _ATTEMPTS = 4  # a line that is being rewritten is whole a moment later
 
 
@@ -305,18 +320,15 @@ class Heartbeat:
     """One heartbeat of an agent.
 
     `instance` identifies the agent's run (32 hex digits), `count` is the number of heartbeats so far, and `at` is the
-    time in milliseconds by the volume's clock. `thread` is the system's id of the heartbeat thread, or 0.
+    time in milliseconds by the volume's clock.
     """
 
     instance: str
     count: int
     at: int
-    thread: int = 0
 
     def encode(self) -> bytes:
-        line = f"laila beat 1 {self.instance} {self.count:015d} {self.at:015d} {self.thread:020d}".encode(
-            "ascii"
-        )
+        line = f"laila beat 1 {self.instance} {self.count:015d} {self.at:015d}".encode("ascii")
         return line + b" %08x\n" % zlib.crc32(line)
 
     @classmethod
@@ -341,7 +353,7 @@ class Heartbeat:
         if (
             match is None
             or int(match[3]) > MAX_TIME
-            or int(match[5], 16) != zlib.crc32(line[: match.start(5) - 1])
+            or int(match[4], 16) != zlib.crc32(line[: match.start(4) - 1])
         ):
             return None
-        return cls(match[1].decode(), int(match[2]), int(match[3]), int(match[4]))
+        return cls(match[1].decode(), int(match[2]), int(match[3]))

@@ -3,6 +3,7 @@
     agents/AGENT                  a signed registration
     beats/AGENT                   its last heartbeat
     leases/AGENT.INSTANCE.LEASE   the last heartbeat of a process that claims tasks
+    kept/AGENT.INSTANCE.LEASE     the last one of its keeper, which a delayed write of the process must not replace
     tasks/TASK                    a task's whole log, as a msgpack array
 
 Times are those of the server. A task usually takes two requests: its claim, and then its result.
@@ -16,7 +17,7 @@ import os
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 
 import msgspec
 
@@ -35,6 +36,8 @@ from laila.tables.retrying_table import Overwritten, between_calls
 log = logging.getLogger("laila.artifacts.stores.agents")
 AGENTS = "agents"
 TASKS = "tasks"
+_LEASES = "leases"
+_KEPT = "kept"
 _MAX_REMEMBERED = 10_000
 _MIN_SURVEY = 8
 """For fewer new tasks, asking about each one is as cheap as asking about all."""
@@ -45,13 +48,15 @@ _SURVEY_FACTOR = 4
 class PoolStorage(AgentStorage):
     is_remote = True
 
-    def __init__(self, table: Table, trust: TrustSet, clock: Clock) -> None:
+    def __init__(
+        self, table: Table, trust: TrustSet, clock: Clock, opener: Callable[[], Table] | None
+    ) -> None:
         self._table = table
         self.location = table.location
         self.signatures = Signatures(trust.with_certificate_source(partial(rows.certificates, table)))
         self.clock = AgentClock(table.clock.recent if clock is SYSTEM else clock.now, clock)
         self.beats = _HeartbeatRows(table, self.clock, "beats")
-        self.leases = _HeartbeatRows(table, self.clock, "leases")
+        self.leases = _HeartbeatRows(table, self.clock, _LEASES, opener)
         self.logs = _TaskRows(table)
 
     def require(self) -> None:
@@ -86,6 +91,7 @@ class _HeartbeatRows:
     table: Table
     clock: AgentClock
     space: str
+    opener: Callable[[], Table] | None = None
     early: dict[Heartbeat, int] = field(default_factory=dict)
     """When each heartbeat from the future was first read. The server's clock may have been set back since."""
 
@@ -93,7 +99,10 @@ class _HeartbeatRows:
         return self.table.names(self.space)
 
     def read(self, name: str) -> Heartbeat | None:
-        (row,) = self.table.get([f"{self.space}/{name}"])
+        return self._read(f"{self.space}/{name}")
+
+    def _read(self, key: str) -> Heartbeat | None:
+        (row,) = self.table.get([key])
         if (beat := row and Heartbeat.parse(bytes(row.value))) is None:
             return None
         if len(self.early) > _MAX_REMEMBERED:
@@ -108,9 +117,33 @@ class _HeartbeatRows:
 
     def remove(self, name: str) -> None:
         self.table.delete(f"{self.space}/{name}", ANY_VERSION)
+        if self.space == _LEASES:
+            self.table.delete(f"{_KEPT}/{name}", ANY_VERSION)
 
     def written_within(self, name: str, seconds: float) -> bool:
-        return False
+        now = self.clock.now()
+        beat = self._read(f"{_KEPT}/{name}")
+        return beat is not None and now - beat.at < seconds * 1000
+
+    def renewal(self, name: str) -> Callable[[], object] | None:
+        return None if self.opener is None else _LeaseRenewal(self.opener, name)
+
+
+@dataclass
+class _LeaseRenewal:
+    """Runs in a keeper, which connects at its first renewal."""
+
+    opener: Callable[[], Table]
+    name: str
+
+    @cached_property
+    def _table(self) -> Table:
+        return self.opener()
+
+    def __call__(self) -> None:
+        if self._table.marks([f"{_LEASES}/{self.name}"]) != [None]:
+            beat = Heartbeat(self.name.rpartition(".")[2], 0, int(self._table.time() * 1000))
+            self._table.put(f"{_KEPT}/{self.name}", ANY_VERSION, beat.encode())
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -94,6 +95,9 @@ class _HeartbeatFiles:
 
     def written_within(self, name: str, seconds: float) -> bool:
         return self.clock.written_within(self._path(name), seconds)
+
+    def renewal(self, name: str) -> Callable[[], object]:
+        return partial(os.utime, str(self._path(name)), follow_symlinks=False)
 
     def _path(self, name: str) -> Path:
         return self.directory / (name + self.suffix)

@@ -16,7 +16,6 @@ from datetime import UTC, datetime
 from typing import Any
 
 from laila.artifacts.canonical import check_keys, json_bytes
-from laila.artifacts.stores.agents.worker_process import WorkerProcess
 from laila.errors import BadValue, LimitExceeded, UnsupportedType
 from laila.system.name_rules import check_name
 from laila.system.tables import build
@@ -75,12 +74,13 @@ class Registration:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The result that an agent published for a task."""
+    """The result that an agent published for a task. `lease` is that of the claim which it ends, if any."""
 
     task_id: str
     agent_id: str
     result: dict[str, Any]
     timestamp: str
+    lease: str = field(default="", compare=False)
 
     def text(self) -> str:
         return json.dumps(asdict(self), ensure_ascii=False)
@@ -102,7 +102,7 @@ class Claim:
     agent_id: str
     instance: str
     lease: str
-    process: WorkerProcess
+    pid: int
     expiry: float
     max_attempts: int
     released: bool = False

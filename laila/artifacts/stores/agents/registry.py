@@ -12,6 +12,7 @@ deregistered, was closed, or has sent no heartbeat within its expiry.
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -48,7 +49,7 @@ _CLOSED = 0
 
 @dataclass(frozen=True, slots=True)
 class SignedRegistration:
-    """A trusted registration and its signed file."""
+    """A registration and its signed file."""
 
     registration: Registration
     signed: SignedFile
@@ -81,7 +82,9 @@ class AgentRegistry:
         self._written = 0
         """The sequence number of the last registration that this agent wrote."""
 
-    def find(self, agent_id: str, *, expected: bool = False) -> SignedRegistration | None:
+    def find(
+        self, agent_id: str, *, expected: bool = False, untrusted_ok: bool = False
+    ) -> SignedRegistration | None:
         """The registration of an agent; None when there is none.
 
         Raises UntrustedSigner, Unsigned, ArtifactCorrupt, RolledBack (a newer one was seen before),
@@ -92,7 +95,7 @@ class AgentRegistry:
         if record is None:
             return None
         path = record.location
-        signed = self._signatures.verify(record.data, path)
+        signed = self._signatures.verify(record.data, path, untrusted_ok=untrusted_ok)
         if seen is not None and seen.signed == signed:
             return seen
         registration, version = signed.record(Registration.parse, path), signed.version
@@ -109,7 +112,8 @@ class AgentRegistry:
                 path=path,
             )
         stored = SignedRegistration(registration, signed)
-        self._seen[agent_id] = stored
+        if signed.trust_reason:
+            self._seen[agent_id] = stored
         return stored
 
     def usable(self, agent_id: str) -> SignedRegistration | None:
@@ -228,10 +232,23 @@ class AgentRegistry:
         return stored.registration.sequence < self._written
 
     def remove_unless_active(self, agent_id: str) -> bool:
-        """Remove a trusted agent that has expired or deregistered. Return whether it was removed."""
+        """Remove an agent that has expired or deregistered. Return whether it was removed."""
         with self._storage.changing(agent_id) as change:
-            stored = self.usable(agent_id)
+            stored = self._removable(agent_id)
             return stored is not None and self.describe([stored])[0]["status"] != ACTIVE and change.remove()
+
+    def removable_expiries(self) -> dict[str, float]:
+        """Return the expiry of each agent that this one may remove once it has expired."""
+        agents = {agent_id: self._removable(agent_id) for agent_id in self._storage.agent_ids()}
+        return {agent_id: stored.registration.expiry for agent_id, stored in agents.items() if stored}
+
+    def _removable(self, agent_id: str) -> SignedRegistration | None:
+        """Return a registration if it is trusted, or if this agent belongs to a cluster and its signer to none."""
+        if (stored := self.usable(agent_id)) or self._signatures.signer.certificate is None:
+            return stored
+        with contextlib.suppress(ArtifactError, BadName):
+            stored = self.find(agent_id, untrusted_ok=True)
+        return stored if stored and stored.signed.certificate is None else None
 
     def _current(self, change: RegistrationChange, agent_id: str) -> SignedRegistration | None:
         """The current registration. A damaged or untrusted one is moved to quarantine."""

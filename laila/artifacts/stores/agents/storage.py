@@ -25,6 +25,9 @@ class Heartbeats(Protocol):
     def written_within(self, name: str, seconds: float) -> bool:
         """Whether a heartbeat is known to be younger than this, whatever time it contains."""
 
+    def renewal(self, name: str) -> Callable[[], object] | None:
+        """Return a picklable function with which another process makes `written_within` true, if one can."""
+
 
 class RegistrationChange(Protocol):
     """One durable change of an agent's registration. It returns False if another process has come first."""

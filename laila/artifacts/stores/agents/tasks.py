@@ -12,6 +12,9 @@ A claim is not a lock. A paused holder would keep a flock, and could publish aft
 result and a takeover compete for the same place in the log, so exactly one of them happens. Leases only decide when a
 takeover is tried. Nobody takes over the last attempt, so a holder that was merely slow can still finish a failed task.
 
+On a volume, a writer that was paused while its task was removed and claimed again may append to the new log, and die
+before it withdraws the record. So results and releases name their lease, and are void after the claim of another.
+
 A result counts if its signer is trusted. It does not depend on the agent's registration, which may be replaced or
 removed. Damaged and untrusted records are kept, but neither finish a task nor count as attempts. An untrusted claim is
 respected while its lease is alive, or else two agents with different secrets would keep ousting each other. Neither of
@@ -137,15 +140,14 @@ class Task:
 class Tasks:
     """The tasks in one storage. The caller has checked their names. Thread-safe.
 
-    `is_alive` tells whether the lease of a claim is alive, given the number of failed attempts before it. `now`
-    returns milliseconds.
+    `is_alive` tells whether the lease of a claim is alive. `now` returns milliseconds.
     """
 
     def __init__(
         self,
         logs: TaskLogs,
         signatures: Signatures,
-        is_alive: Callable[[Claim, int], bool],
+        is_alive: Callable[[Claim], bool],
         now: Callable[[], int],
     ) -> None:
         self._logs = logs
@@ -181,9 +183,8 @@ class Tasks:
         """Yield all results of a task, in the order of their publication."""
         logged = []
         trusted: list[Result] = []
-        for record in filter(_is_result, self._logs.read(task_id)):
-            logged.append(record)
-            stored = self._verified(task_id, record)
+        for stored in self._replay(Task(task_id, [], None), self._logs.read(task_id)):
+            logged.append(stored.record)
             if stored.error is not None:
                 yield stored
             elif stored.result not in trusted:  # its agent may have signed it again under a new secret
@@ -222,28 +223,42 @@ class Tasks:
             return entry
         if status is Status.UNTRUSTED:
             task.failures.append(str(task.other_secret_error))
-        holder = {"agent_id": task.holder.agent_id, "pid": task.holder.process.pid} if task.holder else {}
+        holder = {"agent_id": task.holder.agent_id, "pid": task.holder.pid} if task.holder else {}
         return {**entry, **holder, "status": status.value, "failures": task.failures}
 
     def _read(self, task_id: str, expected: list[Record] | None = None) -> Task:
         records = list(self._logs.read(task_id)) if expected is None else expected
         task = Task(task_id, records, self._logs.public_result(task_id))
-        for record in task.log:
-            if record.is_void:
-                continue
-            if _is_result(record):
-                task.results.append(self._verified(task_id, record))
-                task.holder = None
-                if record.mark and record is records[-1] and task.results[-1].error is None:
-                    self._trusted_marks.add(record.mark)
-                continue
-            try:
-                signed = self._signatures.verify(record.data, record.location, untrusted_ok=True)
-                task.add_claim(signed.record(Claim.parse, record.location), trusted=bool(signed.trust_reason))
-            except ArtifactError:
-                task.holder = None
+        for stored in self._replay(task, records):
+            task.results.append(stored)
+            if stored.record.mark and stored.record is records[-1] and stored.error is None:
+                self._trusted_marks.add(stored.record.mark)
         task.results += self._outside_log(task_id, task.log, task.public)
         return task
+
+    def _replay(self, task: Task, records: Iterable[Record]) -> Iterator[StoredResult]:
+        """Apply the claims and releases of a log to a task, and yield its results."""
+        lease = ""  # of the preceding record, if that is an intact claim or release
+        for record in records:
+            if record.is_void:
+                continue
+            if is_labeled(record.data, CLAIM, _ANY_TASK):
+                with contextlib.suppress(ArtifactError):
+                    signed = self._signatures.verify(record.data, record.location, untrusted_ok=True)
+                    claim = signed.record(Claim.parse, record.location)
+                    if not claim.released or lease in ("", claim.lease):
+                        task.add_claim(claim, trusted=bool(signed.trust_reason))
+                        lease = claim.lease
+                    continue
+            else:
+                stored = self._verified(task.task_id, record)
+                if lease and stored.result.lease not in ("", lease):
+                    public = self._logs.public_result(task.task_id)
+                    if public is None or public.data != record.data:  # `publish` copies that one into the log
+                        continue
+                yield stored
+            task.holder = None
+            lease = ""
 
     def _outside_log(
         self, task_id: str, logged: Iterable[Record], public: Record | None
@@ -274,7 +289,7 @@ class Tasks:
         """Return a task's status, after expiring its holder if that is dead."""
         if task.trusted_results:
             return Status.FINISHED
-        if task.holder is not None and self._is_alive(task.holder, len(task.failures)):
+        if task.holder is not None and self._is_alive(task.holder):
             if task.holder is task.last_trusted:
                 self._seen_working[task.holder] = self._now()
             return Status.RUNNING
@@ -347,7 +362,8 @@ class Tasks:
             if own is not None and not self._needs_certificate(task, own):
                 published = own
                 break
-            content = result if own is None else own.result
+            lease = task.holder.lease if task.holder and own is None else ""
+            content = replace(result if own is None else own.result, lease=lease)
             data = self._signatures.sign(RESULT, task_id, content.text())
             if (
                 record := self._logs.append(task_id, task.log, data, mark=self._signatures.own_mark)
@@ -398,7 +414,7 @@ class Tasks:
         for claim, seen_at in self._seen_working.copy().items():
             if self._now() - seen_at > claim.expiry * 1000:
                 self._seen_working.pop(claim, None)
-            elif claim.agent_id not in task.failed_agents and self._is_alive(claim, 0):
+            elif claim.agent_id not in task.failed_agents and self._is_alive(claim):
                 return True
         return False
 
@@ -453,10 +469,6 @@ class Tasks:
         return True
 
 
-def _is_result(record: Record) -> bool:
-    return not (record.is_void or is_labeled(record.data, CLAIM, _ANY_TASK))
-
-
 def _require_task(result: Result, task_id: str, location: str) -> None:
     if result.task_id != task_id:
         refuse_case_clash(Path(location), task_id, result.task_id)
@@ -494,7 +506,7 @@ def _require_turn(task: Task, agent_id: str, leases: Container[str], *, claimed:
         state = f"agent {task.holder.agent_id!r} has claimed it"
         if task.holder.agent_id == agent_id:
             state = (
-                f"the claim belongs to a DistributedAgent with the same id in process {task.holder.process.pid}, and "
+                f"the claim belongs to a DistributedAgent with the same id in process {task.holder.pid}, and "
                 "is not shared with other instances or forked children"
             )
     else:

@@ -127,7 +127,7 @@ def test_remove_a_failed_task_and_wait_longer(make: Make) -> None:
     assert worker.claim_task("task")
     worker.release_task("task", OSError("no input"))
     with pytest.raises(DeadlineExceeded, match="given up.*no input") as raised:
-        worker.wait_result("task", 0)
+        worker.wait_result("task", 3600)
     assert main(shlex.split(str(raised.value).split("`")[1])[1:]) == 0
     assert worker.claim_task("task")
     with pytest.raises(DeadlineExceeded, match="wait longer"):

@@ -19,9 +19,11 @@ import pytest
 
 from laila.artifacts.stores.agents import DistributedAgent
 from laila.artifacts.stores.shared import store_directory
-from laila.errors import Closed, LockLost, StorageError, UntrustedSigner
+from laila.errors import Closed, Denied, LockLost, StorageError, UntrustedSigner
+from laila.peering.transport.authorities import credential
 from laila.peering.transport.identity import Identity
 from laila.system.files.mounts import mount_of
+from laila.system.keyring import Role
 from laila.system.secret import new_secret
 from tests.artifacts.stores.agents.support import ids, mounts, seed_class, task_statuses
 from tests.artifacts.stores.shared.child import run
@@ -180,6 +182,29 @@ def test_a_late_record_costs_no_acknowledged_result(
     else:
         late.publish_result("task", {})
     assert [found["agent_id"] for found in first.get_results("task")][:2] == ["first", "second"]
+
+
+def test_a_read_only_agent_needs_the_secret_to_write(make: Make) -> None:
+    secret = new_secret()
+    reader = make("worker", secret=credential(secret, Role.READ))
+    for write in (reader.register, partial(reader.publish_result, "task", {})):
+        with pytest.raises(Denied, match="name the secret"):
+            write()
+    make("worker", secret=secret).publish_result("task", {})
+    assert reader.get_result("task")["status"] == "ok"
+
+
+def test_a_member_removes_an_expired_stranger(start: Make, make: Make, clock: ManualClock) -> None:
+    member = start("member")
+    stranger = make("stranger", clock=clock)
+    stranger.register()
+    assert member.remove_expired_agents() == []
+    clock.advance(4000)
+    member.heartbeat()
+    assert member.remove_expired_agents() == ["stranger"]
+    assert ids(member.agents()) == ["member"]
+    clock.advance(4000)
+    assert stranger.remove_expired_agents() == []
 
 
 def test_results_outlive_keys_and_registrations(start: Make, clock: ManualClock, shared: Path) -> None:

@@ -17,7 +17,6 @@ import pytest
 
 from laila.artifacts.layout import FOOTER, pack_footer
 from laila.artifacts.stores.agents import DistributedAgent
-from laila.artifacts.stores.agents.worker_process import WorkerProcess
 from laila.errors import (
     AlreadyPublished,
     ArtifactCorrupt,
@@ -82,15 +81,6 @@ with DistributedAgent(*sys.argv[1:], expiry=0.3).start_heartbeat(0.02) as agent:
     print("ready", flush=True)
     input()
     print(agent.publish_result("parent", {})["status"])
-"""
-HOLDS_THE_GIL = """
-import ctypes, sys
-from laila import DistributedAgent
-
-with DistributedAgent(*sys.argv[1:], expiry=100).start_heartbeat() as agent:
-    assert agent.claim_task("task")
-    print("ready", flush=True)
-    ctypes.PyDLL(None).pause()
 """
 
 
@@ -231,38 +221,6 @@ def test_a_forked_childs_claims_are_its_own(other: DistributedAgent, start: Star
     assert parent.communicate("\n", timeout=WAIT_TIMEOUT)[0] == "ok\n"
 
 
-@pytest.mark.real
-@pytest.mark.linux
-@pytest.mark.parametrize("end", ["killed", "stopped", "stuck"])
-def test_a_worker_that_holds_the_gil_keeps_its_task(make: Make, start: Start, end: str) -> None:
-    busy = start(HOLDS_THE_GIL, "busy")
-    clock = ManualClock()
-    other = make("other", clock=clock).start_heartbeat()
-    clock.advance(3000)
-    assert not other.claim_task("task")
-    assert other.remove_expired_agents() == []
-    assert not other.claim_task("task")
-    if end == "stuck":
-        clock.advance(4000)
-    else:
-        busy.send_signal(signal.SIGKILL if end == "killed" else signal.SIGSTOP)
-    take_over(other)
-
-
-def test_each_takeover_from_another_machine_waits_twice_as_long(
-    make: Make, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(WorkerProcess, "current", classmethod(lambda cls: cls(os.getpid())))
-    clock = ManualClock()
-    workers = [make(f"worker-{number}", clock=clock).start_heartbeat() for number in range(4)]
-    assert workers[0].claim_task("task")
-    for worker, expiries in zip(workers[1:], (1, 2, 4), strict=True):
-        clock.advance(3600 * expiries - 500)
-        assert not worker.claim_task("task")
-        clock.advance(1000)
-        assert worker.claim_task("task")
-
-
 def test_a_holder_whose_clock_lags_keeps_its_task(make: Make, other: DistributedAgent, shared: Path) -> None:
     holder = make("holder")
     holder.register()
@@ -304,10 +262,31 @@ def test_only_errors_count_as_failed_attempts(make: Make, other: DistributedAgen
     assert not other.claim_task("task")
 
 
-def test_sys_exit_counts_as_a_failed_attempt(holder: DistributedAgent, other: DistributedAgent) -> None:
-    with pytest.raises(SystemExit), holder:
-        sys.exit(2)
-    assert other.tasks()[0]["failures"] == ["agent 'holder' reported SystemExit(2)"]
+@pytest.mark.parametrize("error", [SystemExit(2), BaseException("panic"), KeyboardInterrupt()], ids=repr)
+def test_every_exception_but_ctrl_c_counts_as_a_failed_attempt(
+    holder: DistributedAgent, other: DistributedAgent, error: BaseException
+) -> None:
+    with pytest.raises(type(error)), holder:
+        raise error
+    expected = [] if isinstance(error, KeyboardInterrupt) else [f"agent 'holder' reported {error!r}"]
+    assert other.tasks()[0]["failures"] == expected
+
+
+@pytest.mark.parametrize("late", ["result", "release"])
+def test_a_late_record_that_is_never_withdrawn_is_void(
+    holder: DistributedAgent, other: DistributedAgent, shared: Path, late: str
+) -> None:
+    if late == "release":
+        holder.release_task("task", "an error")
+        assert holder.claim_task("task")
+    holder.publish_result("task", {})
+    path = next(shared.rglob("task.2.maif"))
+    record = path.read_bytes()
+    other.remove_tasks("finished")
+    assert other.claim_task("task")
+    path.write_bytes(record)
+    assert (task_statuses(other), other.get_result("task")) == ({"task": "running"}, None)
+    assert [other.publish_result("task", {})] == holder.get_results("task")
 
 
 def test_another_instance_is_told_which_process_has_the_claim(holder: DistributedAgent, make: Make) -> None:
