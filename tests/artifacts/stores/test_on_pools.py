@@ -304,6 +304,7 @@ def test_a_signal_handler_may_close_an_agent_during_a_request(
     around_next_put(monkeypatch, "tasks/second", interrupt)
     with contextlib.suppress(Closed):
         assert not worker.claim_task("second")
+    assert [task["failures"] for task in other.tasks()] == [[], []]
     assert (other.claim_task("first"), other.claim_task("second")) == (True, True)
 
 

@@ -73,17 +73,32 @@ _INTERRUPTIONS = (KeyboardInterrupt, GeneratorExit)
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 
 
+class _Call(threading.local):
+    is_running = False
+    must_close = False
+
+
 def _interruptible(method: _Method) -> _Method:
-    """Make a method raise Closed if it loses its locks because a thread or a signal handler closes the agent."""
+    """Let `close` interrupt a method.
+
+    The `close` of a signal handler takes effect when the method ends, because that may hold mutexes. If the method
+    loses its locks because another thread closes the agent, it raises Closed.
+    """
 
     @functools.wraps(method)
     def call(self: DistributedAgent, *arguments: Any, **options: Any) -> Any:
+        is_nested = self._call.is_running
         try:
+            self._call.is_running = True
             return method(self, *arguments, **options)
         except LockError:
             if self._closed:
                 self._require_open()
             raise
+        finally:
+            self._call.is_running = is_nested
+            if self._call.must_close:
+                self.close()
 
     return cast("_Method", call)
 
@@ -153,6 +168,7 @@ class DistributedAgent(AgentDirectory):
             raise BadValue(f"max_attempts must be a positive integer, not {max_attempts!r}")
         self.max_attempts = max_attempts
         self._closed = False
+        self._call = _Call()
         secret = cluster_keyring(secret)
         self._needs_certificate = secret is not None and trust is None and not isinstance(identity, Signer)
         if not isinstance(identity, Signer):
@@ -242,6 +258,7 @@ class DistributedAgent(AgentDirectory):
         if self._summary is not None:
             self._summary.merge_overdue()
 
+    @_interruptible
     def start_heartbeat(self, interval: float | None = None) -> Self:
         """Send heartbeats from a background thread, registering the agent first if necessary.
 
@@ -279,6 +296,7 @@ class DistributedAgent(AgentDirectory):
         if self._heartbeat_thread is None:  # it may have been stopped meanwhile
             self._holdings.keeper.stop()
 
+    @_interruptible
     def stop_heartbeat(self) -> None:
         """Stop the background heartbeats, if they are running."""
         with self._mutex:
@@ -384,7 +402,7 @@ class DistributedAgent(AgentDirectory):
         claim = self._own_claim()
         self._start_keeper()
         with self._holdings.changing(task_id) as is_first:
-            if not (is_first and self._claim(task_id, claim)):
+            if self._closed or not is_first or not self._claim(task_id, claim):
                 return False
         if self._closed:  # by another thread or a signal handler, which has missed this task
             self._release_all()
@@ -445,6 +463,7 @@ class DistributedAgent(AgentDirectory):
                 if is_first:
                     self._release_if_abandoned(task_id)
 
+    @_interruptible
     def _release_all(self, error: BaseException | None = None) -> None:
         with contextlib.suppress(LailaError):  # the other claims end with the lease
             for task_id in [*self._holdings.tasks, *self._holdings.abandoned]:
@@ -576,10 +595,17 @@ class DistributedAgent(AgentDirectory):
         exception other than Ctrl-C ends a `with` block, the attempts count as failed.
         """
         self._closed = True
-        self._storage.close(self._leave)
+        self._call.must_close = self._call.is_running
+        if not self._call.must_close:
+            self._storage.close(self._leave)
 
+    @_interruptible
     def _leave(self) -> None:
         self.stop_heartbeat()
+        if (
+            self._storage.is_remote
+        ):  # without the connection, another thread could not release what it is claiming
+            self._holdings.await_changes(self.timeout)
         self._release_all()
         if (registration := self._registration) is not None and registration.pid == os.getpid():
             with self._mutex, contextlib.suppress(LailaError):  # then the id is free after the expiry

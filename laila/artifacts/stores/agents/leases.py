@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import time
 from collections.abc import Container, Iterator, Mapping
 
 from laila.artifacts.stores.agents.liveness import Heartbeat, HeartbeatThread
@@ -113,6 +114,12 @@ class Holdings:
             yield is_first
         finally:
             self._changing.remove(task_id)
+
+    def await_changes(self, timeout: float) -> None:
+        """Wait up to `timeout` seconds until no task is being claimed or released."""
+        end = time.monotonic() + timeout
+        while self._changing and time.monotonic() < end:
+            time.sleep(0.01)
 
     def claim_if_renewed_since(self, at: float) -> Claim | None:
         """The claim that names the lease, if that has a heartbeat from this time or later. Raises StorageError."""
