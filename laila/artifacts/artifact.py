@@ -809,9 +809,8 @@ class Artifact(Versioned):
     def __deepcopy__(self, memo: dict[int, object]) -> Artifact:
         with self._lock:
             other = self.snapshot()
-            other._drafts = [
-                replace(draft) for draft in self._drafts
-            ]  # a save writes their offsets into them
+            # A save writes their offsets into them.
+            other._drafts = [replace(draft) for draft in self._drafts]
             other._next_version = self._next_version
             return other
 

@@ -602,9 +602,8 @@ class DistributedAgent(AgentDirectory):
     @_interruptible
     def _leave(self) -> None:
         self.stop_heartbeat()
-        if (
-            self._storage.is_remote
-        ):  # without the connection, another thread could not release what it is claiming
+        # Without the connection, another thread could not release what it is claiming.
+        if self._storage.is_remote:
             self._holdings.await_changes(self.timeout)
         self._release_all()
         if (registration := self._registration) is not None and registration.pid == os.getpid():

@@ -122,8 +122,6 @@ class OnPool(TableStore):
     def writing(self, name: str) -> Iterator[Path]:
         current: Artifact | None
 
-        current: Artifact | None = None
-
         def publish(saved: Path) -> None:
             nonlocal current
             artifact = Artifact.load(saved)
