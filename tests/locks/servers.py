@@ -358,7 +358,7 @@ def certify(folder: Path) -> tuple[Path, Path]:
 def started(server: type[Server], *arguments: Any, **options: Any) -> Any:
     """A server that answers; its test is skipped, or in CI failed, where the package is not installed."""
     if server.program() is None:
-        why_not = f"no {server.package} here; install Debian's package {server.package}"
+        why_not = f"no {server.package} here; install that package from Debian, or micromamba if it is conda-forge's"
         if os.environ.get("CI"):
             pytest.fail(f"these tests must run in CI, but there is {why_not}")
         pytest.skip(why_not)

@@ -16,9 +16,11 @@ from laila.pools import FilesystemPool, MemoryPool, Pool, RedisPool, SqlitePool
 from tests.locks.servers import DurablePostgresServer, RedisServer, started
 from tests.peering.support import node
 from tests.pools.s3_server import shared_server
+from tests.pools.seaweedfs import shared_seaweed
 
 POSTGRES = pytest.param("postgres", marks=pytest.mark.real)
 S3 = pytest.param("s3", marks=[pytest.mark.real, pytest.mark.xdist_group("s3")])
+SEAWEEDFS = pytest.param("seaweedfs", marks=[pytest.mark.real, pytest.mark.xdist_group("seaweedfs")])
 REDIS = pytest.param("redis", marks=pytest.mark.real)
 
 
@@ -53,6 +55,8 @@ def opened_storage(kind: str, directory: Path) -> Iterator[Pool | str]:
                 yield new_pool_at(postgres_server().url)
             case "s3":
                 yield new_pool_at(shared_server().url)
+            case "seaweedfs":
+                yield new_pool_at(shared_seaweed().url)
             case "nodes":
                 yield stack.enter_context(serving(SqlitePool(directory / "pool")))[0]
             case "redis":

@@ -13,10 +13,10 @@ import pytest
 from laila.pools.table import ANY_VERSION, Table
 from laila.tables.opening import open_table
 from tests.peering.support import SECRET
-from tests.tables.storages import POSTGRES, REDIS, S3, opened_storage
+from tests.tables.storages import POSTGRES, REDIS, S3, SEAWEEDFS, opened_storage
 
 
-@pytest.fixture(params=["memory", "files", "sqlite", "replicas", "nodes", REDIS, POSTGRES, S3])
+@pytest.fixture(params=["memory", "files", "sqlite", "replicas", "nodes", REDIS, POSTGRES, S3, SEAWEEDFS])
 def table(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Table]:
     with opened_storage(request.param, tmp_path) as storage, open_table(storage, SECRET) as opened:
         yield opened

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import shutil
 import socket
 import subprocess
@@ -10,13 +9,7 @@ import subprocess
 import pymongo
 
 from tests.locks.servers import Server
-from tests.support.compose_projects import ROOT
-
-
-@functools.cache
-def conda_program(name: str, package: str, program: str) -> str | None:
-    done = subprocess.run([ROOT / "tools/lib/conda-forge", name, package], stdout=subprocess.PIPE, text=True)
-    return None if done.returncode else f"{done.stdout.strip()}/{program}"
+from tests.support.conda_forge import conda_program
 
 
 class _Listening(Server):
