@@ -17,6 +17,7 @@ import yaml
 
 from tests.support import pages
 from tests.support.waiting import wait_until
+from tests.tables.storages import new_pool_at
 
 ROOT = Path(__file__).parents[2]
 IMAGE = f"laila-node:{os.environ.get('LAILA_IMAGE_TAG', 'dev')}"
@@ -109,6 +110,43 @@ def operator(tmp_path: Path) -> Iterator[Operator]:
         docker compose --project-name {session.name} down --volumes --remove-orphans --timeout 0
         docker rmi --force {session.name}:{{dev,before}}
         docker images --all --quiet --filter label=test={session.name} | xargs -r docker rmi""")
+
+
+def prepare_workers(operator: Operator, file: str) -> None:
+    operator.prepare(file)
+    operator.run(pages.commands("compose.md", "Connect").partition("docker compose")[0])
+
+
+def test_workers_resume_where_the_last_ones_ended(operator: Operator) -> None:
+    prepare_workers(operator, "replicated")
+    operator.run("export COMPOSE_FILE=$COMPOSE_FILE:compose/workers.yaml")
+    operator.run("TASKS=2 docker compose up --scale worker=2 worker")
+    assert operator.run("TASKS=3 docker compose run --rm -T worker").splitlines() == [
+        "working on image-2",
+        "3 tasks have a result, and the checkpoint lists 3",
+    ]
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("file", ["replicated", "shared-volume", "stateless"])
+def test_eight_workers_finish_although_one_is_killed_and_one_is_stopped(
+    operator: Operator, file: str, request: pytest.FixtureRequest
+) -> None:
+    prepare_workers(operator, file)
+    if file == "stateless":
+        address = new_pool_at(request.getfixturevalue("postgres_for_containers"))
+        operator.run(f"echo '{address}' >compose/server.txt && chmod 644 compose/server.txt")
+    elif file == "shared-volume":
+        operator.run("export STORAGE=/mnt/shared/jobs")
+    operator.follow("Run workers")
+    for number, command in enumerate(("kill", "stop --timeout 60"), 1):
+        worker = f"{operator.name}-worker-{number}"
+        wait_until(lambda worker=worker: "working on" in operator.run(f"docker logs {worker}"), timeout=120)
+        operator.run(f"docker {command} {worker}")
+    output = operator.follow("Run workers", 1)
+    assert sorted(map(int, output.splitlines()[:8])) == [0] * 6 + [1, 137], output
+    assert output.count("100 tasks have a result, and the checkpoint lists 100\n") == 6
+    assert "stopped before all tasks had a result" in output
 
 
 @pytest.mark.thorough(but=["replicated"])

@@ -1,0 +1,31 @@
+# Workers that share out tasks and keep a checkpoint (worker.py). Add this file to replicated.yaml, stateless.yaml or
+# shared-volume.yaml, after the steps at the top of that file:
+#
+#   laila secret credential write --secret-file compose/secret.txt > compose/write-credential.txt
+#   chmod 644 compose/write-credential.txt
+#   docker compose -f compose/replicated.yaml -f compose/workers.yaml up --scale worker=8
+#
+# With shared-volume.yaml, set STORAGE=/mnt/shared/jobs. Any worker may be killed: the others finish its task.
+services:
+  worker:
+    image: ${LAILA_IMAGE:-laila-node:dev}
+    entrypoint: [python3, /app/worker.py]
+    depends_on: [node1, node2, node3] # a worker waits by itself until one of them answers
+    restart: on-failure:5
+    healthcheck: {disable: true} # the check in laila's image is for nodes
+    networks: [peers]
+    secrets: [{source: laila_write_credential, target: laila_secret}]
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+    volumes:
+      - ./worker.py:/app/worker.py:ro
+      - shared:/mnt/shared # stays empty unless STORAGE is in it
+    environment:
+      STORAGE: ${STORAGE:-laila://node1:7400,node2:7400,node3:7400/cluster}
+      TASKS: ${TASKS:-100}
+      EXPIRY: ${EXPIRY:-30}
+      LAILA_SECRET_FILE: /run/secrets/laila_secret
+      LAILA_STATE_DIR: /tmp/state # survives a restart, so that the worker keeps the key to which its name belongs
+
+volumes:
+  shared:
