@@ -136,6 +136,14 @@ def postgres_for_containers() -> Iterator[str]:
         yield server.url.replace("127.0.0.1", gateway)
 
 
+@pytest.fixture(scope="session")
+def seaweedfs_pool() -> str:
+    """The address of a pool on a real S3 server. Its tests belong in the group `seaweedfs`."""
+    from tests.pools.seaweedfs import shared_seaweed
+
+    return shared_seaweed().at(pool="cluster")
+
+
 @pytest.fixture
 def paced(monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients of trials work slowly."""

@@ -23,6 +23,7 @@ ROOT = HERE.parents[1]
 PEERING = "symmetric_peering"
 LOCKING = "file_locking"
 REPLICAS = "replica_consistency"
+AGENTS = "artifacts_and_agents"
 
 
 @dataclass(frozen=True)
@@ -36,9 +37,10 @@ class Deployment:
 
 DEPLOYMENTS = (
     Deployment("processes", "process", "promises", (PEERING, LOCKING, REPLICAS)),
-    Deployment("compose-replicated", "compose", "compose/replicated.yaml", (PEERING, REPLICAS)),
+    Deployment("compose-replicated", "compose", "compose/replicated.yaml", (PEERING, REPLICAS, AGENTS)),
     Deployment("compose-shared-volume", "compose", "compose/shared-volume.yaml", (PEERING, LOCKING)),
-    Deployment("compose-stateless", "compose", "compose/stateless.yaml", (PEERING,)),
+    Deployment("compose-stateless", "compose", "compose/stateless.yaml", (PEERING, AGENTS)),
+    Deployment("seaweedfs", "process", "tests/integration/s3.toml", (AGENTS,)),
     Deployment("LailaCluster", "testcontainers", "", (PEERING, REPLICAS)),
     Deployment("chart-replicated", "kubernetes", "k8s/lab/chart-replicated.toml", (PEERING, REPLICAS)),
     Deployment("chart-shared-volume", "kubernetes", "k8s/lab/chart-shared-volume.toml", (PEERING, LOCKING)),
@@ -83,12 +85,20 @@ def lab(deployment: Deployment, request: pytest.FixtureRequest) -> Lab:
     topology = deployment.topology
     if deployment.name == "compose-stateless":
         topology = request.getfixturevalue("project_with_server") / topology
+    elif deployment.name == "seaweedfs":
+        topology = request.getfixturevalue("project_with_s3") / topology
     elif deployment.driver == "compose":
         topology = ROOT / topology
     elif deployment.driver == "kubernetes":
         topology = request.getfixturevalue("manifests") / topology
     request.applymarker(pytest.mark.lab(topology, driver=deployment.driver))
     return request.getfixturevalue("lab")
+
+
+@pytest.fixture
+def s3_address(deployment: Deployment, request: pytest.FixtureRequest) -> str | None:
+    """The address of the pool behind the nodes, if that is on S3."""
+    return request.getfixturevalue("seaweedfs_pool") if deployment.name == "seaweedfs" else None
 
 
 @pytest.fixture(scope="package")
@@ -115,6 +125,17 @@ def project_with_server(postgres_for_containers: str, tmp_path_factory: pytest.T
     address = shutil.copytree(ROOT / "compose", directory / "compose") / "server.txt"
     address.write_text(postgres_for_containers)
     address.chmod(0o644)
+    return directory
+
+
+@pytest.fixture(scope="session")
+def project_with_s3(seaweedfs_pool: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with a copy of s3.toml, and the address of a SeaweedFS server beside it."""
+    directory = tmp_path_factory.mktemp("project")
+    copy = directory / HERE.relative_to(ROOT)
+    copy.mkdir(parents=True)
+    shutil.copy(HERE / "s3.toml", copy)
+    (copy / "server.txt").write_text(seaweedfs_pool)
     return directory
 
 

@@ -38,6 +38,7 @@ def test_the_integration_suite_uses_only_what_users_have() -> None:
         "collections.abc",
         "pytest",
         "laila",
+        "laila.errors",
         "laila.testing",
         "laila.testing.containers",
     }
