@@ -57,7 +57,9 @@ def main():
         run(worker, TASKS, partial(work, store))
         if failed := [task for task in TASKS if worker.get_result(task) is None]:
             sys.exit(f"gave up on {', '.join(failed)}; `laila agents --store ADDRESS` says why")
-        print(f"{len(TASKS)} tasks have a result, and the checkpoint lists {len(store.load('checkpoint').texts)}")
+        print(
+            f"{len(TASKS)} tasks have a result, and the checkpoint lists {len(store.load('checkpoint').texts)}"
+        )
 
 
 if __name__ == "__main__":

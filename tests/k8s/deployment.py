@@ -64,6 +64,8 @@ def user_shell(directory: Path, helm_major: int = 4) -> Iterator[UserShell]:
     namespace = f"laila-test-{secrets.token_hex(4)}"
     manifest = shutil.copytree(ROOT / "k8s", directory / "k8s") / "namespace.yaml"
     manifest.write_text(manifest.read_text().replace("name: laila", f"name: {namespace}"))
+    (directory / "compose").mkdir()
+    shutil.copy(ROOT / "compose/worker.py", directory / "compose")
     repository, _, tag = IMAGE.rpartition(":")
     environ = os.environ | {
         "KUBECONFIG": os.environ["LAILA_TEST_KUBECONFIG"],

@@ -9,7 +9,19 @@ from pathlib import Path
 import kubernetes_validate
 import pytest
 import yaml
-from rendering import CHART, CLUSTERS, OBSERVABILITY, ROOT, Manifests, Thing, others, render, template
+from policy_network import admits
+from rendering import (
+    CHART,
+    CLUSTERS,
+    NAMESPACE,
+    OBSERVABILITY,
+    ROOT,
+    Manifests,
+    Thing,
+    others,
+    render,
+    template,
+)
 
 pytestmark = pytest.mark.real
 
@@ -90,6 +102,22 @@ def test_every_overlay_is_a_cluster_that_is_tested() -> None:
     overlays = {f"overlays/{path.name}" for path in (ROOT / "k8s/overlays").iterdir()}
     assert overlays <= set(CLUSTERS.values())
     assert OBSERVABILITY in others()
+
+
+def test_the_job_of_workers_is_valid_and_reaches_the_nodes_of_the_chart() -> None:
+    job = yaml.safe_load((ROOT / "k8s/examples/workers.yaml").read_text())
+    for version in VERSIONS:
+        validate(job, version)
+    pod = job["spec"]["template"]
+    chart = template({})
+    policy = chart.one("NetworkPolicy")["spec"]
+    namespace = {"kubernetes.io/metadata.name": NAMESPACE}
+    (port,) = chart.named("Service", "laila")["spec"]["ports"]
+    assert {"name": "STORAGE", "value": f"laila://laila:{port['port']}/cluster"} in pod["spec"]["containers"][
+        0
+    ]["env"]
+    assert admits(policy, "ingress", namespace, pod["metadata"]["labels"], port["port"], namespace)
+    assert pod["spec"]["securityContext"] == chart.pod["securityContext"]
 
 
 def test_the_namespace_admits_restricted_pods_only() -> None:
