@@ -7,6 +7,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 import urllib.request
 import uuid
 from collections.abc import Iterator
@@ -54,7 +55,7 @@ class Operator:
         shutil.copytree(
             ROOT / "compose", self.upstream / "compose", ignore=shutil.ignore_patterns("*.txt", ".env")
         )
-        (self.upstream / ".venv").symlink_to(ROOT / ".venv")
+        (self.upstream / ".venv").symlink_to(sys.prefix)
         (self.upstream / "tools").mkdir()
         for name, text in (("setup", "#!/bin/sh\n"), ("image", BUILD)):
             (self.upstream / "tools" / name).write_text(text)
@@ -117,13 +118,14 @@ def prepare_workers(operator: Operator, file: str) -> None:
     operator.run(pages.commands("compose.md", "Connect").partition("docker compose")[0])
 
 
-def test_workers_resume_where_the_last_ones_ended(operator: Operator) -> None:
+def test_a_repeated_task_is_in_the_workers_checkpoint_once(operator: Operator) -> None:
     prepare_workers(operator, "replicated")
     operator.run("export COMPOSE_FILE=$COMPOSE_FILE:compose/workers.yaml")
     operator.run("TASKS=2 docker compose up --scale worker=2 worker")
-    assert operator.run("TASKS=3 docker compose run --rm -T worker").splitlines() == [
-        "working on image-2",
-        "3 tasks have a result, and the checkpoint lists 3",
+    operator.run("docker compose run --rm -T app agents --store laila://node1:7400/cluster --remove finished")
+    assert operator.run("TASKS=1 docker compose run --rm -T worker").splitlines() == [
+        "working on image-0",
+        "1 tasks have a result, and the checkpoint lists 2",
     ]
 
 
