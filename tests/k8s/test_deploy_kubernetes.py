@@ -28,16 +28,6 @@ def shell(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
 
 
 class TestOneRelease:
-    def test_workers_finish_although_one_is_deleted(self, shell: UserShell) -> None:
-        shell.follow("Run workers")
-        shell.wait_for("working on", "kubectl logs --selector job-name=workers")
-        pod = shell.run("kubectl get pods --selector job-name=workers --output name").split()[0]
-        shell.run(f"kubectl delete {pod} --now")
-        shell.run("kubectl wait --for=condition=complete job/workers --timeout=400s")
-        logs = shell.run("kubectl logs --selector job-name=workers")
-        shell.run("kubectl delete job/workers configmap/workers")
-        assert "100 tasks have a result, and the checkpoint lists 100" in logs
-
     def test_scale(self, shell: UserShell) -> None:
         assert "laila://laila-4." in shell.follow("Scale")
         assert shell.run(MEMBERS).count("laila://") == 3
@@ -88,6 +78,16 @@ class TestOneRelease:
         assert "hello" in shell.run(READ)
         shell.run("helm rollback laila; kubectl delete pod laila-2 --ignore-not-found")
         shell.run("kubectl rollout status statefulset laila")
+
+    def test_workers_finish_although_one_is_deleted(self, shell: UserShell) -> None:
+        shell.follow("Run workers")
+        shell.wait_for("working on", "kubectl logs --selector job-name=workers")
+        pod = shell.run("kubectl get pods --selector job-name=workers --output name").split()[0]
+        shell.run(f"kubectl delete {pod} --now")
+        shell.run("kubectl wait --for=condition=complete job/workers --timeout=400s")
+        logs = shell.run("kubectl logs --selector job-name=workers")
+        shell.run("kubectl delete job/workers configmap/workers")
+        assert "100 tasks have a result, and the checkpoint lists 100" in logs
 
     def test_a_shared_volume_release_in_the_same_namespace(self, shell: UserShell) -> None:
         assert "Succeeded" in shell.follow("Shared volume")
