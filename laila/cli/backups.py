@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 from laila.artifacts import Signer, TrustSet, default_identity
-from laila.artifacts.stores.replicated.backup.archive import BackupSummary, VerifiedBackup
-from laila.artifacts.stores.replicated.backup.dump import dump
-from laila.artifacts.stores.replicated.backup.locations import (
+from laila.backup.archive import BackupSummary, VerifiedBackup
+from laila.backup.dump import dump
+from laila.backup.locations import (
     BackupFolder,
     backups_in,
     generated_name,
@@ -26,7 +26,7 @@ from laila.artifacts.stores.replicated.backup.locations import (
     open_folder,
     prune,
 )
-from laila.artifacts.stores.replicated.backup.restore import (
+from laila.backup.restore import (
     OnConflict,
     RestoreReport,
     restore_backup,

@@ -14,8 +14,8 @@ import pytest
 
 import laila
 from laila import ReplicatedPool
-from laila.artifacts.stores.replicated.backup.locations import open_folder
 from laila.artifacts.stores.replicated.store import ReplicatedStore
+from laila.backup.locations import open_folder
 from laila.errors import Corrupt, QuorumLost
 from laila.maif import create_maif
 from laila.peering.transport.identity import Identity

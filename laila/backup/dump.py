@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from laila.artifacts import Signer, TrustSet
 from laila.artifacts.stores import rows
-from laila.artifacts.stores.replicated.backup.archive import (
+from laila.backup.archive import (
     BackupSummary,
     BackupWriter,
     OnProgress,

@@ -18,10 +18,10 @@ import pytest
 import laila
 from laila import ReplicatedPool, ReplicatedStore
 from laila.artifacts import Signer, TrustSet
-from laila.artifacts.stores.replicated.backup import restore as restoring
-from laila.artifacts.stores.replicated.backup.archive import VerifiedBackup, no_progress
-from laila.artifacts.stores.replicated.backup.dump import dump
-from laila.artifacts.stores.replicated.backup.restore import RestoreReport, restore_backup, restore_entries
+from laila.backup import restore as restoring
+from laila.backup.archive import VerifiedBackup, no_progress
+from laila.backup.dump import dump
+from laila.backup.restore import RestoreReport, restore_backup, restore_entries
 from laila.errors import ConditionFailed, Corrupt, LailaError, QuorumLost, UntrustedSigner
 from laila.peering.transport.identity import Identity
 from laila.pools import Pool, SqlitePool

@@ -15,9 +15,9 @@ from typing import Literal, TypeVar
 
 from laila.artifacts import TrustSet
 from laila.artifacts.stores import rows
-from laila.artifacts.stores.replicated.backup.archive import OnProgress, VerifiedBackup, no_progress
 from laila.artifacts.stores.replicated.store import ReplicatedStore
 from laila.artifacts.stores.rows import VersionSummary
+from laila.backup.archive import OnProgress, VerifiedBackup, no_progress
 from laila.codec import Encoded
 from laila.errors import ConditionFailed, UntrustedSigner
 from laila.pools.base import Pool
