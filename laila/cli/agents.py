@@ -1,11 +1,12 @@
-"""`laila agents` and `laila results`: the agents that share a directory, and their published results."""
+"""`laila agents` and `laila results`: the agents that share a directory or a pool, and their published results."""
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from laila.artifacts.stores.agents import DistributedAgent
 from laila.artifacts.stores.agents.directory import AgentDirectory
 from laila.cli.command import command, option, trust_options
 from laila.cli.output import print_result, trust_set, when
+from laila.cli.storages import STORAGE_HELP, open_storage
 from laila.errors import BadConfig, NotFound
 from laila.system.display.formatting import plain, span, table
 
@@ -24,23 +26,31 @@ Without either option, the key of this node or user and the secret in LAILA_SECR
 Files from other signers are listed as untrusted, and their content is never printed.
 
 exit codes: 0 success; 1 no such directory, or no trusted result; 2 invalid arguments."""
-_COMMON = (option("--store PATH", "the directory that the agents share", required=True), *trust_options())
+_COMMON = (option("--store WHERE", STORAGE_HELP, required=True), *trust_options())
 _REMOVABLE = {"finished": "tasks", "failed": "tasks", "expired": "agents"}
 _AGENT_HEAD = ["AGENT", "STATUS", "SEEN", "NODE", "CAPABILITIES", "SIGNED BY", "REGISTERED"]
 _TASK_HEAD = ["TASK", "STATUS", "HOLDER", "PID", "FAILURES", "LAST FAILURE"]
 _RESULT_HEAD = ["TASK", "AGENT", "STATUS", "SIGNED BY", "PUBLISHED"]
 
 
-def _directory(arguments: argparse.Namespace) -> AgentDirectory:
-    # with explicit keys or a secret, no key is created for this user
-    return AgentDirectory(arguments.store, trust_set(arguments) or TrustSet.default())
+def _keys(arguments: argparse.Namespace) -> dict[str, Any]:
+    return {
+        "trust": trust_set(arguments) or TrustSet.default(),  # only the default creates a key for this user
+        "secret": Path(arguments.secret_file) if arguments.secret_file else None,
+    }
+
+
+@contextlib.contextmanager
+def _directory(arguments: argparse.Namespace) -> Iterator[AgentDirectory]:
+    with open_storage(arguments.store) as storage, AgentDirectory(storage, **_keys(arguments)) as directory:
+        yield directory
 
 
 @command(
-    "List the agents of a shared directory, who holds which task, and the tasks that have failed.\n"
+    "List the agents of a shared directory or a pool, who holds which task, and the tasks that have failed.\n"
     + _TRUST_HELP,
     "examples:\n  laila agents --store /mnt/shared/coordination\n"
-    "  laila agents --store /mnt/shared/coordination --remove finished --remove expired",
+    "  laila agents --store laila://node1:7400/cluster --remove finished --remove expired",
     *_COMMON,
     option(
         "--remove WHAT",
@@ -52,33 +62,33 @@ def _directory(arguments: argparse.Namespace) -> AgentDirectory:
     option("--locks URL", "with --remove: the agents' lock service, if they have one"),
 )
 def agents(arguments: argparse.Namespace) -> None:
-    directory = _directory(arguments)
-    if arguments.remove:
-        _remove(arguments, directory.trust)
-        return
-    listed = directory.agents()
-    tasks = directory.tasks()
+    with _directory(arguments) as directory:  # unlike an agent, it does not create a missing one
+        if arguments.remove:
+            _remove(arguments)
+            return
+        listed = directory.agents()
+        tasks = directory.tasks()
     parts = [_table("agent", listed, _AGENT_HEAD, _agent_row)]
     if unfinished := [task for task in tasks if task["status"] != "finished"]:
         parts.append(_table("task", unfinished, _TASK_HEAD, _task_row))
     if counts := Counter(task["status"] for task in tasks):
         parts.append("tasks: " + ", ".join(f"{count} {status}" for status, count in sorted(counts.items())))
-    found = {"store": arguments.store, "count": len(listed), "agents": listed, "tasks": tasks}
+    found = {"store": directory.shared_path, "count": len(listed), "agents": listed, "tasks": tasks}
     print_result(arguments, found, "\n\n".join(parts))
 
 
-def _remove(arguments: argparse.Namespace, trust: TrustSet) -> None:
-    secret = Path(arguments.secret_file) if arguments.secret_file else None
-    with DistributedAgent(
-        "laila-agents", arguments.store, trust=trust, secret=secret, locks=arguments.locks
-    ) as agent:
+def _remove(arguments: argparse.Namespace) -> None:
+    with (
+        open_storage(arguments.store) as storage,
+        DistributedAgent("laila-agents", storage, locks=arguments.locks, **_keys(arguments)) as agent,
+    ):
         removed = {
             what: agent.remove_expired_agents() if what == "expired" else agent.remove_tasks(what)
             for what in _REMOVABLE
             if what in arguments.remove
         }
     lines = [f"{what} {_REMOVABLE[what]} removed: {len(names)}" for what, names in removed.items()]
-    print_result(arguments, {"store": arguments.store, "removed": removed}, "\n".join(lines))
+    print_result(arguments, {"store": agent.shared_path, "removed": removed}, "\n".join(lines))
 
 
 def _task_row(record: dict[str, Any]) -> list[str]:
@@ -106,9 +116,10 @@ def _agent_row(record: dict[str, Any]) -> list[str]:
 
 
 @command(
-    "List the results in a shared directory, or print the first result of one task.\n" + _TRUST_HELP,
+    "List the results in a shared directory or a pool, or print the first result of one task.\n"
+    + _TRUST_HELP,
     "examples:\n  laila results --store /mnt/shared/coordination\n"
-    "  laila results --store /mnt/shared/coordination task-001 --wait 60",
+    "  laila results --store postgresql://laila@db/laila task-001 --wait 60",
     option("[TASK]", "print the result of this task, as JSON"),
     *_COMMON,
     option("--all", "with TASK: list every agent's result instead of printing the first"),
@@ -121,18 +132,22 @@ def results(arguments: argparse.Namespace) -> None:
         raise BadConfig(
             f"--wait {arguments.wait:g} is out of range; it must be a non-negative number of seconds"
         )
-    directory = _directory(arguments)
+    with _directory(arguments) as directory:
+        _show_results(arguments, directory)
+
+
+def _show_results(arguments: argparse.Namespace, directory: AgentDirectory) -> None:
     if arguments.task is None:
-        _list_results(arguments, directory.results())
+        _list_results(arguments, directory, directory.results())
         return
     first = directory.wait_result(arguments.task, arguments.wait) if arguments.wait else None
     if arguments.all:
-        _list_results(arguments, directory.get_results(arguments.task))
+        _list_results(arguments, directory, directory.get_results(arguments.task))
         return
     result = first or directory.get_result(arguments.task)
     if result is None:
         raise NotFound(
-            f"task {arguments.task!r} has no result in {arguments.store}; wait for one with --wait SECONDS"
+            f"task {arguments.task!r} has no result in {directory.shared_path}; wait for one with --wait SECONDS"
         )
     print_result(arguments, result, json.dumps(result["result"], indent=2, ensure_ascii=False))
 
@@ -147,9 +162,11 @@ def _result_row(record: dict[str, Any]) -> list[str]:
     ]
 
 
-def _list_results(arguments: argparse.Namespace, listed: list[dict[str, Any]]) -> None:
+def _list_results(
+    arguments: argparse.Namespace, directory: AgentDirectory, listed: list[dict[str, Any]]
+) -> None:
     text = _table("result", listed, _RESULT_HEAD, _result_row)
-    print_result(arguments, {"store": arguments.store, "count": len(listed), "results": listed}, text)
+    print_result(arguments, {"store": directory.shared_path, "count": len(listed), "results": listed}, text)
 
 
 def _table(

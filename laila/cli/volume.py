@@ -12,6 +12,7 @@ from pathlib import Path
 from laila.cli.command import command, group, option, path_argument
 from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import print_result
+from laila.cli.storages import STORAGE_HELP, names_pool, open_storage
 from laila.errors import BadConfig, LailaError
 from laila.system.files.volume_verdict import SAFE, UNSAFE, VolumeVerdict, assess
 
@@ -118,7 +119,7 @@ def show(arguments: argparse.Namespace) -> int:
     "versions. Run it once for each volume or pool. The readers must trust the key of this node\n"
     "or user, for example because LAILA_SECRET_FILE names the cluster's secret.",
     "example:\n  laila volume restored /mnt/shared/artifacts\n\nexit codes: 0 done, 2 an error",
-    option("STORE", "the directory of a shared store, a volume with several, or the address of a pool"),
+    option("STORE", f"a volume with several stores, {STORAGE_HELP}"),
     option("--locks URL", "the store's lock service, if it has one"),
     summary="record that a backup of shared artifacts was restored",
     failures=(),
@@ -128,10 +129,10 @@ def restored(arguments: argparse.Namespace) -> None:
     from laila.tables.opening import directory_of
 
     errors: list[Exception] = []
-    volume = directory_of(arguments.store)
-    for storage in [arguments.store] if volume is None else _shared_stores(volume, errors):
+    volume = None if names_pool(arguments.store) else directory_of(arguments.store)
+    for where in [arguments.store] if volume is None else map(str, _shared_stores(volume, errors)):
         try:
-            with SharedArtifactStore(storage, locks=arguments.locks) as store:
+            with open_storage(where) as storage, SharedArtifactStore(storage, locks=arguments.locks) as store:
                 store.restored()
         except LailaError as error:
             errors.append(error)

@@ -1,6 +1,6 @@
 """A node's secrets: it reloads their files, and keeps what it stores trusted when they change.
 
-While the node has several secrets, it certifies the signers in its replicas and shared volumes under each. A secret
+While the node has several secrets, it certifies the signers in its replicas, pools and volumes under each. A secret
 that leaves the files admits no link from then on. But signatures are checked against it until one more pass has
 certified the last signers, so that the versions stored until then stay readable even if a round was skipped.
 
@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from laila.errors import BadConfig
+from laila.errors import BadConfig, LailaError
 from laila.node.http import Route
 from laila.node.status import json_response
 from laila.peering.dialer import DialerState
@@ -25,10 +25,12 @@ from laila.system.clock import Pace
 from laila.system.keyring import RELOAD_INTERVAL, Keyring, ReloadingKeyring, Role, role_of
 
 if TYPE_CHECKING:
+    from laila.artifacts.stores.renewal import TableRenewal
     from laila.node.config import NodeConfig
     from laila.node.replicas import ServedReplica
     from laila.node.status import NodeStatus
     from laila.peering.transport.link import Link
+    from laila.pools.table import Table
 
 log = logging.getLogger("laila.node.secrets")
 
@@ -68,6 +70,7 @@ class NodeSecrets:
         self._peers_switched = True
         self._replica_error: str | None = None
         self._volume_errors: dict[str, str] = {}
+        self._renewals: dict[str, TableRenewal] = {}
         self._stopped, self._wake = threading.Event(), threading.Event()
         self._threads: list[threading.Thread] = []
 
@@ -139,7 +142,7 @@ class NodeSecrets:
         while not self._stopped.is_set():
             started = time.monotonic()
             try:
-                self._certify(node.replicas)
+                self._certify(node)
                 self._replica_error = None
             except Exception as error:  # the thread must survive every error
                 log.warning("could not certify signers", extra={"reason": str(error)})
@@ -147,20 +150,49 @@ class NodeSecrets:
             self._wake.wait(max(CERTIFY_INTERVAL, pace.pause(time.monotonic() - started)))
             self._wake.clear()
 
-    def _certify(self, replicas: Sequence[ServedReplica]) -> None:
+    def _certify(self, node: NodeStatus) -> None:
         with self._lock:
             changes, secrets = self._changes, self.trusted.secrets
         if len(secrets) == 1:
+            self._renewals.clear()
             return
-        for served in replicas:
-            _certify_replica(served, self.trusted, secrets)
-        errors = {
+        for served in node.replicas:
+            self._certify_replica(served, secrets)
+        errors = self._certify_pools(node, secrets) | {
             str(volume): error for volume in self._volumes if (error := _certify_volume(volume, secrets))
         }
         with self._lock:
             self._certified, self._volume_errors = changes, errors
             if changes == self._changes:
                 self.trusted.replace(self.keyring.secrets)
+
+    def _certify_replica(self, served: ServedReplica, secrets: Sequence[str]) -> None:
+        from laila.replication.replica_table import ReplicaTable  # few nodes need it
+
+        if served.client.transport.store:
+            self._certify_table(f"replica {served.name}", ReplicaTable(lambda: served.client), secrets)
+
+    def _certify_pools(self, node: NodeStatus, secrets: Sequence[str]) -> dict[str, str]:
+        """Return the lasting errors, by a placeholder for `laila secret renew`. An outage fails the whole pass."""
+        from laila.tables.retrying_table import is_transient
+
+        errors = {}
+        for name, pool in node.policy.memory.pools.items() if node.policy else ():
+            try:
+                if name not in node.replicated_pools:
+                    self._certify_table(f"pool {name}", pool.table, secrets)
+            except LailaError as error:
+                if is_transient(error):
+                    raise
+                log.warning("could not certify signers", extra={"pool": name, "reason": str(error)})
+                errors[f"ADDRESS_OF_POOL_{name}"] = f"pool {name!r}: {error}"
+        return errors
+
+    def _certify_table(self, name: str, table: Table, secrets: Sequence[str]) -> None:
+        from laila.artifacts.stores.renewal import TableRenewal  # only a rotation needs it
+
+        renewed = self._renewals.setdefault(name, TableRenewal(table)).renew(secrets)
+        log.debug("certified signers under every secret", extra={"store": name, "keys": renewed.signers})
 
 
 def _links(node: NodeStatus) -> list[Link]:
@@ -183,18 +215,6 @@ def _store_view(served: ServedReplica) -> dict[str, Any] | None:
         "members": members,
     }
     return view if members else None
-
-
-def _certify_replica(served: ServedReplica, trusted: Keyring, secrets: Sequence[str]) -> None:
-    from laila.artifacts import TrustSet  # few nodes need these
-    from laila.artifacts.stores.rows import renew_certificates
-    from laila.replication.replica_table import ReplicaTable
-
-    if served.client.transport.store:
-        renewed = renew_certificates(ReplicaTable(lambda: served.client), TrustSet(secret=trusted), secrets)
-        log.debug(
-            "certified signers under every secret", extra={"replica": served.name, "keys": renewed.signers}
-        )
 
 
 def _certify_volume(volume: Path, secrets: Sequence[str]) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import os
 from abc import abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from itertools import islice
 from typing import NamedTuple
@@ -37,6 +37,8 @@ _HASHED = "#"
 _MAX_STEM = 240
 """A longer key is replaced by its hash here, because S3 could not list it by its space otherwise."""
 _MARKS = 256
+_SCAN_ROWS = 16
+_SCAN_BYTES = 1 << 20
 _MAX_CONFLICTS = 1000
 
 
@@ -104,6 +106,20 @@ class Table(Closable):
         """Return the mark of each row, in few requests however many there are. An empty summary has the mark 0."""
         return [row and _mark(row.summary) for row in self.get(keys, values=False)]
 
+    def versions(self, keys: Sequence[str]) -> list[str | None]:
+        """Return the version of each row."""
+        return [row.version if row else None for row in self.get(keys, values=False)]
+
+    def scan(self, keys: Sequence[str]) -> Iterator[tuple[str, StoredRow]]:
+        """Yield the existing rows with their keys. The larger they are, the fewer are read at once."""
+        remaining = iter(keys)
+        count = 1
+        while batch := list(islice(remaining, count)):
+            rows = [(key, row) for key, row in zip(batch, self.get(batch), strict=True) if row]
+            yield from rows
+            are_small = sum(len(row.value) for _, row in rows) < _SCAN_BYTES
+            count = min(2 * count, _SCAN_ROWS) if are_small else 1
+
     def update(self, key: str, change: Callable[[bytes], bytes]) -> None:
         """Replace a value, which is empty if there is no row, with what `change` makes of it."""
         for _ in range(_MAX_CONFLICTS):
@@ -137,7 +153,7 @@ class PoolTable(Table):
     def __init__(self, backend: Backend, location: str) -> None:
         self.location = location
         self._backend = backend
-        self._tagged = backend if isinstance(backend, Tagged) else _Digests(backend)
+        self._tagged = with_tags(backend)
 
     def info(self) -> TableInfo:
         (row,) = self.get([_IDENTITY])
@@ -162,12 +178,19 @@ class PoolTable(Table):
 
     def get(self, keys: Sequence[str], *, values: bool = True) -> list[StoredRow | None]:
         stored = list(map(_record_key, keys))
-        if values or self._tagged is not self._backend:
-            rows = self._read(stored)
-            return rows if values else [row and row._replace(value=b"") for row in rows]
+        if values:
+            return self._read(stored)
+        if not isinstance(self._backend, Tagged):
+            rows = {key: row._replace(value=b"") for key, row in self.scan(keys)}
+            return list(map(rows.get, keys))
         tags = {key: tag for key, tag in zip(stored, self._tagged.tags(stored), strict=True) if tag}
         peeks = dict(zip(tags, self._backend.peek(list(tags)), strict=True))
         return [(peek := peeks.get(key)) and StoredRow(tags[key], _head(peek[0]).summary) for key in stored]
+
+    def versions(self, keys: Sequence[str]) -> list[str | None]:
+        if isinstance(self._backend, Tagged):
+            return self._backend.tags(list(map(_record_key, keys)))
+        return super().versions(keys)
 
     def _read(self, keys: Sequence[str]) -> list[StoredRow | None]:
         try:
@@ -211,6 +234,11 @@ class PoolTable(Table):
 
     def marks(self, keys: Sequence[str]) -> list[int | None]:
         return [size and size % _MARKS for size in self._tagged.sizes(list(map(_record_key, keys)))]
+
+
+def with_tags(backend: Backend) -> Tagged:
+    """Return a backend's own tags, or else the digests of its records."""
+    return backend if isinstance(backend, Tagged) else _Digests(backend)
 
 
 class _Digests(Tagged):

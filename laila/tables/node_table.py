@@ -21,7 +21,7 @@ from laila.errors import (
     Unreachable,
 )
 from laila.peering.peer import Peer
-from laila.peering.policy import local
+from laila.peering.policy import Policy, local
 from laila.peering.verbs.table_operations import MAX_KEYS, TABLE_SERVICE, TableRequest
 from laila.pools.table import StoredRow, Table, TableInfo
 from laila.replication.addresses import SCHEME, node_address
@@ -39,7 +39,7 @@ _Rows = list[tuple[str, bytes, bool] | None]
 class NodeTable(Table):
     """Sends each call once. After a failure, the next call goes to another node. Raises BadConfig."""
 
-    def __init__(self, address: str, secret: Secret | None) -> None:
+    def __init__(self, address: str, secret: Secret | None, policy: Policy | None = None) -> None:
         nodes, _, pool = address.removeprefix(SCHEME).rstrip("/").partition("/")
         if (
             "/" in pool
@@ -59,7 +59,7 @@ class NodeTable(Table):
             self._addresses.append(node_address(node, self._pool))
         self._secret = secret
         self._mutex = unlocked_in_child(threading.Lock())
-        self._links = Links(local(), secret)
+        self._links = Links(policy or local(), secret)
         self._pid = os.getpid()
         self._preferred = 0
         self._info: TableInfo | None = None

@@ -15,6 +15,7 @@ from laila.system.files.paths import local_path
 from laila.system.keyring import Secret
 
 if TYPE_CHECKING:
+    from laila.peering.policy import Policy
     from laila.pools.base import Pool
     from laila.tables.retrying_table import RetryingTable
 
@@ -35,12 +36,13 @@ def directory_of(storage: Storage, locks: object = None) -> Path | None:
     return None
 
 
-def open_table(storage: Storage, secret: Secret | None = None) -> RetryingTable:
+def open_table(storage: Storage, secret: Secret | None = None, policy: Policy | None = None) -> RetryingTable:
     """Connect to the table of a pool or an address. Closing it leaves a pool of the caller open.
 
     Args:
         storage: A pool, the address of a server, or `laila://HOST:PORT[,HOST:PORT…]/POOL` for the pool of nodes.
         secret: Authenticates connections to nodes.
+        policy: The policy that connects to nodes. Defaults to the active one.
 
     Raises:
         BadConfig: The address cannot be served. The message has no password.
@@ -53,7 +55,7 @@ def open_table(storage: Storage, secret: Secret | None = None) -> RetryingTable:
         if isinstance(storage, str) and storage.startswith("laila://"):
             from laila.tables.node_table import NodeTable
 
-            nodes = opened.enter_context(NodeTable(storage, secret))
+            nodes = opened.enter_context(NodeTable(storage, secret, policy))
             info = RetryingTable(nodes).info()  # nodes may start together with their applications
             return RetryingTable(nodes, info, opened.pop_all().close)
         pool = opened.enter_context(open_pool(storage)) if isinstance(storage, str) else _checked(storage)

@@ -1,18 +1,21 @@
-"""Renewal of key certificates for every kind of store that a directory can hold, when the secret is rotated."""
+"""Renewal of key certificates for every kind of store and for agents, when the secret is rotated."""
 
 from __future__ import annotations
 
 import contextlib
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from laila.artifacts import TrustSet
 from laila.artifacts.stores import rows
+from laila.artifacts.stores.agents.on_pool import AGENTS, TASKS, records_in
+from laila.artifacts.stores.agents.signatures import Signatures
 from laila.artifacts.stores.shared import certificate_file
 from laila.artifacts.trust import Renewed
 from laila.errors import LailaError, MixedReplicas
+from laila.pools.table import ARTIFACTS, Table
 from laila.replication.addresses import Location
 from laila.replication.opening import await_store, open_client
 from laila.replication.replica_table import ReplicaTable
@@ -21,6 +24,63 @@ from laila.system.keyring import Keyring
 
 if TYPE_CHECKING:
     from laila.peering.policy import Policy
+
+_Signers = tuple[tuple[bytes, bytes | None] | None, ...]
+"""The key and the certificate of each file in a row, or None for a damaged one."""
+_PAGE = 1000
+
+
+class TableRenewal:
+    """Certifies the signers in one table. A later pass reads only the rows that have changed since."""
+
+    def __init__(self, table: Table) -> None:
+        self._table = table
+        self._known: dict[int, _Signers] = {}
+        """By the hash of a row's key and version."""
+
+    def renew(self, secrets: Sequence[str]) -> Renewed:
+        """Certify each signer that one of the secrets makes trusted under all of them. Raises like the table."""
+        keys = [
+            f"{space}/{name}" for space in (ARTIFACTS, AGENTS, TASKS) for name in self._table.names(space)
+        ]
+        distinct: dict[_Signers, _Signers] = {}  # most rows have the same signers, and share one tuple
+        self._known = {
+            row: distinct.setdefault(signers, signers)
+            for row, signers in self._rows([*keys, rows.RESTORE_RECORD])
+        }
+        files = Counter(signer for signers in self._known.values() for signer in signers)
+        trust = TrustSet(secret=Keyring(secrets))
+        trust.learn(rows.certificates(self._table))
+        trusted = [signer for signer in files if signer and trust.trusts(*signer)]
+        if public_keys := {key for key, _ in trusted}:
+            self._table.info()  # refuses an unknown format, but would create a table in a pool that has none
+            rows.add_certificates(self._table, public_keys, secrets)
+        count = sum(files[signer] for signer in trusted)
+        return Renewed(count, files.total() - count, len(public_keys))
+
+    def _rows(self, keys: Sequence[str]) -> Iterator[tuple[int, _Signers]]:
+        for start in range(0, len(keys), _PAGE):
+            page = keys[start : start + _PAGE]
+            changed = []
+            for key, version in zip(page, self._table.versions(page), strict=True):
+                if (row := hash((key, version))) in self._known:
+                    yield row, self._known[row]
+                else:
+                    changed.append(key)
+            yield from self._read(changed)
+
+    def _read(self, keys: Sequence[str]) -> Iterator[tuple[int, _Signers]]:
+        artifacts = [key for key in keys if key.startswith(ARTIFACTS)]
+        for key, row in zip(artifacts, self._table.get(artifacts, values=False), strict=True):
+            if row is not None:
+                yield hash((key, row.version)), (rows.signer_of(row),)
+        signatures = Signatures(TrustSet())
+        for key, row in self._table.scan([key for key in keys if not key.startswith(ARTIFACTS)]):
+            files = map(signatures.intact, records_in(row))
+            signers = tuple(
+                (bytes.fromhex(file.signer), file.certificate) if file else None for file in files
+            )
+            yield hash((key, row.version)), signers
 
 
 def renew_directories(
@@ -65,7 +125,7 @@ def renew_replicas(
     with contextlib.closing(client.transport):
         await_store(client, create=False)
         table = ReplicaTable(lambda: client)
-        renewed = rows.renew_certificates(table, TrustSet(secret=keyring), secrets)
+        renewed = TableRenewal(table).renew(secrets)
         for replica in replicas:
             if isinstance(
                 replica, Path

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import mmap
 import tempfile
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
@@ -20,7 +19,7 @@ from laila.artifacts import Artifact, Signer, TrustSet
 from laila.artifacts.signing import certify
 from laila.artifacts.stores import lineage
 from laila.artifacts.stores.keys import SAMPLE, StoreKeys
-from laila.artifacts.trust import KEY_SIZE, CertifiedKey, Renewed, unpack_certificates
+from laila.artifacts.trust import KEY_SIZE, CertifiedKey, unpack_certificates
 from laila.codec import Buffer
 from laila.errors import ArtifactCorrupt, RolledBack
 from laila.peering.transport.identity import Identity
@@ -137,17 +136,6 @@ def add_certificates(table: Table, keys: Iterable[bytes], secrets: Sequence[str]
     wanted = {(key, certify(secret, key)) for key in keys for secret in secrets}
     for key, certificate in wanted.difference(certificates(table)):
         table.put(f"{CERTIFICATES}/{(key + certificate).hex()}", ANY_VERSION)
-
-
-def renew_certificates(table: Table, trust: TrustSet, secrets: Sequence[str]) -> Renewed:
-    """Certify the trusted signers of all artifacts under each secret."""
-    trust.learn(certificates(table))
-    artifacts = Counter(signers(table))
-    trusted = [signer for signer in artifacts if signer and trust.trusts(*signer)]
-    keys = {key for key, _ in trusted}
-    add_certificates(table, keys, secrets)
-    files = sum(artifacts[signer] for signer in trusted)
-    return Renewed(files, artifacts.total() - files, len(keys))
 
 
 def signers(table: Table, limit: int | None = None) -> list[tuple[bytes, bytes | None] | None]:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import math
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,13 +14,16 @@ from laila.cli.command import UsageError, command, group, option, path_argument,
 from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import address_of, print_result
 from laila.cli.secret.report import SecretReport, node_report
-from laila.errors import BadConfig, LailaError, StorageError
+from laila.cli.storages import STORAGE_HELP, names_pool, open_storage
+from laila.errors import BadConfig, LailaError, StorageError, UnknownService
 from laila.system.files.paths import local_path
-from laila.system.keyring import Role, command_keyring
+from laila.system.keyring import Keyring, Role, command_keyring
 from laila.system.secret import new_secret
 
 if TYPE_CHECKING:
+    from laila.artifacts.trust import Renewed
     from laila.cli.secret.deployments import DeployedNodes, SecretCopy
+    from laila.peering.policy import Policy
 
 _ROTATE = """\
 Replace the secret of a running cluster, without a restart or a failed call. There are three rounds:
@@ -83,15 +87,15 @@ def credential(arguments: argparse.Namespace) -> None:
 
 
 @command(
-    "Keep existing artifacts trusted when the secret is rotated. Each signer that is trusted under one\n"
-    "of the secrets is certified under all of them. Run this on the directories of stores and\n"
-    "agents that no node can write; nodes do it automatically for their replicas and `volumes`.\n"
+    "Keep artifacts and results trusted when the secret is rotated. Each signer that is trusted under one\n"
+    "of the secrets is certified under all of them. Run this on the directories and pools of stores and\n"
+    "agents that no node can write; nodes do it automatically for their replicas, pools and `volumes`.\n"
     "The certificates are kept in the store, and are not confidential.",
     "examples:\n  laila secret renew /shared --secret-file new --also-accept old\n"
-    "  LAILA_SECRET_FILE=new LAILA_ALSO_ACCEPT=old laila secret renew /shared /agents",
+    "  LAILA_SECRET_FILE=new LAILA_ALSO_ACCEPT=old laila secret renew /shared s3://bucket/jobs",
     option(
         "STORE...",
-        "the directory of a shared store, of agents or of a replica, a volume with several, or laila://HOST:PORT/STORE",
+        f"a replica, a volume with several stores, {STORAGE_HELP}",
     ),
     IDENTITY_OPTION,
     option("--secret-file FILE", "the secret of the cluster (or LAILA_SECRET_FILE)"),
@@ -102,16 +106,15 @@ def credential(arguments: argparse.Namespace) -> None:
 def renew(arguments: argparse.Namespace) -> None:
     from dataclasses import asdict
 
-    from laila.artifacts.stores.renewal import renew_directories, renew_replicas
+    from laila.artifacts.stores.renewal import renew_directories
     from laila.artifacts.stores.shared.certificate_file import store_directories
-    from laila.replication.addresses import is_node
 
     secrets = command_keyring(arguments.secret_file, arguments.also_accept).secrets
     if len(secrets) == 1:
         raise BadConfig(
             "only one secret is known, so there is nothing to renew; pass the old one with --also-accept"
         )
-    addresses = list(filter(is_node, arguments.store))
+    addresses = list(filter(names_pool, arguments.store))
     directories = [Path(item) for item in arguments.store if item not in addresses]
     if missing := next((item for item in directories if not item.is_dir()), None):
         raise BadConfig(f"{missing} is not a directory; specify the directory that contains the artifacts")
@@ -127,13 +130,26 @@ def renew(arguments: argparse.Namespace) -> None:
     for address in addresses:
         try:
             with command_policy(arguments) as policy:
-                renewal = renew_replicas([address], secrets, policy)
+                location, renewal = _renew_at(address, secrets, policy)
         except LailaError as error:
             errors.append(error)
         else:
-            print_result(arguments, {"address": address, **asdict(renewal)}, f"{address}: {renewal}")
+            print_result(arguments, {"address": location, **asdict(renewal)}, f"{location}: {renewal}")
     if errors:
         raise StorageError(f"not everything was renewed: {'; '.join(map(str, errors))}")
+
+
+def _renew_at(address: str, secrets: Sequence[str], policy: Policy) -> tuple[str, Renewed]:
+    """Renew a node's replica or a pool. Return its location, which has no password, and the result."""
+    from laila.artifacts.stores.renewal import TableRenewal, renew_replicas
+    from laila.replication.addresses import is_node
+    from laila.tables.opening import open_table
+
+    if is_node(address) and "," not in address:
+        with contextlib.suppress(UnknownService):  # then it names one of the node's pools
+            return address, renew_replicas([address], secrets, policy)
+    with open_storage(address) as storage, open_table(storage, Keyring(secrets), policy) as table:
+        return table.location, TableRenewal(table).renew(secrets)
 
 
 def _deployment_options(parser: argparse.ArgumentParser) -> None:

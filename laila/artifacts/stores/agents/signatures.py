@@ -144,6 +144,13 @@ class Signatures:
             self.require_trust(signed, location)
         return signed
 
+    def intact(self, data: bytes) -> SignedFile | None:
+        """Verify a file, whoever has signed it. Return None if it is damaged or unsigned."""
+        try:
+            return self.verify(data, "", untrusted_ok=True)
+        except ArtifactError:
+            return None
+
     def require_trust(self, signed: SignedFile, location: str) -> None:
         """Raise UntrustedSigner unless the signer of a verified file is trusted."""
         if not signed.trust_reason:

@@ -14,6 +14,7 @@ import laila
 from laila import ReplicatedPool, ReplicatedStore
 from laila.artifacts import TrustSet
 from laila.artifacts.stores import rows
+from laila.artifacts.stores.renewal import TableRenewal
 from laila.artifacts.trust import Renewed
 from laila.errors import (
     AlreadyPublished,
@@ -269,9 +270,7 @@ def test_signers_are_trusted_under_a_new_secret_once_they_are_certified(places: 
         with pytest.raises(UntrustedSigner):
             new.load("ours")
         both = Keyring([NEW_SECRET, OLD_SECRET])
-        assert rows.renew_certificates(old._versions.table, TrustSet(secret=both), both.secrets) == Renewed(
-            1, 1, 1
-        )
+        assert TableRenewal(old._versions.table).renew(both.secrets) == Renewed(1, 1, 1)
     with opened(NEW_SECRET) as new:
         assert new.load("ours").texts == ["ours"]
         assert not any(row["valid"] for row in new.verify_replicas("theirs").values())
