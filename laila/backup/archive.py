@@ -10,9 +10,16 @@ named `entry:KEY`, or `entry:#sha256=HASH` if its key is long. Its digest is the
     "LAILAENT", its revision u64, a time f64, 0 u8, the size of the name u16 and of a field to skip u16, the name, that
     field, zeros up to a multiple of 64, and the record with its key (pools/record_format.py)
 
-Other names that begin with `entry:#` are skipped. The summary is JSON with the SHA-256 of everything before it, so its
-one signature covers the entries and the list of names too. The signed message begins with the first line, so that
-nothing else that a trusted key has signed, such as an artifact, can pass for a summary.
+An empty version withdraws the earlier one of its name. Other names that begin with `entry:#` are skipped. No artifact
+has a slash in its name, and these *rows* do. Their digest is their SHA-256 too.
+
+    tasks/TASK         the signed claims, releases and results of a task, as a msgpack array
+    removed/NAME       the `VersionSummary` of the last version of a removed artifact
+    plain/NAME[/PART]  the ids of an artifact's earlier files without a lineage, separated by white space
+
+The summary is JSON with the SHA-256 of everything before it, so its one signature covers the entries and the list of
+names too. The signed message begins with the first line, so that nothing else that a trusted key has signed, such as an
+artifact, can pass for a summary.
 
 The file is not a tar archive. That would add about a kilobyte to each entry, and tar accepts an archive that is cut
 between two members. One signature at the end covers everything, including the unsigned entries.
@@ -35,10 +42,14 @@ from laila.artifacts.trust import raw_key
 from laila.codec import Buffer, Encoded
 from laila.errors import BadValue, Corrupt, UntrustedSigner
 from laila.pools.backends import record_format
+from laila.system.name_rules import is_name
 
 OnProgress = Callable[[int, int | None, int], None]
 """Called with the number of finished names, their total if it is known, and the bytes so far."""
 
+TASK = "tasks/"
+REMOVAL = "removed/"
+PLAIN_FILES = "plain/"
 _MAGIC = b"laila backup "
 _FIRST_LINE = _MAGIC + b"1\n"
 _HEADER = struct.Struct("<HQ32s")
@@ -65,46 +76,58 @@ class BackupSummary:
     revision: int = 0
     started: float = field(default_factory=time.time)
     artifacts: int = 0
+    tasks: int = 0
     entries: int = 0
     """The records of the pool, including its indexes."""
     bytes: int = 0
     writers: list[list[str]] = field(default_factory=list)
-    """The key and the certificate, in hex, of everyone who signed an artifact. All were trusted at the time."""
+    """The key and the certificate, in hex, of everyone who signed an artifact or a task. All were trusted then."""
     sha256: str = ""
     certificate: str = ""
     """The certificate of `signer` in hex, if it has one."""
     missing: dict[str, str] = field(default_factory=dict)
     """The names that the store had, but that were untrusted or damaged, each with the reason."""
+    notes: list[str] = field(default_factory=list)
+    """What else a user must know about its extent."""
+
+    @property
+    def names(self) -> int:
+        return self.artifacts + self.tasks + self.entries
 
 
 class BackupWriter:
     """Writes one backup through `write`."""
 
-    def __init__(self, write: Callable[[Buffer], object], store: str, revision: int, signer: Signer) -> None:
+    def __init__(self, write: Callable[[Buffer], object], store: str, signer: Signer) -> None:
         self._write, self._signer = write, signer
         self._hash = hashlib.sha256()
         self._writers = set[tuple[str, str]]()
-        self.summary = BackupSummary(store, signer.public_key.hex(), revision)
+        self.summary = BackupSummary(store, signer.public_key.hex())
         self._append(_FIRST_LINE)
 
-    def add_artifact(self, name: str, artifact: Artifact, data: Buffer) -> None:
-        """Append a verified artifact, whose file is `data`."""
-        version = rows.VersionSummary.of(artifact)
-        self._add(name.encode(), bytes.fromhex(version.digest), [data])
-        self._writers.add((version.signer, (version.certificate or b"").hex()))
+    def add_artifact(self, name: str, artifact: Artifact) -> None:
+        """Append a verified artifact."""
+        self._add(name.encode(), bytes.fromhex(artifact.digest), [artifact.file_bytes()])
+        self.add_signer(artifact.signer or "", artifact.certificate)
         self.summary.artifacts += 1
 
+    def add_signer(self, key: str, certificate: bytes | None) -> None:
+        self._writers.add((key, (certificate or b"").hex()))
+
+    def add_row(self, name: str, data: Buffer) -> None:
+        self._add(name.encode(), hashlib.sha256(data).digest(), [data])
+
+    def withdraw_entry(self, key: bytes) -> None:
+        self._add(_entry_name(key), hashlib.sha256().digest(), [])
+
     def add_entry(self, key: bytes, record: Encoded, revision: int) -> None:
-        name = _ENTRY.encode() + key
-        if len(key) > _MAX_PLAIN_KEY or name.startswith(_RESERVED.encode()):
-            name = (_HASHED + hashlib.sha256(key).hexdigest()).encode()
+        name = _entry_name(key)
         header = _ENTRY_HEADER.pack(b"LAILAENT", revision, self.summary.started, False, len(name), 0) + name
         pieces = [header + bytes(-len(header) % _ALIGNMENT), *record_format.pack(key, record)]
         digest = hashlib.sha256()
         for piece in pieces:
             digest.update(piece)
         self._add(name, digest.digest(), pieces)
-        self.summary.entries += 1
 
     def finish(self) -> BackupSummary:
         """Append the summary. Without it, every reader refuses the backup."""
@@ -129,6 +152,13 @@ class BackupWriter:
         self._write(data)
 
 
+def _entry_name(key: bytes) -> bytes:
+    name = _ENTRY.encode() + key
+    if len(key) > _MAX_PLAIN_KEY or name.startswith(_RESERVED.encode()):
+        return (_HASHED + hashlib.sha256(key).hexdigest()).encode()
+    return name
+
+
 class VerifiedBackup:
     """A backup in a file. The constructor reads and verifies all of it; `location` is for messages.
 
@@ -142,8 +172,8 @@ class VerifiedBackup:
     ) -> None:
         self._file, self._location = file, location
         self._bytes_read = 0
-        self._versions: list[tuple[str, int, int, bytes]] = []
-        """The name, offset, size and SHA-256 of each version."""
+        self._versions: dict[str, tuple[int, int, bytes]] = {}
+        """The offset, size and SHA-256 of each name's version."""
         self.artifact_digests: dict[str, bytes] = {}
         self._check_format()
         hash = hashlib.sha256(_FIRST_LINE)
@@ -162,8 +192,11 @@ class VerifiedBackup:
             for _, piece in self._pieces(size):
                 hash.update(piece)
                 own_hash.update(piece)
-            self._versions.append((name, offset, size, own_hash.digest()))
-            if not name.startswith(_ENTRY):
+            if not size:
+                self._versions.pop(name, None)
+                continue
+            self._versions[name] = offset, size, own_hash.digest()
+            if not name.startswith(_ENTRY) and "/" not in name:
                 self.artifact_digests[name] = digest
             progress(len(self._versions), None, self._bytes_read)
         if any(digest) or size > _MAX_SUMMARY_SIZE:
@@ -172,24 +205,30 @@ class VerifiedBackup:
 
     def artifacts(self) -> Iterator[tuple[str, memoryview]]:
         """Read a seekable file again, and yield the name and the file of each artifact. Raises Corrupt."""
-        for version in self._versions:
-            if version[0] in self.artifact_digests:
-                yield version[0], self._read_again(*version)
+        for name in self.artifact_digests:
+            yield name, self._read_again(name)
+
+    def rows(self, prefix: str) -> Iterator[tuple[str, bytes]]:
+        """Like `artifacts`, for the rows of one kind. Each comes with the name of its task or artifact."""
+        for row in self._versions:
+            # Whoever may write a table chooses its keys, and these may become paths.
+            if row.startswith(prefix) and is_name(name := row.split("/")[1]):
+                yield name, bytes(self._read_again(row))
 
     def entries(self, wanted: Callable[[str], bool]) -> Iterator[tuple[str, Encoded]]:
         """Like `artifacts`, for the key and the record of each entry whose key is wanted."""
-        for version in self._versions:
-            name = version[0]
+        for name in self._versions:
             plain = name.startswith(_ENTRY) and not name.startswith(_RESERVED)
             if name.startswith(_HASHED) or (plain and wanted(name.removeprefix(_ENTRY))):
-                data = self._read_again(*version)
+                data = self._read_again(name)
                 size = _ENTRY_HEADER.size + sum(_ENTRY_HEADER.unpack_from(data)[4:])
                 payload = data[size + -size % _ALIGNMENT :]
                 key = name.removeprefix(_ENTRY).encode() if plain else record_format.packed_key(payload, name)
                 if plain or wanted(key.decode()):
                     yield key.decode(), record_format.unpack(payload, key, name)
 
-    def _read_again(self, name: str, offset: int, size: int, sha256: bytes) -> memoryview:
+    def _read_again(self, name: str) -> memoryview:
+        offset, size, sha256 = self._versions[name]
         self._file.seek(offset)
         data = rows.allocate(size)
         for at, piece in self._pieces(size):

@@ -1,70 +1,152 @@
-"""Taking a backup: all artifacts and entries of one snapshot, which is the store at one revision.
+"""Taking a backup: what a site exports is verified, and then either written or listed as missing.
 
-A backup reads a snapshot of the leader, and a restore writes through the log. A copy of a replica's files belongs to
-one membership and one format, and could not be merged into a store or moved to another pool.
+A backup has no locks, leases, heartbeats or registrations, because running agents register again by themselves. It has
+no certificates either: a restore issues new ones for the writers that were trusted here.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 
-from laila.artifacts import Signer, TrustSet
-from laila.artifacts.stores import rows
-from laila.backup.archive import (
-    BackupSummary,
-    BackupWriter,
-    OnProgress,
-    no_progress,
-)
-from laila.codec import Buffer
-from laila.errors import ArtifactError, Corrupt, UntrustedSigner
-from laila.replication.client import Client
-from laila.replication.commands import FILE, Row
-from laila.replication.pool import ENTRY, record_of
-from laila.replication.replica_table import ReplicaTable, name_of
+import msgspec
 
+from laila.artifacts import Artifact, Signer, TrustSet
+from laila.artifacts.stores.agents.signatures import Signatures
+from laila.backup.archive import TASK, BackupSummary, BackupWriter, OnProgress, no_progress
+from laila.backup.batches import batches
+from laila.backup.task_records import TaskRecords
+from laila.codec import Buffer, Encoded
+from laila.errors import ArtifactError, ArtifactNotFound, BadName, Corrupt, RolledBack, UntrustedSigner
+from laila.pools.backend import Backend, Tagged
+from laila.pools.ids import EXPIRY, LOCK, TABLE_ROW
+from laila.pools.table import with_tags
+from laila.system.name_rules import check_name
 
-def dump(
-    client: Client,
-    signer: Signer,
-    trust: TrustSet,
-    write: Callable[[Buffer], object],
-    progress: OnProgress = no_progress,
-) -> BackupSummary:
-    """Write a backup through `write`. Untrusted artifacts are listed as `missing`. Raises QuorumLost."""
-
-    def write_and_renew(data: Buffer) -> None:
-        write(data)
-        renew()
-
-    trust.learn(rows.certificates(ReplicaTable(lambda: client)))
-    with client.snapshot(rows.allocate) as (header, snapshot, renew):
-        writer = BackupWriter(write_and_renew, client.transport.store, header.revision, signer)
-        summary, total = writer.summary, sum(header.totals.get(space, (0, 0))[0] for space in (ENTRY, FILE))
-        for row in snapshot:
-            _add(writer, row, trust)
-            progress(summary.artifacts + summary.entries + len(summary.missing), total, summary.bytes)
-        return writer.finish()
+MAX_PASSES = 5
+"""How often a pool without snapshots is searched for entries that have changed during the backup."""
+_PAGE = 1000
 
 
-def _add(writer: BackupWriter, row: Row, trust: TrustSet) -> None:
-    assert row.value is not None
-    missing = writer.summary.missing
-    if row.key.startswith(FILE):
-        name = name_of(row)
+def is_entry(key: str) -> bool:
+    """Return whether a pool's record belongs to the entries in a backup."""
+    return not key.endswith((TABLE_ROW, EXPIRY, LOCK))
+
+
+class Dump:
+    """One backup of the site with the id `store`, which is written through `write`.
+
+    Attributes:
+        total: The number of names, if the site knows it.
+        keep_alive: Called after each write, however slow the destination is.
+    """
+
+    def __init__(
+        self,
+        store: str,
+        signer: Signer,
+        trust: TrustSet,
+        write: Callable[[Buffer], object],
+        progress: OnProgress = no_progress,
+    ) -> None:
+        self.trust = trust
+        self.total: int | None = None
+        self.keep_alive: Callable[[], object] = lambda: None
+        self._destination = write
+        self._progress = progress
+        self._signatures = Signatures(TrustSet())
+        self._writer = BackupWriter(self._write, store, signer)
+        self.summary = self._writer.summary
+        self.add_row = self._writer.add_row
+
+    def add_artifact(self, name: str, load: Callable[[], Artifact]) -> None:
         try:
-            artifact = rows.verified(name, row.value, trust)
+            check_name("artifact", name)
+            artifact = load()
+            artifact.require(self.trust)
+        except ArtifactNotFound:  # it was removed after the listing
+            return
         except UntrustedSigner as error:
-            missing[name] = f"its signer {error.signer} is not trusted"
-        except ArtifactError:
-            missing[name] = "it is not a valid artifact"
+            self.summary.missing[name] = f"its signer {error.signer} is not trusted"
+        except RolledBack as error:
+            self.summary.missing[name] = str(error)
+        except (ArtifactError, BadName):
+            self.summary.missing[name] = "it is not a valid artifact"
         else:
-            writer.add_artifact(name, artifact, row.value)
-    elif row.key.startswith(ENTRY):
-        key = row.key.removeprefix(ENTRY)
+            self._writer.add_artifact(name, artifact)
+        self._report()
+
+    def add_task(self, task_id: str, records: Iterable[bytes]) -> None:
+        """Add the trusted records of a task. It is missing if it seems to have a result, but no trusted one."""
+        task = TaskRecords.parse(task_id, records, self._signatures)
+        trusted = task.trusted_by(self.trust)
+        if task.results and not trusted.results:
+            self.summary.missing[TASK + task_id] = f"its signer {task.results[0].file.signer} is not trusted"
+        elif task.is_damaged and not trusted.results:
+            self.summary.missing[TASK + task_id] = "it has a damaged record, and no result"
+        if trusted.records:
+            self.add_row(TASK + task_id, msgspec.msgpack.encode([record.data for record in trusted.records]))
+            for record in trusted.records:
+                self._writer.add_signer(record.file.signer, record.file.certificate)
+            self.summary.tasks += 1
+        self._report()
+
+    def add_entry(self, key: str, record: Encoded, revision: int = 0) -> None:
+        self._writer.add_entry(key.encode(), record, revision)
+        self.summary.entries += 1
+        self._report()
+
+    def skip_damaged_entry(self, key: str) -> None:
+        self.summary.missing[f"entry:{key}"] = "it is not a valid entry"
+
+    def add_entries(self, backend: Backend) -> None:
+        """Add the entries of a pool without snapshots.
+
+        A manifest needs its members as they were at one moment. So each further pass adds the changes since the last
+        one. When a pass finds none, the backup is the pool as it was before that pass.
+        """
+        records = with_tags(backend)
+        saved: dict[str, str] = {}
+        for _ in range(MAX_PASSES):
+            before = saved.copy()
+            keys = sorted({*filter(is_entry, backend.keys()), *saved})
+            for start in range(0, len(keys), _PAGE):
+                self._add_changes(records, keys[start : start + _PAGE], saved)
+            if saved == before:
+                return
+        self.summary.notes.append(
+            "the entries kept changing, so a manifest or a variable that was written during the backup may be "
+            "incomplete; pause its writers, or use the server's own backup"
+        )
+
+    def finish(self) -> BackupSummary:
+        self.keep_alive = lambda: None
+        return self._writer.finish()
+
+    def _add_changes(self, records: Tagged, keys: Sequence[str], saved: dict[str, str]) -> None:
+        """Add the entries that do not have their tag in `saved`, and update that."""
         try:
-            record = record_of(row)
+            sizes = (size or 0 for size in records.sizes(keys))
+            for batch in batches(zip(keys, sizes, strict=True)):
+                known = [key for key in batch if key in saved]
+                tags = dict(zip(known, records.tags(known), strict=True))
+                changed = [key for key in batch if key not in saved or tags[key] != saved[key]]
+                for key, tagged in zip(changed, records.read_tagged(changed), strict=True):
+                    if saved.pop(key, None) is not None:
+                        self._writer.withdraw_entry(key.encode())
+                        self.summary.entries -= 1
+                    if tagged is not None:
+                        self.add_entry(key, tagged[0])
+                        saved[key] = tagged[1]
         except Corrupt:
-            missing[f"entry:{key.decode(errors='replace')}"] = "it is not a valid entry"
-        else:
-            writer.add_entry(key, record, row.revision)
+            if len(keys) == 1:
+                self.skip_damaged_entry(keys[0])
+                return
+            for key in keys:
+                self._add_changes(records, [key], saved)
+
+    def _write(self, data: Buffer) -> None:
+        self._destination(data)
+        self.keep_alive()
+
+    def _report(self) -> None:
+        self._progress(self.summary.names + len(self.summary.missing), self.total, self.summary.bytes)

@@ -1,40 +1,39 @@
-"""Restoring a backup. It writes what the target lacks, so it works for any members, and can be repeated.
+"""Restoring a backup. It writes what the target lacks, so it works for any site, and can be repeated.
 
 An artifact that the store does not have gets the very bytes of the backup, with their version number and signatures.
 One that it has is never rolled back: to overwrite it, the backup's content becomes its next version.
 
-A restored store has a new id, as in etcd. A surviving disk or program of the old one is refused, instead of mixing two
-histories.
+A finished task conflicts only with another result. An unfinished one never replaces what the target knows about it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Literal, TypeVar
+from typing import Literal
+
+import msgspec
 
 from laila.artifacts import TrustSet
 from laila.artifacts.stores import rows
-from laila.artifacts.stores.replicated.store import ReplicatedStore
-from laila.artifacts.stores.rows import VersionSummary
-from laila.backup.archive import OnProgress, VerifiedBackup, no_progress
+from laila.artifacts.stores.agents.records import Claim
+from laila.artifacts.stores.agents.signatures import Signatures
+from laila.artifacts.stores.agents.task_logs import Record
+from laila.artifacts.stores.agents.tasks import Tasks
+from laila.backup.archive import PLAIN_FILES, REMOVAL, TASK, OnProgress, VerifiedBackup, no_progress
+from laila.backup.batches import batches
+from laila.backup.dump import is_entry
+from laila.backup.site import Site
+from laila.backup.task_records import IntactRecord, TaskRecords, files_of
 from laila.codec import Encoded
-from laila.errors import ConditionFailed, UntrustedSigner
+from laila.errors import ArtifactError, Busy, ConditionFailed, UntrustedSigner
 from laila.pools.base import Pool
-from laila.pools.expiry import NOTICE_KEY
 from laila.pools.ids import INDEX, NAMED_ID, NAMED_VERSION, split_reference
-from laila.replication.admin import revision_floor
-from laila.replication.client import Batch, Client, Value
-from laila.replication.commands import MAX_INLINE_OPERATIONS
-from laila.replication.pool import ReplicatedPool
-from laila.replication.protocol import ANY, SkipTo
-from laila.replication.replica_table import ReplicaTable, replica_key
 from laila.system.buffers import same
 from laila.system.keyring import Keyring
 
-T = TypeVar("T")
 OnConflict = Literal["fail", "keep", "overwrite"]
-_ROW_OVERHEAD = 400
+_MAX_ATTEMPTS = 100
 
 
 @dataclass(slots=True)
@@ -44,7 +43,7 @@ class RestoreReport:
     Attributes:
         unchanged: The target had the backup's version already.
         kept: It had another version, and still has.
-        skipped: Artifacts, if the target is a pool.
+        skipped: Entries, if the target is a directory, or is reached through nodes.
     """
 
     restored: int = 0
@@ -54,54 +53,62 @@ class RestoreReport:
     skipped: int = 0
 
 
-def restore_entries(
-    pool: Pool, backup: VerifiedBackup, on_conflict: OnConflict = "fail", progress: OnProgress = no_progress
-) -> RestoreReport:
-    """Write the entries of a backup into any pool. Raises ConditionFailed like `restore_backup`."""
-    restore = _Restore(backup, on_conflict, progress)
-    restore.compare_entries(pool)
-    restore.require_no_conflict()
-    restore.write_entries(pool)
-    restore.report.skipped = backup.summary.artifacts
-    return restore.report
-
-
 def restore_backup(
-    client: Client,
+    site: Site,
     backup: VerifiedBackup,
     trust: TrustSet,
-    secret: Keyring | None,
     on_conflict: OnConflict = "fail",
     progress: OnProgress = no_progress,
 ) -> RestoreReport:
-    """Write a backup into a store whose cluster has this `secret`, and whose programs have this `trust`.
+    """Write a backup into a site whose programs have this `trust`. After an error of its storage, repeat the call.
 
     Raises:
-        ConditionFailed: The store has other versions of some names, and `on_conflict` is "fail". Nothing was written.
-        UntrustedSigner: There is no secret, and the signers of the artifacts are not trusted.
-        QuorumLost: No majority answered. Repeat the call to continue.
+        ConditionFailed: The site has other versions of some names, and `on_conflict` is "fail". Nothing was written.
+        UntrustedSigner: The site belongs to another secret; or there is none, and the backup's writers are not trusted.
+        Denied: The site belongs to a cluster, and this process cannot sign for that.
     """
-    restore = _Restore(backup, on_conflict, progress)
-    with ReplicatedPool(client) as pool, ReplicatedStore(client, trust=trust, secret=secret) as store:
-        restore.compare_entries(pool)
-        restore.compare_artifacts(client)
-        restore.require_no_conflict()
-        _certify_writers(client, backup.summary.writers, trust, secret)
-        # The backup's store may have issued any number of revisions after it.
-        client.request(SkipTo(ANY, max(revision_floor(), backup.summary.revision + 1)))
-        restore.write_artifacts(client, store)
-        restore.write_entries(pool)
+    restore = _Restore(site, backup, trust, on_conflict, progress)
+    if site.pool is not None:
+        restore.compare_entries(site.pool)
+    restore.compare_artifacts()
+    restore.compare_tasks()
+    restore.require_no_conflict()
+    _certify_writers(site, backup.summary.writers, trust)
+    site.skip_revisions(backup.summary.revision)
+    restore.write_artifacts()
+    if site.pool is not None:
+        restore.write_entries(site.pool)
+    else:
+        restore.report.skipped = backup.summary.entries
+    restore.write_tasks()  # last, because a result may tell its reader to load something
     return restore.report
 
 
 class _Restore:
-    def __init__(self, backup: VerifiedBackup, on_conflict: OnConflict, progress: OnProgress) -> None:
-        self._backup, self._on_conflict, self._progress = backup, on_conflict, progress
+    def __init__(
+        self,
+        site: Site,
+        backup: VerifiedBackup,
+        trust: TrustSet,
+        on_conflict: OnConflict,
+        progress: OnProgress,
+    ) -> None:
         self.report = RestoreReport()
+        self._site = site
+        self._backup = backup
+        self._trust = trust
+        self._on_conflict = on_conflict
+        self._progress = progress
+        self._signatures = Signatures(trust)
+        self._signatures.signer = site.keys.signer
+        # The names that the target has, and whether with the backup's version.
         self._entries: dict[str, bool] = {}
         self._artifacts: dict[str, bool] = {}
-        """The names that the target has, and whether with the backup's version."""
-        self._done = self._bytes = 0
+        self._tasks: dict[str, bool] = {}
+        self._unusable: set[str] = set()
+        """The artifacts to overwrite that are damaged or untrusted, so that no version can follow them."""
+        self._done = 0
+        self._bytes = 0
 
     def compare_entries(self, pool: Pool) -> None:
         for batch in self._entry_batches() if pool.count() else ():
@@ -111,18 +118,41 @@ class _Restore:
                 if stored is not None:
                     self._entries[key] = same(stored, record)
 
-    def compare_artifacts(self, client: Client) -> None:
+    def compare_artifacts(self) -> None:
         digests = self._backup.artifact_digests
-        for name, row in zip(
-            digests,
-            ReplicaTable(lambda: client).get(list(map(rows.key_of, digests)), values=False),
-            strict=True,
-        ):
-            if row is not None:
-                self._artifacts[name] = VersionSummary.parse(name, row.summary).digest == digests[name].hex()
+        for name in digests.keys() & self._site.names():
+            try:
+                stored = self._site.read(name)
+                stored.require()
+            except FileNotFoundError:
+                continue
+            except ArtifactError:
+                stored = None
+            self._artifacts[name] = stored is not None and stored.digest == digests[name].hex()
+            if not self._artifacts[name] and self._on_conflict == "overwrite":
+                if stored is not None:
+                    self._site.keys.require_readable(name, stored.signer, stored.certificate)
+                if stored is None or not (stored.verify(self._site.keys.trust) or stored.verify(self._trust)):
+                    self._unusable.add(name)
+        for name in self._additions()[:1]:
+            self._site.keys.require_readable(name)
+
+    def compare_tasks(self) -> None:
+        existing = set(self._site.logs.task_ids())
+        for task_id, saved in self._saved_tasks() if existing else ():
+            if task_id not in existing:
+                continue
+            _, stored = self._stored_task(task_id)
+            if _differ(saved, stored):
+                self._tasks[task_id] = False
+                for record in stored.results if self._on_conflict == "overwrite" else ():
+                    self._site.keys.require_readable(task_id, record.file.signer, record.file.certificate)
+            elif not _lacking(saved, stored):
+                self._tasks[task_id] = True
 
     def require_no_conflict(self) -> None:
-        conflicts = sorted(name for name, equal in (self._artifacts | self._entries).items() if not equal)
+        compared = self._artifacts, self._tasks, self._entries
+        conflicts = sorted(name for names in compared for name, equal in names.items() if not equal)
         if conflicts and self._on_conflict == "fail":
             raise ConditionFailed(
                 f"nothing was restored: the target has other versions of {len(conflicts):,} of the backup's names, "
@@ -130,22 +160,35 @@ class _Restore:
                 "to replace these too"
             )
 
-    def write_artifacts(self, client: Client, store: ReplicatedStore) -> None:
-        for versions in _batches((item, len(item[1])) for item in self._backup.artifacts()):
-            batch = Batch()
-            for name, data in versions:
-                if self._takes(self._artifacts.get(name), len(data)):
-                    artifact = rows.verified(name, data, None)
-                    if name in self._artifacts:
-                        store.save(name, artifact.copy())
+    def write_artifacts(self) -> None:
+        for name in self._unusable:
+            self._site.remove(name)
+        # First, so that no reader finds an older version without the record. The target may have been lost and written
+        # again, so even the next version of a name may be older than one that a reader has seen.
+        if self._additions() or (self._on_conflict == "overwrite" and not all(self._artifacts.values())):
+            self._site.allow_older_versions()
+        for name, data in self._backup.rows(REMOVAL):
+            self._site.add_removal(name, rows.VersionSummary.parse(name, data))
+        for name, data in self._backup.rows(PLAIN_FILES):
+            self._site.add_plain_files(name, data.decode(errors="ignore").split())
+        for versions in batches((item, len(item[1])) for item in self._backup.artifacts()):
+            new = []
+            for name, file in versions:
+                if self._takes(self._artifacts.get(name), len(file)):
+                    artifact = rows.verified(name, file, None)
+                    if name in self._artifacts and name not in self._unusable:
+                        self._site.replace(name, artifact.copy())
                     else:
-                        batch.put(
-                            replica_key(rows.key_of(name)),
-                            Value([data]),
-                            summary=VersionSummary.of(artifact).packed(),
-                            replace=False,
-                        )
-            client.commit(batch)
+                        new.append((name, artifact))
+            self._site.add(new)
+
+    def write_tasks(self) -> None:
+        for task_id, saved in self._saved_tasks():
+            size = sum(len(record.data) for record in saved.records)
+            if not self._takes(self._tasks.get(task_id), size):
+                continue
+            if not any(self._write_task(task_id, saved) for _ in range(_MAX_ATTEMPTS)):
+                raise Busy(f"agents keep changing task {task_id!r}; stop them, and run the restore again")
 
     def write_entries(self, pool: Pool) -> None:
         # Pins come first, so that an expired entry which a manifest keeps is not removed on arrival.
@@ -166,42 +209,85 @@ class _Restore:
                     [item for item in items if item[0] in self._entries and not item[0].endswith(INDEX)]
                 )
 
+    def _additions(self) -> list[str]:
+        """Return the artifacts that will get the backup's own file."""
+        return [
+            name
+            for name in self._backup.artifact_digests
+            if name not in self._artifacts or name in self._unusable
+        ]
+
+    def _saved_tasks(self) -> Iterator[tuple[str, TaskRecords]]:
+        for task_id, data in self._backup.rows(TASK):
+            yield task_id, TaskRecords.parse(task_id, msgspec.msgpack.decode(data), self._signatures)
+
+    def _stored_task(self, task_id: str) -> tuple[list[Record], TaskRecords]:
+        log = list(self._site.logs.read(task_id))
+        files = files_of(log, self._site.logs.public_result(task_id))
+        return log, TaskRecords.parse(task_id, files, self._signatures)
+
+    def _write_task(self, task_id: str, saved: TaskRecords) -> bool:
+        """Append what a task lacks. Return False if it must be read again."""
+        logs = self._site.logs
+        log, stored = self._stored_task(task_id)
+        if _differ(saved, stored):
+            if task_id not in self._tasks:  # it was finished during the restore
+                return True
+            logs.remove(task_id, log)
+            return False
+        lacking = _lacking(saved, stored)
+        for record in lacking:
+            is_certified_result = record in saved.results and self._site.keys.signer.certificate is not None
+            mark = self._signatures.own_mark if is_certified_result else 0
+            if (written := logs.append(task_id, log, record.data, mark=mark)) is None:
+                return False
+            log.append(written)
+            if record in saved.results:
+                logs.make_public(task_id, written, None)
+        if lacking and isinstance(claim := lacking[-1].content, Claim):
+            # Its process may be alive, and have ended this claim long ago.
+            tasks = Tasks(logs, self._signatures, lambda claim, failures: False, lambda: 0)
+            tasks.release(task_id, [claim.lease], "")
+        logs.sync(task_id)
+        return True
+
     def _entry_batches(self, *, pins: bool | None = None) -> Iterator[list[tuple[str, Encoded]]]:
         def wanted(key: str) -> bool:
-            return key != NOTICE_KEY and pins in (
+            return is_entry(key) and pins in (
                 None,
                 split_reference(key)[1].startswith((NAMED_ID, NAMED_VERSION)),
             )
 
-        return _batches((item, item[1].nbytes) for item in self._backup.entries(wanted))
+        return batches((item, item[1].nbytes) for item in self._backup.entries(wanted))
 
     def _takes(self, equal: bool | None, size: int) -> bool:
         """Count a name, and return whether to write it. `equal` is None if the target does not have it."""
         outcome = {None: "restored", True: "unchanged", False: "overwritten"}[equal]
         outcome = "kept" if equal is False and self._on_conflict == "keep" else outcome
         setattr(self.report, outcome, getattr(self.report, outcome) + 1)
-        self._done, self._bytes = self._done + 1, self._bytes + size
-        self._progress(self._done, self._backup.summary.artifacts + self._backup.summary.entries, self._bytes)
+        self._done += 1
+        self._bytes += size
+        self._progress(self._done, self._backup.summary.names, self._bytes)
         return outcome in ("restored", "overwritten")
 
 
-def _batches(sized: Iterable[tuple[T, int]]) -> Iterator[list[T]]:
-    """Group items so that each group fits into one entry of the log."""
-    batch, total = list[T](), 0
-    for item, size in sized:
-        if batch and total + size > MAX_INLINE_OPERATIONS:
-            yield batch
-            batch, total = [], 0
-        batch.append(item)
-        total += size + _ROW_OVERHEAD
-    if batch:
-        yield batch
+def _differ(saved: TaskRecords, stored: TaskRecords) -> bool:
+    """Return whether both are finished, and the backup's result is none of the target's."""
+    contents = [record.content for record in stored.results]
+    return bool(saved.results and contents) and saved.results[0].content not in contents
 
 
-def _certify_writers(
-    client: Client, writers: list[list[str]], trust: TrustSet, secret: Keyring | None
-) -> None:
-    """Make the artifacts' signers trusted under the current secret, as a rotation does."""
+def _lacking(saved: TaskRecords, stored: TaskRecords) -> list[IntactRecord]:
+    """Return the rest of the backup's log if the target has its beginning, and otherwise only the missing results."""
+    files = [record.data for record in stored.records]
+    if files == [record.data for record in saved.records[: len(files)]]:
+        return saved.records[len(files) :]
+    return [record for record in saved.results if record.data not in files]
+
+
+def _certify_writers(site: Site, writers: list[list[str]], trust: TrustSet) -> None:
+    """Make the backup's signers trusted under the current secret, as a rotation does."""
+    secret = site.keys.secret
     current = trust if secret is None else TrustSet(secret=Keyring(secret.secrets[:1]))
     keys = {
         bytes.fromhex(key)
@@ -209,9 +295,9 @@ def _certify_writers(
         if current.trusts(bytes.fromhex(key), bytes.fromhex(certificate) or None) is None
     }
     if secret is not None:
-        rows.add_certificates(ReplicaTable(lambda: client), keys, secret.secrets)
+        site.certify(keys, secret.secrets)
     elif keys:
         options = " ".join(f"--trust {key.hex()}" for key in sorted(keys))
         raise UntrustedSigner(
-            f"nothing was restored: others have signed artifacts in this backup; pass --secret-file, or {options}"
+            f"nothing was restored: others have signed parts of this backup; pass --secret-file, or {options}"
         )

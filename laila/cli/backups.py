@@ -15,9 +15,9 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
-from laila.artifacts import Signer, TrustSet, default_identity
+from laila.artifacts import TrustSet, default_identity
 from laila.backup.archive import BackupSummary, VerifiedBackup
-from laila.backup.dump import dump
+from laila.backup.dump import Dump
 from laila.backup.locations import (
     BackupFolder,
     backups_in,
@@ -28,18 +28,24 @@ from laila.backup.locations import (
 )
 from laila.backup.restore import (
     OnConflict,
-    RestoreReport,
     restore_backup,
-    restore_entries,
 )
-from laila.cli.output import ProgressBar, print_result, when
+from laila.backup.site import Site
+from laila.backup.table_site import ReplicaSite, TableSite
+from laila.backup.volume_site import VolumeSite
+from laila.cli.identity import command_policy
+from laila.cli.output import ProgressBar, print_result, trust_set, when
+from laila.cli.storages import open_storage
 from laila.errors import AlreadyPublished, BadConfig, BadValue
-from laila.node.pools import open_pool, pools
+from laila.pools.base import Pool
+from laila.replication.addresses import is_node
 from laila.replication.client import Client
+from laila.replication.pool import ReplicatedPool
 from laila.system.display.formatting import plain, size
 from laila.system.files.durable_files import reported
 from laila.system.keyring import Keyring, command_keyring
 from laila.system.secret import is_known, read_secret
+from laila.tables.opening import directory_of, open_table
 
 
 class OpenedStore(NamedTuple):
@@ -51,6 +57,7 @@ class OpenedStore(NamedTuple):
 
 
 OpenStore = Callable[[], contextlib.AbstractContextManager[OpenedStore]]
+_OpenSite = Callable[[], contextlib.AbstractContextManager[tuple[Site, TrustSet]]]
 
 _PIPE = "-"
 _KEEP_USAGE = (
@@ -76,13 +83,45 @@ def _as_job() -> Iterator[None]:
         signal.signal(signal.SIGTERM, handler)
 
 
+def credentials(
+    arguments: argparse.Namespace, locations: Collection[str], *, restoring: bool
+) -> tuple[TrustSet, Keyring | None]:
+    """Return whom a command trusts, and its secret, which it must have if one of the locations is a node."""
+    named = arguments.secret_file
+    secret = command_keyring(named) if any(map(is_node, locations)) or is_known(named) else None
+    trust = (trust_set(arguments, secret) if arguments.trust else None) or TrustSet.default(secret=secret)
+    if restoring:  # this process signs what it overwrites
+        trust = trust.with_keys(default_identity())
+    return trust, secret
+
+
+@contextlib.contextmanager
+def _open_site(
+    arguments: argparse.Namespace, open_store: OpenStore, *, restoring: bool = False
+) -> Iterator[tuple[Site, TrustSet]]:
+    """Open the storage in --from or --into, or else the replicas."""
+    if not arguments.storage:
+        with open_store() as store, ReplicatedPool(store.client) as pool:
+            yield ReplicaSite(pool, store.trust, store.secret), store.trust
+        return
+    trust, secret = credentials(arguments, [arguments.storage], restoring=restoring)
+    with open_storage(arguments.storage, create=restoring) as storage:
+        if (path := directory_of(storage, arguments.locks)) is not None:
+            with VolumeSite(path, trust, secret, arguments.locks, create=restoring) as site:
+                yield site, trust
+        else:
+            with command_policy(arguments) as policy, open_table(storage, secret, policy) as table:
+                yield TableSite(table, storage if isinstance(storage, Pool) else None, trust, secret), trust
+
+
 @_as_job()
 def back_up(arguments: argparse.Namespace, open_store: OpenStore) -> int:
     """Run `laila replicas backup`, and return its exit code."""
     to_pipe = arguments.target == _PIPE
     if arguments.keep is not None and (to_pipe or arguments.keep < 1):
         raise BadConfig(_KEEP_USAGE)
-    result = _to_pipe(open_store) if to_pipe else _to_folder(open_store, arguments.target, arguments.keep)
+    open_site = partial(_open_site, arguments, open_store)
+    result = _to_pipe(open_site) if to_pipe else _to_folder(open_site, arguments.target, arguments.keep)
     lines = _summary_lines("wrote" if to_pipe else "wrote and verified", result)
     lines += [f"deleted {name}" for name in result["deleted"]]
     with contextlib.redirect_stdout(sys.stderr if to_pipe else sys.stdout):
@@ -91,7 +130,7 @@ def back_up(arguments: argparse.Namespace, open_store: OpenStore) -> int:
         print(
             f"laila: the backup is incomplete: it lacks {_listed(result['missing'])}. "
             "Pass --trust KEY for each signer that you trust, run `laila secret renew` for those of an earlier secret, "
-            "and forget the other names",
+            "and remove the other names",
             file=sys.stderr,
         )
         return 1
@@ -103,45 +142,45 @@ def _listed(names: Collection[str]) -> str:
     return plain(", ".join(list(names)[:_MAX_LISTED])) + more
 
 
-def _to_pipe(open_store: OpenStore) -> dict[str, Any]:
+def _to_pipe(open_site: _OpenSite) -> dict[str, Any]:
     if sys.stdout.isatty():
         raise BadConfig(
             "standard output is a terminal; redirect it to a file, and use `kubectl exec` without -t, or "
             "`docker compose exec -T`"
         )
     with (
-        open_store() as store,
+        open_site() as (site, trust),
         ProgressBar("backing up") as bar,
         reported("write to standard output"),
         # With PYTHONUNBUFFERED, `sys.stdout.buffer` may write only a part of its argument.
         open(sys.stdout.fileno(), "wb", closefd=False) as output,
     ):
-        return _described(_dump(store, output.write, bar), "standard output") | {"deleted": []}
+        return _described(_dump(site, trust, output.write, bar), "standard output") | {"deleted": []}
 
 
-def _to_folder(open_store: OpenStore, target: str, keep: int | None) -> dict[str, Any]:
+def _to_folder(open_site: _OpenSite, target: str, keep: int | None) -> dict[str, Any]:
     with open_folder(target) as (folder, name):
         if name and keep:
             raise BadConfig(_KEEP_USAGE)
-        with open_store() as store:
-            name = name or generated_name(store.client.transport.store)
+        with open_site() as (site, trust):
+            name = name or generated_name(site.id)
             try:
-                summary = _to_file(store, folder, name)
+                summary = _to_file(site, trust, folder, name)
             except AlreadyPublished:
                 name += _INCOMPLETE
-                summary = _to_file(store, folder, name)
+                summary = _to_file(site, trust, folder, name)
         deleted = prune(folder, summary.store, name, keep) if keep and not summary.missing else []
         return _described(summary, folder.location(name)) | {"deleted": deleted}
 
 
-def _to_file(store: OpenedStore, folder: BackupFolder, name: str) -> BackupSummary:
+def _to_file(site: Site, trust: TrustSet, folder: BackupFolder, name: str) -> BackupSummary:
     """Raises AlreadyPublished instead of replacing a backup that may have the only copy of a missing artifact.
 
     Under a generated name, an incomplete backup would displace such a one later, with `--keep`.
     """
     verify = partial(_verified, location=folder.location(name), trust=TrustSet([default_identity()]))
     with folder.create(name, verify) as write, ProgressBar("backing up") as bar:
-        summary = _dump(store, write, bar)
+        summary = _dump(site, trust, write, bar)
         if (
             summary.missing
             and not name.endswith(_INCOMPLETE)
@@ -151,8 +190,10 @@ def _to_file(store: OpenedStore, folder: BackupFolder, name: str) -> BackupSumma
     return summary
 
 
-def _dump(store: OpenedStore, write: Callable[[Any], object], bar: ProgressBar) -> BackupSummary:
-    return dump(store.client, Signer.of(default_identity(), store.secret), store.trust, write, bar.update)
+def _dump(site: Site, trust: TrustSet, write: Callable[[Any], object], bar: ProgressBar) -> BackupSummary:
+    dump = Dump(site.id, site.keys.signer, trust, write, bar.update)
+    site.export(dump)
+    return dump.finish()
 
 
 @_as_job()
@@ -170,30 +211,21 @@ def restore(arguments: argparse.Namespace, open_store: OpenStore) -> int:
         result = _described(backup.summary, location)
         lines = _summary_lines("verified", result)
         if not arguments.verify_only:
-            counts = asdict(_restore(arguments.into, open_store, backup, on_conflict))
+            with (
+                _open_site(arguments, open_store, restoring=True) as (site, readers),
+                ProgressBar("restoring") as bar,
+            ):
+                counts = asdict(restore_backup(site, backup, readers, on_conflict, bar.update))
             result |= counts
             skipped = counts.pop("skipped")
             lines.append("names: " + ", ".join(f"{count:,} {outcome}" for outcome, count in counts.items()))
             if skipped:
-                lines.append(f"{skipped:,} artifacts were skipped, because a pool holds only entries")
+                lines.append(
+                    f"{skipped:,} entries were NOT restored; for those, pass the address of a server to --into, or "
+                    "replicas to --replica"
+                )
     print_result(arguments, result, "\n".join(lines))
     return 0
-
-
-def _restore(
-    into: str, open_store: OpenStore, backup: VerifiedBackup, on_conflict: OnConflict
-) -> RestoreReport:
-    with ProgressBar("restoring") as bar:
-        if not into:
-            with open_store() as store:
-                return restore_backup(
-                    store.client, backup, store.trust, store.secret, on_conflict, bar.update
-                )
-        config, *others = pools(f"target={into}", Path())
-        if others or config.kind in ("memory", "replicated"):
-            raise BadConfig("--into takes one persistent pool, such as postgres:/run/secrets/url_file")
-        with open_pool(config) as pool:
-            return restore_entries(pool, backup, on_conflict, bar.update)
 
 
 def _backup_signers(arguments: argparse.Namespace, secret: Keyring | None) -> TrustSet:
@@ -240,15 +272,28 @@ def _verified(file: IO[bytes], location: str, trust: TrustSet) -> VerifiedBackup
 
 
 def _described(summary: BackupSummary, location: str) -> dict[str, Any]:
-    fields = ("store", "revision", "started", "artifacts", "entries", "bytes", "signer", "missing")
+    fields = (
+        "store",
+        "revision",
+        "started",
+        "artifacts",
+        "tasks",
+        "entries",
+        "bytes",
+        "signer",
+        "missing",
+        "notes",
+    )
     return {"location": location} | {name: getattr(summary, name) for name in fields}
 
 
 def _summary_lines(verb: str, summary: dict[str, Any]) -> list[str]:
     return [
         f"{verb} {plain(summary['location'])}",
-        f"artifacts: {summary['artifacts']:,}, entries: {summary['entries']:,}, size: {size(summary['bytes'])}",
+        f"artifacts: {summary['artifacts']:,}, entries: {summary['entries']:,}, tasks: {summary['tasks']:,}, "
+        f"size: {size(summary['bytes'])}",
         f"store: {summary['store'][:8]}, revision: {summary['revision']}, backup started: {when(summary['started'])}",
         f"signer: {summary['signer']}",
         *(plain(f"MISSING {name}: {reason}") for name, reason in summary["missing"].items()),
+        *(plain(f"note: {note}") for note in summary["notes"]),
     ]

@@ -9,12 +9,11 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from laila.artifacts import TrustSet
 from laila.artifacts.stores.replicated.store import ReplicatedStore
 from laila.cli import backups
 from laila.cli.command import Command, Option, Run, command, group, option, timeout_option, trust_options
 from laila.cli.identity import IDENTITY_OPTION, command_policy
-from laila.cli.output import print_result, trust_set
+from laila.cli.output import print_result
 from laila.cli.replica_table import (
     comparison_lines,
     member_lines,
@@ -23,6 +22,7 @@ from laila.cli.replica_table import (
     verify_lines,
     version_lines,
 )
+from laila.cli.storages import STORAGE_HELP
 from laila.errors import BadConfig, ConditionFailed, Corrupt, MembershipBusy, NotFound, UnknownService
 from laila.node.settings import size
 from laila.replication.addresses import SCHEME, address_of, is_node, split_node
@@ -30,8 +30,6 @@ from laila.replication.admin import Admin
 from laila.replication.opening import await_store, open_client
 from laila.replication.raft.messages import Membership
 from laila.system.display.formatting import plain
-from laila.system.keyring import command_keyring
-from laila.system.secret import is_known
 
 ENV = "LAILA_REPLICATED"
 INTO_ENV = "LAILA_RESTORE_INTO"
@@ -78,6 +76,20 @@ def _action(
     )
 
 
+def _storage_options(flag: str) -> tuple[Option, Option]:
+    return (
+        option(f"{flag} WHERE", f"instead of replicas: {STORAGE_HELP} (default: {INTO_ENV})", dest="storage"),
+        option("--locks URL", "the lock service of a shared directory, if it has one"),
+    )
+
+
+def _storage(arguments: argparse.Namespace) -> str:
+    """Return where a backup or a restore works, or "" for replicas."""
+    if arguments.storage and arguments.replica:
+        raise BadConfig("--replica cannot be combined with --from or --into; specify one of them")
+    return "" if arguments.replica else arguments.storage or os.environ.get(INTO_ENV, "")
+
+
 # -- actions ---------------------------------------------------------------------------------------------
 
 
@@ -121,14 +133,16 @@ def verify(arguments: argparse.Namespace) -> int:
 
 
 @_action(
-    "write all artifacts and entries of a running store to a file or to S3",
-    "Write a signed backup while the store is in use. It is the store at one revision, and needs a quorum. A file\n"
+    "write the artifacts, tasks and entries of any store to a file or to S3",
+    "Write a signed backup while the store is in use. Of replicas, it is one revision, and needs a quorum. A file\n"
     "or S3 object appears only when it is finished, and is read back and verified. The backup is not encrypted.\n"
-    "Untrusted artifacts are left out and named. Such a backup deletes no other, and gets the suffix .incomplete\n"
+    "With --from laila://…, it has no entries.\n"
+    "Untrusted data is left out and named. Such a backup deletes no other, and gets the suffix .incomplete\n"
     "if its name is generated or taken.",
     ("the backup is complete", "it lacks names, there is no store, or verification failed"),
     "examples:\n  laila replicas backup laila.backup\n  laila replicas backup /backups/ --keep 14\n"
     "  laila replicas backup 's3://bucket/laila/?endpoint=https://s3.example.org&region=us-east-1'\n"
+    "  laila replicas backup laila.backup --from /mnt/shared/jobs\n"
     "  kubectl exec laila-0 -- laila replicas backup - >laila.backup",
     option(
         "TARGET",
@@ -136,20 +150,23 @@ def verify(arguments: argparse.Namespace) -> int:
         "laila-TIME-STORE.backup",
     ),
     option("--keep N", "afterwards delete all but this store's N newest backups in that directory"),
+    *_storage_options("--from"),
 )
 def backup(arguments: argparse.Namespace) -> int:
+    arguments.storage = _storage(arguments)
     return backups.back_up(arguments, partial(_open_store, arguments))
 
 
 @_action(
     "write a backup into a new or existing store",
-    "Verify a backup, and then write its artifacts and entries, with their signatures and version numbers. If the\n"
+    "Verify a backup, then write its artifacts, tasks and entries, with their signatures and version numbers. If the\n"
     "listed replicas are blank, they become the members of a new store; there may be any number of them. If the\n"
     "store has another version of any of the backup's names, nothing is written until you choose what happens to\n"
     "those. Names that are not in the backup stay as they are. After an interruption, run the command again.",
     ("done", "the backup is damaged, or the store has other versions of its names"),
     "examples:\n  laila replicas restore laila.backup\n  laila replicas restore laila.backup --verify-only\n"
     "  laila replicas restore s3://bucket/laila.backup --also-accept old-secret\n"
+    "  laila replicas restore laila.backup --into postgresql://laila@db/laila\n"
     "  kubectl exec -i laila-0 -- laila replicas restore - <laila.backup",
     option("SOURCE", "a file, s3://BUCKET/KEY, or - for standard input"),
     option(
@@ -157,15 +174,12 @@ def backup(arguments: argparse.Namespace) -> int:
     ),
     option("--keep-existing", "leave the names of which the store has another version as they are"),
     option("--overwrite", "save the backup's content as the next version of those names"),
-    option(
-        "--into KIND:PLACE",
-        f"write only the entries, into a pool as in LAILA_POOLS, such as postgres:URL_FILE (default: {INTO_ENV})",
-    ),
+    *_storage_options("--into"),
     option("--verify-only", "only verify the backup; this needs no replicas"),
 )
 def restore(arguments: argparse.Namespace) -> int:
-    arguments.into = arguments.into or ("" if arguments.replica else os.environ.get(INTO_ENV, ""))
-    if not (arguments.verify_only or arguments.into):
+    arguments.storage = _storage(arguments)
+    if not (arguments.verify_only or arguments.storage):
         _locations(arguments)  # report a mistake before the whole backup is read
     return backups.restore(arguments, partial(_open_store, arguments, restoring=True))
 
@@ -291,11 +305,8 @@ def _open_store(
     arguments: argparse.Namespace, *, quorum: bool = True, restoring: bool = False
 ) -> Iterator[backups.OpenedStore]:
     """Open the store for the block, and wait for its `quorum`. Only when `restoring` do blank replicas get a store."""
-    locations, named = _locations(arguments), arguments.secret_file
-    secret = command_keyring(named) if any(map(is_node, locations)) or is_known(named) else None
-    trust = (trust_set(arguments, secret) if arguments.trust else None) or TrustSet.default(secret=secret)
-    if restoring:  # this process signs what it overwrites
-        trust = TrustSet.default(secret=secret).with_keys(*arguments.trust)
+    locations = _locations(arguments)
+    trust, secret = backups.credentials(arguments, locations, restoring=restoring)
     with command_policy(arguments) as policy:
         client = open_client(
             locations, secret=secret, policy=policy, timeout=arguments.timeout, create=restoring

@@ -20,8 +20,9 @@ from laila import ReplicatedPool, ReplicatedStore
 from laila.artifacts import Signer, TrustSet
 from laila.backup import restore as restoring
 from laila.backup.archive import VerifiedBackup, no_progress
-from laila.backup.dump import dump
-from laila.backup.restore import RestoreReport, restore_backup, restore_entries
+from laila.backup.dump import Dump
+from laila.backup.restore import RestoreReport, restore_backup
+from laila.backup.table_site import ReplicaSite, TableSite
 from laila.errors import ConditionFailed, Corrupt, LailaError, QuorumLost, UntrustedSigner
 from laila.peering.transport.identity import Identity
 from laila.pools import Pool, SqlitePool
@@ -34,17 +35,19 @@ class Program:
 
     def __init__(self, store: ReplicatedStore, secret: str) -> None:
         self.store, self.pool, self.secret = store, ReplicatedPool(store._client()), Keyring([secret])
+        self.trust = TrustSet(secret=self.secret)
 
     def dump(self, progress: Any = no_progress) -> bytes:
         file, signer = io.BytesIO(), Signer.of(Identity.ephemeral(), self.secret)
-        dump(self.store._client(), signer, TrustSet(secret=self.secret), file.write, progress)
+        site = ReplicaSite(self.pool, self.trust, self.secret)
+        dump = Dump(site.id, signer, self.trust, file.write, progress)
+        site.export(dump)
+        dump.finish()
         return file.getvalue()
 
     def restore(self, backup: bytes | VerifiedBackup, *options: Any) -> RestoreReport:
         backup = verified(backup) if isinstance(backup, bytes) else backup
-        return restore_backup(
-            self.store._client(), backup, TrustSet(secret=self.secret), self.secret, *options
-        )
+        return restore_backup(ReplicaSite(self.pool, self.trust, self.secret), backup, self.trust, *options)
 
 
 Open = Callable[..., Program]
@@ -114,7 +117,10 @@ def test_a_backup_of_the_paxos_engine_is_restored(opened: Open, tmp_path: Path, 
             pool: Pool = new.pool
         else:
             pool = stack.enter_context(SqlitePool(tmp_path / "pool"))
-            assert restore_entries(pool, backup).skipped == 1
+            trust = TrustSet(secret=OLD_SECRET)
+            restore_backup(TableSite(pool.table, pool, trust, Keyring([OLD_SECRET])), backup, trust)
+            with laila.SharedArtifactStore(pool, secret=OLD_SECRET) as store:
+                assert store.load("plan").texts == ["first", "second"]
         assert_paxos_entries(pool)
         backup = verified(new.dump()) if target == "store" else backup
     (again := opened("again")).restore(backup)

@@ -168,7 +168,7 @@ def test_the_entries_are_restored_into_another_pool(nodes: Nodes, kind: str) -> 
             address = stack.enter_context(contextlib.closing(started(DurablePostgresServer))).url
             nodes.file(kind, address)
         words = "restore", "-", "--into", f"{kind}:{place}"
-        assert b"1 artifacts were skipped" in run(nodes, "new", *words, stdin=data).stdout
+        assert b" 0 unchanged" in run(nodes, "new", *words, stdin=data).stdout
         assert b" 0 restored" in run(nodes, "new", *words, stdin=data).stdout
         with {"sqlite": SqlitePool, "filesystem": FilesystemPool, "postgres": PostgresPool}[kind](
             address

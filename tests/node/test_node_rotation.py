@@ -171,3 +171,13 @@ def test_replicas_and_volumes_survive_a_secret_that_is_simply_overwritten(
             thief.put("forged", text("forged"))
         with pytest.raises(UntrustedSigner):
             reader.load("forged")
+
+
+def test_a_node_without_replicas_certifies_the_signers_in_its_pools(nodes: Nodes, tmp_path: Path) -> None:
+    node = nodes.node("n0", "--pools", f"cluster=sqlite:{tmp_path}/pool").start().ready()
+    address = f"laila://{node.address}/cluster"
+    with DistributedAgent("old", address, identity=Identity.ephemeral(), secret=nodes.secret) as agent:
+        agent.publish_result("task", {"answer": 42})
+    rotate([node])
+    with DistributedAgent("new", address, secret=read_secret(nodes.secret_file)) as agent:
+        assert agent.get_result("task")["result"] == {"answer": 42}

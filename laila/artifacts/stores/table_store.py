@@ -172,7 +172,7 @@ class TableStore:
     ) -> Artifact | None:
         """Name an artifact as the version after `base`, or return None if it has been saved already."""
         signer = self.keys.signer
-        archive = _PlainFileRows(self.table, name)
+        archive = PlainFileRows(self.table, name)
         is_own_version = (
             artifact.version and not artifact.changed and artifact.signer == signer.public_key.hex()
         )
@@ -212,7 +212,9 @@ class TableStore:
 
 
 @dataclass(frozen=True, slots=True)
-class _PlainFileRows:
+class PlainFileRows:
+    """The `PlainFileArchive` of one name."""
+
     table: Table
     name: str
 

@@ -14,6 +14,11 @@ from laila import ReplicatedStore, SharedArtifactStore
 from laila.artifacts import Artifact
 from laila.cli.main import main
 from laila.maif import create_maif
+from laila.pools import SqlitePool
+from laila.system.keyring import Keyring
+from laila.tables.opening import Storage
+from tests.peering.support import node
+from tests.tables.storages import opened_storage
 
 Store = SharedArtifactStore | ReplicatedStore
 KINDS = ("shared", "replicated")
@@ -55,6 +60,11 @@ class Site:
         self.directories = [self.volume / name for name in ("a" if kind == "shared" else "abc")]
         for directory in self.directories:
             directory.mkdir(parents=True)
+
+    @property
+    def jobs(self) -> Storage:
+        """What the agents share."""
+        return self.volume / "jobs"
 
     def secret(self, name: str) -> Path:
         """Return the file of the secret with this name."""
@@ -104,3 +114,62 @@ class Site:
             "--also-accept",
             self.secret(old),
         )
+
+
+class CombinedSite(Site, contextlib.ExitStack):
+    """A store and agents in one place: a "directory", "sqlite", "postgres", "s3", "replicas" or "nodes".
+
+    Sites with the same `root` have the same machines and secrets.
+    """
+
+    def __init__(self, root: Path, kind: str, name: str = "site") -> None:
+        contextlib.ExitStack.__init__(self)
+        self.root = root
+        self.kind = kind
+        self.volume = root / name
+        self.address = str(self.volume)
+        self._storage: Storage = self.volume
+        self.accepted = Keyring([self.secret("first").read_text()])
+        """The secrets of the nodes."""
+        if kind == "nodes":
+            policy, listener = self.enter_context(node("node", self.accepted))
+            policy.memory.extend(SqlitePool(self.volume), "cluster")
+            laila.activate_policy(self.enter_context(laila.Policy()))
+            self.address = self._storage = f"laila://127.0.0.1:{listener.port}/cluster"
+        elif kind != "directory":
+            self.volume.mkdir()
+            self._storage = self.enter_context(opened_storage(kind, self.volume))
+            if isinstance(self._storage, str):
+                self.address = self._storage
+            elif kind == "sqlite":
+                self.address = f"sqlite:{self.volume}/pool"
+
+    @property
+    def jobs(self) -> Storage:
+        return self._storage
+
+    def open(self, **options: Any) -> SharedArtifactStore:
+        return SharedArtifactStore(self._storage, **options)
+
+    def renew(self, old: str, new: str) -> int:
+        self.accepted.replace([self.secret(name).read_text() for name in (new, old)])
+        return command(
+            "secret",
+            "renew",
+            self.address,
+            "--secret-file",
+            self.secret(new),
+            "--also-accept",
+            self.secret(old),
+        )
+
+    def back_up(self, file: Path, *options: object) -> int:
+        return command("replicas", "backup", file, *self._named("--from"), *options)
+
+    def restore(self, file: Path, *options: object) -> int:
+        return command("replicas", "restore", file, *self._named("--into"), *options)
+
+    def _named(self, flag: str) -> tuple[str, str]:
+        if self.kind == "replicas":
+            return "--replica", ",".join(str(self.volume / name) for name in "abc")
+        return flag, self.address

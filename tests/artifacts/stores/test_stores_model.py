@@ -13,7 +13,7 @@ import multiprocessing
 import os
 import random
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -24,8 +24,18 @@ from laila.artifacts import Artifact
 from laila.errors import AlreadyPublished, LockLost
 from laila.maif import load_maif
 from laila.system.clock import Clock
-from tests.artifacts.stores.machines import Site, Store, add, artifact_with, command, put, remove
+from tests.artifacts.stores.machines import (
+    CombinedSite,
+    Site,
+    Store,
+    add,
+    artifact_with,
+    command,
+    put,
+    remove,
+)
 from tests.support.effort import amount
+from tests.tables.storages import POSTGRES, S3
 
 pytestmark = pytest.mark.real
 
@@ -77,14 +87,16 @@ class Walk(contextlib.ExitStack):
         for agent_id in ("one", "two"):
             self.start(agent_id, agent_id)
         self.check(self.nodes["two"])
-        for _ in range(steps):
-            step = self.random.choice(self.steps())
+        for step in self.choose(steps):
             node = self.random.choice(list(self.nodes.values()))
             name = self.random.choice(NAMES)
             print(step.__name__, node.machine, name)
             with self.site.machine(node.machine, self.secret):
                 step(node, name)
             self.check(self.random.choice(list(self.nodes.values())))
+
+    def choose(self, count: int) -> Iterator[Callable[[Node, str], None]]:
+        return (self.random.choice(self.steps()) for _ in range(count))
 
     def steps(self) -> list[Callable[[Node, str], None]]:
         steps = [self.replace, self.edit, self.load, self.put_loaded, self.claim, self.publish] * 2
@@ -96,7 +108,9 @@ class Walk(contextlib.ExitStack):
 
     def check(self, node: Node) -> None:
         load = getattr(node.store, self.random.choice(["load", "load_cached"]), node.store.load)
-        assert {name: load(name).texts for name in node.store.names()} == self.model.texts
+        assert {
+            name: load(name).texts for name in node.store.names() if name != "agent_states"
+        } == self.model.texts
         results = filter(None, map(node.agent.get_result, self.tasks))
         assert {result["task_id"]: result["agent_id"] for result in results} == self.model.results
 
@@ -104,7 +118,7 @@ class Walk(contextlib.ExitStack):
         return f"number-{next(self.numbers)}"
 
     def open_agent(self, agent_id: str) -> DistributedAgent:
-        return DistributedAgent(agent_id, self.site.volume / "jobs", expiry=EXPIRY, clock=self.clock)
+        return DistributedAgent(agent_id, self.site.jobs, expiry=EXPIRY, clock=self.clock)
 
     def start(self, agent_id: str, machine: str) -> None:
         if (old := self.nodes.get(agent_id)) is not None:
@@ -301,6 +315,65 @@ class Walk(contextlib.ExitStack):
         self.loaded.clear()
         model.holders = dict.fromkeys(model.holders, DEAD_CHILD)
         self.let_time_pass(node, "")
+
+
+class CombinedWalk(Walk):
+    """The store and the agents are in one place, and backups are those of `laila replicas backup`."""
+
+    site: CombinedSite
+
+    def choose(self, count: int) -> Iterator[Callable[[Node, str], None]]:
+        """Even a short walk restores a backup that is from an earlier secret."""
+        for step in (
+            self.fork,
+            self.publish_unregistered,
+            self.back_up,
+            self.rotate,
+            self.delete_volume,
+            self.restore,
+        ):
+            yield from super().choose(count // 6 - 1)
+            yield step
+
+    def begin_with_plain_files(self) -> None:
+        """A pool has none."""
+
+    def back_up(self, node: Node, name: str) -> None:
+        file = self.site.root / self.unique()
+        assert self.site.back_up(file) == 0
+        self.backup = file, copy.deepcopy(self.model), self.secret
+
+    def restore(self, node: Node, name: str) -> None:
+        if self.backup is None:
+            return
+        file, model, secret = self.backup
+        for each in self.nodes.values():
+            for task in model.results:
+                each.agent.release_task(task)
+                self.model.holders.pop(task, None)
+        with self.site.machine(self.unique(), self.secret):
+            assert self.site.restore(file, "--overwrite", "--also-accept", self.site.secret(secret)) == 0
+        self.model.texts |= copy.deepcopy(model.texts)
+        self.model.results |= model.results
+        self.loaded.clear()
+
+    def delete_volume(self, node: Node, name: str) -> None:
+        """A mistaken script removes all that it can, after everyone has seen newer versions."""
+        self.edit(node, name)
+        for each in self.nodes.values():
+            self.check(each)
+        for other in NAMES:
+            self.remove(node, other)
+        node.agent.remove_tasks("finished")
+        self.model.results.clear()
+
+
+@pytest.mark.thorough(but=["postgres-0"])
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("kind", [POSTGRES, S3, "replicas", "nodes", "directory"])
+def test_they_agree_with_the_model_in_every_storage(tmp_path: Path, kind: str, seed: int) -> None:
+    with CombinedSite(tmp_path, kind) as site, CombinedWalk(site, seed) as walk:
+        walk.run(amount(30, 60))
 
 
 @pytest.mark.parametrize("seed", range(amount(1, 20)))

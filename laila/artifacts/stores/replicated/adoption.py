@@ -31,8 +31,7 @@ def adopt_files(client: Client, directories: Sequence[Path], keys: StoreKeys) ->
     """Store the trusted files of all members, unless that has been done. Raises like `ReplicatedStore.save`."""
     if not directories:
         return
-    (row,) = client.get([_ADOPTED])
-    waiting = None if row is None else bytes(row.value or b"").decode().split("/")
+    waiting = waiting_names(client)
     if waiting == [""]:
         return
     paths: dict[str, list[Path]] = defaultdict(list)
@@ -48,6 +47,12 @@ def adopt_files(client: Client, directories: Sequence[Path], keys: StoreKeys) ->
         batch = Batch()
         batch.put(_ADOPTED, Value(["/".join(untrusted).encode()]))
         client.commit(batch, frees_space=True)
+
+
+def waiting_names(client: Client) -> list[str] | None:
+    """Return the names that no program has trusted yet, or [""]. Before the first adoption, return None."""
+    (row,) = client.get([_ADOPTED])
+    return None if row is None else bytes(row.value or b"").decode().split("/")
 
 
 def _adopt(client: Client, name: str, paths: Sequence[Path], keys: StoreKeys) -> bool:

@@ -1,0 +1,71 @@
+"""`Site`: the storage of which a backup is taken, or into which one is restored."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Sequence
+
+from laila.artifacts import Artifact
+from laila.artifacts.stores.agents.task_logs import TaskLogs
+from laila.artifacts.stores.keys import StoreKeys
+from laila.artifacts.stores.rows import VersionSummary
+from laila.backup.dump import Dump
+from laila.pools.base import Pool
+
+
+class Site(ABC):
+    """The artifacts, tasks and entries in one place. All methods raise the errors of the storage.
+
+    Attributes:
+        id: Hex digits that change when the site is lost and created again.
+        keys: The default keys of this process. Another trust set would switch off `require_readable`.
+        pool: Where the entries are, unless the site has none, or they cannot be reached.
+    """
+
+    id: str
+    keys: StoreKeys
+    logs: TaskLogs
+    pool: Pool | None = None
+
+    @abstractmethod
+    def export(self, dump: Dump) -> None:
+        """Add everything to a backup. Without a snapshot, tasks come first, since results may name later artifacts."""
+
+    @abstractmethod
+    def names(self) -> list[str]:
+        """Return the names of the artifacts."""
+
+    @abstractmethod
+    def read(self, name: str) -> Artifact:
+        """Return an artifact without verifying it. Raises ArtifactError and FileNotFoundError."""
+
+    @abstractmethod
+    def certify(self, keys: Iterable[bytes], secrets: Sequence[str]) -> None:
+        """Store certificates for these keys under each secret."""
+
+    def skip_revisions(self, revision: int) -> None:  # noqa: B027  # only replicas have revisions
+        """Never issue a revision that the store of a backup at this revision may have issued."""
+
+    @abstractmethod
+    def allow_older_versions(self) -> None:
+        """Make all readers forget which versions they have seen."""
+
+    @abstractmethod
+    def add(self, artifacts: Sequence[tuple[str, Artifact]]) -> None:
+        """Store the very files of these artifacts, except under names that exist."""
+
+    @abstractmethod
+    def replace(self, name: str, artifact: Artifact) -> None:
+        """Save a new artifact as the next version."""
+
+    @abstractmethod
+    def remove(self, name: str) -> None:
+        """Remove an artifact, even a damaged one."""
+
+    @abstractmethod
+    def add_removal(self, name: str, last: VersionSummary) -> None:
+        """Record the last version of a removed artifact, unless there is such a record."""
+
+    @abstractmethod
+    def add_plain_files(self, name: str, file_ids: Sequence[str]) -> None:
+        """Add the missing ids to a name's `PlainFileArchive`."""

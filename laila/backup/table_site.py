@@ -1,0 +1,152 @@
+"""The sites that keep artifacts and tasks in a table: a pool, the pool of nodes, and replicas."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Sequence
+from functools import partial
+from pathlib import Path
+
+from laila.artifacts import Artifact, TrustSet
+from laila.artifacts.stores import rows
+from laila.artifacts.stores.agents.on_pool import TASKS, PoolStorage, records_in
+from laila.artifacts.stores.replicated.adoption import adopt_files, waiting_names
+from laila.artifacts.stores.rows import VersionSummary, key_of
+from laila.artifacts.stores.shared.on_pool import OnPool
+from laila.artifacts.stores.table_store import PlainFileRows, TableStore
+from laila.backup.archive import PLAIN_FILES, REMOVAL
+from laila.backup.dump import Dump, is_entry
+from laila.backup.site import Site
+from laila.errors import Corrupt
+from laila.pools.base import Pool
+from laila.pools.table import ARTIFACTS, StoredRow, Table
+from laila.replication.addresses import is_node
+from laila.replication.admin import revision_floor
+from laila.replication.client import Batch, Value
+from laila.replication.commands import FILE
+from laila.replication.pool import ENTRY, ReplicatedPool, record_of
+from laila.replication.protocol import ANY, SkipTo
+from laila.replication.replica_table import ROW, ReplicaTable, replica_key, table_key
+from laila.system.clock import SYSTEM
+from laila.system.files.durable_files import cache_home
+from laila.system.keyring import Keyring
+
+_TIMEOUT = 30.0
+_REMOVED = "removed"
+_PLAIN = "plain"
+
+
+class TableSite(Site):
+    """A table, and its `pool` unless nodes serve it. `trust` has the signers whose versions may be replaced."""
+
+    def __init__(self, table: Table, pool: Pool | None, trust: TrustSet, secret: Keyring | None) -> None:
+        self.id = table.info().id or hashlib.sha256(table.location.encode()).hexdigest()
+        self.keys = rows.store_keys(table, None, None, secret)
+        self.logs = PoolStorage(table, trust, SYSTEM).logs
+        self.pool = pool
+        self._table = table
+        self._store = TableStore(table, rows.store_keys(table, None, trust, secret), _TIMEOUT)
+
+    def export(self, dump: Dump) -> None:
+        dump.trust.learn(rows.certificates(self._table))
+        for space in (TASKS, _REMOVED, _PLAIN):
+            for key, row in self._table.scan([f"{space}/{name}" for name in self._table.names(space)]):
+                _export_row(dump, key, row)
+        for name in self.names():  # one at a time, because they may have any size
+            dump.add_artifact(name, partial(self.read, name))
+        if self.pool is not None:
+            dump.add_entries(self.pool.backend)
+        else:
+            dump.summary.notes.append(
+                "the entries are NOT included, because the backup was taken through nodes; to include them, pass the "
+                "server's address to --from, or the replicas to --replica"
+            )
+
+    def names(self) -> list[str]:
+        return self._store.names()
+
+    def read(self, name: str) -> Artifact:
+        return rows.verified(name, self._store.row(name).value, None)
+
+    def certify(self, keys: Iterable[bytes], secrets: Sequence[str]) -> None:
+        rows.add_certificates(self._table, keys, secrets)
+
+    def allow_older_versions(self) -> None:
+        if not self._table.info().detects_rollback:
+            OnPool(self._table, self._store.keys, cache_home(), 0, _TIMEOUT, "").restored()
+
+    def add(self, artifacts: Sequence[tuple[str, Artifact]]) -> None:
+        for name, artifact in artifacts:
+            self._table.put(key_of(name), None, artifact.file_bytes(), VersionSummary.of(artifact).packed())
+
+    def replace(self, name: str, artifact: Artifact) -> None:
+        self._store.save(name, artifact)
+
+    def remove(self, name: str) -> None:
+        self._store.delete(name)
+
+    def add_removal(self, name: str, last: VersionSummary) -> None:
+        self._table.put(f"{_REMOVED}/{name}", None, summary=last.packed())
+
+    def add_plain_files(self, name: str, file_ids: Sequence[str]) -> None:
+        archive = PlainFileRows(self._table, name)
+        archive.add([file_id for file_id in file_ids if file_id not in archive])
+
+
+class ReplicaSite(TableSite):
+    """Replicas. A backup is a snapshot of the leader, and a restore writes through the log.
+
+    A copy of a replica's files would belong to one membership and one format. A restored store has a new id, as in
+    etcd, so a surviving disk or program of the old one is refused instead of mixing two histories.
+    """
+
+    def __init__(self, pool: ReplicatedPool, trust: TrustSet, secret: Keyring | None) -> None:
+        self._client = pool.backend.client
+        super().__init__(ReplicaTable(lambda: self._client, rows.allocate), pool, trust, secret)
+        directories = [Path(address) for address in self._client.transport.listed if not is_node(address)]
+        adopt_files(self._client, directories, self._store.keys)
+
+    def export(self, dump: Dump) -> None:
+        dump.trust.learn(rows.certificates(self._table))
+        for name in filter(None, waiting_names(self._client) or ()):
+            dump.summary.missing[name] = (
+                "its file is not part of the store, because its signer is not trusted"
+            )
+        with self._client.snapshot(rows.allocate) as (header, snapshot, renew):
+            dump.keep_alive = renew
+            dump.summary.revision = header.revision
+            dump.total = sum(header.totals.get(space, (0, 0))[0] for space in (ENTRY, FILE, ROW))
+            for row in snapshot:
+                key = row.key.removeprefix(ENTRY).decode(errors="replace")
+                if row.key.startswith((FILE, ROW)):
+                    _export_row(dump, table_key(row.key), StoredRow("", row.summary or b"", row.value or b""))
+                elif row.key.startswith(ENTRY) and is_entry(key):
+                    try:
+                        dump.add_entry(key, record_of(row), row.revision)
+                    except Corrupt:
+                        dump.skip_damaged_entry(key)
+
+    def skip_revisions(self, revision: int) -> None:
+        # The backup's store may have issued any number of revisions after it.
+        self._client.request(SkipTo(ANY, max(revision_floor(), revision + 1)))
+
+    def add(self, artifacts: Sequence[tuple[str, Artifact]]) -> None:
+        batch = Batch()
+        for name, artifact in artifacts:
+            summary = VersionSummary.of(artifact).packed()
+            batch.put(
+                replica_key(key_of(name)), Value([artifact.file_bytes()]), summary=summary, replace=False
+            )
+        self._client.commit(batch)
+
+
+def _export_row(dump: Dump, key: str, row: StoredRow) -> None:
+    space, _, name = key.partition("/")
+    if space == ARTIFACTS:
+        dump.add_artifact(name, partial(rows.verified, name, row.value, None))
+    elif space == TASKS:
+        dump.add_task(name, records_in(row))
+    elif space == _REMOVED and rows.signer_of(row):
+        dump.add_row(REMOVAL + name, row.summary)
+    elif space == _PLAIN:
+        dump.add_row(PLAIN_FILES + name, row.value)

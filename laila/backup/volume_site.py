@@ -1,0 +1,155 @@
+"""The site in a shared directory, which may hold a store, agents, or both. It has no entries."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+from collections.abc import Iterable, Sequence
+from functools import partial
+from pathlib import Path
+
+from laila.artifacts import Artifact, TrustSet, create_maif
+from laila.artifacts.signing import agent_id_of, certify
+from laila.artifacts.stores.agents.on_volume import VolumeStorage
+from laila.artifacts.stores.agents.signed_files import SUMMARY, AgentFiles
+from laila.artifacts.stores.keys import StoreKeys
+from laila.artifacts.stores.rows import VersionSummary
+from laila.artifacts.stores.shared import SharedArtifactStore
+from laila.artifacts.stores.shared.certificate_file import CertificateFile, store_directories
+from laila.artifacts.stores.shared.publisher import some_signers
+from laila.artifacts.stores.shared.store_directory import (
+    FORMAT,
+    METADATA_DIR,
+    SUFFIX,
+    PlainFileList,
+    names_in,
+)
+from laila.artifacts.stores.shared.store_locks import StoreLocks, WriterHold
+from laila.backup.archive import PLAIN_FILES, REMOVAL
+from laila.backup.dump import Dump
+from laila.backup.site import Site
+from laila.backup.task_records import files_of
+from laila.codec import Buffer
+from laila.errors import ArtifactError, BadConfig
+from laila.system.clock import SYSTEM
+from laila.system.closable import Closable
+from laila.system.files.durable_files import AtomicWrite, reported, share
+from laila.system.files.volume_verdict import VolumeGuard
+from laila.system.keyring import Keyring
+
+_TIMEOUT = 30.0
+
+
+class VolumeSite(Site, Closable):
+    """`locks` is the URL of the directory's lock service. Raises like `SharedArtifactStore`, and BadConfig."""
+
+    def __init__(
+        self, path: Path, trust: TrustSet, secret: Keyring | None, locks: str | None, *, create: bool
+    ) -> None:
+        self._files = files = AgentFiles(path, trust, create=create)
+        self._metadata = files.root / METADATA_DIR
+        self._other_stores = self._stores_below()
+        self._certificates = CertificateFile(files.root)
+        self.id = self._stored_id()
+        self.keys = StoreKeys(None, None, secret, self._certificates.read, partial(some_signers, files))
+        storage = VolumeStorage(files, SYSTEM)
+        self.logs = storage.logs
+        volume = VolumeGuard(files.root, file_locks=locks is None, example="--locks redis://HOST")
+        volume.admit()
+        self._store = SharedArtifactStore(path, trust=trust, secret=secret, locks=locks, cache_bytes=0)
+        self._locks = StoreLocks(files, volume, locks, timeout=_TIMEOUT, node="")
+        files.enable_writing(self.keys.signer, self._locks, storage.clock.refresh)
+
+    def close(self) -> None:
+        self._locks.close()
+        self._store.close()
+
+    def export(self, dump: Dump) -> None:
+        dump.trust.learn(self._certificates.read())
+        dump.summary.notes += [f"{path} is another store, and is NOT included" for path in self._other_stores]
+        for task_id in self.logs.task_ids():
+            dump.add_task(task_id, files_of(list(self.logs.read(task_id)), self.logs.public_result(task_id)))
+        for name in self.names():
+            dump.add_artifact(name, partial(self._store.load, name))
+        for name in names_in(self._metadata / "removed", SUFFIX):
+            with contextlib.suppress(ArtifactError):  # the store ignores such a record too
+                tombstone = Artifact.load(self._files.removed(name), trust=dump.trust)
+                dump.add_row(REMOVAL + name, VersionSummary.of(tombstone).packed())
+        for name in names_in(self._metadata / "plain", ".ids"):
+            dump.add_row(
+                PLAIN_FILES + name, self._files.read_bytes(f"{self._metadata}/plain/{name}.ids") or b""
+            )
+        self._files.require()  # an unmounted volume would look empty
+
+    def names(self) -> list[str]:
+        has_agents = self._files.agents.is_dir() or self._files.results.is_dir()
+        return [name for name in self._store.names() if not (has_agents and name == SUMMARY)]
+
+    def read(self, name: str) -> Artifact:
+        path = self._files.artifact(name)
+        return self._files.read_current(path, partial(Artifact.load, path))
+
+    def certify(self, keys: Iterable[bytes], secrets: Sequence[str]) -> None:
+        if pairs := {(key, certify(secret, key)) for key in keys for secret in secrets}:
+            self._files.format.write()
+            self._certificates.write(pairs.union(self._certificates.read()))
+
+    def allow_older_versions(self) -> None:
+        self._files.format.write()
+        self._store.restored()
+
+    def add(self, artifacts: Sequence[tuple[str, Artifact]]) -> None:
+        for name, artifact in artifacts:
+            self._add_file(name, self._files.artifact(name), artifact.file_bytes())
+
+    def replace(self, name: str, artifact: Artifact) -> None:
+        self._store.put(name, artifact)
+
+    def remove(self, name: str) -> None:
+        self._store.remove(name)
+
+    def add_removal(self, name: str, last: VersionSummary) -> None:
+        tombstone = create_maif(agent_id_of(name))
+        tombstone.name_as(name, sequence=last.sequence + 1, parent=last.root, plain_files=last.plain_files)
+        self._add_file(name, self._files.removed(name), tombstone.to_bytes(key=self.keys.signer))
+
+    def add_plain_files(self, name: str, file_ids: Sequence[str]) -> None:
+        archive = PlainFileList(self._files, name)
+        with self._lock(name):
+            if missing := [file_id for file_id in file_ids if file_id not in archive]:
+                archive.add(missing)
+
+    def _lock(self, name: str) -> WriterHold:
+        hold = self._locks.claim(name, self._files.artifact(name), "restoring", lambda: 0)
+        assert hold is not None
+        return hold
+
+    def _add_file(self, name: str, path: Path, data: Buffer) -> None:
+        self._files.make_directory(path.parent)
+        with self._lock(name) as hold, reported(f"write {path}"):
+            if self._files.exists(path):
+                return
+            # Under this name, the store removes the file of a restore that was killed.
+            with AtomicWrite(self._files.root, name=f".{path.name}.{os.urandom(6).hex()}.tmp") as file:
+                file.write(data)
+                file.sync()
+                file.publish(path, rename=hold.staging.replace)
+            share(path, path.parent)
+
+    def _stores_below(self) -> list[Path]:
+        files = self._files
+        stores = set(store_directories(files.root, lambda error: None))
+        others = sorted(stores - {files.root, files.agents, files.results})
+        if others and files.root not in stores:
+            raise BadConfig(
+                f"{files.root} is not a store, but contains some; name one of them, such as {others[0]}"
+            )
+        return others
+
+    def _stored_id(self) -> str:
+        """With the path alone, backups of an emptied directory would displace the earlier ones."""
+        marker = self._files.root / FORMAT  # it is written once, before the first change
+        with reported(f"read {marker}"):
+            created = marker.stat().st_mtime_ns if marker.exists() else 0
+        return hashlib.sha256(f"{self._files.key} {created}".encode()).hexdigest()

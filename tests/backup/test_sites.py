@@ -1,0 +1,209 @@
+"""A backup of any kind of storage is restored into any other, while programs keep using it."""
+
+from __future__ import annotations
+
+import io
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from laila import DistributedAgent, ReplicatedPool
+from laila.artifacts import TrustSet
+from laila.backup.archive import VerifiedBackup
+from laila.backup.dump import Dump
+from laila.backup.restore import restore_backup
+from laila.backup.table_site import TableSite
+from laila.errors import AlreadyPublished
+from laila.maif import load_maif
+from laila.pools import MemoryPool
+from laila.pools.table import ANY_VERSION
+from tests.artifacts.stores.machines import CombinedSite, Site, artifact_with, command
+
+Output = pytest.CaptureFixture[str]
+
+
+@pytest.fixture(params=["directory", "sqlite"])
+def site(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[CombinedSite]:
+    with CombinedSite(tmp_path, request.param) as site, site.machine("operator"):
+        yield site
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    return tmp_path / "laila.backup"
+
+
+def last_json(capsys: Output) -> dict:
+    return json.loads(capsys.readouterr().out.splitlines()[-1])
+
+
+def fill(site: CombinedSite) -> None:
+    with site.store_on("writer") as store:
+        for number in range(10):  # more than a version lists
+            artifact_with(str(number)).save(site.root / f"{number}.maif", sign=True)
+            store.put("plan", load_maif(site.root / f"{number}.maif"))
+        store.create("removed", "text")
+        store.remove("removed")
+    with site.machine("worker"), DistributedAgent("worker", site.jobs, max_attempts=1) as agent:
+        agent.register()
+        assert all(map(agent.claim_task, ["finished", "failed"]))
+        agent.publish_result("finished", {"answer": 42})
+        agent.release_task("failed", error="no luck")
+
+
+@pytest.mark.real
+@pytest.mark.xdist_group("s3")
+@pytest.mark.thorough(but=["directory-sqlite", "replicas-directory"])
+@pytest.mark.parametrize(
+    "move",
+    [
+        "directory-sqlite",
+        "replicas-directory",
+        "sqlite-postgres",
+        "postgres-s3",
+        "s3-nodes",
+        "nodes-replicas",
+    ],
+)
+def test_everything_moves_to_another_kind_and_secret(
+    tmp_path: Path, file: Path, capsys: Output, move: str
+) -> None:
+    source, target = move.split("-")
+    with CombinedSite(tmp_path, source, "old") as old, old.machine("operator"):
+        fill(old)
+        assert old.back_up(file, "--json") == 0
+    summary = last_json(capsys)
+    assert (summary["artifacts"], summary["tasks"], summary["entries"]) == (1, 2, 0)
+    assert bool(summary["notes"]) == (source == "nodes")
+    with CombinedSite(tmp_path, target, "new") as new:
+        new.accepted.replace([new.secret("second").read_text()])
+        with new.machine("operator", "second"):
+            for outcome in ("restored", "unchanged"):
+                assert new.restore(file, "--json") == 0
+                assert last_json(capsys)[outcome] == 3
+        with new.store_on("reader", "second") as store, DistributedAgent("reader", new.jobs) as agent:
+            assert (store.load("plan").texts, store.load("plan").sequence) == (["9"], 10)
+            assert agent.get_result("finished")["result"] == {"answer": 42}
+            assert [task["status"] for task in agent.tasks()] == ["failed", "finished"]
+            with pytest.raises(AlreadyPublished):
+                store.put("plan", load_maif(tmp_path / "0.maif"))
+            store.add("plan", "more")
+            store.create("removed", "again")
+            assert store.load("removed").sequence > 1
+
+
+def test_running_programs_accept_what_is_restored(site: CombinedSite, file: Path) -> None:
+    with site.store_on("app") as store, DistributedAgent("app", site.jobs) as agent:
+        store.create("plan", "old")
+        agent.register()
+        assert agent.claim_task("task")
+        assert site.back_up(file) == 0
+        store.add("plan", "new")
+        store.remove("plan")
+        agent.publish_result("task", {})
+        agent.remove_tasks("finished")
+        with site.machine("operator"):
+            assert site.restore(file) == 0
+        assert store.load("plan").texts == ["old"]
+        assert [(task["status"], task["failures"]) for task in agent.tasks()] == [("open", [])]
+
+
+def test_another_result_is_replaced_only_on_request(site: CombinedSite, file: Path) -> None:
+    with DistributedAgent("app", site.jobs) as agent:
+        agent.publish_result("task", {"run": 1})
+        assert site.back_up(file) == 0
+        agent.remove_tasks("finished")
+        agent.publish_result("task", {"run": 2})
+        for options, code, run in [((), 1, 2), (("--keep-existing",), 0, 2), (("--overwrite",), 0, 1)]:
+            assert site.restore(file, *options) == code
+            assert agent.get_result("task")["result"] == {"run": run}
+
+
+def test_an_untrusted_result_is_named_and_not_certified(
+    site: CombinedSite, file: Path, capsys: Output
+) -> None:
+    with site.machine("stranger", "other"), DistributedAgent("stranger", site.jobs) as agent:
+        agent.publish_result("task", {})
+    assert site.back_up(file, "--json") == 1
+    summary = last_json(capsys)
+    assert (list(summary["missing"]), summary["tasks"]) == (["tasks/task"], 0)
+
+
+def test_a_damaged_artifact_is_repaired(site: CombinedSite, file: Path) -> None:
+    with site.open() as store:
+        store.create("plan", "precious")
+        assert site.back_up(file) == 0
+        damaged = bytes(store.load("plan").file_bytes()).replace(b"precious", b"previous")
+        if site.kind == "directory":
+            (site.volume / "plan.maif").write_bytes(damaged)
+        else:
+            (row,) = site.jobs.table.get(["artifacts/plan"])
+            site.jobs.table.put("artifacts/plan", ANY_VERSION, damaged, row.summary)
+        assert (site.restore(file), site.restore(file, "--overwrite")) == (1, 0)
+        assert store.load("plan").texts == ["precious"]
+
+
+@pytest.mark.parametrize("secret", [None, "other"])
+def test_a_restore_cannot_lock_the_cluster_out(site: CombinedSite, file: Path, secret: str | None) -> None:
+    with site.open() as store:
+        store.create("plan", "old")
+    assert site.back_up(file) == 0
+    with site.store_on("app") as store:
+        store.create("plan", "new")
+    with site.machine("operator", secret):
+        assert site.restore(file, "--overwrite") == 2
+    assert site.texts() == ["new"]
+
+
+def test_files_that_no_store_has_adopted_are_saved_or_named(
+    tmp_path: Path, file: Path, capsys: Output
+) -> None:
+    site = Site(tmp_path, "replicated")
+    with site.machine("stranger", "other"):
+        site.save_plainly(artifact_with("text"), "theirs")
+    with site.machine("operator"):
+        site.save_plainly(artifact_with("text"))
+        ReplicatedPool(site.directories).close()
+        assert command("replicas", "backup", file, "--replica", site.directories[0], "--json") == 1
+    summary = last_json(capsys)
+    assert (summary["artifacts"], list(summary["missing"])) == (1, ["theirs"])
+
+
+def test_a_wrong_or_emptied_directory_displaces_no_backup(tmp_path: Path, file: Path, capsys: Output) -> None:
+    with CombinedSite(tmp_path, "directory", "volume/store") as site, site.store_on("app") as store:
+        store.create("plan", "text")
+        for wrong in (site.volume.parent, tmp_path / "typo", f"sqlite:{tmp_path}/typo", "sqllite:typo"):
+            assert command("replicas", "backup", file, "--from", wrong) != 0
+        assert site.back_up(file, "--json") == 0
+        before = last_json(capsys)["store"]
+        shutil.rmtree(site.volume)
+        site.volume.mkdir()
+        assert site.back_up(file, "--json") == 0
+        assert last_json(capsys)["store"] != before
+
+
+@pytest.mark.parametrize("settles", [True, False])
+def test_entries_that_change_during_a_backup_are_read_again(settles: bool) -> None:
+    def change(*_: object) -> None:
+        if not settles:
+            old["head"] += "'"
+        elif old["head"] == "first":
+            old["second"] = old["head"] = "second"
+            old.delete("first")
+
+    trust = TrustSet.default()
+    file = io.BytesIO()
+    with MemoryPool() as old, MemoryPool() as new:
+        old["first"] = old["head"] = "first"
+        site = TableSite(old.table, old, trust, None)
+        dump = Dump(site.id, site.keys.signer, trust, file.write, change)
+        site.export(dump)
+        summary = dump.finish()
+        assert (summary.entries, not summary.notes) == (2, settles)
+        file.seek(0)
+        restore_backup(TableSite(new.table, new, trust, None), VerifiedBackup(file, "", trust), trust)
+        assert sorted(new.keys()) == sorted(old.keys())
+        assert (new["head"] == old["head"]) == settles
