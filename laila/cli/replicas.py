@@ -83,11 +83,11 @@ def _storage_options(flag: str) -> tuple[Option, Option]:
     )
 
 
-def _storage(arguments: argparse.Namespace) -> str:
+def _storage(arguments: argparse.Namespace, default: str) -> str:
     """Return where a backup or a restore works, or "" for replicas."""
     if arguments.storage and arguments.replica:
         raise BadConfig("--replica cannot be combined with --from or --into; specify one of them")
-    return "" if arguments.replica else arguments.storage or os.environ.get(INTO_ENV, "")
+    return "" if arguments.replica else arguments.storage or default
 
 
 # -- actions ---------------------------------------------------------------------------------------------
@@ -153,7 +153,7 @@ def verify(arguments: argparse.Namespace) -> int:
     *_storage_options("--from"),
 )
 def backup(arguments: argparse.Namespace) -> int:
-    arguments.storage = _storage(arguments)
+    arguments.storage = _storage(arguments, "" if os.environ.get(ENV) else os.environ.get(INTO_ENV, ""))
     return backups.back_up(arguments, partial(_open_store, arguments))
 
 
@@ -178,7 +178,7 @@ def backup(arguments: argparse.Namespace) -> int:
     option("--verify-only", "only verify the backup; this needs no replicas"),
 )
 def restore(arguments: argparse.Namespace) -> int:
-    arguments.storage = _storage(arguments)
+    arguments.storage = _storage(arguments, os.environ.get(INTO_ENV, ""))
     if not (arguments.verify_only or arguments.storage):
         _locations(arguments)  # report a mistake before the whole backup is read
     return backups.restore(arguments, partial(_open_store, arguments, restoring=True))
