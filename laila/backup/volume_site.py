@@ -32,6 +32,7 @@ from laila.backup.site import Site
 from laila.backup.task_records import files_of
 from laila.codec import Buffer
 from laila.errors import ArtifactError, BadConfig
+from laila.replication.storage.directory import Directory
 from laila.system.clock import SYSTEM
 from laila.system.closable import Closable
 from laila.system.files.durable_files import AtomicWrite, reported, share
@@ -47,6 +48,8 @@ class VolumeSite(Site, Closable):
     def __init__(
         self, path: Path, trust: TrustSet, secret: Keyring | None, locks: str | None, *, create: bool
     ) -> None:
+        if Directory(path).stored_identity() is not None:
+            raise BadConfig(f"{path} is a replica; name it with --replica")
         self._files = files = AgentFiles(path, trust, create=create)
         self._metadata = files.root / METADATA_DIR
         self._other_stores = self._stores_below()

@@ -35,7 +35,8 @@ def open_storage(text: str, *, create: bool = False) -> Iterator[Storage]:
     if place.startswith("//") and kind != "redis":
         pool = open_pool(text)
     else:
-        if kind not in ("filesystem", "sqlite", *pools.SERVED_KINDS) or "," in place:
+        is_mistyped_address = kind in pools.SERVED_KINDS and "@" in place and "://" not in text
+        if is_mistyped_address or kind not in ("filesystem", "sqlite", *pools.SERVED_KINDS) or "," in place:
             raise BadConfig(f"this is not one persistent pool; specify {STORAGE_HELP}")
         (config,) = pools.pools(f"store={text}", Path())
         if config.path and not (create or config.path.exists()):

@@ -111,6 +111,25 @@ def test_running_programs_accept_what_is_restored(site: CombinedSite, file: Path
         assert [(task["status"], task["failures"]) for task in agent.tasks()] == [("open", [])]
 
 
+def test_programs_continue_after_their_storage_was_lost_and_restored(site: CombinedSite, file: Path) -> None:
+    with site.store_on("app") as store, DistributedAgent("app", site.jobs) as agent:
+        agent.register()
+        agent.publish_result("task", {})
+        store.create("plan", "old")
+        assert site.back_up(file) == 0
+        store.add("plan", "lost")
+        if site.kind == "directory":
+            shutil.rmtree(site.volume)
+        else:
+            site.jobs.backend.clear()
+        with site.machine("operator"):
+            assert site.restore(file) == 0
+        store.add("plan", "new")
+        agent.heartbeat()
+        assert store.load("plan").texts == ["old", "new"]
+        assert (agent.claim_task("task"), agent.claim_task("next")) == (False, True)
+
+
 def test_another_result_is_replaced_only_on_request(site: CombinedSite, file: Path) -> None:
     with DistributedAgent("app", site.jobs) as agent:
         agent.publish_result("task", {"run": 1})
@@ -167,6 +186,8 @@ def test_files_that_no_store_has_adopted_are_saved_or_named(
     with site.machine("operator"):
         site.save_plainly(artifact_with("text"))
         ReplicatedPool(site.directories).close()
+        assert command("replicas", "backup", file, "--from", site.directories[0]) == 2
+        assert "--replica" in capsys.readouterr().err
         assert command("replicas", "backup", file, "--replica", site.directories[0], "--json") == 1
     summary = last_json(capsys)
     assert (summary["artifacts"], list(summary["missing"])) == (1, ["theirs"])

@@ -14,6 +14,7 @@ import pytest
 
 import laila
 from laila import ReplicatedPool
+from laila.artifacts import TrustSet
 from laila.artifacts.stores.replicated.store import ReplicatedStore
 from laila.backup.locations import open_folder
 from laila.errors import Corrupt, QuorumLost
@@ -98,7 +99,10 @@ def test_an_untrusted_artifact_is_named_and_the_rest_is_saved(nodes: Nodes, tmp_
     file = tmp_path / "backups/laila.backup"
     run(nodes, "old", "backup", str(file))
     complete = file.read_bytes()
-    with ReplicatedStore([tmp_path / "old"], identity=Identity.ephemeral(), secret=new_secret()) as stranger:
+    key = Identity.ephemeral()
+    with ReplicatedStore(
+        [tmp_path / "old"], identity=key, trust=TrustSet([key]), secret=new_secret()
+    ) as stranger:
         stranger.save("theirs", theirs := create_maif("stranger"))
         older = file.with_name(f"laila-20200101T000000Z-{stranger.admin.status()['store'][:8]}.backup")
     done = run(nodes, "old", "backup", str(file), code=1)

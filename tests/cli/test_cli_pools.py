@@ -32,6 +32,7 @@ def test_commands_take_an_address_and_hide_its_password(
             for words in ("agents", "results", "results task", "agents --remove finished"):
                 assert command(*words.split(), *options) == 0
             assert command("results", "task", *options) == 1
+            assert command("agents", "--store", f"postgres:/laila:{PASSWORD}@host") == 2
     printed = "".join(capsys.readouterr())
     assert '"answer": 42' in printed
     assert PASSWORD not in printed
