@@ -12,6 +12,7 @@ import msgspec
 
 from laila.artifacts import Artifact, Signer, TrustSet
 from laila.artifacts.stores.agents.signatures import Signatures
+from laila.artifacts.stores.agents.task_logs import Record
 from laila.backup.archive import TASK, BackupSummary, BackupWriter, OnProgress, no_progress
 from laila.backup.batches import batches
 from laila.backup.task_records import TaskRecords
@@ -75,9 +76,9 @@ class Dump:
             self._writer.add_artifact(name, artifact)
         self._report()
 
-    def add_task(self, task_id: str, records: Iterable[bytes]) -> None:
+    def add_task(self, task_id: str, records: Iterable[bytes], public: Record | None = None) -> None:
         """Add the trusted records of a task. It is missing if it seems to have a result, but no trusted one."""
-        task = TaskRecords.parse(task_id, records, self._signatures)
+        task = TaskRecords.parse(task_id, records, self._signatures, public)
         trusted = task.trusted_by(self.trust)
         if task.results and not trusted.results:
             self.summary.missing[TASK + task_id] = f"its signer {task.results[0].file.signer} is not trusted"

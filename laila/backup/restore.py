@@ -24,7 +24,7 @@ from laila.backup.archive import PLAIN_FILES, REMOVAL, TASK, OnProgress, Verifie
 from laila.backup.batches import batches
 from laila.backup.dump import is_entry
 from laila.backup.site import Site
-from laila.backup.task_records import IntactRecord, TaskRecords, files_of
+from laila.backup.task_records import IntactRecord, TaskRecords
 from laila.codec import Encoded
 from laila.errors import ArtifactError, Busy, ConditionFailed, UntrustedSigner
 from laila.pools.base import Pool
@@ -223,19 +223,20 @@ class _Restore:
 
     def _stored_task(self, task_id: str) -> tuple[list[Record], TaskRecords]:
         log = list(self._site.logs.read(task_id))
-        files = files_of(log, self._site.logs.public_result(task_id))
-        return log, TaskRecords.parse(task_id, files, self._signatures)
+        public = self._site.logs.public_result(task_id)
+        return log, TaskRecords.parse(task_id, (record.data for record in log), self._signatures, public)
 
     def _write_task(self, task_id: str, saved: TaskRecords) -> bool:
         """Append what a task lacks. Return False if it must be read again."""
         logs = self._site.logs
         log, stored = self._stored_task(task_id)
-        if _differ(saved, stored):
-            if task_id not in self._tasks:  # it was finished during the restore
-                return True
+        if _differ(saved, stored) and task_id not in self._tasks:  # it was finished during the restore
+            return True
+        lacking = _lacking(saved, stored)
+        has_other_claim = lacking and stored.records and lacking[0].is_void_after(stored.records[-1])
+        if _differ(saved, stored) or (has_other_claim and not stored.results):
             logs.remove(task_id, log)
             return False
-        lacking = _lacking(saved, stored)
         for record in lacking:
             is_certified_result = record in saved.results and self._site.keys.signer.certificate is not None
             mark = self._signatures.own_mark if is_certified_result else 0
@@ -246,7 +247,7 @@ class _Restore:
                 logs.make_public(task_id, written, None)
         if lacking and isinstance(claim := lacking[-1].content, Claim):
             # Its process may be alive, and have ended this claim long ago.
-            tasks = Tasks(logs, self._signatures, lambda claim, failures: False, lambda: 0)
+            tasks = Tasks(logs, self._signatures, lambda claim: False, lambda: 0)
             tasks.release(task_id, [claim.lease], "")
         logs.sync(task_id)
         return True

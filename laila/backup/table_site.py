@@ -42,7 +42,7 @@ class TableSite(Site):
     def __init__(self, table: Table, pool: Pool | None, trust: TrustSet, secret: Keyring | None) -> None:
         self.id = table.info().id or hashlib.sha256(table.location.encode()).hexdigest()
         self.keys = rows.store_keys(table, None, None, secret)
-        self.logs = PoolStorage(table, trust, SYSTEM).logs
+        self.logs = PoolStorage(table, trust, SYSTEM, None).logs
         self.pool = pool
         self._table = table
         self._store = TableStore(table, rows.store_keys(table, None, trust, secret), _TIMEOUT)

@@ -18,6 +18,13 @@ class IntactRecord(NamedTuple):
     file: SignedFile
     content: Claim | Result
 
+    def is_void_after(self, previous: IntactRecord | None) -> bool:
+        """Return whether it ends another claim than the one before it."""
+        if previous is None or not isinstance(previous.content, Claim):
+            return False
+        ends_claim = isinstance(self.content, Result) or self.content.released
+        return ends_claim and self.content.lease not in ("", previous.content.lease)
+
 
 @dataclass(frozen=True, slots=True)
 class TaskRecords:
@@ -27,28 +34,33 @@ class TaskRecords:
     is_damaged: bool = False
 
     @classmethod
-    def parse(cls, task_id: str, files: Iterable[bytes], signatures: Signatures) -> TaskRecords:
-        records = [_intact(task_id, data, signatures) for data in files]
-        return cls([record for record in records if record], None in records)
+    def parse(
+        cls, task_id: str, log: Iterable[bytes], signatures: Signatures, public: Record | None = None
+    ) -> TaskRecords:
+        """Leave out the records that are void by the rules in tasks.py. The `public` result always counts."""
+        files = [data for data in log if not Record(data, "").is_void]
+        if public is not None and public.data not in files:
+            files.append(public.data)
+        records: list[IntactRecord | None] = [None]
+        for data in files:
+            record = _intact(task_id, data, signatures)
+            if record is None or not record.is_void_after(records[-1]) or (public and public.data == data):
+                records.append(record)
+        return cls([record for record in records if record], None in records[1:])
 
     @property
     def results(self) -> list[IntactRecord]:
         return [record for record in self.records if isinstance(record.content, Result)]
 
     def trusted_by(self, trust: TrustSet) -> TaskRecords:
-        return TaskRecords(
-            [
-                record
-                for record in self.records
-                if trust.trusts(bytes.fromhex(record.file.signer), record.file.certificate)
-            ]
-        )
-
-
-def files_of(log: Iterable[Record], public: Record | None) -> list[bytes]:
-    """Return the files in a log, and the public result if a public MAIF program has written only that."""
-    files = [record.data for record in log if not record.is_void]
-    return files if public is None or public.data in files else [*files, public.data]
+        """Return the trusted records, without the claims that would then make a later record void."""
+        kept: list[IntactRecord] = []
+        for record in self.records:
+            if trust.trusts(bytes.fromhex(record.file.signer), record.file.certificate):
+                while kept and record.is_void_after(kept[-1]):
+                    kept.pop()
+                kept.append(record)
+        return TaskRecords(kept)
 
 
 def _intact(task_id: str, data: bytes, signatures: Signatures) -> IntactRecord | None:

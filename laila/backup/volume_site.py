@@ -29,7 +29,6 @@ from laila.artifacts.stores.shared.store_locks import StoreLocks, WriterHold
 from laila.backup.archive import PLAIN_FILES, REMOVAL
 from laila.backup.dump import Dump
 from laila.backup.site import Site
-from laila.backup.task_records import files_of
 from laila.codec import Buffer
 from laila.errors import ArtifactError, BadConfig
 from laila.replication.storage.directory import Directory
@@ -72,7 +71,8 @@ class VolumeSite(Site, Closable):
         dump.trust.learn(self._certificates.read())
         dump.summary.notes += [f"{path} is another store, and is NOT included" for path in self._other_stores]
         for task_id in self.logs.task_ids():
-            dump.add_task(task_id, files_of(list(self.logs.read(task_id)), self.logs.public_result(task_id)))
+            log = [record.data for record in self.logs.read(task_id)]
+            dump.add_task(task_id, log, self.logs.public_result(task_id))
         for name in self.names():
             dump.add_artifact(name, partial(self._store.load, name))
         for name in names_in(self._metadata / "removed", SUFFIX):

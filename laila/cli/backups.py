@@ -13,11 +13,10 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 from laila.artifacts import TrustSet, default_identity
 from laila.backup.archive import BackupSummary, VerifiedBackup
-from laila.backup.dump import Dump
 from laila.backup.locations import (
     BackupFolder,
     backups_in,
@@ -26,13 +25,6 @@ from laila.backup.locations import (
     open_folder,
     prune,
 )
-from laila.backup.restore import (
-    OnConflict,
-    restore_backup,
-)
-from laila.backup.site import Site
-from laila.backup.table_site import ReplicaSite, TableSite
-from laila.backup.volume_site import VolumeSite
 from laila.cli.identity import command_policy
 from laila.cli.output import ProgressBar, print_result, trust_set, when
 from laila.cli.storages import open_storage
@@ -47,6 +39,10 @@ from laila.system.keyring import Keyring, command_keyring
 from laila.system.secret import is_known, read_secret
 from laila.tables.opening import directory_of, open_table
 
+if TYPE_CHECKING:  # the other actions of `laila replicas` start faster without agents and shared stores
+    from laila.backup.restore import OnConflict
+    from laila.backup.site import Site
+
 
 class OpenedStore(NamedTuple):
     """A store, and what a command knows of its cluster."""
@@ -57,7 +53,7 @@ class OpenedStore(NamedTuple):
 
 
 OpenStore = Callable[[], contextlib.AbstractContextManager[OpenedStore]]
-_OpenSite = Callable[[], contextlib.AbstractContextManager[tuple[Site, TrustSet]]]
+_OpenSite = Callable[[], contextlib.AbstractContextManager[tuple["Site", TrustSet]]]
 
 _PIPE = "-"
 _KEEP_USAGE = (
@@ -100,6 +96,9 @@ def _open_site(
     arguments: argparse.Namespace, open_store: OpenStore, *, restoring: bool = False
 ) -> Iterator[tuple[Site, TrustSet]]:
     """Open the storage in --from or --into, or else the replicas."""
+    from laila.backup.table_site import ReplicaSite, TableSite
+    from laila.backup.volume_site import VolumeSite
+
     if not arguments.storage:
         with open_store() as store, ReplicatedPool(store.client) as pool:
             yield ReplicaSite(pool, store.trust, store.secret), store.trust
@@ -130,7 +129,7 @@ def back_up(arguments: argparse.Namespace, open_store: OpenStore) -> int:
         print(
             f"laila: the backup is incomplete: it lacks {_listed(result['missing'])}. "
             "Pass --trust KEY for each signer that you trust, run `laila secret renew` for those of an earlier secret, "
-            "and remove the other names",
+            "and remove or forget the other names",
             file=sys.stderr,
         )
         return 1
@@ -191,6 +190,8 @@ def _to_file(site: Site, trust: TrustSet, folder: BackupFolder, name: str) -> Ba
 
 
 def _dump(site: Site, trust: TrustSet, write: Callable[[Any], object], bar: ProgressBar) -> BackupSummary:
+    from laila.backup.dump import Dump
+
     dump = Dump(site.id, site.keys.signer, trust, write, bar.update)
     site.export(dump)
     return dump.finish()
@@ -199,6 +200,8 @@ def _dump(site: Site, trust: TrustSet, write: Callable[[Any], object], bar: Prog
 @_as_job()
 def restore(arguments: argparse.Namespace, open_store: OpenStore) -> int:
     """Run `laila replicas restore`, and return its exit code."""
+    from laila.backup.restore import restore_backup
+
     if arguments.keep_existing + arguments.overwrite + arguments.verify_only > 1:
         raise BadConfig("specify only one of --keep-existing, --overwrite and --verify-only")
     on_conflict: OnConflict = (

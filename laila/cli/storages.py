@@ -6,10 +6,12 @@ import contextlib
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from laila.errors import BadConfig
-from laila.node import pools
-from laila.tables.opening import Storage, open_pool
+
+if TYPE_CHECKING:
+    from laila.tables.opening import Storage
 
 STORAGE_HELP = (
     "a shared directory, postgresql://…, s3://…, laila://HOST:PORT/POOL, or KIND:PLACE as in LAILA_POOLS, such as "
@@ -31,6 +33,9 @@ def open_storage(text: str, *, create: bool = False) -> Iterator[Storage]:
     if not names_pool(text) or text.startswith("laila://"):
         yield text
         return
+    from laila.node import pools  # `laila secret new` must start quickly
+    from laila.tables.opening import open_pool
+
     kind, _, place = text.partition(":")
     if place.startswith("//") and kind != "redis":
         pool = open_pool(text)

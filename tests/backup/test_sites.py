@@ -130,6 +130,21 @@ def test_programs_continue_after_their_storage_was_lost_and_restored(site: Combi
         assert (agent.claim_task("task"), agent.claim_task("next")) == (False, True)
 
 
+def test_a_result_is_restored_although_another_worker_has_begun_its_task(
+    site: CombinedSite, file: Path
+) -> None:
+    with DistributedAgent("first", site.jobs) as first, DistributedAgent("second", site.jobs) as second:
+        first.register()
+        second.register()
+        assert first.claim_task("task")
+        first.publish_result("task", {})
+        assert site.back_up(file) == 0
+        first.remove_tasks("finished")
+        assert second.claim_task("task")
+        assert site.restore(file) == 0
+        assert second.get_result("task")["agent_id"] == "first"
+
+
 def test_another_result_is_replaced_only_on_request(site: CombinedSite, file: Path) -> None:
     with DistributedAgent("app", site.jobs) as agent:
         agent.publish_result("task", {"run": 1})
