@@ -41,7 +41,7 @@ _KEPT = "kept"
 _MAX_REMEMBERED = 10_000
 _MIN_SURVEY = 8
 """For fewer new tasks, asking about each one is as cheap as asking about all."""
-_SURVEY_FACTOR = 4
+_SURVEY_FACTOR = 12
 """Workers ask about all new tasks again once their lost races have cost this fraction of the time that takes."""
 
 
