@@ -122,7 +122,7 @@ def decoded(item: dict[str, Any]) -> dict[str, Any]:
     """Return the item with its value decoded, if it has one. Raises the errors of `codec.decode`."""
     if item["type"] != "value":
         return item
-    from laila.pools.backends import record_format
+    from laila.pools import record_format
 
     record = record_format.unpack(item["content"], b"", f"item {item['index']} of the artifact")
     # Arrays use their buffers directly. The file's own bytes are neither aligned nor writable.

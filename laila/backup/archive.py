@@ -41,7 +41,7 @@ from laila.artifacts.stores import rows
 from laila.artifacts.trust import raw_key
 from laila.codec import Buffer, Encoded
 from laila.errors import BadValue, Corrupt, UntrustedSigner
-from laila.pools.backends import record_format
+from laila.pools import record_format
 from laila.system.name_rules import is_name
 
 OnProgress = Callable[[int, int | None, int], None]

@@ -18,8 +18,8 @@ import msgspec
 
 from laila.codec import Buffer, Encoded
 from laila.errors import BadConfig, Busy, Corrupt, StorageError
+from laila.pools import record_format
 from laila.pools.backend import Backend, Searchable, Tagged, before_change
-from laila.pools.backends import record_format
 from laila.pools.entries import record_digest
 from laila.pools.expiry import recent_time
 from laila.pools.ids import TABLE_ROW

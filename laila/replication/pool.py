@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from laila.codec import Encoded
 from laila.errors import BadValue, Busy, Corrupt, LailaError, OutcomeUnknown, QuorumLost, StorageError
+from laila.pools import record_format
 from laila.pools.backend import (
     Backend,
     EntrySummary,
@@ -39,7 +40,6 @@ from laila.pools.backend import (
     encode_keys,
     require_open,
 )
-from laila.pools.backends import record_format
 from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.entries import MAX_TIME, deadline_of, header_of, retention_of
 from laila.pools.expiry import dated

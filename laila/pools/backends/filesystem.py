@@ -52,7 +52,9 @@ from laila.pools.backend import (
     encode_records,
     require_open,
 )
-from laila.pools.backends.record_format import (
+from laila.pools.backends.unfinished_files import announce, remove_dead, write_records
+from laila.pools.base import Pool, PoolCapabilities, pool_path
+from laila.pools.record_format import (
     HASHED_SUFFIX,
     PREFIX_BYTES,
     RECORD_SUFFIX,
@@ -63,8 +65,6 @@ from laila.pools.backends.record_format import (
     peek_many,
     unpack,
 )
-from laila.pools.backends.unfinished_files import announce, remove_dead, write_records
-from laila.pools.base import Pool, PoolCapabilities, pool_path
 from laila.pools.server_clock import ServerClock
 from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 from laila.system.buffers import foreseen, same

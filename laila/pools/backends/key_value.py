@@ -15,8 +15,8 @@ from typing import Any, ClassVar
 from laila.codec import Encoded
 from laila.errors import BadConfig, BadValue, LailaError, StorageError
 from laila.pools.backend import Backend, Usage, encode_keys
-from laila.pools.backends.record_format import pack, unpack
 from laila.pools.base import Pool, PoolCapabilities
+from laila.pools.record_format import pack, unpack
 from laila.pools.server_clock import ServerClock
 from laila.system.forks import unlocked_in_child
 

@@ -46,9 +46,9 @@ from laila.pools.backend import (
 )
 from laila.pools.backends import postgres_sql as sql
 from laila.pools.backends.name_index import indexed_name, name_range
-from laila.pools.backends.record_format import pack, packed_size, peek_many, unpack
 from laila.pools.backends.server import ServerNamespace, ServerOptions, system_reason
 from laila.pools.base import Pool, PoolCapabilities
+from laila.pools.record_format import pack, packed_size, peek_many, unpack
 from laila.pools.server_clock import ServerClock
 from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 from laila.system import buffers, forks

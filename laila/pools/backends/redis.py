@@ -35,9 +35,9 @@ from laila.pools.backend import (
     encode_records,
     require_open,
 )
-from laila.pools.backends.record_format import PREFIX_BYTES, pack, peek_many, unpack
 from laila.pools.backends.server import ServerNamespace, ServerOptions, system_reason
 from laila.pools.base import Pool, PoolCapabilities
+from laila.pools.record_format import PREFIX_BYTES, pack, peek_many, unpack
 from laila.pools.server_clock import ServerClock
 from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 from laila.system import buffers

@@ -53,7 +53,9 @@ from laila.pools.backend import (
     remove_if,
     require_open,
 )
-from laila.pools.backends.record_format import (
+from laila.pools.backends.server import ServerNamespace, ServerOptions, system_reason
+from laila.pools.base import Pool, PoolCapabilities
+from laila.pools.record_format import (
     HASHED_SUFFIX,
     RECORD_SUFFIX,
     chunks,
@@ -64,8 +66,6 @@ from laila.pools.backends.record_format import (
     peek_many,
     unpack,
 )
-from laila.pools.backends.server import ServerNamespace, ServerOptions, system_reason
-from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.server_clock import ServerClock
 from laila.system import buffers, forks
 from laila.system.concurrency import in_parallel

@@ -39,9 +39,9 @@ from laila.pools.backend import (
     require_open,
 )
 from laila.pools.backends.name_index import indexed_name, name_range
-from laila.pools.backends.record_format import chunks
 from laila.pools.backends.sqlite_database import Database
 from laila.pools.base import Pool, PoolCapabilities, pool_path
+from laila.pools.record_format import chunks
 from laila.system import buffers
 from laila.system.files.reserve import is_full
 

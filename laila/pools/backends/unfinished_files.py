@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from laila.codec import Encoded
-from laila.pools.backends.record_format import pack
+from laila.pools.record_format import pack
 from laila.system.files.durable_files import (
     TEMPORARY,
     flush_drive,

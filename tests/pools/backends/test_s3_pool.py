@@ -10,7 +10,7 @@ import pytest
 from laila import constant, errors
 from laila.pools import S3Pool
 from laila.pools.backends import s3 as s3_module
-from laila.pools.backends.record_format import file_name, pack
+from laila.pools.record_format import file_name, pack
 from tests.locks.servers import PASSWORD, started
 from tests.pools.pool_conformance import content, record
 from tests.pools.s3_server import BUCKET, S3Server, shared_server
