@@ -111,7 +111,7 @@ def json_data(value: Any) -> bytes:
 
 def value_data(value: Any) -> bytes:
     """Encode a value as a record without a key. Raises the errors of `codec.encode`."""
-    from laila.pools.backends import record_format  # most users of artifacts need no pools
+    from laila.pools import record_format  # most users of artifacts need no pools
 
     encoded = codec.encode(value)
     check_size(encoded.nbytes)  # before it is copied
