@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from laila.artifacts import TrustSet
-from laila.artifacts.stores.agents.records import Claim, Result
+from laila.artifacts.stores.agents.records import Claim, Result, ends_other_claim
 from laila.artifacts.stores.agents.signatures import Signatures, SignedFile
 from laila.artifacts.stores.agents.task_logs import Record
 from laila.errors import ArtifactCorrupt
@@ -22,8 +22,7 @@ class IntactRecord(NamedTuple):
         """Return whether it ends another claim than the one before it."""
         if previous is None or not isinstance(previous.content, Claim):
             return False
-        ends_claim = isinstance(self.content, Result) or self.content.released
-        return ends_claim and self.content.lease not in ("", previous.content.lease)
+        return ends_other_claim(self.content, previous.content.lease)
 
 
 @dataclass(frozen=True, slots=True)

@@ -127,9 +127,8 @@ def renew_replicas(
         table = ReplicaTable(lambda: client)
         renewed = TableRenewal(table).renew(secrets)
         for replica in replicas:
-            if isinstance(
-                replica, Path
-            ):  # for `laila artifact verify`, and for files that wait for their adoption
+            # For `laila artifact verify`, and for files that wait for their adoption.
+            if isinstance(replica, Path):
                 file = certificate_file.CertificateFile(replica)
                 file.write({*file.read(), *rows.certificates(table)})
                 certificate_file.renew(replica, secrets)

@@ -68,9 +68,8 @@ class VersionSummary(NamedTuple):
         return summary
 
     def packed(self) -> bytes:
-        return msgspec.msgpack.encode(
-            self if self.plain_files else self[:-1]
-        )  # the last field is rarely needed
+        fields = self if self.plain_files else self[:-1]  # the last one is optional, and rarely needed
+        return msgspec.msgpack.encode(fields)
 
 
 def key_of(name: str) -> str:

@@ -122,6 +122,12 @@ class Claim:
         return claim
 
 
+def ends_other_claim(record: Claim | Result, lease: str) -> bool:
+    """Return whether a release or a result is void, because it follows the claim of another `lease` than its own."""
+    ends_claim = isinstance(record, Result) or record.released
+    return ends_claim and bool(lease) and record.lease not in ("", lease)
+
+
 def marker_of(agent_id: str, sequence: int) -> str:
     """Return the name of the file that tells the summary about a changed registration."""
     return f"{agent_id}.{sequence}"

@@ -35,7 +35,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
-from laila.artifacts.stores.agents.records import CLAIM, RESULT, Claim, Result
+from laila.artifacts.stores.agents.records import CLAIM, RESULT, Claim, Result, ends_other_claim
 from laila.artifacts.stores.agents.signatures import Signatures, is_labeled, status_of
 from laila.artifacts.stores.agents.task_logs import Record, TaskLogs
 from laila.errors import (
@@ -246,13 +246,13 @@ class Tasks:
                 with contextlib.suppress(ArtifactError):
                     signed = self._signatures.verify(record.data, record.location, untrusted_ok=True)
                     claim = signed.record(Claim.parse, record.location)
-                    if not claim.released or lease in ("", claim.lease):
+                    if not ends_other_claim(claim, lease):
                         task.add_claim(claim, trusted=bool(signed.trust_reason))
                         lease = claim.lease
                     continue
             else:
                 stored = self._verified(task.task_id, record)
-                if lease and stored.result.lease not in ("", lease):
+                if ends_other_claim(stored.result, lease):
                     public = self._logs.public_result(task.task_id)
                     if public is None or public.data != record.data:  # `publish` copies that one into the log
                         continue
