@@ -35,7 +35,7 @@ from laila.maif import load_maif
 from laila.peering.transport.identity import Identity
 from laila.pools import Pool
 from laila.pools.table import ANY_VERSION, PoolTable
-from laila.tables import lease
+from laila.tables import lease, retrying_table
 from tests.artifacts.stores.machines import artifact_with
 from tests.peering.support import SECRET
 from tests.support.clock import ManualClock
@@ -267,6 +267,37 @@ def test_a_write_that_has_failed_blocks_no_task(
     assert delayed[0]() is None
     task = worker.tasks()[0]
     assert (task["status"], len(task["failures"])) == ("open", 1 if step == "release" else 0)
+
+
+def test_a_claim_counts_that_arrives_after_it_seemed_overwritten(
+    users: Users, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """S3 refuses a repeated write while the first one is still in progress."""
+
+    def arrive_late(put: Callable[[], Any]) -> None:
+        put()
+        raise retrying_table.Overwritten("the row was not there yet")
+
+    worker = users.agent("worker").start_heartbeat()
+    around_next_put(monkeypatch, "tasks/task", arrive_late)
+    with monkeypatch.context() as patch:
+        patch.setattr(retrying_table, "MAX_OUTAGE", 0.0)
+        assert (worker.claim_task("task"), worker.claim_task("task")) == (True, False)
+    around_next_put(monkeypatch, "tasks/task", lambda put: None)
+    worker.release_task("task")
+    assert [(task["status"], task["failures"]) for task in worker.tasks()] == [("open", [])]
+
+
+def test_a_worker_repeats_a_task_whose_result_a_failover_has_lost(users: Users) -> None:
+    table = users.storage.table
+    worker = users.agent("worker").start_heartbeat()
+    assert worker.claim_task("task")
+    (claimed,) = table.get(["tasks/task"])
+    worker.publish_result("task", {})
+    table.put("tasks/task", ANY_VERSION, claimed.value, claimed.summary)
+    assert worker.claim_task("task")
+    worker.publish_result("task", {})
+    assert worker.pending_tasks(["task"]) == []
 
 
 def test_an_outage_ousts_only_a_worker_that_had_died_before(

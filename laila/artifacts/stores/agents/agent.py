@@ -412,7 +412,7 @@ class DistributedAgent(AgentDirectory):
     def _claim(self, task_id: str, claim: Claim) -> bool:
         self._release_if_abandoned(task_id)
         try:
-            if claimed := self._tasks.claim(task_id, claim):
+            if claimed := self._tasks.claim(task_id, claim, is_working=task_id in self._holdings.tasks):
                 self._holdings.tasks.add(task_id)
         except BaseException as error:
             if task_id not in self._holdings.tasks and not isinstance(error, UntrustedSigner):

@@ -235,7 +235,7 @@ class _TaskRows(TaskLogs):
         try:
             version = self._table.put(f"{TASKS}/{task_id}", log[-1].version if log else None, value, summary)
         except Overwritten:
-            return None  # the caller reads the log again, and recognizes its own result
+            return None  # the caller reads the log again, and recognizes its own record
         if version is None:
             if not log and self._is_crowded:
                 self._lost_race(task_id, time.monotonic() - began)

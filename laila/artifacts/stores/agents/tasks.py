@@ -311,15 +311,20 @@ class Tasks:
             if task_id not in stored or not self._has_ended(task_id, stored[task_id])
         ]
 
-    def claim(self, task_id: str, claim: Claim) -> bool:
-        """Append a claim if the task is open. Return whether it was appended."""
+    def claim(self, task_id: str, claim: Claim, *, is_working: bool = False) -> bool:
+        """Append a claim if the task is open, and return whether the caller may begin.
+
+        Unless it `is_working` on the task, a stored copy of its claim counts too, or else nobody would ever do the
+        work. The write may have arrived late, or a failover may have lost the result.
+        """
         if self._logs.was_taken(task_id):
             return False
         for task in self._readings(task_id):
             predecessor = task.holder
-            if self._status_for_worker(task) is not Status.OPEN or self._leaves_to_others(
-                task, claim.agent_id
-            ):
+            status = self._status_for_worker(task)
+            if status is Status.RUNNING:
+                return task.holder == claim and not is_working
+            if status is not Status.OPEN or self._leaves_to_others(task, claim.agent_id):
                 return False
             if self._append_claim(task, claim):
                 break
@@ -341,9 +346,11 @@ class Tasks:
 
     def release(self, task_id: str, leases: Container[str], error: str) -> None:
         """End the caller's claim, if it holds the task. With an `error`, the attempt has failed."""
-        task = self._read(task_id)
-        if task.holder is not None and task.holder.lease in leases:
-            self._append_claim(task, replace(task.holder, released=True, error=error))
+        for task in self._readings(task_id):
+            if task.holder is None or task.holder.lease not in leases:
+                return
+            if self._append_claim(task, replace(task.holder, released=True, error=error)):
+                return
 
     def publish(self, result: Result, leases: Container[str], *, claimed: bool) -> StoredResult:
         """Durably publish a result, unless the agent has published it before. `claimed`: the caller claimed the task.
