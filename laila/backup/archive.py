@@ -47,6 +47,8 @@ from laila.system.name_rules import is_name
 OnProgress = Callable[[int, int | None, int], None]
 """Called with the number of finished names, their total if it is known, and the bytes so far."""
 
+UNSETTLED = "this manifest kept changing, and may lack entries"
+"""The reason for a missing name with which nothing is wrong in the store."""
 TASK = "tasks/"
 REMOVAL = "removed/"
 PLAIN_FILES = "plain/"

@@ -13,13 +13,13 @@ import msgspec
 from laila.artifacts import Artifact, Signer, TrustSet
 from laila.artifacts.stores.agents.signatures import Signatures
 from laila.artifacts.stores.agents.task_logs import Record
-from laila.backup.archive import TASK, BackupSummary, BackupWriter, OnProgress, no_progress
+from laila.backup.archive import TASK, UNSETTLED, BackupSummary, BackupWriter, OnProgress, no_progress
 from laila.backup.batches import batches
 from laila.backup.task_records import TaskRecords
 from laila.codec import Buffer, Encoded
 from laila.errors import ArtifactError, ArtifactNotFound, BadName, Corrupt, RolledBack, UntrustedSigner
 from laila.pools.backend import Backend, Tagged
-from laila.pools.ids import EXPIRY, LOCK, TABLE_ROW
+from laila.pools.ids import EXPIRY, LOCK, MEMBERS, TABLE_ROW
 from laila.pools.table import with_tags
 from laila.system.name_rules import check_name
 
@@ -107,16 +107,24 @@ class Dump:
         """
         records = with_tags(backend)
         saved: dict[str, str] = {}
+        manifests: list[str] | None = None
         for _ in range(MAX_PASSES):
             before = saved.copy()
             keys = sorted({*filter(is_entry, backend.keys()), *saved})
+            if manifests is None:
+                manifests = [key.removesuffix(MEMBERS) for key in keys if key.endswith(MEMBERS)]
             for start in range(0, len(keys), _PAGE):
                 self._add_changes(records, keys[start : start + _PAGE], saved)
             if saved == before:
                 return
+        # A manifest that was the same throughout the last pass has kept its members. A removed one needs none.
+        for name in manifests or ():
+            own = [key for key in (name, name + MEMBERS) if key in saved]
+            if any(tags := records.tags(own)) and tags != list(map(before.get, own)):
+                self.summary.missing[f"entry:{name}"] = UNSETTLED
         self.summary.notes.append(
-            "the entries kept changing, so a manifest or a variable that was written during the backup may be "
-            "incomplete; pause its writers, or use the server's own backup"
+            "the entries kept changing, so they are not all from one moment: a new manifest, or the history of a "
+            "variable that was written during the backup, may be incomplete"
         )
 
     def finish(self) -> BackupSummary:

@@ -41,6 +41,8 @@ class TableSite(Site):
 
     def __init__(self, table: Table, pool: Pool | None, trust: TrustSet, secret: Keyring | None) -> None:
         self.id = table.info().id or hashlib.sha256(table.location.encode()).hexdigest()
+        if pool is None:  # with `--keep`, backups without the entries must not displace those that have them
+            self.id = hashlib.sha256(self.id.encode()).hexdigest()
         self.keys = rows.store_keys(table, None, None, secret)
         self.logs = PoolStorage(table, trust, SYSTEM, None).logs
         self.pool = pool

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 from laila.artifacts import TrustSet, default_identity
-from laila.backup.archive import BackupSummary, VerifiedBackup
+from laila.backup.archive import UNSETTLED, BackupSummary, VerifiedBackup
 from laila.backup.locations import (
     BackupFolder,
     backups_in,
@@ -126,12 +126,14 @@ def back_up(arguments: argparse.Namespace, open_store: OpenStore) -> int:
     with contextlib.redirect_stdout(sys.stderr if to_pipe else sys.stdout):
         print_result(arguments, result, "\n".join(lines))
     if result["missing"]:
-        print(
-            f"laila: the backup is incomplete: it lacks {_listed(result['missing'])}. "
+        advice = (
             "Pass --trust KEY for each signer that you trust, run `laila secret renew` for those of an earlier secret, "
-            "and remove or forget the other names",
-            file=sys.stderr,
+            "and remove or forget the other names"
         )
+        if UNSETTLED in result["missing"].values():
+            advice = "Pause the writers of manifests and try again, or use the server's own backup"
+        lacking = _listed(result["missing"])
+        print(f"laila: the backup is incomplete: it lacks {lacking}. {advice}", file=sys.stderr)
         return 1
     return 0
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import itertools
 import json
 import shutil
 from collections.abc import Iterator
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+import laila
 from laila import DistributedAgent, ReplicatedPool
 from laila.artifacts import TrustSet
 from laila.backup.archive import VerifiedBackup
@@ -243,3 +245,34 @@ def test_entries_that_change_during_a_backup_are_read_again(settles: bool) -> No
         restore_backup(TableSite(new.table, new, trust, None), VerifiedBackup(file, "", trust), trust)
         assert sorted(new.keys()) == sorted(old.keys())
         assert (new["head"] == old["head"]) == settles
+
+
+@pytest.mark.parametrize("busy", ["manifest", "counter"])
+def test_a_manifest_that_never_settles_is_missing(busy: str) -> None:
+    def write(name: str) -> None:
+        entry = laila.constant(next(numbers))
+        if name == "manifest":
+            policy.memorize(laila.Manifest({"weights": entry}, nickname="model")).wait()
+        else:
+            pool[name] = entry.data
+
+    numbers = itertools.count()
+    trust = TrustSet.default()
+    with laila.Policy() as policy:
+        pool = policy.alpha_pool
+        write("manifest")
+        site = TableSite(pool.table, pool, trust, None)
+        dump = Dump(site.id, site.keys.signer, trust, len, lambda *_: write(busy))
+        site.export(dump)
+    assert list(dump.summary.missing) == (
+        [f"entry:{laila.resolve_global_id('model')}"] if busy == "manifest" else []
+    )
+
+
+def test_a_backup_without_entries_displaces_none_that_has_them(tmp_path: Path) -> None:
+    with CombinedSite(tmp_path, "nodes") as site, site.machine("operator"):
+        folder = tmp_path / "backups"
+        folder.mkdir()
+        assert command("replicas", "backup", folder, "--from", f"sqlite:{site.volume}") == 0
+        assert site.back_up(folder, "--keep", 1) == 0
+    assert len(list(folder.glob("*.backup"))) == 2
