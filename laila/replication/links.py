@@ -5,11 +5,12 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from laila.codec import Buffer
-from laila.errors import BadConfig, LailaError, ProtocolError, Unreachable
+from laila.errors import AuthenticationFailed, BadConfig, LailaError, ProtocolError, Unreachable
 from laila.peering.dialer import Dialer
 from laila.peering.futures import Future
 from laila.peering.peer import Peer, RemoteMemory
@@ -22,7 +23,7 @@ from laila.replication.member.host import Reply
 from laila.replication.protocol import Request, encoded
 from laila.system.forks import unlocked_in_child
 from laila.system.host_port import format_address, split_address
-from laila.system.keyring import Secret
+from laila.system.keyring import Keyring, Secret, keyring_of, role_of
 from laila.system.mutex import new_mutex
 
 SERVICE = "replica/"
@@ -100,7 +101,13 @@ class Links:
             return peer
         if self._is_due(address, timeouts.RETRY):
             dialer.redial()
-        return _connected(peer, dialer)
+        try:
+            return _connected(peer, dialer)
+        except AuthenticationFailed:
+            if self._can_share(dialer):
+                raise
+        self.drop(address)
+        return self.peer(address)
 
     def call(self, address: str, request: Request, timeout: float) -> Any:
         """Return the answer of the replica at an address. Raises a LailaError."""
@@ -149,20 +156,33 @@ class Links:
             if (dialer := self._dialers.get(address)) is not None and not dialer.closed:
                 return dialer
             wanted = format_address(host, port)
-            dialer = next(
-                (candidate for candidate in self.communication.dialers if candidate.address == wanted), None
-            )
+            existing = (candidate for candidate in self.communication.dialers if candidate.address == wanted)
+            dialer = next(filter(self._can_share, existing), None)
             if dialer is None:
                 if self._secret is None:
                     raise BadConfig(
                         f"{address} needs the cluster's secret; pass secret=, or set LAILA_SECRET_FILE"
                     )
-                dialer = self.communication.maintain(host, port, self._secret)
+                dialer = self.communication.maintain(host, port, self._keyring)
                 _users[dialer] = 0
             if dialer in _users:
                 _users[dialer] += 1
             self._dialers[address] = dialer
             return dialer
+
+    def _can_share(self, dialer: Dialer) -> bool:
+        """Return False if a dialer has another secret, which was refused or allows less."""
+        if self._secret is None:
+            return True
+        own = self._keyring.own
+        other = dialer.context.keyring.own
+        was_refused = isinstance(dialer.last_error, AuthenticationFailed)
+        is_weaker = dialer in _users and role_of(other) < role_of(own)  # the program's own link must stay
+        return other == own or not (was_refused or is_weaker)
+
+    @cached_property
+    def _keyring(self) -> Keyring:
+        return keyring_of(self._secret)
 
     def _is_due(self, address: str, interval: float) -> bool:
         now = time.monotonic()

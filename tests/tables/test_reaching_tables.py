@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import msgpack
@@ -14,11 +15,13 @@ from laila.peering.verbs.table_operations import TABLE_SERVICE
 from laila.pools import MemoryPool, SqlitePool
 from laila.pools.backends.s3 import S3Backend
 from laila.replication import timeouts
-from laila.system.keyring import Role
+from laila.system.keyring import Keyring, Role
 from laila.tables import retrying_table
 from laila.tables.lease import Lease
 from laila.tables.opening import open_table
 from tests.peering.support import SECRET
+from tests.peering.support import node as listening_node
+from tests.support.waiting import wait_until
 from tests.tables.storages import S3, opened_storage, serving
 
 
@@ -61,6 +64,21 @@ def test_a_node_applies_roles_and_access_rules() -> None:
             node.communication.access.add("deny * cluster")
             with pytest.raises(AccessDenied, match="access rules"):
                 table.get(["tasks/a"])
+
+
+def test_a_table_does_not_depend_on_the_credential_of_an_earlier_one() -> None:
+    accepted = Keyring([SECRET])
+    new = laila.new_secret()
+    with listening_node("node", accepted) as (node, listener), laila.Policy() as policy:
+        opened = partial(open_table, f"laila://127.0.0.1:{listener.port}/store", policy=policy)
+        with opened(credential(SECRET, Role.READ)) as reader, opened(SECRET) as writer:
+            assert writer.put("tasks/a", None)
+            assert reader.names("tasks") == ["a"]
+            accepted.replace([new, SECRET])
+            with opened(new) as reopened:
+                accepted.replace([new])
+                wait_until(lambda: node.communication.stats.refused)
+                assert reopened.put("tasks/b", None)
 
 
 @pytest.mark.parametrize("kind", [S3])

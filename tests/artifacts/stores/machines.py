@@ -153,8 +153,6 @@ class CombinedSite(Site, contextlib.ExitStack):
 
     def renew(self, old: str, new: str) -> int:
         self.accepted.replace([self.secret(name).read_text() for name in (new, old)])
-        if self.kind == "nodes":  # a policy's stores share one link, which has the secret of the first
-            laila.activate_policy(self.enter_context(laila.Policy()))
         return command(
             "secret",
             "renew",
