@@ -96,6 +96,16 @@ def test_the_command_line(command: str, capsys: pytest.CaptureFixture[str]) -> N
         "postgresql+psycopg://db",
         "/home/s3:/bucket",
         "host=db password=x",
+        "password=x host=db",
+        "host=db dbname=app",
+        f'"{ADDRESS}"',
+        f"STORAGE={ADDRESS}",
+        "postgresql//app:x@db/app",
+        "app:x@db:5432/app",
+        "node1:7400/cluster",
+        "10.0.0.1:7400,10.0.0.2:7400",
+        "/home/laila:/node1:7400/cluster",
+        "sqlite:jobs.db",
     ],
 )
 def test_other_notations_are_addresses_too(address: str) -> None:

@@ -389,6 +389,13 @@ def test_an_address_never_becomes_a_directory(
     assert not list(tmp_path.glob("*:"))
 
 
+@everywhere
+def test_a_location_never_becomes_a_local_file(users: Users, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(users.home)
+    with pytest.raises(BadConfig, match="must be a path"):
+        artifact_with("lost").save(users.store().create("plan", "text"))
+
+
 def test_an_unknown_format_and_a_lock_service_are_refused(users: Users) -> None:
     with pytest.raises(BadConfig, match="leave out `locks`"):
         users.store(locks="redis://host")
