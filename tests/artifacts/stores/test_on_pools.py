@@ -164,6 +164,21 @@ def test_a_file_that_is_copied_or_deleted_in_a_locked_block_counts(users: Users,
         assert store.names() == users.storage.keys() == []
 
 
+def test_a_locked_block_discards_no_file_silently(users: Users, tmp_path: Path) -> None:
+    def fail_after(write: Callable[[Path], object]) -> None:
+        with contextlib.suppress(KeyError), store.locked_artifact("plan", "w") as path:
+            write(Path(path))
+            raise KeyError
+
+    with SharedArtifactStore(users.storage) as store:
+        fail_after(lambda path: shutil.copy(artifact_with("kept").save(tmp_path / "local.maif"), path))
+        fail_after(Path.unlink)
+        for write, name in ((shutil.move, "plan.old"), (shutil.copy, "other.maif")):
+            with pytest.raises(BadValue, match=name), store.locked_artifact("plan", "w") as path:
+                write(path, Path(path).with_name(name))
+        assert store.load("plan").texts == ["kept"]
+
+
 def test_a_holder_that_has_lost_its_turn_cannot_publish(
     users: Users, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -8,7 +8,7 @@ previous version is put back.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -49,19 +49,9 @@ class LockedFile:
             with contextlib.suppress(ArtifactError):  # the block may be its repair
                 self._previous = publisher.load_base(name, base)
 
-    @contextlib.contextmanager
-    def publishing(self) -> Iterator[None]:
-        """Publish what the block writes, even if it raises. Raises ArtifactError, and like `Publisher.publish`."""
-        try:
-            with intercepting(self._path, self._publish_saved):
-                yield
-        except BaseException as error:
-            try:
-                self._publish_leftover()
-            except LailaError as refusal:
-                error.add_note(f"in addition, the file left at {self._path} was not published: {refusal}")
-            raise
-        self._publish_leftover()
+    def publishing(self) -> contextlib.AbstractContextManager[None]:
+        """Publish what the block writes. Raises ArtifactError, and like `Publisher.publish`."""
+        return publishing_writes(self._path, self._publish_saved, self._publish_leftover)
 
     def _publish_saved(self, temporary: Path) -> None:
         try:
@@ -130,6 +120,23 @@ class LockedFile:
         elif self._base.current is None:
             with reported_unless_missing(f"remove {self._path}"):
                 self._hold.staging.remove(self._path)
+
+
+@contextlib.contextmanager
+def publishing_writes(
+    path: Path, publish_saved: Callable[[Path], None], publish_leftover: Callable[[], None]
+) -> Iterator[None]:
+    """Publish each save to `path`, and in the end what got there by other means, even if the block raises."""
+    try:
+        with intercepting(path, publish_saved):
+            yield
+    except BaseException as error:
+        try:
+            publish_leftover()
+        except LailaError as refusal:
+            error.add_note(f"in addition, the file left at {path} was not published: {refusal}")
+        raise
+    publish_leftover()
 
 
 def refusing_saves(name: str, path: Path, purpose: str) -> contextlib.AbstractContextManager[None]:

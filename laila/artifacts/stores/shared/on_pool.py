@@ -15,14 +15,13 @@ from laila.artifacts.stores import lineage, rows
 from laila.artifacts.stores.keys import StoreKeys
 from laila.artifacts.stores.rows import VersionSummary
 from laila.artifacts.stores.shared.cache import Cache
-from laila.artifacts.stores.shared.locked_file import refusing_saves
+from laila.artifacts.stores.shared.locked_file import publishing_writes, refusing_saves
 from laila.artifacts.stores.shared.rollback_guard import RESTORED, HighWaterMark, RollbackGuard
 from laila.artifacts.stores.shared.store_directory import SUFFIX
 from laila.artifacts.stores.table_store import TableStore
-from laila.errors import ArtifactError, ArtifactNotFound, LockReentered
+from laila.errors import ArtifactError, ArtifactNotFound, BadValue, LockReentered
 from laila.locks.callers import Deadline, Holder, current_owner
 from laila.pools.table import ANY_VERSION, StoredRow, Table
-from laila.system.files import staging
 from laila.system.files.durable_files import reported
 from laila.tables.lease import Lease, holder_of
 
@@ -131,16 +130,26 @@ class OnPool(TableStore):
             saved.unlink()
             _write_copy(path, current)
 
+        def publish_leftover() -> None:
+            if path.exists():
+                leftover = Artifact.load(path, trust=self.keys.trust)
+                if current is None or leftover.digest != current.digest:
+                    self.save(name, leftover, lease)
+            if others := set(path.parent.glob(f"*{SUFFIX}" if path.exists() else "*")) - {path}:
+                raise BadValue(
+                    f"{min(others).name} was not kept, because a pool stores only the file of {name!r} itself; "
+                    "store a copy() under another name with put(), and delete an artifact with remove()"
+                )
+            # A block that has failed may have deleted the file only to write it again.
+            if has_ended and current is not None and path.parent.exists() and not path.exists():
+                self.delete(name, lease)
+
+        has_ended = False
         with self.lock(name, "writing") as lease:
             current = self._current(name)
-            with _local_file(name, current) as path, staging.intercepting(path, publish):
+            with _local_file(name, current) as path, publishing_writes(path, publish, publish_leftover):
                 yield path
-                if path.exists():  # it may have been written by other means than a save
-                    leftover = Artifact.load(path, trust=self.keys.trust)
-                    if current is None or leftover.digest != current.digest:
-                        self.save(name, leftover, lease)
-                elif current is not None and path.parent.exists():
-                    self.delete(name, lease)
+                has_ended = True
 
     def restored(self) -> None:
         self.keys.require_known_writer(self.location)
