@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import sys
 from collections.abc import Sequence
 from importlib import import_module
@@ -75,10 +76,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     except LailaError as error:
         # Arguments after `--` belong to another program.
         own_args = args[: args.index("--")] if "--" in args else args
+        message = _without_passwords(str(error), args)
         if "--json" in own_args:
-            line = json.dumps({"error": {"kind": type(error).__name__, "message": str(error)}})
+            line = json.dumps({"error": {"kind": type(error).__name__, "message": message}})
         else:
-            line = "laila: " + " ".join(str(error).split())
+            line = "laila: " + " ".join(message.split())
             if args[:1] == ["lab"]:
                 from laila.system.display import terminal
 
@@ -92,6 +94,19 @@ def main(argv: Sequence[str] | None = None) -> int:
     except BrokenPipeError:  # the reader of the output has closed it, as in `laila ls | head`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
+
+
+def _without_passwords(message: str, args: Sequence[str]) -> str:
+    """Hide the password of an address that was given in the wrong place, where nothing expects to get one."""
+    for word in args:
+        found = re.findall(r"(://[^:/]*:)(.+)@", word) + re.findall(r"(password=)([^&]+)", word)
+        for before, password in found:
+            forms = password, repr(password)[1:-1]  # a message may quote the argument, and cut it short
+            message, *parts = message.split(before)
+            for part in parts:
+                shown = max(len(os.path.commonprefix([part, form])) for form in forms)  # noqa: RUF071  # no paths
+                message += before + (f"***{part[shown:]}" if shown else part)
+    return message
 
 
 def make_parser(name: str | None) -> Parser:

@@ -88,6 +88,13 @@ def test_the_command_line(command: str, capsys: pytest.CaptureFixture[str]) -> N
     assert "hunter2" not in printed
 
 
+@pytest.mark.parametrize("command", ["", "status --json", "replicas", "agents --store . --trust"])
+def test_an_address_in_the_wrong_place(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    for address in (ADDRESS, f"s3://key:a/\\@{'hunter2' * 20}@bucket", "postgresql://db?password=hunter2"):
+        assert main([*command.split(), address]) == 2
+        assert "hunter2" not in "".join(capsys.readouterr())
+
+
 @pytest.mark.parametrize(
     "address",
     [
