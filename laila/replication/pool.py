@@ -203,7 +203,9 @@ class ReplicatedPool(Pool):
 
     @property
     def table(self) -> ReplicaTable:
-        return ReplicaTable(lambda: self.backend.client)
+        table = ReplicaTable(lambda: self.backend.client)
+        table.location = self.place
+        return table
 
     def close(self) -> None:
         self.backend.close()  # first, because that ends the long poll of the feed
