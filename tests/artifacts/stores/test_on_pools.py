@@ -375,6 +375,24 @@ def test_a_task_takes_two_requests(users: Users, monkeypatch: pytest.MonkeyPatch
     assert calls == {"put": 40, "marks": 2, "get": 1}
 
 
+def test_a_slow_survey_hides_no_claim_of_another_thread(
+    users: Users, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def marks(table: PoolTable, keys: list[str]) -> list[None]:
+        for task in tasks:
+            assert (worker.claim_task(task), worker.claim_task(task)) == (True, False)
+        return [None] * len(keys)
+
+    worker = users.agent("worker").start_heartbeat()
+    tasks = ["finished", "open"]
+    with monkeypatch.context() as patch:
+        patch.setattr(PoolTable, "marks", marks)
+        worker.pending_tasks(tasks)
+    worker.publish_result("finished", {})
+    worker.release_task("open")
+    assert [task["status"] for task in worker.tasks()] == tasks
+
+
 def test_a_task_that_was_skipped_as_taken_comes_back(users: Users) -> None:
     one, two = (users.agent(name).start_heartbeat() for name in ("one", "two"))
     tasks = one.pending_tasks([f"task-{number}" for number in range(20)])

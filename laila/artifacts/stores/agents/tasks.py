@@ -346,7 +346,7 @@ class Tasks:
 
     def release(self, task_id: str, leases: Container[str], error: str) -> None:
         """End the caller's claim, if it holds the task. With an `error`, the attempt has failed."""
-        for task in self._readings(task_id):
+        for task in self._readings(task_id, claimed=True):
             if task.holder is None or task.holder.lease not in leases:
                 return
             if self._append_claim(task, replace(task.holder, released=True, error=error)):
@@ -358,7 +358,7 @@ class Tasks:
         Raises LockLost, AlreadyPublished, StorageError, and the errors of the lock where one is needed.
         """
         task_id = result.task_id
-        for task in self._readings(task_id):
+        for task in self._readings(task_id, claimed=claimed):
             earlier = task.trusted_results
             own = _published_before(task, result, claimed=claimed)
             if own is None:
@@ -425,10 +425,11 @@ class Tasks:
                 return True
         return False
 
-    def _readings(self, task_id: str) -> Iterator[Task]:
+    def _readings(self, task_id: str, *, claimed: bool = False) -> Iterator[Task]:
         """Read a task again each time that the caller has lost its place in the log. Raises StorageError in the end."""
         for _ in range(_MAX_APPENDS):
-            yield self._read(task_id, self._logs.expected(task_id))
+            expected = self._logs.expected(task_id)  # another thread's survey may be older than the claim
+            yield self._read(task_id, None if claimed and not expected else expected)
         raise StorageError(
             f"task {task_id!r} has changed during each of {_MAX_APPENDS} attempts to write it; try again"
         )
