@@ -188,6 +188,11 @@ def _to_file(site: Site, trust: TrustSet, folder: BackupFolder, name: str) -> Ba
             and (is_generated(name) or name in folder.names())
         ):
             raise AlreadyPublished(f"{folder.location(name)} is for a complete backup")
+        if not (summary.names or summary.missing or is_generated(name)) and name in folder.names():
+            raise BadConfig(
+                f"there is nothing to back up, so {folder.location(name)} was not replaced; check the address and "
+                "the name of the pool, or choose another file"
+            )
     return summary
 
 

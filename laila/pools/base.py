@@ -140,7 +140,7 @@ class Pool(HtmlRepr, Closable):
     kind: ClassVar[str]
     """Short name of the store, such as "memory", for configuration and status pages."""
     _unlisted = (
-        "atomically atomically_if backend changes commits_groups expiry next_change put_group "
+        "atomically atomically_if backend changes commits_groups expiry next_change opener put_group "
         "table transactional"
     )
     _wraps_reads: ClassVar[bool] = False

@@ -227,7 +227,7 @@ class PoolTable(Table):
         )
         names = {key[len(prefix) : -len(TABLE_ROW)] for key in islice(keys, limit)}
         hashed = [name for name in names if name.startswith(_HASHED)]
-        read = self._backend.peek if self._tagged is self._backend else self._backend.read
+        read = self._backend.peek if isinstance(self._backend, Tagged) else self._backend.read
         peeks = read([prefix + name + TABLE_ROW for name in hashed]) if hashed else ()
         long_names = [_head(peek[0]).key.partition("/")[2] for peek in peeks if peek]
         return sorted([*names.difference(hashed), *filter(None, long_names)])

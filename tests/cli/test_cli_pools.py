@@ -66,3 +66,12 @@ def test_a_renewal_creates_no_table() -> None:
     with MemoryPool() as pool:
         TableRenewal(pool.table).renew([new_secret(), new_secret()])
         assert pool.count() == 0
+
+
+def test_the_empty_backup_of_a_mistyped_pool_replaces_no_file(tmp_path: Path) -> None:
+    backup = tmp_path / "nightly.backup"
+    backup.write_bytes(b"of last night")
+    with CombinedSite(tmp_path, "postgres") as site, site.machine("operator"):
+        assert command("replicas", "backup", backup, "--from", site.address) == 2
+        assert command("replicas", "backup", tmp_path / "another", "--from", site.address) == 0
+    assert backup.read_bytes() == b"of last night"

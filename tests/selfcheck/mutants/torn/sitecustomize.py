@@ -19,11 +19,11 @@ def writes_in_place(module):
         path = f"{self.shared_path}/{name}.maif"
         markers = Path(os.environ["TMPDIR"], "half-written")
         marker = markers / f"{name}.{os.getpid()}"
-        with self._publisher.exclusive(name, "writing") as (_, base):
+        with self._versions._publisher.exclusive(name, "writing") as (_, base):
             if any(markers.glob(f"{name}.*")):
                 raise RequestRefused(f"{name} is torn")
             artifact.name_as(name, sequence=base.sequence + 1, parent=base.root, fence=base.next_fence)
-            data = artifact.to_bytes(key=self._keys.signer)
+            data = artifact.to_bytes(key=self._versions._keys.signer)
             middle = len(data) // 2
             with Path(path).open("wb", buffering=0) as file:
                 file.write(data[:middle])
