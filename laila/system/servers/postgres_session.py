@@ -455,6 +455,7 @@ class PostgresSessions:
         self._max_idle = max_idle
         self._idle: list[PostgresSession] = []
         self._timed_out_at = -math.inf
+        self._primary: object = None
         self.leave_to_parent()
         forks.connected.add(self)
 
@@ -534,7 +535,39 @@ class PostgresSessions:
 
     def connect(self) -> PostgresSession:
         """Return a new session that is not prepared; the caller closes it. Raises Failed."""
+        if "," in self.server.where and self._parameters["target_session_attrs"] in ("read-write", "primary"):
+            return self._find_primary()
         return PostgresSession(self._parameters, self._timeout, self._client)
+
+    def _find_primary(self) -> PostgresSession:
+        """Return a session with the first of several hosts that can write, starting with the last one that could.
+
+        libpq would choose by the login, which a pooler answers from its cache, even after a failure or a promotion.
+        """
+        import psycopg
+        from psycopg.conninfo import conninfo_attempts
+
+        try:
+            hosts = conninfo_attempts({**self._parameters, "target_session_attrs": "any"})
+        except psycopg.Error as error:
+            raise Failed(error) from error
+        errors: list[Exception] = []
+        for host in sorted(hosts, key=lambda host: host != self._primary):
+            try:
+                with contextlib.ExitStack() as stack:
+                    session = PostgresSession(host, self._timeout, self._client)
+                    stack.callback(session.close)
+                    if session.read("SELECT current_setting('transaction_read_only') = 'on'")[0][0]:
+                        raise UnsuitableServerError("a server is read-only", _USE_PRIMARY, "EROFS")
+                    self._primary = host
+                    stack.pop_all()
+                    return session
+            except (Failed, UnsuitableServerError) as error:
+                errors.append(error)
+        reasons = "; ".join(map(str, errors))
+        if any(isinstance(error, UnsuitableServerError) for error in errors):
+            raise UnsuitableServerError(reasons, _USE_PRIMARY, "EROFS")
+        raise Failed(psycopg.OperationalError(reasons))
 
     def release(self, session: PostgresSession) -> None:
         """Return a session to the pool if it is still usable, and otherwise close it."""

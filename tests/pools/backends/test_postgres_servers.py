@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from typing import Any
 
 import psycopg
@@ -118,6 +118,24 @@ def test_a_server_without_fsync_is_refused_for_writes() -> None:
                 server.url
             ) as on_neon:  # no standby confirms a commit here, so nothing is written
                 on_neon.backend._change("write", lambda session: None)
+
+
+def test_a_promotion_is_followed_when_each_server_has_a_pooler() -> None:
+    with ExitStack() as stack:
+        primary = stack.enter_context(closing(started(DurablePostgresServer)))
+        standby = stack.enter_context(closing(started(Standby, primary)))
+        first = stack.enter_context(closing(started(PgBouncer, primary, query_wait_timeout=1)))
+        second = stack.enter_context(closing(started(PgBouncer, standby, pool_mode="transaction")))
+        url = second.url.replace("@", f"@127.0.0.1:{first.port},")
+        pool = stack.enter_context(PostgresPool(url))
+        primary.stop()
+        with pytest.raises(StorageError, match="a standby answered") as caught:
+            pool["k"] = "early"
+        assert caught.value.retryable
+
+        query(standby, "SELECT pg_promote()")
+        pool["k"] = "new"
+        assert pool["k"] == "new"
 
 
 # -- locks behind PgBouncer -------------------------------------------------------------------------------
