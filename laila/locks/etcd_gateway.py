@@ -11,7 +11,7 @@ import contextlib
 import json
 import re
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -166,6 +166,16 @@ class EtcdGateway:
         except self._failures:
             return  # timeout, or the member went away: the caller's next request shows which
 
+    @contextlib.contextmanager
+    def turn(self, mutex: threading.Lock, timeout: float) -> Iterator[None]:
+        """Hold a mutex around a request. Without a timeout, threads would wait for a silent server one by one."""
+        if not mutex.acquire(timeout=timeout):
+            raise self.server.cannot_lock(TimeoutError("it has not answered an earlier request in time"))
+        try:
+            yield
+        finally:
+            mutex.release()
+
     def close(self) -> None:
         self._session.close()
 
@@ -187,7 +197,7 @@ class EtcdGateway:
             budget = (until - now()) / max(1, members - attempt)
             client = self._client(member, max(budget, 0.01))
             try:
-                answer = self._with_login(client, work)
+                answer = self._with_login(client, work, max(until - now(), 0.01))
             except self._failures as error:
                 self.unanswered += 1
                 failure = self.server.cannot_lock(error, _reason(error))
@@ -198,7 +208,7 @@ class EtcdGateway:
                 return answer
         raise failure
 
-    def _with_login(self, client: Etcd3Client, work: Callable[[Etcd3Client], T]) -> T:
+    def _with_login(self, client: Etcd3Client, work: Callable[[Etcd3Client], T], timeout: float) -> T:
         if not self._address.user:
             return work(client)
         known = self._session.headers.get("Authorization")
@@ -208,7 +218,7 @@ class EtcdGateway:
             except self._failures as error:
                 if not any(hint in _detail(error) for hint in _LOGIN_AGAIN):
                     raise
-        with self._login:
+        with self.turn(self._login, timeout):
             if self._session.headers.get("Authorization") == known:  # else another thread has logged in
                 self._session.headers["Authorization"] = self._token(client)
         return work(client)

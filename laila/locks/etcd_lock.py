@@ -213,7 +213,7 @@ class EtcdService(LockService):
 
     def valid_lease(self) -> EtcdLease:
         """Return a lease with enough time left: the current one, or a new one."""
-        with self._opening:
+        with self.gateway.turn(self._opening, self.settings.timeout):
             lease = self.lease
             if lease is not None and lease.remaining < lease.ttl / 2:
                 self.renew([], self.settings.timeout)

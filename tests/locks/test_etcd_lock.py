@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import signal
+import socket
+import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -157,3 +159,25 @@ class TestEtcdLock(LeasedLock):
         """BadConfig at once."""
         with pytest.raises(BadConfig):
             EtcdService(url)
+
+
+@pytest.mark.parametrize("needs", ["lease", "login"])
+def test_threads_do_not_wait_for_a_silent_server_one_by_one(needs: str) -> None:
+    together = threading.Barrier(30)
+
+    def failure(number: int) -> str:
+        lock = service.lock(f"lock-{number}")
+        call = lock.acquire if needs == "lease" else lock.holder
+        together.wait()
+        with pytest.raises(LockUnavailable) as caught:
+            call()
+        return str(caught.value)
+
+    login = f"root:{PASSWORD}@" if needs == "login" else ""
+    with (
+        socket.create_server(("127.0.0.1", 0)) as silent,
+        connect(f"etcd://{login}127.0.0.1:{silent.getsockname()[1]}?timeout=0.2") as service,
+        ThreadPoolExecutor(together.parties) as threads,
+    ):
+        failures = list(threads.map(failure, range(together.parties)))
+    assert any("an earlier request" in each for each in failures)
