@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from laila.artifacts import Artifact, Signer, TrustSet
+from laila.artifacts import Artifact, Signer, TrustSet, Version
 from laila.artifacts.signing import certify
 from laila.artifacts.stores import lineage
 from laila.artifacts.stores.keys import SAMPLE, StoreKeys
@@ -61,6 +61,7 @@ class VersionSummary(NamedTuple):
             summary: VersionSummary = msgspec.msgpack.decode(data or b"", type=cls)
             bytes.fromhex(summary.signer)
             bytes.fromhex(summary.digest)
+            Version("any", summary.sequence + 1, summary.root)  # or the name could never be written again
         except (msgspec.DecodeError, ValueError) as error:
             raise ArtifactCorrupt(
                 f"it is damaged, or was not saved as an artifact ({error}); remove or forget it", path=name

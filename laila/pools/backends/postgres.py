@@ -563,7 +563,7 @@ def _tag_of(key: bytes, record: Encoded) -> str:
 
 def _parse_tag(tag: str) -> tuple[bytes, int]:
     """Return the digest and the size in a tag. Any other string gets a digest that no row has."""
-    match = re.fullmatch(r"([0-9a-f]{64})\.([0-9]{1,18})", tag)
+    match = re.fullmatch(r"((?:[0-9a-f]{2})*)\.(-?[0-9]{1,19})", tag)  # a damaged row may have any values
     return (bytes.fromhex(match[1]), int(match[2])) if match else (b"-", 0)
 
 

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import psycopg
 import pytest
 
 import laila
@@ -40,7 +41,7 @@ from tests.artifacts.stores.machines import artifact_with
 from tests.peering.support import SECRET
 from tests.support.clock import ManualClock
 from tests.support.waiting import wait_until
-from tests.tables.storages import POSTGRES, S3, opened_storage
+from tests.tables.storages import POSTGRES, S3, opened_storage, postgres_server
 
 SEEDS = Path(__file__).parents[2] / "seeds"
 everywhere = pytest.mark.parametrize("users", ["replicas", "nodes", POSTGRES, S3], indirect=True)
@@ -436,3 +437,31 @@ def test_an_unknown_format_and_a_lock_service_are_refused(users: Users) -> None:
     with pytest.raises(BadConfig, match="format"):
         users.agent("worker")
     assert users.storage.count() == 1
+
+
+@pytest.mark.parametrize("users", [POSTGRES], indirect=True)
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "content = overlay(content PLACING 'z' FROM position(%(root)s IN content))",
+        "content = overlay(content PLACING '0000000000000000' FROM position(%(signer)s IN content))",
+        "content = '', digest = ''",
+        "size = -1",
+    ],
+    ids=["root", "signer", "digest", "size"],
+)
+def test_a_row_that_was_damaged_by_hand_can_be_removed_and_written_again(users: Users, damage: str) -> None:
+    reader = users.store()
+    reader.create("plan", "old")
+    old = reader.load("plan")
+    with psycopg.connect(postgres_server().url) as admin:
+        admin.execute(
+            f"UPDATE laila_records SET {damage} WHERE position(%(root)s IN content) > 0",  # noqa: S608
+            {"root": old.root.encode(), "signer": str(old.signer).encode()},
+        )
+    fresh = users.store()
+    with pytest.raises(ArtifactCorrupt, match="remove"):
+        fresh.load("plan")
+    fresh.remove("plan")
+    fresh.create("plan", "new")
+    assert reader.load("plan").root == fresh.load("plan").root

@@ -19,7 +19,7 @@ from laila.artifacts.stores.shared.locked_file import publishing_writes, refusin
 from laila.artifacts.stores.shared.rollback_guard import RESTORED, HighWaterMark, RollbackGuard
 from laila.artifacts.stores.shared.store_directory import SUFFIX
 from laila.artifacts.stores.table_store import TableStore
-from laila.errors import ArtifactError, ArtifactNotFound, BadValue, LockReentered
+from laila.errors import ArtifactError, ArtifactNotFound, BadValue, LockReentered, UntrustedSigner
 from laila.locks.callers import Deadline, Holder, current_owner
 from laila.pools.table import ANY_VERSION, StoredRow, Table
 from laila.system.files.durable_files import reported
@@ -95,7 +95,11 @@ class OnPool(TableStore):
 
     def delete(self, name: str, lease: Lease | None = None) -> None:
         if signer := rows.signer_of(self.row(name, values=False)):
-            self.keys.require_readable(name, signer[0].hex(), signer[1])
+            try:
+                self.keys.require_readable(name, signer[0].hex(), signer[1])
+            except UntrustedSigner:
+                if self.row(name).summary:  # only a full read notices that the signer's key is damaged
+                    raise
         super().delete(name, lease)
 
     def base(self, name: str, current: VersionSummary | None, removal: StoredRow | None) -> lineage.Base:
