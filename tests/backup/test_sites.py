@@ -219,7 +219,8 @@ def test_a_wrong_or_emptied_directory_displaces_no_backup(tmp_path: Path, file: 
         before = last_json(capsys)["store"]
         shutil.rmtree(site.volume)
         site.volume.mkdir()
-        assert site.back_up(file, "--json") == 0
+        assert site.back_up(file) == 2
+        assert site.back_up(tmp_path / "another.backup", "--json") == 0
         assert last_json(capsys)["store"] != before
 
 
