@@ -36,6 +36,8 @@ _PREFIX = "laila-"
 _HASHED = "#"
 _MAX_STEM = 240
 """A longer key is replaced by its hash here, because S3 could not list it by its space otherwise."""
+_DAMAGED = "damaged"
+"""The version of a damaged row in a backend without tags. It is good only for deleting the row."""
 _MARKS = 256
 _SCAN_ROWS = 16
 _SCAN_BYTES = 1 << 20
@@ -198,6 +200,8 @@ class PoolTable(Table):
         except Corrupt:
             if len(keys) > 1:
                 return [self._read([key])[0] for key in keys]
+            if not isinstance(self._backend, Tagged):
+                return [StoredRow(_DAMAGED)]
             return [StoredRow(tag) if tag else None for tag in self._tagged.tags(keys)]
 
     def put(self, key: str, version: str | None, value: Buffer = b"", summary: bytes = b"") -> str | None:
@@ -214,7 +218,7 @@ class PoolTable(Table):
         return ANY_VERSION
 
     def delete(self, key: str, version: str) -> bool:
-        if version == ANY_VERSION:
+        if version == ANY_VERSION or (version == _DAMAGED and self.get([key]) == [StoredRow(_DAMAGED)]):
             return bool(self._backend.remove([_record_key(key)]))
         return self._tagged.remove_tagged(_record_key(key), version)
 

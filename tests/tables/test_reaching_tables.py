@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from laila.pools.backends.s3 import S3Backend
 from laila.replication import timeouts
 from laila.system.keyring import Keyring, Role
 from laila.tables import retrying_table
-from laila.tables.lease import Lease
+from laila.tables.lease import await_free
 from laila.tables.opening import open_table
 from tests.peering.support import SECRET
 from tests.peering.support import node as listening_node
@@ -105,7 +106,6 @@ def test_the_lease_of_a_dead_writer_ends_even_if_the_clock_was_set_back(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(timeouts, "LEASE", 0.05)
-    with MemoryPool() as pool:
-        pool.table.put("locks/plan", None, msgpack.packb([b"dead", 1e12]))
-        with Lease(pool.table, "locks/plan", 0, "testing") as lease:
-            assert lease.took_over
+    with ThreadPoolExecutor(1) as thread, MemoryPool() as pool:  # closing the pool ends the wait
+        version = pool.table.put("locks/plan", None, msgpack.packb([b"dead", 1e12]))
+        assert thread.submit(await_free, pool.table, "locks/plan", 0).result(60) == version

@@ -252,12 +252,23 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Shared, Tagged):
     # -- reading -----------------------------------------------------------------------------------------
 
     def read(self, keys: Sequence[str]) -> list[Encoded | None]:
+        return [tagged and tagged[0] for tagged in self.read_tagged(keys)]
+
+    def read_tagged(self, keys: Sequence[str]) -> list[tuple[Encoded, str] | None]:
+        """A large record may be newer than its tag, which then only fails a condition."""
         encoded = encode_keys(self, keys)
         if len(encoded) > 2 and buffers.counting():
             buffers.foresee(sum(size for (size,) in self._rows(encoded, "size").values()))
         # Large entries are read one by one, when there is memory for them.
-        rows = self._rows(encoded, f"size, CASE WHEN size < {buffers.MAP_FROM} THEN content ELSE '' END")
-        return [self._record(key, rows[id_]) if (id_ := _id(key)) in rows else None for key in encoded]
+        rows = self._rows(
+            encoded, f"digest, size, CASE WHEN size < {buffers.MAP_FROM} THEN content ELSE '' END"
+        )
+        return [
+            (record, _tag(*row[:2]))
+            if (row := rows.get(_id(key))) and (record := self._record(key, row[1:]))
+            else None
+            for key in encoded
+        ]
 
     def peek(self, keys: Sequence[str]) -> list[Peek | None]:
         return peek_many(self._beginnings, encode_keys(self, keys))
@@ -268,10 +279,6 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Shared, Tagged):
 
     def find(self, keys: Sequence[str]) -> list[bool]:
         return [size is not None for size in self.sizes(keys)]
-
-    def read_tagged(self, keys: Sequence[str]) -> list[tuple[Encoded, str] | None]:
-        records = zip(keys, self.read(keys), strict=True)
-        return [record and (record, _tag_of(key.encode(), record)) for key, record in records]
 
     def tags(self, keys: Sequence[str]) -> list[str | None]:
         return [_tag(*row) if row else None for row in self._columns(keys, "digest, size")]

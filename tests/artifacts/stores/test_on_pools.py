@@ -465,3 +465,25 @@ def test_a_row_that_was_damaged_by_hand_can_be_removed_and_written_again(users: 
     fresh.remove("plan")
     fresh.create("plan", "new")
     assert reader.load("plan").root == fresh.load("plan").root
+
+
+@pytest.mark.parametrize("users", [POSTGRES], indirect=True)
+def test_a_wrong_digest_blocks_no_task(users: Users) -> None:
+    worker = users.agent("worker").start_heartbeat()
+    assert worker.claim_task("edited")
+    with psycopg.connect(postgres_server().url) as admin:
+        admin.execute("UPDATE laila_records SET digest = 'wrong' WHERE position('tasks/edited' IN key) > 0")
+    assert worker.publish_result("edited", {})["status"] == "ok"
+
+
+@pytest.mark.parametrize("users", ["files"], indirect=True)
+def test_a_damaged_file_of_a_pool_can_be_removed(users: Users) -> None:
+    store = users.store()
+    store.create("plan", "old")
+    (file,) = users.home.rglob("laila-artifacts*")
+    file.write_bytes(b"damaged")
+    with pytest.raises(ArtifactCorrupt, match="remove"):
+        store.load("plan")
+    store.remove("plan")
+    users.store().create("plan", "new")
+    assert store.load("plan").texts == ["new"]
