@@ -122,7 +122,6 @@ class Walk(contextlib.ExitStack):
 
     def start(self, agent_id: str, machine: str) -> None:
         if (old := self.nodes.get(agent_id)) is not None:
-            old.agent.deregister()
             old.agent.close()
             old.store.close()
             self.end_claims(agent_id)
@@ -244,6 +243,7 @@ class Walk(contextlib.ExitStack):
 
     def restart(self, node: Node, name: str) -> None:
         self.let_time_pass(node, name)  # the model does not know whose child a dead one was
+        node.agent.deregister()
         self.start(node.agent.agent_id, self.random.choice([node.machine, self.unique()]))
 
     def rotate(self, node: Node, name: str) -> None:
