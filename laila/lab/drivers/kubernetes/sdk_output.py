@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping
 
-from laila.errors import LabError
+from laila.errors import DeadlineExceeded, LabError
 from laila.lab.drivers.base import ALIVE, Driver
 from laila.lab.drivers.capabilities import MAX_SDK_OUTPUT, SDK_VARIABLE, SdkOutput
 from laila.lab.drivers.kubernetes.cluster import PodProgram
@@ -67,6 +67,8 @@ class PodSdkOutput(SdkOutput):
                 self._pods.cluster, (namespace, pod, container), ["sh", "-c", _READ], stdin=False
             )
             output = run_to_end(program, _TIMEOUT, f"the assertions of {service}")
+        except DeadlineExceeded as error:  # a pause has frozen the command too
+            return LabError(str(error))
         except LabError as error:
             return error
         if output.code:
