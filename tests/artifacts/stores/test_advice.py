@@ -367,6 +367,7 @@ def test_complete_a_backup(site: Site, remedy: str, capsys: pytest.CaptureFixtur
         assert remedy in capsys.readouterr().err
         if remedy == "forget":
             store.forget("plan")
+            store.save("notes", artifact_with("new"))  # an empty backup would replace no file
         else:
             assert site.renew("first", "second") == 0
         assert command(*backup) == 0
