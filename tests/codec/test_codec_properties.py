@@ -23,6 +23,8 @@ from laila.errors import Corrupt, LimitExceeded, UnsupportedType
 from tests.support.effort import amount
 from tests.support.sameness import essence, limited
 
+# A mutation may rename a field. From then on, the process rightly warns whenever it encodes that class.
+pytestmark = pytest.mark.filterwarnings("ignore:this program has read a Box with the fields")
 quick = settings(deadline=None, suppress_health_check=list(HealthCheck), derandomize=False, database=None)
 
 
