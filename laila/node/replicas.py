@@ -25,7 +25,7 @@ from laila.node.settings import ListenAddress, checked_name, distinct, kind_of, 
 from laila.replication import timeouts
 from laila.replication.addresses import node_address
 from laila.replication.states import BEHIND, BLANK, OK, REBUILDING, UNREACHABLE
-from laila.system.keyring import Keyring, Role
+from laila.system.keyring import Keyring
 
 if TYPE_CHECKING:
     from laila.node.discovery import Discovery
@@ -103,7 +103,7 @@ class ServedReplica:
         )
         self.service.creation_refusal = "its node is still starting"
         self.service.start()
-        policy.services.offer(SERVICE + self.name, self.service, role=Role.READ, inline=True)
+        policy.services.offer_inline(SERVICE + self.name, self.service)
         self._own = OWN
         # A peer should get QuorumLost rather than a timeout, even if its call first had to wait for a worker.
         self._transport = RemoteTransport([OWN], policy, secret, self.service)
@@ -237,7 +237,7 @@ class ServedReplica:
 
     def _survey(self, discovery: Discovery) -> str:
         """Return why this replica cannot be taken for part of a new cluster, or ""."""
-        from laila.replication.links import answer_of, submit
+        from laila.replication.links import Call
         from laila.replication.protocol import ANY, View
 
         unanswered = discovery.unresolved_reasons()
@@ -247,8 +247,7 @@ class ServedReplica:
                 if peer is None or not peer.connected:
                     unanswered.append(f"{dialer.address} does not answer")
                     continue
-                (answer := submit(peer, self.name, View(ANY))).finish(timeouts.ANSWER)
-                if members := answer_of(answer)["members"]:
+                if members := Call(peer, self.name, View(ANY)).wait(timeouts.ANSWER)["members"]:
                     self.service.known_members = [address for _, address, _ in members]
                     return (
                         f"{dialer.address} has the store: a member is rebuilt while a majority works, a new node needs "

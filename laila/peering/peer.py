@@ -26,7 +26,7 @@ from laila.peering.limits import Limits
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.link import Link
 from laila.peering.transport.multiplexer import LinkState
-from laila.peering.verbs.call_future import CallFuture
+from laila.peering.verbs.call_future import CallFuture, LinkFuture
 from laila.peering.verbs.memory_api import FORKED, MemoryApi
 from laila.peering.verbs.versioned_calls import VersionedFuture
 from laila.peering.verbs.versioned_operations import SERVICE
@@ -171,17 +171,32 @@ class RemoteMemory(MemoryApi):
         self, future: CallFuture, op: Opcode, pool: str | None, arguments: Any, buffers: Sequence[Buffer]
     ) -> None:
         ids = future.ids and resolve_ids(future.ids, nicknames=future.op is not MEMORIZE)
-        timeout = self.communication.limits.request_timeout
         if (failover := self._failover) is not None and future.op not in _NODE_OPS:
+            timeout = self.communication.limits.request_timeout
             envelope = pack_call(op, pool, arguments, None)
             failover.submit(future, lambda link: link.submit(envelope, buffers, future, timeout, ids))
-            return
+        else:
+            self.enqueue(future, op, pool, arguments, buffers, ids)
+
+    def enqueue(
+        self,
+        future: LinkFuture,
+        op: Opcode,
+        pool: str | None,
+        arguments: Any,
+        buffers: Sequence[Buffer],
+        ids: Sequence[str] = (),
+        *,
+        send: bool = True,
+    ) -> Link:
+        """Pass a request to `Link.submit`, and return the link. Raises PeerLost."""
+        timeout = self.communication.limits.request_timeout
         link, route = self._route()
         while True:
             future.driver = link
             try:
                 envelope = pack_call(op, pool, arguments, route)
-                link.submit(envelope, buffers, future, timeout, ids)
+                link.submit(envelope, buffers, future, timeout, ids, send=send)
             except PeerLost as error:
                 # This link may have been retired in the meantime because it was one of two. Then the other link is
                 # used.
@@ -189,7 +204,7 @@ class RemoteMemory(MemoryApi):
                 if link is before or error.executed != "no":
                     raise
             else:
-                return
+                return link
 
     @property
     def pools(self) -> list[dict[str, Any]]:
@@ -265,7 +280,9 @@ class Peer(RemoteMemory):
         address: The remote address of the link.
     """
 
-    _unlisted = "communication failover_address instance last_link link link_for_calls lost_at replaced"
+    _unlisted = (
+        "communication enqueue failover_address instance last_link link link_for_calls lost_at replaced"
+    )
 
     def __init__(self, communication: PeerOwner, global_id: str) -> None:
         super().__init__(communication)
@@ -372,7 +389,7 @@ class Peer(RemoteMemory):
 class RelayedPeer(RemoteMemory):
     """A node that is reached through a peer, which relays the encoded bytes and never decodes them."""
 
-    _unlisted = "communication"
+    _unlisted = "communication enqueue"
 
     def __init__(self, communication: PeerOwner, via: Peer, target: str) -> None:
         super().__init__(communication)

@@ -13,7 +13,7 @@ from functools import partial
 from laila.errors import Busy
 from laila.system import forks
 
-_LINGER = 1.0
+LINGER = 1.0
 """Seconds for which the thread waits for another timer before it ends."""
 
 
@@ -66,7 +66,7 @@ class Timers:
     def _next(self) -> Callable[[], object] | None:
         """Wait for the next call that is due. None ends the thread."""
         with self._changed:
-            while self._changed.wait_for(lambda: self._due, _LINGER):
+            while self._changed.wait_for(lambda: self._due, LINGER):
                 if (left := self._due[0][0] - time.monotonic()) > 0:
                     self._changed.wait(left)
                 elif call := self._calls.pop(heapq.heappop(self._due)[1], None):

@@ -19,7 +19,7 @@ from laila.node import daemon, scaling, stopping
 from laila.node.config import load
 from laila.node.replicas import ServedReplica
 from laila.node.settings import ListenAddress
-from laila.replication.links import submit
+from laila.replication.links import Call
 from laila.replication.raft.leader import Leader
 from laila.replication.raft.messages import Membership
 from tests.node.replicated_nodes import content, text
@@ -243,7 +243,7 @@ def test_a_pod_stays_until_its_clients_have_found_the_others(
     wait_until(lambda: pods.verdict(0) == "ok", "a settled cluster")
     with Policy() as client:
         for address in addresses[:2]:
-            submit(client.peers[client.add_peer(address, nodes.secret)], "store", ("view", "", None)).wait()
+            Call(client.peers[client.add_peer(address, nodes.secret)], "store", ("view", "", None)).wait()
         assert pods.verdict(0) != "ok"
         client.add_peer(addresses[2], nodes.secret)
         wait_until(lambda: pods.verdict(0) == "ok", "the client's link")

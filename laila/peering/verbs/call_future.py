@@ -13,6 +13,7 @@ import os
 import sys
 import threading
 import weakref
+from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -91,7 +92,44 @@ def left_to_parent() -> Iterator[None]:
     _unread.clear()
 
 
-class CallFuture(Future):
+class LinkFuture(Future):
+    """A future that a link can complete, as its `PendingCall`."""
+
+    __slots__ = ("_progressed_at", "long_poll", "service")
+
+    long_poll: bool
+    """Set on a call that only waits for a write. A link that is closing or full does not wait for its answer."""
+    service: str
+    """Set on a call of a service: its name."""
+
+    @abstractmethod
+    def answered(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> None:
+        """Complete the future with a peer's reply."""
+
+    def failed(self, error: LailaError) -> None:
+        retry = getattr(self.driver, "retry", None)  # see failover.py
+        if retry is None or not retry(self, error):
+            self.reject(error)
+
+    def progressed(self, now: float) -> None:
+        self._progressed_at = now
+
+    @property
+    def progressed_at(self) -> float:
+        """The monotonic time at which its link last saw this call make progress; minus infinity if it never did."""
+        return getattr(self, "_progressed_at", -math.inf)
+
+    def abandon(self) -> None:
+        """Cancel the call if it is still in progress, so that the other node stops working on it.
+
+        The call may have taken effect anyway.
+        """
+        if (cancel := getattr(self.driver, "cancel", None)) is not None:
+            self._observed = True
+            cancel(self)
+
+
+class CallFuture(LinkFuture):
     """The future of one call."""
 
     _unlisted = (
@@ -99,23 +137,16 @@ class CallFuture(Future):
         "long_poll read service stored"
     )
     __slots__ = (
-        "_progressed_at",
         "_retained",
         "entries",
         "ids",
         "keep",
-        "long_poll",
         "named",
         "op",
         "persist",
         "plural",
-        "service",
     )
 
-    long_poll: bool
-    """Set on a call that only waits for a write. A link that is closing or full does not wait for its answer."""
-    service: str
-    """Set on a call of a service: its name."""
     _retained: list[Encoded | bytes]
     """After `data` has handed out the answer's memory: each small record, and the head of each large one."""
 
@@ -191,28 +222,6 @@ class CallFuture(Future):
         else:
             self.reject(error, False)
         return self._run_callbacks if self._callbacks else None
-
-    def failed(self, error: LailaError) -> None:
-        retry = getattr(self.driver, "retry", None)  # see failover.py
-        if retry is None or not retry(self, error):
-            self.reject(error)
-
-    def progressed(self, now: float) -> None:
-        self._progressed_at = now
-
-    @property
-    def progressed_at(self) -> float:
-        """The monotonic time at which its link last saw this call make progress; minus infinity if it never did."""
-        return getattr(self, "_progressed_at", -math.inf)
-
-    def abandon(self) -> None:
-        """Cancel the call if it is still in progress, so that the other node stops working on it.
-
-        The call may have taken effect anyway.
-        """
-        if (cancel := getattr(self.driver, "cancel", None)) is not None:
-            self._observed = True
-            cancel(self)
 
     def read(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> Any:
         """The value in the reply, still encoded. Raises ProtocolError."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Hashable
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from laila.errors import Busy, Closed
 from laila.peering.futures import Future
@@ -17,13 +17,12 @@ from laila.system.mutex import new_mutex
 
 MAX_HOLD = 20.0
 """The longest time for which a request is held, in seconds. The caller then asks again."""
+ABANDONED = "the request was not finished, because its caller stopped waiting"
+_CLOSED = "the node was closed while this call waited for a write"
 
 
 class LongPoll(Future):
-    """An answer that several threads may try to give; the first one counts.
-
-    A service's handler may return one, and end it with its answer within `seconds`, at most `MAX_HOLD`.
-    """
+    """An answer that several threads may try to give; the first one counts. It takes at most `seconds`."""
 
     def __init__(self, seconds: float) -> None:
         super().__init__("a wait")
@@ -37,7 +36,7 @@ class LongPoll(Future):
             (self.reject if isinstance(outcome, BaseException) else self.resolve)(outcome)
 
     def abandon(self) -> None:
-        self.end(Closed("the request was not finished, because its caller stopped waiting"))
+        self.end(Closed(ABANDONED))
 
     # For a caller in this process, the poll takes the place of the link as the driver of its future.
 
@@ -48,37 +47,56 @@ class LongPoll(Future):
         self.abandon()
 
 
+class Held(Protocol):
+    """A request that waits for its answer."""
+
+    def end(self, outcome: Any) -> None: ...
+
+
 class LongPolls:
-    """The long polls that a node holds, by their source, such as a link."""
+    """The requests that a node holds, by their source, such as a link."""
 
     def __init__(self) -> None:
-        self._held: dict[Hashable, set[LongPoll]] = {}
+        self._held: dict[Hashable, set[Held]] = {}
         self._lock = new_mutex()
         self._closed = False
 
     def hold(self, poll: LongPoll, source: Hashable = None, limit: int | None = None) -> None:
-        """Keep a poll until it ends. It ends with Busy if its source has `limit` others."""
-        with self._lock:
-            held = self._held.setdefault(source, set())
-            full = limit is not None and len(held) >= limit
-            held.add(poll)
-        poll.add_done_callback(partial(self._release, source))
-        if self._closed:
-            self.close()
-        elif full:
-            advice = "wait for fewer entries at once, or give both nodes a larger Limits(max_requests=…)"
-            poll.end(Busy(f"{limit} calls of this link are waiting for a write already; {advice}"))
+        """Keep a poll until it ends. If `add` refuses it, it ends with that error."""
+        try:
+            self.add(source, poll, limit)
+        except (Busy, Closed) as error:
+            poll.end(error)
+        else:
+            poll.add_done_callback(partial(self.remove, source))
 
-    def _release(self, source: Hashable, poll: Any) -> None:
+    def add(self, source: Hashable, request: Held, limit: int | None) -> None:
+        """Keep a request until it is removed. Raises Closed, and Busy if its source has `limit` others."""
         with self._lock:
-            self._held[source].discard(poll)
-            if not self._held[source]:
+            if self._closed:
+                raise Closed(_CLOSED)
+            held = self._held.get(source) or set()
+            if limit is not None and len(held) >= limit:
+                advice = "wait for fewer entries at once, or give both nodes a larger Limits(max_requests=…)"
+                raise Busy(f"{limit} calls of this link are waiting for a write already; {advice}")
+            held.add(request)
+            self._held[source] = held
+
+    def remove(self, source: Hashable, request: Any) -> bool:
+        """Stop keeping a request. Of several threads that do so, only one gets True."""
+        with self._lock:
+            held = self._held.get(source)
+            if held is None or request not in held:
+                return False
+            held.remove(request)
+            if not held:
                 del self._held[source]
+        return True
 
     def close(self) -> None:
-        """End all polls, including later ones, with Closed."""
+        """End all requests with Closed, and refuse later ones."""
         with self._lock:
             self._closed = True
-            polls = [poll for held in self._held.values() for poll in held]
-        for poll in polls:
-            poll.end(Closed("the node was closed while this call waited for a write"))
+            requests = [request for held in self._held.values() for request in held]
+        for request in requests:
+            request.end(Closed(_CLOSED))

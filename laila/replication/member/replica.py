@@ -95,6 +95,13 @@ class Replica:
         member = self.member
         return member is not None and (bool(self._guard(self._flush)) or self.member not in (member, None))
 
+    @property
+    def flush_at(self) -> float:
+        """The monotonic time at which a node must call `flush` again, even if nothing has happened."""
+        if self.member is None or self.member.leadership is None:
+            return math.inf
+        return self.member.leadership.hedge.deadline
+
     def commit(self) -> None:
         """Leave the files so that another process can open them."""
         if self.member is not None:
