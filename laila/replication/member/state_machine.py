@@ -39,6 +39,7 @@ from laila.replication.storage.values import Values
 
 T = TypeVar("T")
 Steps = Generator[None, None, T]
+Decided = Callable[[Result], object]
 
 MAX_SESSIONS = 4096
 MAX_RESULTS = 1 << 16
@@ -127,13 +128,21 @@ class StateMachine:
         self.next_due = math.inf
         self._find_next_due()
 
-    def apply(self, index: int, entry: LogEntry) -> Steps[Result | None]:
-        """Apply the next entry. The table must be neither read nor committed until the generator has ended."""
+    def apply(self, index: int, entry: LogEntry, decided: Decided | None = None) -> Steps[Result | None]:
+        """Apply the next entry. The table must be neither read nor committed until the generator has ended.
+
+        `decided` may get the result before the last row is written, so that a client need not wait for that.
+        """
         header, result = self.table.header, None
         if entry.data:
             command = decode_command(entry.data)
             if isinstance(command, Commit):
-                result = yield from self._run(command.transaction, header.offset + index, command.time)
+                result = yield from self._run(
+                    command.transaction,
+                    header.offset + index,
+                    command.time,
+                    None if entry.values else decided,
+                )
                 if entry.values and result.status == Status.COMMITTED:  # otherwise its client may try again
                     self._retention.end(WRITE, command.transaction.lease)
             elif isinstance(command, Expire):
@@ -186,14 +195,15 @@ class StateMachine:
                     keepers = self.table.labelled(row.keeper, row.keeper + b"\0")
                     groups.append(itertools.takewhile(has_expired, keepers))  # one that lasts is enough
 
-    def _run(self, transaction: Transaction, revision: int, time: float) -> Steps[Result]:
+    def _run(
+        self, transaction: Transaction, revision: int, time: float, decided: Decided | None
+    ) -> Steps[Result]:
         if earlier := self.sessions.earlier_result(transaction, revision):
             return earlier
         if transaction.seen >= revision:
             result = Result(Status.ROLLED_BACK, revision)
         else:
-            operations = self._parts(transaction) if transaction.parts else transaction.operations
-            result = yield from self._execute(operations, revision, time)
+            result = yield from self._execute(transaction, revision, time, decided)
         self.sessions.record(transaction, result)
         return result
 
@@ -203,11 +213,18 @@ class StateMachine:
                 raise TableDamaged("a part of the next transaction is missing or damaged")
             yield from decode_part(data)
 
-    def _execute(self, operations: Iterable[Operation], revision: int, time: float) -> Steps[Result]:
+    def _execute(
+        self, transaction: Transaction, revision: int, time: float, decided: Decided | None
+    ) -> Steps[Result]:
         """The comparisons come first, so nothing has been written when one of them fails."""
-        deleted, last_writes = 0, dict[bytes, int]()
+        operations = self._parts(transaction) if transaction.parts else transaction.operations
+        deleted = 0
+        last_writes: dict[bytes, int] = {}
         for count, operation in enumerate(operations, 1):
             if isinstance(operation, Put):
+                publishes = self.changed_files or operation.key.startswith(FILE)
+                if decided is not None and count == len(transaction.operations) and not publishes:
+                    decided(Result(Status.COMMITTED, revision, deleted))
                 self._put(operation, revision, time)
             elif isinstance(operation, IfRevision):
                 row = self.table.get(operation.key, value=False)
