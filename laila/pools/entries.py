@@ -23,7 +23,6 @@ takes the entry away from the manifest without a lookup. Digests ignore the orig
 
 from __future__ import annotations
 
-import io
 import time
 from collections.abc import Callable
 from enum import Enum
@@ -60,6 +59,9 @@ MAX_TIME = 1e11
 EXPIRING = b"\x98"
 """The first byte of a record that expires: msgpack's code for a list of eight. Reads need not parse other records."""
 _MAX_TTL = 1e10
+_SHORT_LIST = 0x90
+"""With its length added, msgpack's code for a list of up to 15 items."""
+_USUAL_HEADER = 256
 _LENGTHS = (4, 5, 6, 8)
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes, complex})
 _MISSING: Final = object()
@@ -634,20 +636,25 @@ def header_of(record: Encoded) -> tuple[bytes, str | None]:
 
 def _header_fields(head: bytes) -> tuple[list[Any], int]:
     """Return the unchecked fields before the payload, and the payload's offset. No fields if they cannot be read."""
-    size = len(head)
-    reader = msgpack.Unpacker(
-        io.BytesIO(head),
-        read_size=min(size + 1, 256),
-        max_buffer_size=size + 1,
-        max_array_len=_LENGTHS[-1],
-        max_map_len=0,
-        unicode_errors="surrogatepass",
-    )
-    try:
-        count = reader.read_array_header()
-        return [reader.unpack() for _ in range(count - 1)] if count in _LENGTHS else [], reader.tell()
-    except (ValueError, msgpack.UnpackException):
+    count = head[0] - _SHORT_LIST if head else 0
+    if count not in _LENGTHS:
         return [], 0
+    size = _USUAL_HEADER
+    while True:
+        # In a list that is one item shorter, the payload is extra data. An `Unpacker` takes far longer to create.
+        beginning = bytes((head[0] - 1,)) + head[1:size]
+        try:
+            fields = msgpack.unpackb(
+                beginning, max_array_len=_LENGTHS[-1], max_map_len=0, unicode_errors="surrogatepass"
+            )
+        except msgpack.ExtraData as rest:
+            return rest.unpacked, len(beginning) - len(rest.extra)
+        except (ValueError, msgpack.UnpackException):
+            if size >= len(head):
+                return [], 0
+            size *= 16
+        else:
+            return fields, len(beginning)
 
 
 def _is_time(seconds: object) -> bool:

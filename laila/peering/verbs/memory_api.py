@@ -139,7 +139,7 @@ class MemoryApi(HtmlRepr, ABC):
             return future
         node, store = self, pool_nickname
         if pool is not None or policy is not None or others:
-            if source := self._source(others):
+            if others and (source := self._source(others)):
                 wanted = _ids(args, entries, None, None, "memorize", whole=True)
                 return _copy(*wanted, source, source[0]._resolve_target(pool, policy, pool_nickname, others))
             node, store = self._resolve_target(pool, policy, pool_nickname, others)
@@ -208,7 +208,7 @@ class MemoryApi(HtmlRepr, ABC):
             return self._start_versioned(VersionedRequest(READ, ids[0]), name, place)
         node, store = self, pool_nickname
         if pool is not None or policy is not None or others:
-            if source := self._source(others):
+            if others and (source := self._source(others)):
                 wanted = _ids(args, entry_ids, nickname, evolution, "remember", whole=True)
                 return _copy(
                     *wanted, source[0]._resolve_target(pool, policy, pool_nickname, others), source, persist

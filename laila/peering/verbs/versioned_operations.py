@@ -193,7 +193,8 @@ class VersionedOperation(LongPoll):
             self._run()
             return
         try:
-            self._executor.submit(self._run, order, pool=self._pools[0], defer=defer)
+            if not (defer and self._executor.defer(self._run, lambda: order, self._pools[0])):
+                self._executor.submit(self._run, order, pool=self._pools[0])
         except LailaError as error:
             self.end(error)
 

@@ -71,7 +71,8 @@ class CatchUp:
         log, first = self._raft.log, request.previous_index + 1
         if request.term < self._raft.term or log.term(request.previous_index) != request.previous_term:
             return request  # Raft refuses it
-        admitted, wanted = len(request.entries), dict[bytes, int]()
+        admitted = len(request.entries)
+        wanted: dict[bytes, int] = {}
         for offset, entry in enumerate(request.entries):
             if entry.values and log.term(first + offset) != entry.term:
                 lacking, arriving = self._lacking(entry, request.term)

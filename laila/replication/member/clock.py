@@ -32,9 +32,9 @@ def time_bounds(exchange: Exchange, host: Host, header: Header) -> tuple[float, 
         return earliest, latest
     # Another member has read its clock after it was asked, and before its answer arrived.
     lower, upper = [own], [own]
-    for asked_at, answered_at, sender in answers:
-        lower.append(sender.time + now - answered_at)
-        upper.append(sender.time + now - asked_at)
+    for answer in answers:
+        lower.append(answer.sender.time + now - answer.answered_at)
+        upper.append(answer.sender.time + now - answer.asked_at)
     if len(answers) < needed:
         return -math.inf, max(upper)
     # At least one clock of a quorum is right.

@@ -12,6 +12,8 @@ from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
 
+from msgspec import Struct
+
 from laila.replication import timeouts
 from laila.replication.addresses import is_usable
 from laila.replication.member.agreement import Agreement
@@ -34,9 +36,10 @@ from laila.replication.storage.directory import Directory
 _RESPONSES = (AppendResponse, HeartbeatResponse, VoteResponse)
 _FROM_LEADER = (Heartbeat, AppendRequest)
 _ASKED_AT = attrgetter("asked_at")
+_ROOM = attrgetter("sender.room")
 
 
-class Answer(NamedTuple):
+class Answer(Struct):
     """A member's answer, given between two monotonic times of this one."""
 
     asked_at: float
@@ -163,6 +166,11 @@ class Exchange:
         while len(answers) > needed and answers[-1].asked_at < oldest:
             answers.pop()
         return answers, needed
+
+    @property
+    def least_room(self) -> int:
+        """The room of the fullest member that has ever answered, or of this one if that is less."""
+        return min((self.room, *map(_ROOM, self._answers.values())))
 
     def _members(self) -> _Roster:
         membership, own = self._raft.log.membership, self._raft.id

@@ -9,8 +9,9 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from laila.replication.commands import FILE, MAX_PART, Adjust, Delete, Operation, Put, decode_command
 from laila.replication.raft.messages import LogEntry
@@ -23,12 +24,13 @@ _FEW_WRITES = 4
 _FEW_ROWS = 16
 
 
-@dataclass(slots=True)
-class Footprint:
+class Footprint(Struct):
     """The number of writes in a command, and the bytes that they add to the table and its history."""
 
     writes: int = 0
     added: int = 0
+    has_ttl: bool = False
+    """Whether one of them has a time to live."""
 
     @classmethod
     def of(cls, operations: Iterable[Operation]) -> Footprint:
@@ -41,6 +43,7 @@ class Footprint:
         if type(operation) is Put:
             self.writes += 1
             self.added += _size_of_put(operation)
+            self.has_ttl |= operation.ttl is not None
         elif type(operation) is Delete:
             self.writes += 1
             self.added += 2 * len(operation.key)

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from msgspec import Struct
+
 from laila.replication.raft.leader import ELECTION_TICKS, Leader
 from laila.replication.raft.log import Applied, RaftLog
 from laila.replication.raft.messages import (
@@ -25,6 +27,7 @@ from laila.replication.raft.messages import (
     VoteResponse,
 )
 
+_RESPONSES = (AppendResponse, HeartbeatResponse)
 _MAX_BACKOFF = 4
 _PROMPT_TICKS = 3
 """The longest wait for an election after a start, and when the leader is known to be gone."""
@@ -37,7 +40,7 @@ class HardState(NamedTuple):
     vote: str = ""
 
 
-class Ready(NamedTuple):
+class Ready(Struct):
     """The work for Raft's caller: send `early`, write `state` and `entries` durably, then send `messages`."""
 
     early: list[tuple[str, Message]]
@@ -122,7 +125,7 @@ class Raft:
         elif message.term < self.term:
             if isinstance(message, AppendRequest | Heartbeat):  # its sender steps down when it sees this term
                 self._send(sender, HeartbeatResponse(self.term, 0))
-        elif isinstance(message, AppendResponse | HeartbeatResponse):
+        elif isinstance(message, _RESPONSES):
             if message.term > self.term:
                 self._follow(message.term)
             elif self.leader is not None:
@@ -136,13 +139,15 @@ class Raft:
 
     def ready(self) -> Ready:
         """Return the pending work. Call `persisted` after its write, and before any other method."""
-        log, leader, state = self.log, self.leader, HardState(self.term, self._vote)
+        log = self.log
+        leader = self.leader
+        state = self._saved if self._saved == (self.term, self._vote) else HardState(self.term, self._vote)
         if leader is not None:
             leader.flush()
         messages, self._outbox = self._outbox, []
         # Entries that no follower has yet cannot commit, so they wait and share the next fsync.
         wait = leader is not None and leader.sent <= log.stable and leader.needs_followers
-        entries = [] if wait else log.slice(log.stable + 1)
+        entries = [] if wait or log.stable == log.last else log.slice(log.stable + 1)
         if state == self._saved and leader is not None:  # it writes while its followers do (10.2.1)
             return Ready(messages, state if entries else None, log.stable + 1, entries, [])
         return Ready(

@@ -191,9 +191,9 @@ def flush_drive(descriptor: int) -> None:
 
     On macOS, fsync leaves the data in the drive's cache, and F_FULLFSYNC empties that cache (fcntl(2) there).
     """
-    if hasattr(fcntl, "F_FULLFSYNC"):
+    if command := vars(fcntl).get("F_FULLFSYNC"):  # `hasattr` would build an error message for every fsync
         try:
-            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+            fcntl.fcntl(descriptor, command)
         except OSError as error:
             if error.errno not in _NO_FLUSH:
                 raise
