@@ -9,7 +9,7 @@ import pytest
 
 from laila.peering.transport.pollers import FORCE
 
-BOTH_POLLERS = ("calls", "claims", "connections", "liveness", "slow_links")
+BOTH_POLLERS = ("calls", "claims", "connections", "inbox", "liveness", "slow_links")
 """The other files test the layers above. They use the portable poller on macOS, and in tests/platforms."""
 
 

@@ -13,6 +13,7 @@ import pytest
 
 from laila.errors import Busy, Closed
 from laila.peering.verbs.keyed_executor import KeyedExecutor
+from laila.pools import MemoryPool
 
 
 @pytest.fixture
@@ -77,29 +78,52 @@ def test_a_closed_executor_refuses_calls(executor: KeyedExecutor) -> None:
 
 
 def test_a_deferred_call_runs_in_the_thread_that_waits_and_otherwise_in_a_worker() -> None:
-    executor, threads = KeyedExecutor(2, "test"), queue.SimpleQueue[int]()
+    threads = queue.SimpleQueue[int]()
+    with mock.patch("laila.peering.verbs.keyed_executor.Watchdog") as watchdog:
+        executor = KeyedExecutor(2, "test")
 
-    def submit() -> None:
-        executor.submit(lambda: threads.put(threading.get_ident()), defer=True)
+    def defer() -> bool:
+        return executor.defer(lambda: threads.put(threading.get_ident()), list, MemoryPool())
 
-    with mock.patch("laila.peering.verbs.keyed_executor.call_later") as call_later:
-        executor.run_deferred()
-        submit()
-        executor.run_deferred()
-        assert threads.get_nowait() == threading.get_ident()
-        submit()
-        assert threads.empty()
-        call_later.call_args.args[1]()
-        assert threads.get(timeout=30) != threading.get_ident()
+    assert not defer()
+    executor.run_deferred()
+    assert defer()
+    executor.run_deferred()
+    assert threads.get_nowait() == threading.get_ident()
+    assert defer()
+    assert threads.empty()
+    assert watchdog.return_value.feed.call_count == 2
+    watchdog.call_args.args[1]()
+    assert threads.get(timeout=30) != threading.get_ident()
     executor.close()
+
+
+def test_a_call_waits_for_a_deferred_one_on_its_key_that_is_running() -> None:
+    pool = MemoryPool()
+    order = []
+    with mock.patch("laila.peering.verbs.keyed_executor.Watchdog"):
+        executor = KeyedExecutor(1, "test")
+
+    def first() -> None:
+        passed = threading.Event()
+        executor.submit(lambda: order.append("second"), ["key"], pool=pool)
+        executor.submit(passed.set, ["other"], pool=pool)
+        assert passed.wait(30)
+        order.append("first")
+
+    executor.run_deferred()
+    assert executor.defer(first, lambda: ["key"], pool)
+    executor.run_deferred()
+    executor.close(30)
+    assert order == ["first", "second"]
 
 
 def test_a_deferred_call_is_not_lost_at_exit() -> None:
     program = (
         "from laila.peering.verbs import keyed_executor\n"
-        "keyed_executor.call_later = lambda *_: None\n"
+        "keyed_executor.Watchdog.feed = lambda *_: None\n"
         "executor = keyed_executor.KeyedExecutor(1, 'test')\n"
         "executor.run_deferred()\n"
-        "executor.submit(lambda: print('ran'), defer=True)\n"
+        "assert executor.defer(lambda: print('ran'), list, None)\n"
     )
     assert subprocess.check_output([sys.executable, "-c", program], timeout=60) == b"ran\n"

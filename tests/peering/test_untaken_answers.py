@@ -12,10 +12,10 @@ import pytest
 from laila import Manifest, Policy, constant
 from laila.errors import Busy, DeadlineExceeded, EntryNotFound, LimitExceeded
 from laila.peering.limits import MIB
+from laila.peering.services import Respond
 from laila.peering.transport.authorities import credential
-from laila.peering.verbs.long_poll import LongPoll
 from laila.peering.wire import frames as wire
-from laila.peering.wire.messages import Opcode, ServiceAnswer, pack_call, unpack_error
+from laila.peering.wire.messages import Opcode, pack_call, unpack_error
 from laila.pools import FilesystemPool, MemoryPool, SqlitePool
 from laila.system.keyring import Role
 from tests.peering.hand_moved import QUIET, hand_moved
@@ -132,17 +132,15 @@ def test_links_that_read_are_slowed_and_not_closed_by_their_backlogs(tmp_path: P
 
 @pytest.mark.parametrize("role", [Role.READ, Role.NODE])
 def test_the_unread_answers_of_a_replica_to_clients_have_one_bound(role: Role) -> None:
-    def read(*_: object) -> LongPoll:
+    def read(caller: object, fields: object, buffers: object, respond: Respond) -> None:
         """Answer as a replica does: from the I/O thread, with a value that no budget has granted."""
-        poll = LongPoll(20)
-        poll.end(ServiceAnswer({}, [bytes(next(sizes) * MIB)]))
-        return poll
+        respond(({}, [bytes(next(sizes) * MIB)]))
 
     sizes = iter([4, 3, 3])  # each fits its link, but the bound for all is 8 MiB
     limits = replace(QUIET, max_body=8 * MIB, body_budget=16 * MIB, outbox=4 * MIB)
     secret = SECRET if role is Role.NODE else credential(SECRET, role)
     with node("hub", limits=limits) as (hub, listener), ExitStack() as stack:
-        hub.communication.services.offer("table", read, role=Role.READ, inline=True)
+        hub.communication.services.offer_inline("table", read)
         links = []
         for _ in range(3):
             idle = stack.enter_context(hand_moved(listener.port, secret))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import os
 import random
 import sys
@@ -52,6 +53,9 @@ class Machine:
         self.replica: Replica | None = None
         self.paused_until = self.clock_offset = 0.0
         self._flush_due = False
+        self._flush_at = math.inf
+        self.slowness = 0.0
+        """The seconds by which its answers are late."""
         self.jobs: list[Thread] = []
 
     @property
@@ -127,8 +131,16 @@ class Machine:
         assert replica is not None
         if replica.flush():
             self.run(lambda: None)
+        if self._flush_at != replica.flush_at < math.inf:
+            self._flush_at = replica.flush_at
+            self._later(self._flush_at - self.now(), self._flush_if_due, self._survive)
         if replica.member is not None:
             self._cluster.invariants.check(replica.member)
+
+    def _flush_if_due(self) -> None:
+        if self.replica is not None and self.replica.flush_at <= self.now() + 1e-9:
+            self._cluster.counts["hedges"] += 1
+            self.run(lambda: None)
 
     def _tick(self) -> None:
         assert self.replica is not None
@@ -203,6 +215,7 @@ class Cluster(Scheduler):
         machines: By address.
         loss: The share of the messages that are lost, and of those that are repeated.
         lateness: The share of the messages that take up to 1.5 s.
+        max_delay: The seconds that the other messages take at most.
         cut: The pairs of nodes between which no message passes.
         probing: Whether every leader is asked for a read at each tick.
     """
@@ -211,6 +224,7 @@ class Cluster(Scheduler):
         super().__init__()
         self.chance, self.root, self._size = chance, root, size
         self.loss = self.lateness = 0.0
+        self.max_delay = 0.02
         self.invariants, self.counts = Invariants(lambda: self.now), Counter[str]()
         self.cut: set[tuple[str, str]] = set()
         self.probing = False
@@ -296,7 +310,7 @@ class Cluster(Scheduler):
     # -- the network --
 
     def delay(self) -> float:
-        return self.chance.uniform(MIN_DELAY, 1.5 if self.chance.random() < self.lateness else 0.02)
+        return self.chance.uniform(MIN_DELAY, 1.5 if self.chance.random() < self.lateness else self.max_delay)
 
     def disk_delay(self) -> float:
         return self.chance.uniform(0, 0.3 if self.chance.random() < self.lateness else 0.005)
@@ -316,7 +330,7 @@ class Cluster(Scheduler):
 
         def answer(value: Any) -> None:
             if self.delivers(target, source):
-                self.after(self.delay(), partial(finish, value))
+                self.after(self.delay() + target.slowness, partial(finish, value))
             else:
                 self.after(patience, partial(finish, Unreachable("the answer was lost")))
 

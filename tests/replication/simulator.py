@@ -30,7 +30,7 @@ from laila.lab.checkers import swaps
 from laila.lab.checkers.verdict import Verdict
 from laila.replication import client, timeouts
 from laila.replication.admin import Admin
-from laila.replication.member import expiry, requests, retention, state_machine, transfers
+from laila.replication.member import expiry, hedge, requests, retention, state_machine, transfers
 from laila.replication.protocol import ANY, OpenSnapshot
 from laila.replication.raft import leader
 from laila.replication.storage import history, snapshots, table, wal
@@ -51,6 +51,8 @@ def small_limits(chance: random.Random) -> Iterator[None]:
     limits: list[tuple[Any, dict[str, Any]]] = [
         (wal, {"PADDING": bytes(choice((0, 300)))}),
         (leader, {"MAX_APPEND_BYTES": choice((1, 1, 300, 1 << 20))}),
+        (leader, {"MAX_WITHHELD_BYTES": choice((500, 1 << 20)), "APPENDS_PER_TICK": choice((1, 1, 2))}),
+        (hedge, {"DELAY": choice((0.005, hedge.DELAY, 0.08))}),
         (retention, {"STALLED_BYTES": choice((0, 2000)), "MOVING_BYTES": 4000}),
         (table, {"CACHE_KIB": choice((8, 2000))}),
         (table.Table, {"journal_size": lambda _: 0}),

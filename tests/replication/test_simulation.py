@@ -30,7 +30,14 @@ def test_the_store_stays_safe_and_recovers(part: int, tmp_path: Path) -> None:
         except Violation as violation:
             raise AssertionError(f"seed {seed}: {violation}") from violation
     if SEEDS >= 50 * PARTS:
-        reached = "snapshots", "memberships", "power lost during an fsync", "lost disk", "flipped bit"
+        reached = (
+            "snapshots",
+            "hedges",
+            "memberships",
+            "power lost during an fsync",
+            "lost disk",
+            "flipped bit",
+        )
         assert all(totals[name] for name in reached), totals
 
 
