@@ -58,7 +58,7 @@ RUN /pip/bin/pip --python /opt/laila/bin/python install --no-index --no-compile 
     done && \
     rm -f /opt/laila/bin/jp.py /opt/laila/bin/f2py /opt/laila/bin/numpy-config && \
     /opt/laila/bin/python -m compileall -q -j 0 --invalidation-mode unchecked-hash /opt/laila/lib && \
-    /opt/laila/bin/python -c "import apsw, boto3, cryptography.x509, msgpack, msgspec, numpy, prometheus_client, psycopg" && \
+    /opt/laila/bin/python -c "import apsw, blake3, boto3, cryptography.x509, msgpack, msgspec, numpy, prometheus_client, psycopg" && \
     python3 -c "$SETTLE" /opt/laila
 
 FROM packages AS laila

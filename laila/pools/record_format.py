@@ -9,7 +9,7 @@ other than a-z 0-9 - _ become =xx. A key that is too long for that gets its hash
 the key.
 
 The checksum detects accidents (a bad block, half a copy), not forgery: a user who can write to the directory can write
-entries.
+entries. Replicas leave it out, because their client verifies a digest of the same bytes.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ _PLAIN = b"abcdefghijklmnopqrstuvwxyz0123456789-_"
 _BYTE_ESCAPES = [chr(byte) if byte in _PLAIN else f"={byte:02x}" for byte in range(256)]
 
 
-def pack(key: bytes, record: Encoded) -> list[bytes | memoryview]:
-    """Return the parts of a record's file."""
+def pack(key: bytes, record: Encoded, *, crc: bool = True) -> list[bytes | memoryview]:
+    """Return the parts of a record's file. Without `crc`, its checksum is zero."""
     views = [memoryview(buffer) for buffer in record.buffers]
     front = struct.pack("<IIQ", len(key), len(views), len(record.head))
     if views:
@@ -58,8 +58,9 @@ def pack(key: bytes, record: Encoded) -> list[bytes | memoryview]:
         pieces += [bytes(padding), view] if view.nbytes else [bytes(padding)]
         position += padding + view.nbytes
     checksum = 0
-    for piece in pieces:
-        checksum = zlib.crc32(piece, checksum)
+    if crc:
+        for piece in pieces:
+            checksum = zlib.crc32(piece, checksum)
     return [struct.pack("<8sHHI", _MAGIC, _FORMAT, 0, checksum), *pieces]
 
 
@@ -71,7 +72,7 @@ def packed_size(key: bytes, record: Encoded) -> int:
     return size
 
 
-def unpack(data: Buffer, key: bytes, path: Path | str) -> Encoded:
+def unpack(data: Buffer, key: bytes, path: Path | str, *, crc: bool = True) -> Encoded:
     """Return the record in a file's content, without copying buffers. Raises Corrupt, which names `path`."""
     view = memoryview(data).toreadonly()
     buffers.count_small(len(view))
@@ -82,7 +83,7 @@ def unpack(data: Buffer, key: bytes, path: Path | str) -> Encoded:
         raise Corrupt(f"{path} is damaged, or is not a laila entry: it does not begin with {_MAGIC!r}")
     if version != _FORMAT or zero:
         raise Corrupt(f"{path} has format {version}.{zero}; this version of laila reads format {_FORMAT}.0")
-    if zlib.crc32(view[_CHECKED_FROM:]) != checksum:
+    if crc and zlib.crc32(view[_CHECKED_FROM:]) != checksum:
         raise Corrupt(
             f"{path} is damaged: its checksum is wrong; restore it from a replica and delete this file"
         )

@@ -9,13 +9,13 @@ the types keep every number that is computed from them within SQLite's integers,
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
 from typing import Annotated, Any, NamedTuple
 
 import msgpack
 import msgspec
+from blake3 import blake3
 from msgspec import Meta
 
 from laila.errors import BadValue
@@ -65,7 +65,7 @@ class Row(NamedTuple):
     """A key with its value. `value` is None for a large one, and where it was not requested.
 
     Attributes:
-        digest: The SHA-256 of the value.
+        digest: The BLAKE3 hash of the value.
         label: A second name, by which rows can be listed. Rows may share one.
         summary: A few bytes that such a listing returns in place of the value.
         expires: The Unix time from which the row is removed, by the members' clocks.
@@ -236,6 +236,6 @@ def _problem_of(put: Put, values: Mapping[bytes, int]) -> str:
         return "is not the name of an artifact's file"
     if put.value is None:
         return "" if values.get(put.digest) == put.size else "has a large value that is not listed"
-    if len(put.value) != put.size or hashlib.sha256(put.value).digest() != put.digest:
+    if len(put.value) != put.size or blake3(put.value).digest() != put.digest:
         return "has a value of another size or digest"
     return ""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import inspect
 from collections.abc import Sequence
 from operator import itemgetter
@@ -10,6 +9,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 import msgspec
+from blake3 import blake3
 from hypothesis import strategies as st
 from msgspec import inspect as types
 
@@ -147,12 +147,12 @@ def _of_type(kind: types.Type, known: Vocabulary) -> Strategy:
 
 def _with_digest(put: tuple[Any, ...]) -> tuple[Any, ...]:
     tag, key, value, *_ = put
-    return put if value is None else (tag, key, value, len(value), hashlib.sha256(value).digest(), *put[5:])
+    return put if value is None else (tag, key, value, len(value), blake3(value).digest(), *put[5:])
 
 
 def _large_write() -> Strategy:
     """The three steps of a large write, which come in any order."""
-    size, digest = len(UPLOADED), hashlib.sha256(UPLOADED).digest()
+    size, digest = len(UPLOADED), blake3(UPLOADED).digest()
     put = msgspec.to_builtins(Put(b"efree", None, size, digest), builtin_types=[bytes])
     return st.one_of(
         st.just(("upload", "", b"lease", digest, size, 0, UPLOADED, False)),

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import itertools
 from collections import Counter
 from pathlib import Path
 from typing import Any
 
 import pytest
+from blake3 import blake3
 from hypothesis import Phase, given, settings
 
 from laila import Policy, ReplicatedPool, constant
@@ -110,7 +110,7 @@ def test_a_credential_changes_only_what_it_may(nodes: Nodes, tmp_path: Path, rol
                 b"efree",
                 b"/free.maif",
                 b"lease",
-                hashlib.sha256(UPLOADED).digest(),
+                blake3(UPLOADED).digest(),
                 *digests,
             ],
             [0, 1, 2, len(UPLOADED), len(LARGE), revision],

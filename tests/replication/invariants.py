@@ -6,12 +6,13 @@ digest, and a member is ready only if it is a voter that has caught up, so that 
 
 from __future__ import annotations
 
-import hashlib
 import os
 from bisect import bisect
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
+
+from blake3 import blake3
 
 from laila.replication.member.host import Host
 from laila.replication.member.member import Member
@@ -142,7 +143,7 @@ class Invariants:
         """Check what is too expensive for every step. `flipped` has the inodes that a fault has damaged."""
         for file in os.scandir(member.directory.values.directory):
             if (file.path, file.inode()) not in self._verified and file.inode() not in flipped:
-                digest = hashlib.sha256(Path(file.path).read_bytes()).digest()
+                digest = blake3(Path(file.path).read_bytes()).digest()
                 require(digest.hex() == file.name, "a member counts a value that does not have its digest")
                 self._verified.add((file.path, file.inode()))
         if not self.paused and state_of(member, host)[0] == OK:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import itertools
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from blake3 import blake3
 from msgspec.structs import replace
 
 from laila.errors import BadValue, Busy, Corrupt, LailaError, LinkError, MixedReplicas, NotLeader, RolledBack
@@ -142,7 +142,7 @@ class Programs:
 
     def value(self, number: int, *, large: bool, salt: bytes = b"") -> bytes:
         data = (b"%d %b" % (number, salt)).ljust(LARGE if large else 0)
-        self.digests.add(hashlib.sha256(data).digest())
+        self.digests.add(blake3(data).digest())
         return data
 
     def new_value(self, *, large: bool) -> bytes:

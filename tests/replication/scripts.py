@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import shutil
 from typing import Any
+
+from blake3 import blake3
 
 from laila.replication.admin import Admin
 from laila.replication.client import Batch
@@ -56,7 +57,7 @@ def read(world: Cluster, key: bytes) -> bytes | None:
 
 
 def digest(value: bytes) -> bytes:
-    return hashlib.sha256(value).digest()
+    return blake3(value).digest()
 
 
 def rot(world: Cluster, machine: Machine, value: bytes) -> None:

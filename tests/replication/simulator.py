@@ -13,7 +13,6 @@ A run has these phases, and `invariants.py` is checked after every step of them:
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import logging
 import random
 import shutil
@@ -25,6 +24,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
+
+from blake3 import blake3
 
 from laila.lab.checkers import swaps
 from laila.lab.checkers.verdict import Verdict
@@ -164,7 +165,7 @@ class Simulation:
                 continue
             path = member.directory.values.path(row.digest)
             value = row.value or (path.read_bytes() if path.exists() else b"")
-            require(hashlib.sha256(value).digest() == row.digest, "a value is damaged")
+            require(blake3(value).digest() == row.digest, "a value is damaged")
             if row.key.startswith(b"/"):
                 path = member.directory.files.path(row.key)
                 require(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import math
 import random
 import shutil
@@ -12,6 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from blake3 import blake3
 
 from laila.errors import NotFound
 from laila.replication import protocol
@@ -28,7 +28,7 @@ from tests.support.effort import amount
 
 pytestmark = pytest.mark.linux
 ROWS = [
-    Row(key, number + 1, len(key), hashlib.sha256(key).digest(), b"label-%d" % (number % 7), value=key)
+    Row(key, number + 1, len(key), blake3(key).digest(), b"label-%d" % (number % 7), value=key)
     for number, key in enumerate(b"ekey-%03d" % number for number in range(120))
 ]
 

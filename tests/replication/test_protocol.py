@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import hashlib
 from typing import Any
 
 import pytest
+from blake3 import blake3
 
 from laila.errors import BadValue
 from laila.replication import protocol
 from laila.replication.commands import Delete, IfNotWritten, IfRevision, Put, Transaction
 from laila.replication.protocol import ANY, validated
 
-DIGEST = hashlib.sha256(b"value").digest()
+DIGEST = blake3(b"value").digest()
 
 
 def write(*operations: Any, sequence: Any = 1) -> protocol.Write:

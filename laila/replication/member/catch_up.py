@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import hashlib
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from blake3 import blake3
 from msgspec.structs import replace
 
 from laila.errors import Corrupt, NotFound
@@ -227,7 +227,7 @@ class CatchUp:
             raise shortfall.failures[sources[0]]
         rows = list(page)
         for position, fields in enumerate(page):
-            if fields[8] is not None and hashlib.sha256(fields[8]).digest() != fields[3]:
+            if fields[8] is not None and blake3(fields[8]).digest() != fields[3]:
                 with contextlib.suppress(NotFound, Corrupt):
                     value = await self._transfers.fetch_inline(Row._make(fields[:9]), sources[1:])
                     rows[position] = (*fields[:8], value, *fields[9:])

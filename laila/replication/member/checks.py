@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import hashlib
 import logging
 from functools import partial
 from itertools import islice
+
+from blake3 import blake3
 
 from laila.replication.commands import FILE, Row
 from laila.replication.member.member import Member
@@ -99,4 +100,4 @@ def _damage_of(directory: Directory, row: Row) -> str:
 def _has_value(directory: Directory, row: Row) -> bool:
     if row.value is None:
         return digest_of(directory.values.path(row.digest)) == row.digest
-    return hashlib.sha256(row.value).digest() == row.digest
+    return blake3(row.value).digest() == row.digest

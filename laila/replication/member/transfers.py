@@ -9,13 +9,14 @@ write, a member that catches up, and a repair.
 
 from __future__ import annotations
 
-import hashlib
 import logging
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
+
+from blake3 import blake3
 
 from laila.errors import BadValue, Busy, Corrupt, LailaError, NotFound, StorageError
 from laila.replication import protocol, timeouts
@@ -228,7 +229,7 @@ class Transfers:
             except LailaError as error:
                 failures[source] = error
                 continue
-            if hashlib.sha256(value).digest() == row.digest:
+            if blake3(value).digest() == row.digest:
                 return value
         raise no_copy(failures)
 

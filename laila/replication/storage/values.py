@@ -1,15 +1,16 @@
-"""Large values, which are files named by their SHA-256, and the files that publish values under their keys."""
+"""Large values, which are files named by their digest, and the files that publish values under their keys."""
 
 from __future__ import annotations
 
 import contextlib
 import errno
-import hashlib
 import os
 import secrets
 import shutil
 from collections.abc import Iterable, Sequence
 from pathlib import Path
+
+from blake3 import blake3
 
 from laila.codec import Buffer
 from laila.replication.commands import FILE, MAX_PART, Row
@@ -26,8 +27,8 @@ from laila.system.files.durable_files import (
 from laila.system.files.mounts import mount_of
 
 READING = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
-_PIECE = 120 << 10
-"""The size of a read. malloc maps larger buffers anew each time, which costs more than hashing a small file."""
+_PIECE = 64 << 10
+"""The size of a read. BLAKE3 is fastest on a power of two, and malloc maps larger buffers anew each time."""
 _DAMAGE = (errno.ENOENT, errno.EIO, errno.ELOOP, errno.EISDIR, errno.EBADMSG)
 
 
@@ -95,7 +96,7 @@ class Values:
     def read_part(self, digest: bytes) -> bytes | None:
         """Return a part of a transaction, or None if it is missing or damaged."""
         data = self.read(digest, 0, MAX_PART)
-        return data if data is not None and hashlib.sha256(data).digest() == digest else None
+        return data if data is not None and blake3(data).digest() == digest else None
 
     def intact_size(self, digest: bytes) -> int | None:
         """Read a value, and return its size if it has its digest."""
@@ -198,8 +199,8 @@ def _synced_at_once(directory: int, files: int) -> bool:
 
 
 def digest_of(path: Path) -> bytes | None:
-    """Return the SHA-256 of a file, or None if it is missing or the disk cannot read it. Raises OSError."""
-    hash = hashlib.sha256()
+    """Return the digest of a file, or None if it is missing or the disk cannot read it. Raises OSError."""
+    hash = blake3()
     try:
         with closing(os.open(path, READING)) as descriptor:
             while piece := os.read(descriptor, _PIECE):

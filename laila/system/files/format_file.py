@@ -18,7 +18,7 @@ from pathlib import Path
 from laila.errors import StorageError
 from laila.system.files.durable_files import closing, make_directory, replace_durably, reported
 
-REPLICA, SHARED, POOL = "replica 5", "shared 1", "pool 1"
+REPLICA, SHARED, POOL = "replica 6", "shared 1", "pool 1"
 """The formats of this build. Shared stores and agents have one, because they may use the same directory."""
 RECHECK = 1.0
 """Seconds after which a running program reads the file again: a newer build may have upgraded the directory."""
@@ -38,7 +38,7 @@ def unknown_format(where: str, stated: bytes, known: str, record: str) -> Storag
         advice += f"; if there was none, {record} is damaged"
     if text == REPLICA:
         advice = "open it with ReplicatedStore, which also reads its log"
-    elif text in ("replica 1", "replica 2", "replica 3", "replica 4") and known == REPLICA:
+    elif re.fullmatch("replica [1-5]", text) and known == REPLICA:
         advice = "back it up with the build that wrote it, and run `laila replicas restore` with this one"
     return StorageError(
         f"{where} has an unknown format: it is {text!r}, and this program needs {known!r}; {advice}",
