@@ -27,7 +27,7 @@ REQUIREMENTS = {
     "spirit": ("django-spirit[huey]==0.14.3", "psycopg[binary]>=3.2"),
     "servers": ("procrastinate>=3.10", "psycopg[binary]>=3.2", "boto3", "pytest"),
     "locks": ("msgpack>=1.1",),
-    "replicas": ("grpcio>=1.60", "msgpack>=1.1", "cryptography>=44"),
+    "replicas": ("grpcio>=1.60", "numpy>=1.26", "msgpack>=1.1", "cryptography>=44"),
 }
 SCRIPTS = {
     "data": ("tools/lib/data-packages",),

@@ -6,12 +6,14 @@ import os
 import shutil
 import signal
 import sys
+import time
 from functools import cached_property
 
 from .processes import Child
 from .replica_contender import SERVERS, Place, ReplicaContender, Sizes, load
 
 TIMEOUT = 120.0
+QUIET = 0.04  # the share of a core below which a server counts as idle
 
 
 class Cluster:
@@ -59,6 +61,22 @@ class Cluster:
             for worker in self._workers:
                 worker.read(TIMEOUT)
         return self._workers
+
+    def utilization(self, seconds: float) -> float:
+        """Wait this long, and return the mean share of a core that each server has used meanwhile."""
+        # These are the ids that clock_getcpuclockid(3) returns on Linux. /proc counts only in steps of 10 ms.
+        clocks = [~pid << 3 | 2 for pid in self.pids.values()]
+        began = time.perf_counter()
+        before = sum(map(time.clock_gettime, clocks))
+        time.sleep(seconds)
+        used = sum(map(time.clock_gettime, clocks)) - before
+        return used / (time.perf_counter() - began) / len(clocks)
+
+    def await_quiet(self) -> None:
+        """Wait until the servers have finished their background work, for at most `Sizes.settle` seconds."""
+        deadline = time.monotonic() + self.sizes.settle
+        while time.monotonic() < deadline and self.utilization(0.25) > QUIET:
+            pass
 
     def close(self) -> None:
         for worker in self._workers:

@@ -19,9 +19,9 @@ SERVERS = 3
 SIZE = 1024  # bytes per value
 LISTED = 11  # names that a listing finds
 RATES = ("newkeys", "onekey", "counter", "reads", "sequential", "concurrent")
-SHARED_WORKS = (*RATES, "failover", "catchup")
+SHARED_WORKS = (*RATES, "idle", "failover", "catchup")
 ON_REQUEST = ("capacity", "verbs", "signed")
-OWN_WORKS = ("listing", "rebuild", "restore", "large", *ON_REQUEST)  # only laila has these
+OWN_WORKS = ("listing", "rebuild", "restore", "array", "large", *ON_REQUEST)  # only laila has these
 
 # Keyed by the name on the command line, in table order.
 CONTENDERS: dict[str, Facts] = {
@@ -39,9 +39,11 @@ class Sizes:
     """The sizes for which the bars were set. Tests use smaller ones."""
 
     processes: int = 8
+    array: int = 128 << 20  # bytes
     large: int = 1 << 30  # bytes
     capacity: int = 1_000_000  # entries
     missed: int = 400  # values
+    idle: float = 3.0  # seconds
     settle: float = 4.0  # seconds for a node's checkpoint, before its memory and disk are measured
 
 

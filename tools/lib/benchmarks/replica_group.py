@@ -3,14 +3,16 @@
 All servers are real processes on loopback, with their files on the local disk. Values have 1 KB.
 
 - `newkeys`, `onekey`, `counter` and `reads`: eight processes. `sequential` and `concurrent`: one and 16 threads.
+- `idle`: the processor time of a server without requests.
 - `failover`: the pause after the leader is killed. `catchup`: the pause when a follower that has missed 400 values of
   70 KB returns, and the other one is killed (all of these: replica_works.py).
+- `array`: a put and a get of 128 MiB, and the client's memory for that get.
 - `listing`, `rebuild` and `restore`, with `--names` entries; `large`: a value of 1 GiB (replica_scale.py).
 
 These run only when `--works` names them: `capacity`, a million entries; `verbs`, values of several sizes; and
 `signed`, artifacts.
 
-The bars that compare with `--against` are meant for commit bf351d62, which fetched large values one at a time.
+The bars that compare with `--against` are meant for commit ef8a0d6d, and those with etcd for Debian's 3.4.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ WORK_TIMEOUT = 3600.0  # seconds per batch of workloads; writing a million entri
 SIZES = Sizes()
 # Each batch shares its processes. Those that run once take long to fill.
 ONCE = (("listing", "rebuild", "restore"), ("large",), ("capacity",))
-BATCHES = (RATES, ("failover",), ("catchup",), ("verbs", "signed"), *ONCE)
+BATCHES = (RATES, ("idle", "failover"), ("catchup",), ("array",), ("verbs", "signed"), *ONCE)
 
 
 def _rate(heading: str, metric: str) -> tuple[Table, ...]:
@@ -62,6 +64,13 @@ TABLES: dict[str, tuple[Table, ...]] = {
     "reads": _rate("8 processes, reads of one key", "reads.rate"),
     "sequential": _rate("one process, new keys one after the other", "sequential.new"),
     "concurrent": _rate("16 threads, new keys", "concurrent.new"),
+    "idle": (Table("the processor time of an idle server", (("idle.cpu", "ms per second", ",.1f"),)),),
+    "array": (
+        Table(
+            "an array of 128 MiB", (("array.put", "put, MiB/s", ",.0f"), ("array.get", "get, MiB/s", ",.0f"))
+        ),
+        _own("the client's extra memory for that get", ("array.memory", "times the value", ".2f")),
+    ),
     "failover": (
         Table("the pause of writes after kill -9 of the leader", (("failover.pause", "ms", ",.0f"),)),
     ),
@@ -129,17 +138,18 @@ TABLES: dict[str, tuple[Table, ...]] = {
     ),
 }
 
-SMALL_RATES = ("newkeys.rate", "onekey.rate", "reads.rate", "sequential.new")
 BARS: tuple[Bar, ...] = (
     Bar("newkeys.rate", 1.0, "etcd"),
     Bar("onekey.rate", 1.0, "etcd"),
     Bar("counter.rate", 1.0, "etcd"),
     Bar("reads.rate", 1.0, "etcd"),
-    Bar("sequential.new", 0.8, "etcd"),
+    Bar("sequential.new", 1.0, "etcd"),
     Bar("concurrent.new", 1.5, "etcd-system"),
-    *(Bar(metric, 1.3, older_build.NAME) for metric in SMALL_RATES),
-    Bar("counter.rate", 1.5, older_build.NAME),
-    Bar("catchup.seconds", 1 / 20, older_build.NAME, at_most=True),
+    Bar("array.put", 1.7, older_build.NAME),
+    Bar("array.get", 2.0, older_build.NAME),
+    Bar("array.memory", 1.1, at_most=True),
+    Bar("idle.cpu", 1.0, older_build.NAME, at_most=True),
+    Bar("failover.pause", 1.0, older_build.NAME, at_most=True),
     Bar("catchup.seconds", 3, "etcd", at_most=True),
     Bar("failover.pause", 1.0, "etcd", at_most=True),
     Bar("large.elections", 0, at_most=True),

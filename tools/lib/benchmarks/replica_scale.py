@@ -13,6 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
+import numpy as np
+
 import laila
 from laila.maif import create_maif
 
@@ -112,6 +114,28 @@ def restore(cluster: Cluster) -> Numbers:
     return {"restore.backup": cluster.names / backing_up, "restore.rate": cluster.names / restoring}
 
 
+def array(cluster: Cluster) -> Numbers:
+    """Write one array and read it. The growth of this process during the read is a multiple of the array's size."""
+    pool = client_of(cluster).pool
+    value = np.arange(cluster.sizes.array // 8)
+    entry = laila.constant(value, nickname="array")
+    cluster.await_quiet()
+    writing = timed(lambda: laila.memorize(entry, pool=pool).wait())
+    cluster.await_quiet()  # the third member may still be fetching it
+    memory.reset_peak(os.getpid())
+    before = memory.resident(os.getpid())
+    began = time.perf_counter()
+    result = laila.remember("array", pool=pool).data
+    reading = time.perf_counter() - began
+    growth = memory.peak(os.getpid()) - before
+    check(np.array_equal(result, value), "get after put")
+    return {
+        "array.put": value.nbytes / MIB / writing,
+        "array.get": value.nbytes / MIB / reading,
+        "array.memory": growth / value.nbytes,
+    }
+
+
 def large(cluster: Cluster) -> Numbers:
     """Write one large value, and ten small ones a second meanwhile. Count the terms that begin."""
     client, small, times = client_of(cluster), os.urandom(SIZE), list[float]()
@@ -197,5 +221,5 @@ def signed(cluster: Cluster) -> Numbers:
 
 
 WORKS: dict[str, Callable[[Cluster], Numbers]] = {
-    work.__name__: work for work in (listing, rebuild, restore, large, capacity, verbs, signed)
+    work.__name__: work for work in (listing, rebuild, restore, array, large, capacity, verbs, signed)
 }

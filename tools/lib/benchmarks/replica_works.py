@@ -64,6 +64,12 @@ def concurrent(cluster: Cluster) -> Numbers:
     return {"concurrent.new": new_in_threads(cluster.client.put, THREADS, cluster.seconds)}
 
 
+def idle(cluster: Cluster) -> Numbers:
+    """Measure a server's milliseconds of processor time per second, while a connected client does nothing."""
+    cluster.await_quiet()
+    return {"idle.cpu": 1000 * cluster.utilization(cluster.sizes.idle)}
+
+
 def failover(cluster: Cluster) -> Numbers:
     """Measure the milliseconds from SIGKILL of the leader to the acknowledgement of the next write."""
     value, leader = os.urandom(SIZE), cluster.client.leader()
@@ -154,5 +160,5 @@ def at_once(operation: Operation, count: int, seconds: float) -> float:
 
 WORKS: dict[str, Callable[[Cluster], Numbers]] = {
     work.__name__: work
-    for work in (newkeys, onekey, counter, reads, sequential, concurrent, failover, catchup)
+    for work in (newkeys, onekey, counter, reads, sequential, concurrent, idle, failover, catchup)
 }
