@@ -98,6 +98,10 @@ class InputBuffer:
     def mapped(self) -> bool:
         return self._map is not None
 
+    def make_readonly(self) -> None:
+        """Have `message` copy from now on, instead of changing the buffer."""
+        self._view = self._view.toreadonly()
+
     def view(self, at: int, size: int) -> memoryview:
         """A read-only view of these bytes, without a copy."""
         self._check_readable(at, size)

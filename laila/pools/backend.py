@@ -112,7 +112,10 @@ class Backend(ABC):
 
     @abstractmethod
     def read(self, keys: Sequence[str]) -> list[Encoded | None]:
-        """Return the records in the order of the keys."""
+        """Return the records in the order of the keys.
+
+        A writable buffer belongs to the caller. One that the backend keeps, or returns again, must be read-only.
+        """
 
     @abstractmethod
     def find(self, keys: Sequence[str]) -> list[bool]:

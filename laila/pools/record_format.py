@@ -73,8 +73,8 @@ def packed_size(key: bytes, record: Encoded) -> int:
 
 
 def unpack(data: Buffer, key: bytes, path: Path | str, *, crc: bool = True) -> Encoded:
-    """Return the record in a file's content, without copying buffers. Raises Corrupt, which names `path`."""
-    view = memoryview(data).toreadonly()
+    """Return the record in a file's content, whose buffers are views of it. Raises Corrupt, which names `path`."""
+    view = memoryview(data)
     buffers.count_small(len(view))
     if len(view) < _FIXED.size:
         raise Corrupt(f"{path} is damaged: {len(view)} bytes are too few for an entry")

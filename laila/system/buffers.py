@@ -160,6 +160,22 @@ def private(record: Encoded) -> Encoded:
     return Encoded(record.head, tuple(b if type(b) is bytes else copy(b) for b in record.buffers))
 
 
+def writable(records: Iterable[Encoded], *, shared: bool) -> list[Encoded]:
+    """Return the records of a read with buffers that the caller may change, each without affecting anything else.
+
+    A record is copied if a buffer is read-only, if it occurs again, or if the records are `shared` with other code.
+    """
+    result = []
+    seen = set()
+    for record in records:
+        if record.buffers:
+            if shared or id(record) in seen or any(memoryview(buffer).readonly for buffer in record.buffers):
+                record = Encoded(record.head, tuple(map(copy, record.buffers)))
+            seen.add(id(record))
+        result.append(record)
+    return result
+
+
 def readonly(record: Encoded) -> Encoded:
     """Return the record with read-only views of its buffers. `bytes` are immutable and are left as they are."""
     if not record.buffers:

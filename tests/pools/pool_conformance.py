@@ -205,8 +205,11 @@ class PoolConformance:
 
     def test_what_is_handed_out_cannot_be_written_through(self, pool: Pool) -> None:
         pool.put("k", record(bytearray(100), bytearray(2 << 20)))
-        for buffer in pool.get("k").buffers:
-            assert memoryview(buffer).readonly
+        first, second = pool.get_many(["k", "k"])
+        for buffer in first.buffers:
+            if not memoryview(buffer).readonly:
+                buffer[0] = 1
+        assert [buffer[0] for one in (second, pool.get("k")) for buffer in one.buffers] == [0] * 4
 
     def test_a_missing_key_is_none_or_false_or_not_found(self, pool: Pool) -> None:
         assert pool.get("k") is None

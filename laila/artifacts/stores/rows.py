@@ -16,6 +16,7 @@ from typing import NamedTuple
 import msgspec
 
 from laila.artifacts import Artifact, Signer, TrustSet, Version
+from laila.artifacts.input_buffer import InputBuffer
 from laila.artifacts.signing import certify
 from laila.artifacts.stores import lineage
 from laila.artifacts.stores.keys import SAMPLE, StoreKeys
@@ -103,10 +104,15 @@ def allocate(size: int) -> memoryview:
 
 
 def verified(name: str, data: Buffer, trust: TrustSet | None) -> Artifact:
-    """Return the artifact in a file. Raises ArtifactError unless it is a trusted version of this name."""
+    """Return the artifact in a file. Raises ArtifactError unless it is a trusted version of this name.
+
+    Writable `data` is verified in place, without a copy of each block, so no other thread may use it meanwhile.
+    """
     if not len(data):
         raise ArtifactCorrupt("its row is damaged; remove or forget it, and restore a backup", path=name)
-    artifact = Artifact.from_bytes(memoryview(data).toreadonly(), trust=trust, path=name)
+    source = InputBuffer(memoryview(data), name)
+    artifact = Artifact._from_buffer(source, trust)
+    source.make_readonly()  # a forked child would share a mapped file
     if (version := artifact.version) is not None and version.name != name:
         raise RolledBack(
             f"this is version {version.sequence} of {version.name!r}, not a version of {name!r}", path=name

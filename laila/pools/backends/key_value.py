@@ -146,7 +146,9 @@ class _KeyValueBackend(Backend):
         with self._calling("read", keys) as pool:
             stored = [(key, pool._read(key)) for key in keys]
             return [
-                None if data is None else unpack(data, key.encode(), f"{key!r} in {self.owner}")
+                None
+                if data is None
+                else unpack(memoryview(data).toreadonly(), key.encode(), f"{key!r} in {self.owner}")
                 for key, data in stored
             ]
 
