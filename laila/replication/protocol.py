@@ -60,6 +60,10 @@ class Request(Record, frozen=True):
         """Check what the types cannot express. Raises BadValue."""
 
 
+class Pieces(list[Buffer | bool | None]):
+    """An answer with pieces of large values, and False or None for missing ones. A link sends it without a copy."""
+
+
 # -- reading --
 
 
@@ -167,7 +171,7 @@ class Upload(WriteRequest, frozen=True, tag="upload"):
     digest: Digest
     size: Size
     offset: Size
-    piece: Annotated[bytes, Meta(min_length=1, max_length=MAX_PIECE)]
+    piece: Annotated[memoryview, Meta(min_length=1, max_length=MAX_PIECE)]
     frees_space: bool
 
     def check(self) -> None:

@@ -138,7 +138,7 @@ def _of_type(kind: types.Type, known: Vocabulary) -> Strategy:
             return st.sampled_from([low, high, *(one for one in known.numbers if low <= one <= high)])
         case types.FloatType():
             return st.floats(kind.gt, kind.lt, exclude_min=True, exclude_max=True)
-        case types.BytesType():
+        case types.BytesType() | types.MemoryViewType():
             return st.sampled_from(list(filter(fits, known.blobs)))
         case types.StrType():
             return st.sampled_from(list(filter(fits, known.strings)))

@@ -85,14 +85,14 @@ def test_a_wrong_clock_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
             late.communication.add_tcpip_peer("127.0.0.1", at_a.port, SECRET)
 
 
-@pytest.mark.parametrize(("first", "last"), [(1, 1), (7, 9)])
+@pytest.mark.parametrize(("first", "last"), [(1, 2), (7, 9)])
 def test_another_protocol_version_is_told_apart(
     monkeypatch: pytest.MonkeyPatch, first: int, last: int
 ) -> None:
     """Both sides hear which versions the other one speaks."""
     with node("a") as (a, at_a), DefaultPolicy(name="future", limits=FAST) as future:
         misstate(monkeypatch, "future", first=first, last=last)
-        with pytest.raises(VersionMismatch, match=f"2 to 2.*{first} to {last}.*upgrade"):
+        with pytest.raises(VersionMismatch, match=f"3 to 3.*{first} to {last}.*upgrade"):
             future.communication.add_tcpip_peer("127.0.0.1", at_a.port, SECRET)
         wait_until(lambda: a.communication.stats.refused["VersionMismatch"] == 1)
         assert dict(a.peers) == {}

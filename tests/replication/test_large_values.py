@@ -109,7 +109,7 @@ def test_closing_a_snapshot_that_does_not_exist_changes_nothing(world: Cluster) 
 def test_a_download_keeps_its_value_while_it_makes_progress(world: Cluster) -> None:
     write(world, {b"ekey": LARGE})
     for offset in range(3):
-        assert world.ask(head(world), protocol.Download(ANY, digest(LARGE), offset, 1)) == b"\0"
+        assert world.ask(head(world), protocol.Download(ANY, digest(LARGE), offset, 1))[0] == b"\0"
         delete(world, b"ekey")
         world.pass_time(timeouts.NO_PROGRESS / 2)
     world.pass_time(timeouts.NO_PROGRESS)

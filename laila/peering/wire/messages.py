@@ -19,7 +19,7 @@ from laila.codec import Buffer, Encoded
 from laila.codec.msgpack_head import prove
 from laila.errors import BadValue, LailaError, ProtocolError, RemoteError
 
-VERSION_FIRST = VERSION_LAST = 2
+VERSION_FIRST = VERSION_LAST = 3
 """The protocol versions that this build speaks. Two nodes connect only if their ranges overlap."""
 MAX_BATCH_ITEMS = 4096
 MAX_BATCH_POOL = 255

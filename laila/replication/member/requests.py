@@ -131,7 +131,7 @@ class Requests:
     def _intent(self, reply: Reply, request: protocol.Intent) -> None:
         raise BadValue("only a node has an intent")
 
-    def _download(self, reply: Reply, request: protocol.Download) -> Task[bytes]:
+    def _download(self, reply: Reply, request: protocol.Download) -> Task[protocol.Pieces]:
         return self._transfers.download(request)
 
     def _pull(self, reply: Reply, request: protocol.Pull) -> Task[Any]:

@@ -18,13 +18,14 @@ from typing import Any
 
 from blake3 import blake3
 
+from laila.codec import Buffer
 from laila.errors import BadValue, Busy, Corrupt, LailaError, NotFound, StorageError
 from laila.replication import protocol, timeouts
 from laila.replication.commands import Row
 from laila.replication.member.host import Host
 from laila.replication.member.retention import DOWNLOAD, SNAPSHOT, WRITE, Lease, Retention
 from laila.replication.member.tasks import Tasks
-from laila.replication.protocol import MAX_PIECE, MAX_PIECES
+from laila.replication.protocol import MAX_PIECE, MAX_PIECES, Pieces
 from laila.replication.storage.directory import Directory
 from laila.replication.storage.values import IncomingValue
 from laila.system.files.durable_files import sync_directory
@@ -32,6 +33,8 @@ from laila.system.files.durable_files import sync_directory
 log = logging.getLogger("laila.replication")
 
 MIN_PIECE = 64 << 10
+_FULL_PIECE = MAX_PIECE - MIN_PIECE
+"""With the rest of its request, such a piece fits into two huge pages, which are much cheaper to allocate."""
 LOST, NOT_HERE = False, None
 """In place of a piece: the member needs that value too and has no intact copy; or it merely does not have it."""
 _VERIFY_BYTES = 64 << 20
@@ -40,7 +43,7 @@ _VERIFY_BYTES = 64 << 20
 
 def next_piece_size(size: int, seconds: float) -> int:
     """Adapt the size of a piece to its link, where heartbeats and small writes queue behind it."""
-    return max(MIN_PIECE, size // 2) if seconds > 2 * timeouts.TICK else min(MAX_PIECE, 4 * size)
+    return max(MIN_PIECE, size // 2) if seconds > 2 * timeouts.TICK else min(_FULL_PIECE, 4 * size)
 
 
 @dataclass(slots=True)
@@ -114,10 +117,10 @@ class Transfers:
             lease.upload = None
         return incoming.is_complete
 
-    async def download(self, request: protocol.Download) -> bytes:
+    async def download(self, request: protocol.Download) -> Pieces:
         """Return a piece of a value, which is kept until its last piece has been read. Raises NotFound.
 
-        The piece is empty if the value is missing because its snapshot is not here. That is no sign of damage.
+        The piece is `NOT_HERE` if the value is missing because its snapshot is not here. That is no sign of damage.
         """
         digest = request.digest
         snapshot = self._retention.renew(SNAPSHOT, request.snapshot)
@@ -134,21 +137,21 @@ class Transfers:
         if not piece or request.offset + len(piece) >= size:
             self._retention.end(DOWNLOAD, digest)
         if not piece and request.snapshot and snapshot is None:
-            return b""
+            return Pieces([NOT_HERE])
         if not piece:
             raise NotFound(f"this member does not have the value {digest.hex()[:16]}")
-        return piece
+        return Pieces([piece])
 
     # -- for other members --
 
-    async def serve(self, request: protocol.Pull) -> list[bytes | bool | None]:
+    async def serve(self, request: protocol.Pull) -> Pieces:
         """Return the pieces, with `LOST` or `NOT_HERE` for those that cannot be read."""
 
         def read() -> list[bytes | None]:
             return [self._values.read(digest, offset, size) for digest, _, offset, size in request.pieces]
 
         self._retention.renew(SNAPSHOT, request.snapshot)
-        answer: list[bytes | bool | None] = list(await self._tasks.run(read))
+        answer = Pieces(await self._tasks.run(read))
         for position, (digest, size, _, _) in enumerate(request.pieces):
             if not answer[position]:
                 answer[position] = LOST if await self.inspect(digest, size) else NOT_HERE
@@ -280,7 +283,7 @@ class Transfers:
         except LailaError as error:
             raise _Unanswered(error) from None
 
-    async def _write(self, lease: Lease, pieces: list[tuple[IncomingValue, bytes]]) -> list[IncomingValue]:
+    async def _write(self, lease: Lease, pieces: list[tuple[IncomingValue, Buffer]]) -> list[IncomingValue]:
         """Append pieces, and give the values that they complete to a lease. Return those that are damaged."""
 
         def write() -> list[bool]:
