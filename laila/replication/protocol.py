@@ -9,7 +9,7 @@ Requests are msgspec records. Decoding one validates it, in less time than msgpa
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Any, ClassVar, NamedTuple, Union
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, Union
 
 import msgspec
 from msgspec import Meta
@@ -60,7 +60,7 @@ class Request(Record, frozen=True):
         """Check what the types cannot express. Raises BadValue."""
 
 
-class Pieces(list[Buffer | bool | None]):
+class Pieces(list[Buffer | Literal[False] | None]):
     """An answer with pieces of large values, and False or None for missing ones. A link sends it without a copy."""
 
 

@@ -11,7 +11,7 @@ import pytest
 import laila
 from laila.codec import Encoded
 from laila.peering.policy import Policy
-from laila.pools import FilesystemPool, MemoryPool, Pool
+from laila.pools import FilesystemPool, KeyValuePool, MemoryPool, Pool
 from laila.system import buffers
 
 SIZE = buffers.MAP_FROM
@@ -74,4 +74,24 @@ def test_a_subclass_may_keep_the_records_that_it_returns(policy: Policy, tmp_pat
             return kept.setdefault(tuple(keys), super().get_many(keys))
 
     with filled(Caching(tmp_path)) as pool:
+        assert_a_change_stays_private(policy, pool)
+
+
+def test_a_custom_pool_may_return_its_own_writable_memory(policy: Policy) -> None:
+    kept: dict[str, bytearray] = {}
+
+    class Mutable(KeyValuePool):
+        def _read(self, key: str) -> bytearray | None:
+            return kept.get(key)
+
+        def _write(self, key: str, value: bytes) -> None:
+            kept[key] = bytearray(value)
+
+        def _delete(self, key: str) -> None:
+            del kept[key]
+
+        def _keys(self) -> list[str]:
+            return list(kept)
+
+    with filled(Mutable()) as pool:
         assert_a_change_stays_private(policy, pool)

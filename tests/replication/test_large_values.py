@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -224,3 +225,15 @@ def test_a_stalled_reader_keeps_only_its_allowance(world: Cluster, monkeypatch: 
     world.pass_time(SETTLED)
     assert not files(head(world))
     assert isinstance(world.ask(head(world), protocol.SnapshotPage(ANY, snapshot, b"")), NotFound)
+
+
+def test_at_most_one_piece_is_unsynced_and_none_of_a_complete_value(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = values.Values(tmp_path, tmp_path, tmp_path)
+    incoming = values.IncomingValue(store.temporary(), digest(b"abc"), 3)
+    synced = [0]
+    monkeypatch.setattr(values, "fdatasync", lambda descriptor: synced.append(os.fstat(descriptor).st_size))
+    for piece, durable in ((b"a", 0), (b"b", 1), (b"c", 3)):
+        store.append([(incoming, piece)])
+        assert synced[-1] == durable

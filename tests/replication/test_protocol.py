@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from blake3 import blake3
 
-from laila.errors import BadValue
-from laila.replication import protocol
+from laila.errors import BadValue, ProtocolError
+from laila.replication import links, protocol
 from laila.replication.commands import Delete, IfNotWritten, IfRevision, Put, Transaction
 from laila.replication.protocol import ANY, validated
 
@@ -35,6 +36,7 @@ INVALID = {
     "a key that is not UTF-8": write(put(b"e\xff")),
     "a key that is written twice": write(put(), Delete(b"ekey")),
     "a comparison after a write": write(put(), IfRevision(b"eother", 0)),
+    "an empty piece": protocol.Upload(ANY, b"lease", DIGEST, 5, 0, b"", False),
     "a piece beyond its value": protocol.Upload(ANY, b"lease", DIGEST, 5, 1, b"value", False),
     "no voter": protocol.Reconfigure(ANY, 1, ()),
     "an unknown request": ("unknown", ANY),
@@ -50,3 +52,11 @@ def test_a_valid_request_arrives_unchanged() -> None:
 def test_an_invalid_request_is_refused(name: str) -> None:
     with pytest.raises(BadValue):
         validated(INVALID[name])
+
+
+def test_pieces_cross_a_link_without_a_copy_and_keep_their_places() -> None:
+    pieces = protocol.Pieces([None, b"first", False, b"second"])
+    fields, buffers = links.to_wire(pieces)
+    assert list(map(id, links.answer_of(SimpleNamespace(data=(fields, buffers))))) == list(map(id, pieces))
+    with pytest.raises(ProtocolError):
+        links.answer_of(SimpleNamespace(data=(fields, buffers[:1])))

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from blake3 import blake3
 
@@ -35,7 +35,8 @@ log = logging.getLogger("laila.replication")
 MIN_PIECE = 64 << 10
 _FULL_PIECE = MAX_PIECE - MIN_PIECE
 """With the rest of its request, such a piece fits into two huge pages, which are much cheaper to allocate."""
-LOST, NOT_HERE = False, None
+LOST: Final = False
+NOT_HERE: Final = None
 """In place of a piece: the member needs that value too and has no intact copy; or it merely does not have it."""
 _VERIFY_BYTES = 64 << 20
 """The bytes of values after which one job of verifying ends."""

@@ -19,6 +19,7 @@ from laila.system.files.durable_files import (
     NO_LINKS,
     AtomicWrite,
     closing,
+    drop_cached,
     fdatasync,
     fsync,
     open_shared,
@@ -45,11 +46,21 @@ class IncomingValue:
         return self.received >= self.size
 
     def write(self, piece: Buffer) -> None:
+        """Append a piece. The disk writes it while the next one travels, which then waits for that.
+
+        More unwritten data could delay an fsync of the log for long.
+        """
         flags = os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC
         with os.fdopen(
             os.open(self.path, flags) if self.received else open_shared(self.path, flags), "ab"
         ) as file:
+            if self.received:
+                fdatasync(file.fileno())
             file.write(piece)
+            file.flush()
+            if self.received + len(piece) < self.size:
+                # Linux begins to write the pages, and keeps them because they are not yet clean.
+                drop_cached(file.fileno(), self.received, len(piece))
         self.received += len(piece)
         if self._discarded:  # while this job was waiting to run
             self.discard()
@@ -106,15 +117,16 @@ class Values:
         return None
 
     def append(self, pieces: Sequence[tuple[IncomingValue, Buffer]]) -> None:
-        """Write the next piece of each value, durably. Much unwritten data could delay an fsync of the log for long."""
+        """Write the next piece of each value, and make those durable that are complete then."""
         with closing(os.open(self._incoming, os.O_RDONLY | os.O_CLOEXEC)) as directory:
             for incoming, piece in pieces:
                 incoming.write(piece)
             if _synced_at_once(directory, len(pieces)):
                 return
         for incoming, _ in pieces:
-            with closing(os.open(incoming.path, READING)) as descriptor:
-                fdatasync(descriptor)
+            if incoming.is_complete:
+                with closing(os.open(incoming.path, READING)) as descriptor:
+                    fdatasync(descriptor)
 
     def temporary(self) -> Path:
         """Return an unused path. Its content is removed when the directory is opened again."""

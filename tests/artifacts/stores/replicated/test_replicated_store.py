@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -292,3 +293,20 @@ def test_a_pool_and_a_store_share_replicas_and_no_names(store: ReplicatedStore, 
         assert (list(pool), store.names()) == (["plan"], ["plan"])
         pool.empty()
     assert store.load("plan").texts == ["one"]
+
+
+def test_a_large_block_is_verified_without_a_copy(tmp_path: Path) -> None:
+    size = 2 << 20
+    saved = artifact("text")
+    saved.add_binary(os.urandom(size))
+    with ReplicatedStore([tmp_path / "replica"], secret=OLD_SECRET) as store:
+        store.save("large", saved)
+    file = (tmp_path / "replica" / "large.maif").read_bytes()
+    data = memoryview(bytearray(file))
+    tracemalloc.start()
+    try:
+        rows.verified("large", data, TrustSet(secret=OLD_SECRET))
+        assert tracemalloc.get_traced_memory()[1] < size
+    finally:
+        tracemalloc.stop()
+    assert bytes(data) == file
