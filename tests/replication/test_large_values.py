@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from pathlib import Path
 
@@ -237,3 +238,41 @@ def test_at_most_one_piece_is_unsynced_and_none_of_a_complete_value(
     for piece, durable in ((b"a", 0), (b"b", 1), (b"c", 3)):
         store.append([(incoming, piece)])
         assert synced[-1] == durable
+
+
+def upload_byte(world: Cluster, lease: bytes, offset: int) -> object:
+    piece = b"ab"[offset : offset + 1]
+    return world.ask(head(world), protocol.Upload(ANY, lease, digest(b"ab"), 2, offset, piece, False))
+
+
+def test_only_one_piece_at_a_time_is_answered_before_it_is_written(
+    world: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def slow_write(incoming: values.IncomingValue, piece: bytes, write=values.IncomingValue.write) -> None:
+        current_thread().sleep(timeouts.ANSWER / 4)
+        write(incoming, piece)
+        written.append(bytes(piece))
+
+    written: list[bytes] = []
+    monkeypatch.setattr(values.IncomingValue, "write", slow_write)
+    assert (upload_byte(world, b"one", 0), written) == (False, [])
+    assert (upload_byte(world, b"one", 1), written) == (True, [b"a", b"b"])
+    written.clear()
+    assert (upload_byte(world, b"two", 0), written) == (False, [])
+    assert upload_byte(world, b"three", 0) is False
+    assert written
+
+
+def test_the_next_piece_gets_the_error_of_one_that_was_answered(
+    world: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(incoming: values.IncomingValue, piece: bytes) -> None:
+        incoming.path.touch()
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(values.IncomingValue, "write", full)
+        assert upload_byte(world, b"lease", 0) is False
+        assert upload_byte(world, b"lease", 1).reason == "ENOSPC"
+    assert not list(head(world).disk.metadata.glob("incoming/*"))
+    assert [upload_byte(world, b"lease", offset) for offset in (0, 1)] == [False, True]

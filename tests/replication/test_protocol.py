@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from blake3 import blake3
 
-from laila.errors import BadValue, ProtocolError
+from laila.errors import BadValue
 from laila.replication import links, protocol
 from laila.replication.commands import Delete, IfNotWritten, IfRevision, Put, Transaction
 from laila.replication.protocol import ANY, validated
@@ -57,6 +56,6 @@ def test_an_invalid_request_is_refused(name: str) -> None:
 def test_pieces_cross_a_link_without_a_copy_and_keep_their_places() -> None:
     pieces = protocol.Pieces([None, b"first", False, b"second"])
     fields, buffers = links.to_wire(pieces)
-    assert list(map(id, links.answer_of(SimpleNamespace(data=(fields, buffers))))) == list(map(id, pieces))
-    with pytest.raises(ProtocolError):
-        links.answer_of(SimpleNamespace(data=(fields, buffers[:1])))
+    assert list(map(id, links.pieces_from_wire(fields, buffers))) == list(map(id, pieces))
+    with pytest.raises(ValueError, match="one buffer"):
+        links.pieces_from_wire(fields, buffers[:1])

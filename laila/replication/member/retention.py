@@ -60,6 +60,7 @@ class Lease:
         spread: Those that a quorum has verified.
         progress: The bytes that it has received or verified.
         outcome: What the task in the background has returned; None before that has begun, and False while it runs.
+        upload_error: Why a piece could not be written after its request was answered.
         owner: The role of a snapshot's reader.
     """
 
@@ -72,6 +73,7 @@ class Lease:
     progress: int = 0
     outcome: Any = None
     upload: IncomingValue | None = None
+    upload_error: Exception | None = None
     snapshot: Snapshot | None = None
     owner: int = 0
 

@@ -85,11 +85,18 @@ class Transfers:
         self._directory, self._values, self._retention = directory, directory.values, retention
         self._tasks, self._host, self._spare = tasks, host, spare
         self.received = 0
+        self._writing_behind: bytes | None = None
+        """The lease whose piece is being written after its answer. Only one, because no link counts that memory."""
 
     # -- for clients --
 
     async def upload(self, request: protocol.Upload) -> bool:
-        """Take the next piece of a client's value, and return whether the value is complete."""
+        """Take the next piece of a client's value, and return whether the value is complete.
+
+        A piece before the last may be written after its answer, while the next one travels. That one gets its error.
+        """
+        if self._writing_behind == request.lease:
+            await self._tasks.until(lambda: self._writing_behind != request.lease, timeouts.ANSWER)
         lease, digest = self._retention.lease(WRITE, request.lease), request.digest
         if lease.workers:  # as when the client has repeated a request
             raise Busy("the previous piece is still being written")
@@ -99,23 +106,21 @@ class Transfers:
         if not request.offset:
             if incoming is not None:
                 incoming.discard()
+            lease.upload_error = None
             incoming = lease.upload = IncomingValue(self._values.temporary(), digest, request.size)
+        elif (error := lease.upload_error) is not None:
+            lease.upload_error = None
+            raise error
         elif incoming is None or (incoming.digest, incoming.size) != (digest, request.size):
             raise NotFound("the upload was interrupted; send the value again")
         if request.offset + len(request.piece) <= incoming.received:
             return False
-        with self._retention.working_for(lease, {}):
-            try:
-                if request.offset != incoming.received:
-                    raise NotFound("the upload was interrupted; send the value again")
-                if await self._write(lease, [(incoming, request.piece)]):
-                    raise BadValue(f"the bytes of the value {digest.hex()[:16]} do not match its digest")
-            except BaseException:
-                lease.upload = None
-                incoming.discard()
-                raise
-        if incoming.is_complete:
-            lease.upload = None
+        appending = self._append(lease, incoming, request)
+        if self._writing_behind is None and request.offset + len(request.piece) < request.size:
+            self._writing_behind = request.lease
+            self._tasks.start(appending, partial(self._written_behind, lease))
+            return False
+        await appending
         return incoming.is_complete
 
     async def download(self, request: protocol.Download) -> Pieces:
@@ -248,6 +253,27 @@ class Transfers:
     @property
     def _store(self) -> str:
         return self._directory.identity.store
+
+    async def _append(self, lease: Lease, incoming: IncomingValue, request: protocol.Upload) -> None:
+        """Write a piece of an upload. An error discards the whole value."""
+        with self._retention.working_for(lease, {}):
+            try:
+                if request.offset != incoming.received:
+                    raise NotFound("the upload was interrupted; send the value again")
+                if await self._write(lease, [(incoming, request.piece)]):
+                    raise BadValue(
+                        f"the bytes of the value {request.digest.hex()[:16]} do not match its digest"
+                    )
+            except BaseException:
+                lease.upload = None
+                incoming.discard()
+                raise
+        if incoming.is_complete:
+            lease.upload = None
+
+    def _written_behind(self, lease: Lease, error: Exception | None) -> None:
+        self._writing_behind = None
+        lease.upload_error = error
 
     async def _pull(
         self, lease: Lease, source: str, values: Mapping[bytes, int], lost: set[bytes], snapshot: bytes
