@@ -38,7 +38,7 @@ x-node: &node
     start_period: 20s # no start_interval: compose rejects it on podman 4 and before Docker 25
   deploy:
     resources:
-      limits: {cpus: "1.0", memory: 1280M, pids: 256}
+      limits: {cpus: "1.0", memory: 512M, pids: 256}
 
 x-environment: &environment
   LAILA_LISTEN: 0.0.0.0:7400

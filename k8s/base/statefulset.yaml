@@ -139,7 +139,7 @@ spec:
               ephemeral-storage: 64Mi
             limits:
               cpu: "1"
-              memory: 1280Mi # includes the files in /tmp
+              memory: 512Mi # includes the files in /tmp
               ephemeral-storage: 1Gi # includes the log
           volumeMounts:
             - name: state

@@ -32,11 +32,11 @@ secret:
 env:
   LAILA_GRACE: 20
   # Bodies are received into memory, so each should be at most a tenth of the memory limit.
-  LAILA_LIMITS: max_body=128MiB,body_budget=128MiB
+  LAILA_LIMITS: max_body=48MiB,body_budget=48MiB
 
 resources:
   requests: {cpu: 100m, memory: 256Mi, ephemeral-storage: 64Mi}
-  limits: {cpu: "1", memory: 1280Mi, ephemeral-storage: 1Gi} # memory includes /tmp, and storage includes the log
+  limits: {cpu: "1", memory: 512Mi, ephemeral-storage: 1Gi} # memory includes /tmp, and storage includes the log
 
 # Each node's own volume. Kubernetes does not let an upgrade change these values. Claims are never deleted.
 persistence:

@@ -32,6 +32,7 @@ from laila.node.replicas import ServedReplica
 from laila.node.secrets import NodeSecrets
 from laila.node.server_monitor import PATIENCE, ServerMonitor
 from laila.node.settings import ListenAddress
+from laila.node.spools import add_spools
 from laila.node.status import NodeStatus, routes, write_problem
 from laila.node.stopping import StopGuard
 from laila.peering.policy import Policy
@@ -107,6 +108,7 @@ class Daemon:
             state.advertise = connection.advertise if config.advertise or not config.listen.wildcard else None
             state.replicas = tuple(self._serve_replicas(policy, replicas))
             state.replicated_pools = dict(self._serve_replicated_pools(policy))
+            add_spools(config, policy, state.replicated_pools)
         state.policy = policy
         state.directories, state.volumes = tuple(_data_directories(config)), config.volumes
         state.read_only_volumes = tuple(_read_only_volumes(config))

@@ -14,10 +14,10 @@ from laila.errors import Busy, Corrupt, LimitExceeded, ProtocolError
 from laila.peering.limits import MIB, Limits
 from laila.peering.transport.memory_budget import Claim, MemoryBudget
 from laila.peering.transport.multiplexer import Multiplexer
-from laila.peering.verbs.keyed_executor import Postponed, may_wait
+from laila.peering.verbs.keyed_executor import Postponed, leave_workers, may_wait
 from laila.peering.wire.frames import MAX_INLINE
 from laila.system.activity import checkpoint
-from laila.system.buffers import MAP_FROM, Lease, counted
+from laila.system.buffers import MAP_FROM, Lease, counted, in_memory
 
 T = TypeVar("T")
 
@@ -52,11 +52,16 @@ def decoding_cost(envelope: bytes, buffers: int, limits: Limits) -> int:
 
 def check_transaction(keys: Sequence[str], records: Sequence[Encoded], limits: Limits) -> None:
     """Raise LimitExceeded if one transaction of a replicated pool would need too much memory for these entries."""
-    sizes = (record.nbytes for record in records)
-    cost = sum(_ROW_COST + (_ROW_COPIES * size if size <= _IN_TRANSACTION else size) for size in sizes)
+    cost = sum(map(_row_cost, records))
     cost += _KEY_COPIES * sum(len(key.encode(errors="replace")) for key in keys)
     if cost > (allowed := 2 * limits.max_body + _ALLOWANCE):
         raise _too_costly(cost, allowed, limits)
+
+
+def _row_cost(record: Encoded) -> int:
+    if (size := record.nbytes) <= _IN_TRANSACTION:
+        return _ROW_COST + _ROW_COPIES * size
+    return _ROW_COST + len(record.head) + in_memory(record.buffers)
 
 
 def _too_costly(cost: int, allowed: int, limits: Limits) -> LimitExceeded:
@@ -138,7 +143,10 @@ class _Read:
                 self._needed = min(2 * self._needed, self._limits.max_body)
                 self._claim, self._claimed = self._wait_for_room(self._deadline), self._needed
 
-    def _count(self, size: int) -> None:
+    def _count(self, size: int | None) -> None:
+        if size is None:
+            leave_workers()
+            return
         with self._lock:
             if self._ended:
                 return

@@ -17,7 +17,7 @@ import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 from laila.codec import Encoded
 from laila.errors import (
@@ -62,8 +62,12 @@ from laila.system.mutex import new_mutex
 from laila.system.open_files import leaves_room_for_files
 from laila.version import VERSION
 
+if TYPE_CHECKING:
+    from laila.pools.spool import Spool
+
 _NO_FILES = "this process is near its limit of open files; raise its hard limit (ulimit -Hn, LimitNOFILE)"
 _INTERNAL_BUDGET = 32 << 20
+_MIN_READ_AHEAD = 16 << 20
 DRAIN_TIMEOUT = 5.0
 """Seconds without progress after which an exiting process stops waiting for the answers to its calls."""
 _LINGER_TIMEOUT = 2.0
@@ -112,7 +116,7 @@ class Communication(Completable):
 
     _unlisted = (
         "abandon add_link advertised_address authenticated dialers forget_dialer forked hello_received instance keep "
-        "link_to lost may_close opened paused reactor resolver"
+        "link_to lost may_close opened paused reactor relay_spool resolver"
     )
 
     def __init__(
@@ -136,6 +140,8 @@ class Communication(Completable):
         self.instance = secrets.token_hex(8)
         self._memory = memory
         self._executor = executor
+        self.relay_spool: Spool | None = None
+        """If set, the large values of relayed calls are kept there instead of in memory."""
         answers = AnswerBudget(limits)
         self._server = RequestHandler(
             name,
@@ -150,11 +156,13 @@ class Communication(Completable):
             self.peers,
             self.links,
             self._check_relayed,
+            lambda: self.relay_spool,
         )
         self._budgets = Budgets(
             MemoryBudget(limits.body_budget),
             MemoryBudget(_INTERNAL_BUDGET),
             Backlogs(max(limits.body_budget // 2, 2 * limits.outbox)),
+            MemoryBudget(max(limits.body_budget // 2, _MIN_READ_AHEAD)),
         )
         self._reactor: Reactor | None = None
         self.resolver = ThreadPoolExecutor(4, f"laila-dns-{name}")  # it starts threads at the first use

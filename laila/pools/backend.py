@@ -14,7 +14,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from laila.codec import Encoded
 from laila.errors import (
@@ -28,6 +28,9 @@ from laila.errors import (
 )
 from laila.pools.subscriptions import Feed
 from laila.system.clock import SYSTEM
+
+if TYPE_CHECKING:
+    from laila.pools.spool import Spool
 
 T = TypeVar("T")
 
@@ -109,6 +112,8 @@ class Backend(ABC):
     """What a notebook shows as "durable" if the pool does not promise that."""
     swap_refusal = ""
     """Why `swap` is not atomic for other processes, if it is not."""
+    spool: Spool | None = None
+    """If a node has set this, the buffers of large records are extents of files, both when read and when written."""
 
     @abstractmethod
     def read(self, keys: Sequence[str]) -> list[Encoded | None]:

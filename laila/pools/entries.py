@@ -49,6 +49,7 @@ from laila.pools.ids import (
 )
 from laila.system import buffers
 from laila.system.display.prompt import Wrapper
+from laila.system.files.extents import pieces_of
 
 DEFAULT_HISTORY = 10
 """How many versions of a variable a pool keeps until it is given another bound."""
@@ -56,6 +57,10 @@ MAX_VERSIONS = 100_000
 """The maximum number of versions of a variable in a pool."""
 MAX_TIME = 1e11
 """The latest Unix time in a record, so that every time is a valid date."""
+MAX_HEAD = 4 << 20
+"""Beyond this size, a payload moves from the head to a buffer: a node holds heads in memory, but not buffers."""
+_MOVED = b"\xc1"
+"""Stands in the head for a payload that is the record's last buffer. No msgpack value begins with this byte."""
 EXPIRING = b"\x98"
 """The first byte of a record that expires: msgpack's code for a list of eight. Reads need not parse other records."""
 _MAX_TTL = 1e10
@@ -209,6 +214,8 @@ class Entry(_Fields, Wrapper):
         if not copy:
             _freeze(data)
         record = buffers.private(encoded) if copy and encoded.buffers else encoded
+        if len(record.head) > MAX_HEAD:
+            record = _with_payload_in_buffer(record)
         retention = Retention(*header[4:]) if len(header) > 4 else _FOREVER
         entry = Entry._build(
             global_id, _KINDS[header[0]], nickname, header[2], header[3], retention, record, data
@@ -353,7 +360,7 @@ class Entry(_Fields, Wrapper):
 
     def _updated(self, function: Callable[[Any], Any]) -> Entry:
         """Return the entry that replaces this one in an `update`. Raises Immutable if its id is never reused."""
-        rewrite = Rewrite(self.record)
+        rewrite = Rewrite(with_payload_in_head(self.record))
         data = function(payload(buffers.private(self.record), rewrite))
         if self.kind is Kind.VARIABLE or self._is_unique():
             entry = self._next(data, self.evolution + 1, rewrite)
@@ -364,7 +371,7 @@ class Entry(_Fields, Wrapper):
         return entry
 
     def _rewrite(self) -> Rewrite | None:
-        return Rewrite(self.record)
+        return Rewrite(with_payload_in_head(self.record))
 
     def evolve(self, data: Any, *, history: int | None = None) -> Entry:
         """Return the next version of a variable, with the same id and `ttl`.
@@ -734,8 +741,9 @@ def record_digest(record: Encoded) -> str:
 
     digest = hashlib.sha256()
     for part in (record.head, *record.buffers):
-        digest.update(memoryview(part).nbytes.to_bytes(8))
-        digest.update(part)
+        digest.update(codec.nbytes_of(part).to_bytes(8))
+        for piece in pieces_of([part]):
+            digest.update(piece)
     return digest.hexdigest()[:32]
 
 
@@ -754,9 +762,31 @@ def require_content(reference: str, record: Encoded) -> None:
         )
 
 
+def _with_payload_in_buffer(record: Encoded) -> Encoded:
+    end = _header_fields(record.head)[1]
+    return Encoded(record.head[:end] + _MOVED, (*record.buffers, memoryview(record.head)[end:]))
+
+
+def _is_payload_in_buffer(record: Encoded) -> bool:
+    head = record.head
+    return bool(record.buffers) and head[-1:] == _MOVED and _header_fields(head)[1] == len(head) - 1
+
+
+def with_payload_in_head(record: Encoded) -> Encoded:
+    """Return a record as the codec has encoded it."""
+    if not _is_payload_in_buffer(record):
+        return record
+    return Encoded(b"".join((record.head[:-1], record.buffers[-1])), record.buffers[:-1])
+
+
+def lends_buffers(record: Encoded) -> bool:
+    """Whether the decoded payload may use the memory of the record."""
+    return len(record.buffers) > (1 if _is_payload_in_buffer(record) else 0)
+
+
 def payload(record: Encoded, rewrite: Rewrite | None = None) -> Any:
     """Decode the payload of a record; arrays use its buffers as they are. Raises Corrupt."""
-    value = codec.decode(record, rewrite)
+    value = codec.decode(with_payload_in_head(record) if record.buffers else record, rewrite)
     if (
         type(value) is not list
         or len(value) not in _LENGTHS

@@ -18,15 +18,16 @@ import hashlib
 import os
 import struct
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO, cast
 
-from laila.codec import Buffer, Encoded
+from laila.codec import Buffer, Encoded, nbytes_of
 from laila.errors import Corrupt
 from laila.pools.backend import PEEK, Peek
 from laila.system import buffers
-from laila.system.files.durable_files import open_directory
+from laila.system.files.durable_files import fdatasync, open_directory, start_writeback, write_all
+from laila.system.files.extents import Extent, pieces_of
 
 MAX_STEM = 128
 """Longest encoded file name; for longer keys the name is a hash."""
@@ -35,17 +36,23 @@ RECORD_SUFFIX, HASHED_SUFFIX = ".rec", ".long"
 _MAGIC = b"LAILAREC"
 _FORMAT = 1
 _FIXED = struct.Struct("<8sHHIIIQ")
-_CHECKED_FROM = 16  # the checksum covers what follows it
+_START = struct.Struct("<8sHHI")
+_CHECKED_FROM = _START.size  # the checksum covers what follows it
 PREFIX_BYTES = _FIXED.size
 """The first bytes of a file, which have its checksum and so change with its content."""
 _ALIGNMENT = 64
+_WRITEBACK_STEP = 4 << 20
+_SYNC_STEP = 64 << 20
+"""Unwritten pages count toward a container's memory, and one long fsync would report no progress."""
+_EXTENT_COST = 200
+"""Bytes of memory for each buffer of a record that stays in its file."""
 _PLAIN = b"abcdefghijklmnopqrstuvwxyz0123456789-_"
 _BYTE_ESCAPES = [chr(byte) if byte in _PLAIN else f"={byte:02x}" for byte in range(256)]
 
 
 def pack(key: bytes, record: Encoded, *, crc: bool = True) -> list[bytes | memoryview]:
     """Return the parts of a record's file. Without `crc`, its checksum is zero."""
-    views = [memoryview(buffer) for buffer in record.buffers]
+    views = [cast(memoryview, one) if isinstance(one, Extent) else memoryview(one) for one in record.buffers]
     front = struct.pack("<IIQ", len(key), len(views), len(record.head))
     if views:
         front += struct.pack(f"<{len(views)}Q", *(view.nbytes for view in views))
@@ -57,46 +64,75 @@ def pack(key: bytes, record: Encoded, *, crc: bool = True) -> list[bytes | memor
         padding = -position % _ALIGNMENT
         pieces += [bytes(padding), view] if view.nbytes else [bytes(padding)]
         position += padding + view.nbytes
+    return [_START.pack(_MAGIC, _FORMAT, 0, _crc(pieces) if crc else 0), *pieces]
+
+
+def _crc(pieces: Iterable[Buffer]) -> int:
     checksum = 0
-    if crc:
-        for piece in pieces:
-            checksum = zlib.crc32(piece, checksum)
-    return [struct.pack("<8sHHI", _MAGIC, _FORMAT, 0, checksum), *pieces]
+    for piece in pieces:
+        checksum = zlib.crc32(piece, checksum)
+    return checksum
+
+
+def write_in_pieces(descriptor: int, key: bytes, record: Encoded) -> None:
+    """Write a record with extents to a new file, reading them once. Raises OSError."""
+    start, *parts = pack(key, record, crc=False)
+    write_all(descriptor, start)
+    checksum = 0
+    size = 0
+    for piece in pieces_of(parts):
+        checksum = zlib.crc32(piece, checksum)
+        write_all(descriptor, piece)
+        size += len(piece)
+        if size % _SYNC_STEP < len(piece):
+            fdatasync(descriptor)
+        elif size % _WRITEBACK_STEP < len(piece):
+            start_writeback(descriptor, size - _WRITEBACK_STEP)
+    os.lseek(descriptor, 0, os.SEEK_SET)
+    write_all(descriptor, _START.pack(_MAGIC, _FORMAT, 0, checksum))
 
 
 def packed_size(key: bytes, record: Encoded) -> int:
     """Return the size of a record's file, without reading its buffers."""
     size = _FIXED.size + 8 * len(record.buffers) + len(key) + len(record.head)
     for buffer in record.buffers:
-        size += -size % _ALIGNMENT + memoryview(buffer).nbytes
+        size += -size % _ALIGNMENT + nbytes_of(buffer)
     return size
 
 
-def unpack(data: Buffer, key: bytes, path: Path | str, *, crc: bool = True) -> Encoded:
+def unpack(data: Buffer | Extent, key: bytes, path: Path | str, *, crc: bool = True) -> Encoded:
     """Return the record in a file's content, whose buffers are views of it. Raises Corrupt, which names `path`."""
-    view = memoryview(data)
-    buffers.count_small(len(view))
+    view: memoryview | Extent
+    if isinstance(data, Extent):
+        view = data
+        front = memoryview(bytes(data[: _FIXED.size]))
+    else:
+        view = front = memoryview(data)
+        buffers.count_small(len(view))
     if len(view) < _FIXED.size:
         raise Corrupt(f"{path} is damaged: {len(view)} bytes are too few for an entry")
-    magic, version, zero, checksum, key_length, count, head_length = _FIXED.unpack_from(view)
+    magic, version, zero, checksum, key_length, count, head_length = _FIXED.unpack_from(front)
     if magic != _MAGIC:
         raise Corrupt(f"{path} is damaged, or is not a laila entry: it does not begin with {_MAGIC!r}")
     if version != _FORMAT or zero:
         raise Corrupt(f"{path} has format {version}.{zero}; this version of laila reads format {_FORMAT}.0")
-    if crc and zlib.crc32(view[_CHECKED_FROM:]) != checksum:
+    if crc and _crc(pieces_of([view[_CHECKED_FROM:]])) != checksum:
         raise Corrupt(
             f"{path} is damaged: its checksum is wrong; restore it from a replica and delete this file"
         )
     position = _FIXED.size + 8 * count
     if position > len(view):
         raise Corrupt(f"{path} is damaged: it announces {count} buffers")
-    if view[position : position + key_length] != key:
+    if view is not front:  # only now, because damaged lengths could ask for any amount of memory
+        buffers.count(key_length + head_length + _EXTENT_COST * count)
+        front = memoryview(bytes(view[: position + key_length]))
+    if front[position : position + key_length] != key:
         raise Corrupt(f"{path} holds a key that does not match its name; was it renamed by hand?")
     position += key_length
     head = bytes(view[position : position + head_length])
     position += head_length
-    parts = []
-    for length in struct.unpack_from(f"<{count}Q", view, _FIXED.size):
+    parts: list[Any] = []
+    for length in struct.unpack_from(f"<{count}Q", front, _FIXED.size):
         position += -position % _ALIGNMENT
         parts.append(view[position : position + length])
         position += length
@@ -139,8 +175,13 @@ def peek_many(read: Callable[[list[bytes], int], list[bytes | None]], keys: list
     return peeks
 
 
-def content(path: Path) -> tuple[bytes | memoryview, int]:
-    """Return a file's bytes and its ctime in nanoseconds. Raises OSError, including for a symbolic link."""
+def content(
+    path: Path, keep: Callable[[int, int], Extent | None] | None = None
+) -> tuple[Buffer | Extent, int]:
+    """Return a file's bytes and its ctime in nanoseconds. Raises OSError, including for a symbolic link.
+
+    `keep` gets the descriptor and the size, and may return an extent to use instead of reading the file.
+    """
     parent, _, name = str(path).rpartition("/")  # much faster than path.parent
     directory = open_directory(parent)
     try:
@@ -150,24 +191,12 @@ def content(path: Path) -> tuple[bytes | memoryview, int]:
     try:
         status = os.fstat(descriptor)
         size = status.st_size
+        if keep is not None and (extent := keep(descriptor, size)):
+            return extent, status.st_ctime_ns
         data = os.read(descriptor, size) if size < buffers.MAP_FROM else buffers.read(descriptor, size)
         return data, status.st_ctime_ns
     finally:
         os.close(descriptor)
-
-
-def chunks(pieces: Iterable[Buffer], size: int) -> Iterator[bytes | memoryview]:
-    """Yield the bytes of `pieces` one after the other, in chunks of `size` bytes and a last one, which may be empty."""
-    pending: list[memoryview] = []
-    room = size
-    for piece in pieces:
-        rest = memoryview(piece).cast("B")
-        while rest.nbytes >= room:
-            yield b"".join([*pending, rest[:room]]) if pending else rest[:room]
-            rest, pending, room = rest[room:], [], size
-        pending.append(rest)
-        room -= rest.nbytes
-    yield pending[0] if len(pending) == 1 else b"".join(pending)
 
 
 def file_name(key: bytes, longest: int = MAX_STEM) -> str:

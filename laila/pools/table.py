@@ -24,6 +24,7 @@ from laila.pools.entries import record_digest
 from laila.pools.expiry import recent_time
 from laila.pools.ids import TABLE_ROW
 from laila.pools.server_clock import ServerClock
+from laila.system.buffers import readonly_view
 from laila.system.closable import Closable
 
 ANY_VERSION = "*"
@@ -209,7 +210,7 @@ class PoolTable(Table):
             raise BadConfig(self._backend.swap_refusal)
         stored = _record_key(key)
         head = msgspec.msgpack.encode(_Head(os.urandom(12), key, summary))
-        value = value if isinstance(value, bytes) else memoryview(value).toreadonly()
+        value = readonly_view(value)
         size = record_format.packed_size(stored.encode(), Encoded(head, (value, b"")))
         record = Encoded(head, (value, bytes((_mark(summary) - size) % _MARKS)))
         if version != ANY_VERSION:

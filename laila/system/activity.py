@@ -54,8 +54,17 @@ class Activity:
         finally:
             _current.reset(token)
 
+    def run_to_end(self, work: Callable[[], T]) -> T:
+        """Call `work` so that it reports its progress, but continues after its caller has gone."""
+        token = _may_stop.set(False)
+        try:
+            return self.run(work)
+        finally:
+            _may_stop.reset(token)
+
 
 _current: ContextVar[Activity | None] = ContextVar("laila_activity", default=None)
+_may_stop = ContextVar("laila_may_stop", default=True)
 
 
 def checkpoint() -> None:
@@ -74,5 +83,5 @@ def report_progress(at: float) -> None:
 def stop_if_abandoned() -> None:
     """Raise Abandoned if the caller has gone."""
     activity = _current.get()
-    if activity is not None and activity.abandoned:
+    if activity is not None and activity.abandoned and _may_stop.get():
         raise Abandoned

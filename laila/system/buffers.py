@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from typing import TypeVar
 
-from laila.codec import Buffer, Encoded
+from laila.codec import Buffer, Encoded, nbytes_of
+from laila.system.files.extents import BLOCK, Extent, view_of
 
 T = TypeVar("T")
 
@@ -26,16 +27,16 @@ _PIECE = 4 << 20
 _MAX_READ = 1 << 30  # macOS refuses a read or a write of 2 GiB or more
 _HUGE_PAGE = 2 << 20
 _HUGE_PAGES = getattr(mmap, "MADV_HUGEPAGE", None)
-_counts: ContextVar[Callable[[int], None] | None] = ContextVar("laila_counts", default=None)
+_counts: ContextVar[Callable[[int | None], None] | None] = ContextVar("laila_counts", default=None)
 """The argument of the `counted` block around the caller."""
 
 
 @contextlib.contextmanager
-def counted(before: Callable[[int], None]) -> Iterator[None]:
+def counted(before: Callable[[int | None], None]) -> Iterator[None]:
     """Track the allocations made inside the block.
 
-    `before` is called with the size of each large allocation and each small record. Other threads are included if they
-    run in a copy of the block's context.
+    `before` is called with the size of each large allocation and each small record, and with None before a long read
+    that allocates nothing. Other threads are included if they run in a copy of the block's context.
     """
     token = _counts.set(before)
     try:
@@ -88,6 +89,17 @@ def count(size: int) -> None:
         before(size)
 
 
+def announce_long_read() -> None:
+    """Tell the `counted` block around the caller that a large file is about to be read piece by piece."""
+    if before := _counts.get():
+        before(None)
+
+
+def in_memory(buffers: Iterable[Buffer | Extent]) -> int:
+    """Return the bytes of those buffers that are not in files."""
+    return sum(nbytes_of(buffer) for buffer in buffers if not isinstance(buffer, Extent))
+
+
 def foresee(size: int) -> None:
     """Make room for this many bytes before they are fetched. They are still counted afterwards."""
     count(size)
@@ -135,6 +147,20 @@ def fill(target: memoryview, source: memoryview) -> None:
         target[at : at + _PIECE] = source[at : at + _PIECE]
 
 
+def chunks(pieces: Iterable[Buffer], size: int) -> Iterator[bytes | memoryview]:
+    """Yield the bytes of `pieces` one after the other, in chunks of `size` bytes and a last one, which may be empty."""
+    pending: list[memoryview] = []
+    room = size
+    for piece in pieces:
+        rest = memoryview(piece).cast("B")
+        while rest.nbytes >= room:
+            yield b"".join([*pending, rest[:room]]) if pending else rest[:room]
+            rest, pending, room = rest[room:], [], size
+        pending.append(rest)
+        room -= rest.nbytes
+    yield pending[0] if len(pending) == 1 else b"".join(pending)
+
+
 def same(one: Encoded | None, other: Encoded | None) -> bool:
     """Whether two records are equal byte for byte. None equals None only."""
     if one is None or other is None:
@@ -147,9 +173,9 @@ def same(one: Encoded | None, other: Encoded | None) -> bool:
 
 
 def _same(one: Buffer, other: Buffer) -> bool:
-    a, b = memoryview(one).cast("B"), memoryview(other).cast("B")
+    a, b = view_of(one), view_of(other)
     return a.nbytes == b.nbytes and all(
-        a[at : at + _PIECE] == b[at : at + _PIECE] for at in range(0, a.nbytes, _PIECE)
+        bytes(a[at : at + BLOCK]) == bytes(b[at : at + BLOCK]) for at in range(0, a.nbytes, BLOCK)
     )
 
 
@@ -177,12 +203,15 @@ def writable(records: Iterable[Encoded], *, shared: bool) -> list[Encoded]:
 
 
 def readonly(record: Encoded) -> Encoded:
-    """Return the record with read-only views of its buffers. `bytes` are immutable and are left as they are."""
+    """Return the record with read-only views of its buffers."""
     if not record.buffers:
         return record
-    return Encoded(
-        record.head, tuple(b if type(b) is bytes else memoryview(b).toreadonly() for b in record.buffers)
-    )
+    return Encoded(record.head, tuple(map(readonly_view, record.buffers)))
+
+
+def readonly_view(buffer: Buffer) -> Buffer:
+    """Return a read-only view of a buffer. `bytes` and extents are immutable, and are left as they are."""
+    return buffer if type(buffer) in (bytes, Extent) else memoryview(buffer).toreadonly()
 
 
 class Lease:

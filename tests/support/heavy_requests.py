@@ -12,6 +12,7 @@ from laila.peering.peer import Peer
 from laila.peering.verbs.call_future import CallFuture
 from laila.peering.verbs.versioned_operations import SERVICE, VersionedRequest
 from laila.peering.wire.messages import Opcode, pack_call, split_records
+from laila.pools.entries import with_payload_in_head
 
 REFUSALS = (Busy, EntryNotFound, LimitExceeded, ProtocolError)
 
@@ -51,7 +52,7 @@ def memorize(name: str, pool: str, keys: list[str], record: Encoded, *, fits: bo
 
 
 def in_head(size: int) -> Encoded:
-    return constant(["x" * 98] * (size // 100)).record
+    return with_payload_in_head(constant(["x" * 98] * (size // 100)).record)
 
 
 def in_buffer(size: int) -> Encoded:

@@ -33,7 +33,7 @@ from laila.peering.wire.messages import (
     new_tuple,
     unpack,
 )
-from laila.pools.entries import Entry, entry_without_payload, payload, require_content
+from laila.pools.entries import Entry, entry_without_payload, lends_buffers, payload, require_content
 from laila.pools.ids import split_reference
 from laila.pools.listing import is_row, listing
 from laila.system import buffers
@@ -251,7 +251,7 @@ class CallFuture(LinkFuture):
                     value = list(map(buffers.private, value))
                 else:
                     self._value = None
-                    self._retained = [record.head if record.buffers else record for record in value]
+                    self._retained = [record.head if lends_buffers(record) else record for record in value]
             try:
                 return list(map(payload, value)) if self.plural else payload(value[0])
             except BaseException:

@@ -6,6 +6,7 @@ cannot ignore a condition. A relay need not know it.
 
 from __future__ import annotations
 
+import operator
 import time
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -154,7 +155,7 @@ class VersionedOperation(LongPoll):
     """One request on a pool. Its value is a `VersionedAnswer`.
 
     A wait that finds nothing new gives its thread back, and reads again whenever the entry may have changed.
-    `reading` runs each read, and returns its result with a lease on its memory.
+    `reading` runs each read, and returns its result with a lease on its memory. `writing` runs a write.
     """
 
     def __init__(
@@ -169,6 +170,7 @@ class VersionedOperation(LongPoll):
         self._request, self._nickname = request, nickname
         self._executor = executor() if may_block(pool) else None
         self._reading = reading
+        self.writing: Callable[[Callable[[], VersionedAnswer]], VersionedAnswer] = operator.call
         self._pools = list(_chain(pool))
         self._keys = list(dict.fromkeys((request.key, resolve_global_id(request.key))))
         self._follows = request.do == NEXT and pool.transactional and pool.upstream is None
@@ -201,7 +203,7 @@ class VersionedOperation(LongPoll):
     def _run(self) -> None:
         try:
             if self._request.do == WRITE:
-                self.end(_write(self._pools[0], self._nickname, self._request))
+                self.end(self.writing(partial(_write, self._pools[0], self._nickname, self._request)))
             elif self._request.do == READ:
                 current = self._read()
                 require_found([self._request.key], [current], self._nickname)

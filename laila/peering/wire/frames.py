@@ -8,7 +8,7 @@
 whole; the payload of a BODY frame is up to MAX_CHUNK and is streamed into the buffer where it will stay.
 
 A body is sent in chunks and never copied in between: chunks are views of the sender's buffers, and are received into
-the buffers where the value will stay.
+the buffers where the value will stay. A body that is in a file moves in blocks instead, through a `Source` or a `Sink`.
 """
 
 from __future__ import annotations
@@ -17,12 +17,14 @@ import struct
 from collections import deque
 from collections.abc import Iterable, Sequence, Sized
 from enum import IntEnum, IntFlag
-from typing import Any, NamedTuple
+from itertools import accumulate, pairwise
+from typing import Any, NamedTuple, Protocol
 
-from laila.codec import Buffer
+from laila.codec import Buffer, nbytes_of
 from laila.errors import ProtocolError
 from laila.peering.wire.messages import Hello, Opcode
 from laila.system.buffers import Lease, allocate, uncounted
+from laila.system.files.extents import BLOCK, Extent
 
 HEADER = struct.Struct(">IBBHI")
 HEADER_SIZE = HEADER.size
@@ -30,6 +32,8 @@ BODY_HEAD = struct.Struct(">HI")
 """Starts the payload of a REQUEST or REPLY that has the BODY flag: number of buffers, envelope bytes."""
 TABLE_FRAME = struct.Struct(">QQ")
 """Starts the payload of a REQUEST or REPLY that has the TABLE flag: bytes of the table, bytes of all buffers."""
+CREDIT = struct.Struct(">Q")
+"""The payload of a credit for a part of a body: the further bytes that may be sent."""
 PREVIEW = 4096
 """Bytes of a request's envelope that follow there, so that the receiver knows the pool before it grants memory."""
 
@@ -97,7 +101,7 @@ def needs_credit(envelope: Sized, buffers: Sequence[Buffer]) -> bool:
     """Whether a message is too large for one frame: then it is sent as a body, and small messages overtake it."""
     size = len(envelope)
     if buffers:
-        size += BODY_HEAD.size + sum(8 + memoryview(buffer).nbytes for buffer in buffers)
+        size += BODY_HEAD.size + sum(8 + nbytes_of(buffer) for buffer in buffers)
     return size > MAX_INLINE
 
 
@@ -113,21 +117,82 @@ def parse_table(payload: bytes | memoryview) -> tuple[list[int], bytes, int]:
     return sizes, bytes(payload[end - length : end]), end
 
 
+class Source(Protocol):
+    """Loads the bytes of an outgoing body in the background. Its methods do not block."""
+
+    def refill(self) -> None:
+        """Begin to load more, unless enough is loaded."""
+
+    def close(self) -> None:
+        """Free everything, because the body was sent or dropped."""
+
+
+class Sink(Protocol):
+    """Stores the buffers of an incoming body in the background. Its methods do not block."""
+
+    @property
+    def allowed(self) -> int:
+        """The bytes from the body's beginning that may have arrived by now."""
+
+    @property
+    def content(self) -> Extent:
+        """All buffers, one after the other."""
+
+    def write(self, block: memoryview) -> None: ...
+    def close(self) -> None:
+        """Free everything, because the body will not be used."""
+
+
 class OutgoingBody:
     """Buffers that are being sent in chunks."""
 
-    __slots__ = ("__weakref__", "_buffers", "_rest", "items", "kind", "lease", "left", "request_id")
+    __slots__ = (
+        "__weakref__",
+        "_pieces",
+        "_rest",
+        "buffers",
+        "credit",
+        "has_moved",
+        "items",
+        "kind",
+        "lease",
+        "left",
+        "loaded",
+        "request_id",
+        "source",
+    )
 
     def __init__(self, kind: int, request_id: int, buffers: Iterable[Buffer], size: int, items: int) -> None:
         self.kind = kind
         self.request_id = request_id
-        self._buffers = iter(buffers)
+        self.buffers = iter(buffers)
         self._rest = memoryview(b"")
         self.left = size
         """The bytes that are still to be sent."""
         self.items = items
         """The number of values that the body refers to."""
         self.lease: Lease | None = None
+        self.credit: int | None = None
+        """The bytes that may be sent now; None before the first credit."""
+        self.has_moved = False
+        self.source: Source | None = None
+        """If set, it reads `buffers`, and passes their content to `load`."""
+        self.loaded = 0
+        """The unsent bytes that the source has loaded."""
+        self._pieces: deque[memoryview] = deque()
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether a chunk can be sent now."""
+        return bool(self.credit and (self.source is None or self.loaded))
+
+    def load(self, pieces: Sequence[memoryview]) -> None:
+        self._pieces.extend(pieces)
+        self.loaded += sum(map(len, pieces))
+
+    def close(self) -> None:
+        if self.source is not None:
+            self.source.close()
 
     @property
     def unclaimed(self) -> int:
@@ -135,11 +200,18 @@ class OutgoingBody:
         return _ITEM_COST * self.items + (self.lease.unclaimed if self.lease else 0)
 
     def take(self, limit: int) -> memoryview:
-        """Return up to `limit` bytes from a single buffer. Call this only while `left` is positive."""
+        """Return up to `limit` bytes from a single buffer. Call this only while the body `is_ready`."""
+        assert self.credit
+        limit = min(limit, self.credit)
         while not self._rest.nbytes:
-            self._rest = memoryview(next(self._buffers)).cast("B")
+            self._rest = self._pieces.popleft() if self.source else memoryview(next(self.buffers)).cast("B")
         piece, self._rest = self._rest[:limit], self._rest[limit:]
         self.left -= piece.nbytes
+        self.credit -= piece.nbytes
+        self.has_moved = True
+        if self.source is not None:
+            self.loaded -= piece.nbytes
+            self.source.refill()
         return piece
 
 
@@ -161,13 +233,42 @@ class IncomingBody:
         self.tabled = tabled
         self.accepted = False
         self.discard = False
-        """Whether this answer was cancelled: the rest of it still comes, and is dropped at the end."""
+        """Whether this body was given up: more of it may still come, and is dropped."""
+        self.table_size = sizes[0] if tabled else 0
+        self.granted = 0
+        """The bytes for which credit has been given."""
+        self.sink: Sink | None = None
+        """If set, it gets the buffers. The table is always received into memory."""
+        self.buffers: tuple[Buffer, ...] = ()
+
+    @property
+    def due(self) -> int:
+        """The bytes that have credit and have not arrived."""
+        return self.granted - (self.size - self.left)
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether it is the sender's turn: to send what has credit, or to end a body that was given up."""
+        return self.due > 0 or self.discard
 
     def accept(self) -> None:
         self.accepted = True
+        if self.sink is not None and not self.tabled:
+            bounds = pairwise(accumulate(self.sizes, initial=0))
+            self.buffers = tuple(self.sink.content[start:end].as_buffer() for start, end in bounds)
+            self._begin_block()
+            return
         with uncounted():  # the receive budget counts it, whichever thread gets here
-            self.buffers = tuple(map(allocate, self.sizes))
-        self._unfilled = deque(view for view in self.buffers if view.nbytes)
+            self.buffers = views = tuple(map(allocate, self.sizes))
+        self._unfilled = deque(view for view in views if view.nbytes)
+
+    def close(self) -> None:
+        if self.sink is not None:
+            self.sink.close()
+
+    def _begin_block(self) -> None:
+        self._block = allocate(min(BLOCK, self.left))
+        self._unfilled = deque([self._block])
 
     def view(self, limit: int) -> memoryview:
         """Return a view of up to `limit` bytes to receive into. It is never empty while `left` is positive."""
@@ -180,7 +281,10 @@ class IncomingBody:
         if count < view.nbytes:
             self._unfilled.appendleft(view[count:])
         elif self.tabled:
-            self._read_table(self.buffers[0])
+            self._read_table(memoryview(self.buffers[0]))
+        elif self.sink is not None:
+            self.sink.write(self._block)
+            self._begin_block()
 
     def fill(self, data: memoryview) -> None:
         """Copy in bytes that arrived together with others."""
@@ -195,6 +299,10 @@ class IncomingBody:
         sizes, envelope, end = parse_table(data)
         if end != data.nbytes or sum(sizes) != self.left:
             raise ProtocolError("a message's table does not agree with its announced size")
+        if self.sink is not None and not envelope.startswith(
+            self.envelope
+        ):  # the preview has earned the sink
+            raise ProtocolError("a message's envelope does not agree with its preview")
         self.sizes, self.envelope, self.tabled = sizes, envelope, False
         self.accept()
 
@@ -247,6 +355,7 @@ class BodyReceived(NamedTuple):
     request_id: int
     is_request: bool = False
     """Whether a Request follows."""
+    sink: Sink | None = None
 
 
 class Pong(NamedTuple):

@@ -1,7 +1,7 @@
 """The sending half of a session: calls become frames, which wait here until the transport takes them.
 
 Small frames are always sent first. Large bodies follow in chunks, in turn, and only after the receiver granted credit,
-which it does when it has the memory.
+which it does when it has the memory. A receiver that writes a body to its disk grants the credit in parts.
 
 Small requests of one kind that wait together become one frame, a batch. The open batch takes further requests until
 another frame is queued, or until the transport takes the output.
@@ -16,11 +16,12 @@ from typing import Any
 
 import msgpack
 
-from laila.codec import Buffer
+from laila.codec import Buffer, nbytes_of
 from laila.errors import LimitExceeded, ProtocolError
 from laila.peering.wire.envelopes import Envelope, Streamed, preview
 from laila.peering.wire.frames import (
     CHUNK,
+    CREDIT,
     HEADER,
     HEADER_SIZE,
     LARGE_BODY,
@@ -46,6 +47,7 @@ from laila.peering.wire.messages import (
     pack_goodbye,
     pack_hello,
 )
+from laila.system.files.extents import has_extents
 
 # These are needed for every message, and looking up members of an enum is slow.
 _REQUEST, _REPLY = int(FrameKind.REQUEST), int(FrameKind.REPLY)
@@ -75,9 +77,9 @@ class Outbox:
         self._pool: str | None = None
         self._first = 0
         self.waiting: dict[tuple[int, int], OutgoingBody] = {}
-        """The large bodies that wait for their credit."""
+        """The large bodies that wait for credit, or for their source."""
         self.sending: deque[OutgoingBody] = deque()
-        """The large bodies that have their credit."""
+        """The large bodies of which a chunk can be sent."""
         self.chunks_sent = 0
 
     def send_hello(self) -> None:
@@ -155,8 +157,22 @@ class Outbox:
     def drop_answers(self, error: bytes) -> None:
         """Send this error in place of what is left of each large answer."""
         for body in self.unsent_answers:
-            self._drop_outgoing(FrameKind.REPLY_BODY, body.request_id)
-            self.error(body.request_id, error)
+            self.drop_answer(body.request_id, error)
+
+    def drop_answer(self, request_id: int, error: bytes) -> bool:
+        """Send this error in place of what is left of a large answer. Return whether anything was left."""
+        if self._drop_outgoing(FrameKind.REPLY_BODY, request_id) is None:
+            return False
+        self.error(request_id, error)
+        return True
+
+    def resume(self, body: OutgoingBody) -> bool:
+        """Let a waiting body take its turn if it is ready. Return whether it has stopped waiting."""
+        key = body.kind, body.request_id
+        if not body.is_ready or self.waiting.get(key) is not body:
+            return False
+        self.sending.append(self.waiting.pop(key))
+        return True
 
     @property
     def has_output(self) -> bool:
@@ -164,6 +180,8 @@ class Outbox:
 
     def drop_bodies(self) -> None:
         """Free the bodies and frames that will never be sent: the connection is closed, and their memory is needed."""
+        for body in (*self.waiting.values(), *self.sending):
+            body.close()
         self.waiting.clear()
         self.sending.clear()
         self._out.clear()
@@ -185,8 +203,12 @@ class Outbox:
         body = self.sending.popleft()
         self.chunks_sent += 1
         piece = body.take(MAX_CHUNK if body.left > LARGE_BODY else CHUNK)
-        if body.left:
+        if not body.left:
+            body.close()
+        elif body.is_ready:
             self.sending.append(body)
+        else:
+            self._hold(body)
         return [HEADER.pack(piece.nbytes, body.kind, 0, 0, body.request_id), piece]
 
     def _first_frames(self) -> bytes:
@@ -225,13 +247,13 @@ class Outbox:
                 allowed=MAX_BUFFERS,
                 got=len(buffers),
             )
-        sizes = [memoryview(buffer).nbytes for buffer in buffers]
+        sizes = list(map(nbytes_of, buffers))
         start, total = table_start(envelope, sizes), sum(sizes)
         pieces, items = (
             (envelope.pieces, envelope.items) if isinstance(envelope, Streamed) else ([envelope], 0)
         )
         table, table_size = chain([start], pieces), len(start) + size
-        if table_size + total <= MAX_INLINE:
+        if table_size + total <= MAX_INLINE and not has_extents(buffers):
             self._queue(frame(kind, request_id, b"".join([*table, *buffers]), Flag.BODY | Flag.INLINE))
             return
         if table_size > MAX_TABLE:  # the other side would close the link, and fail all its calls
@@ -260,19 +282,36 @@ class Outbox:
             body = OutgoingBody(
                 body_kind, request_id, chain(table, tuple(buffers)), table_size + total, items
             )
-        self.waiting[(body_kind, request_id)] = body
+        self._hold(body)
 
-    def _start_outgoing(self, kind: FrameKind, request_id: int) -> None:
+    def _hold(self, body: OutgoingBody) -> None:
+        key = body.kind, body.request_id
+        if replaced := self.waiting.get(key):  # the other side has used a request id twice
+            replaced.close()
+        self.waiting[key] = body
+
+    def _outgoing(self, kind: FrameKind, request_id: int) -> OutgoingBody | None:
+        sending = (body for body in self.sending if body.kind == kind and body.request_id == request_id)
+        return self.waiting.get((kind, request_id)) or next(sending, None)
+
+    def _on_credit(self, kind: FrameKind, request_id: int, payload: bytes) -> None:
+        if len(payload) not in (0, CREDIT.size):
+            raise ProtocolError("the other side sent a credit that cannot be read")
         # A credit and this side's cancel may cross in transit: a credit for a dropped body is ignored.
-        body = self.waiting.pop((kind, request_id), None)
-        if body is not None and body.left:
-            self.sending.append(body)
+        if (body := self._outgoing(kind, request_id)) is None:
+            return
+        if not body.left:
+            self._drop_outgoing(kind, request_id)
+            return
+        body.credit = (body.credit or 0) + (CREDIT.unpack(payload)[0] if payload else body.left)
+        if body.source is not None:
+            body.source.refill()
+        self.resume(body)
 
-    def _drop_outgoing(self, kind: FrameKind, request_id: int) -> bool:
-        if self.waiting.pop((kind, request_id), None) is not None:
-            return True
-        for body in self.sending:
-            if body.kind == kind and body.request_id == request_id:
+    def _drop_outgoing(self, kind: FrameKind, request_id: int) -> OutgoingBody | None:
+        body = self._outgoing(kind, request_id)
+        if body is not None:
+            if self.waiting.pop((kind, request_id), None) is None:
                 self.sending.remove(body)
-                return True
-        return False
+            body.close()
+        return body

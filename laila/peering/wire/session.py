@@ -19,6 +19,7 @@ from enum import Enum
 
 from laila.errors import DeadlineExceeded, ProtocolError
 from laila.peering.wire.frames import (
+    CREDIT,
     HEADER,
     HEADER_SIZE,
     MAX_CHUNK,
@@ -43,6 +44,7 @@ from laila.peering.wire.frames import (
     Reply,
     Request,
     SecretProofs,
+    Sink,
     frame,
     parse_table,
 )
@@ -112,22 +114,46 @@ class Session(Outbox):
         body = self.receiving.get((FrameKind.REPLY_BODY, request_id))
         if body is not None:
             body.discard = True
+            body.close()
             if not body.accepted:
                 del self.receiving[(FrameKind.REPLY_BODY, request_id)]
         self._queue(frame(FrameKind.CANCEL, request_id))
 
-    def accept_body(self, kind: FrameKind, request_id: int) -> list[Event] | None:
+    def accept_body(self, kind: FrameKind, request_id: int, sink: Sink | None = None) -> list[Event] | None:
         """Allocate memory for an offered body and grant its credit; None if the body was cancelled in the meantime."""
         body = self.receiving.get((kind, request_id))
         if body is None or body.accepted:
             return None
+        body.sink = sink
         body.accept()
-        credit = FrameKind.REQUEST_CREDIT if kind is FrameKind.REQUEST_BODY else FrameKind.REPLY_CREDIT
-        self._queue(frame(credit, request_id))
+        self._grant(kind, body, body.size if sink is None else sink.allowed)
         events: list[Event] = []
         if not body.left:
             self._finish(kind, body, events)
         return events
+
+    def extend_credit(self, kind: FrameKind, request_id: int) -> None:
+        """Grant the credit that a body's sink allows by now."""
+        body = self.receiving.get((kind, request_id))
+        if body is not None and body.sink is not None and (allowed := body.sink.allowed) > body.granted:
+            self._grant(kind, body, allowed)
+
+    def _grant(self, kind: FrameKind, body: IncomingBody, allowed: int) -> None:
+        credit = FrameKind.REQUEST_CREDIT if kind is FrameKind.REQUEST_BODY else FrameKind.REPLY_CREDIT
+        payload = b"" if allowed == body.size else CREDIT.pack(allowed - body.granted)
+        body.granted = allowed
+        self._queue(frame(credit, body.request_id, payload))
+
+    def abort_request(self, request_id: int, error: bytes) -> None:
+        """Fail a request whose body is arriving. Chunks may follow until the other side confirms with a CANCEL."""
+        if body := self.receiving.get((FrameKind.REQUEST_BODY, request_id)):
+            body.discard = True
+            self.error(request_id, error)
+
+    def drop_bodies(self) -> None:
+        super().drop_bodies()
+        for body in self.receiving.values():
+            body.close()
 
     def refuse_body(self, kind: FrameKind, request_id: int, error: bytes = b"") -> None:
         """Refuse a body: with an ERROR for a request's body, with a CANCEL for a reply's."""
@@ -147,6 +173,10 @@ class Session(Outbox):
         ids = []
         if self.chunks_sent != self._seen[0]:
             ids += [body.request_id for body in self.sending if body.kind == FrameKind.REQUEST_BODY]
+            for body in self.waiting.values():  # it may be between two credits
+                if body.has_moved and body.kind == FrameKind.REQUEST_BODY:
+                    ids.append(body.request_id)
+                body.has_moved = False
         if self.body_bytes_in != self._seen[1]:
             granted = (key for key, body in self.receiving.items() if body.accepted)
             ids += [request_id for kind, request_id in granted if kind == FrameKind.REPLY_BODY]
@@ -243,8 +273,8 @@ class Session(Outbox):
         body = self.receiving.get((kind, request_id))
         if body is None or not body.accepted:
             raise ProtocolError("the other side sent a body that was not granted")
-        if not 0 < length <= min(MAX_CHUNK, body.left):
-            raise ProtocolError(f"the other side sent a chunk of {length} bytes where {body.left} were due")
+        if not 0 < length <= min(MAX_CHUNK, body.due):
+            raise ProtocolError(f"the other side sent a chunk of {length} bytes where {body.due} were due")
         self._sink, self._sink_kind, self._chunk_left = body, kind, length
         count = min(length, end - start)
         if count:
@@ -265,7 +295,7 @@ class Session(Outbox):
     def _finish(self, kind: FrameKind, body: IncomingBody, events: list[Event]) -> None:
         del self.receiving[(kind, body.request_id)]
         make = Request if kind is FrameKind.REQUEST_BODY else Reply
-        events.append(BodyReceived(kind, body.request_id, make is Request))
+        events.append(BodyReceived(kind, body.request_id, make is Request and not body.discard, body.sink))
         if not body.discard:
             events.append(make(body.request_id, body.envelope, body.buffers))
 
@@ -280,9 +310,9 @@ class Session(Outbox):
             case FrameKind.REQUEST:
                 self._on_body(FrameKind.REQUEST_BODY, flags, request_id, payload, events)
             case FrameKind.REQUEST_CREDIT:
-                self._start_outgoing(FrameKind.REQUEST_BODY, request_id)
+                self._on_credit(FrameKind.REQUEST_BODY, request_id, payload)
             case FrameKind.REPLY_CREDIT:
-                self._start_outgoing(FrameKind.REPLY_BODY, request_id)
+                self._on_credit(FrameKind.REPLY_BODY, request_id, payload)
             case FrameKind.ERROR:
                 self._on_error(request_id, payload, events)
             case FrameKind.CANCEL:
@@ -340,20 +370,25 @@ class Session(Outbox):
 
     def _on_error(self, request_id: int, payload: bytes, events: list[Event]) -> None:
         self._check_ours(request_id)
-        self._drop_outgoing(FrameKind.REQUEST_BODY, request_id)
+        unsent = self._drop_outgoing(FrameKind.REQUEST_BODY, request_id)
+        if unsent is not None and unsent.credit is not None:
+            self._queue(frame(FrameKind.CANCEL, request_id))  # no further chunk follows
         body = self.receiving.pop((FrameKind.REPLY_BODY, request_id), None)
         if body is not None and body.accepted:
+            body.close()
             events.append(BodyReceived(FrameKind.REPLY_BODY, request_id))
         events.append(Failure(request_id, payload))
 
     def _on_cancel(self, request_id: int, events: list[Event]) -> None:
-        if self._drop_outgoing(FrameKind.REPLY_BODY, request_id):
-            self.error(request_id, _CANCELLED)  # so that the other side frees the memory it had reserved
+        if self.drop_answer(
+            request_id, _CANCELLED
+        ):  # so that the other side frees the memory it had reserved
             return
         body = self.receiving.pop((FrameKind.REQUEST_BODY, request_id), None)
         if body is None:
             events.append(Cancelled(request_id))
         elif body.accepted:
+            body.close()
             events.append(BodyReceived(FrameKind.REQUEST_BODY, request_id))
 
     def _check_ours(self, request_id: int) -> None:

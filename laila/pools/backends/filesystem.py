@@ -33,9 +33,9 @@ import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO, ClassVar, TypeVar
+from typing import TYPE_CHECKING, BinaryIO, ClassVar, TypeVar
 
-from laila.codec import Encoded
+from laila.codec import Buffer, Encoded
 from laila.errors import LailaError, StorageError
 from laila.pools.backend import (
     REFUSALS,
@@ -82,6 +82,7 @@ from laila.system.files.durable_files import (
     sync_directory,
     try_flock,
 )
+from laila.system.files.extents import BLOCK, Extent, has_extents
 from laila.system.files.format_file import POOL, FormatFile
 from laila.system.files.mounts import ONE_KERNEL, Disk, remember, require_mounted
 from laila.system.files.record_locks import OPEN_FLAGS, RecordLock
@@ -90,7 +91,11 @@ from laila.system.files.staging import DIRECT, Changes, Staging
 from laila.system.files.volume_verdict import VolumeGuard
 from laila.system.forks import unlocked_in_child
 
+if TYPE_CHECKING:
+    from laila.pools.spool import Placement
+
 T = TypeVar("T")
+_Reader = Callable[[Path], tuple[Buffer | Extent, int]]
 
 _SWAP, _STAGING = ".swap", ".staging"
 _CTIME_RESOLUTION = (
@@ -237,7 +242,24 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
     def read(self, keys: Sequence[str]) -> list[Encoded | None]:
         encoded = encode_keys(self, keys)
         self._format.check()
-        return [self._record(key) for key in encoded]
+        read = self._reader(len(encoded))
+        return [self._record(key, read) for key in encoded]
+
+    def _reader(self, records: int) -> _Reader:
+        """Return the function that gets the files of one read."""
+        if self.spool is None:
+            return content
+        return partial(content, keep=partial(self._keep_open, self.spool.placement(records)))
+
+    def _keep_open(self, placement: Placement, descriptor: int, size: int) -> Extent | None:
+        def open_file() -> Extent:
+            if self._is_local:
+                return placement.spool.adopt(descriptor, size).content
+            # A file server does not keep an open file that another machine replaces.
+            blocks = (os.pread(descriptor, min(BLOCK, size - at), at) for at in range(0, size, BLOCK))
+            return placement.spool.copy(blocks, size).content
+
+        return placement.in_file(size, open_file)
 
     def _current(self, path: Path, read: Callable[[Path], T]) -> T:
         """Call `read` on the file that is at `path` now, whatever this machine has cached. Raises OSError."""
@@ -260,11 +282,11 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
             return contextlib.nullcontext()
         return self._changing(exclusive=True)
 
-    def _record(self, key: bytes) -> Encoded | None:
+    def _record(self, key: bytes, read: _Reader) -> Encoded | None:
         path = self._file(key)
         with reported(f"read {path}"):
             try:
-                data, changed = self._current(path, content)
+                data, changed = self._current(path, read)
                 self._sync_if_recent(path, changed)
             except FileNotFoundError:
                 self._check_root()
@@ -400,9 +422,20 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
 
     def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
         (encoded,) = encode_keys(self, [key])
+        compared: object = None
 
         def is_unchanged() -> bool:
-            return same(self._record(encoded), before)
+            return (compared is not None and self.fingerprint(key) == compared) or is_equal()
+
+        def is_equal() -> bool:
+            return same(self._record(encoded, self._reader(1)), before)
+
+        # Comparing a large record under the lock would keep all other writers waiting.
+        if any(record and has_extents(record.buffers) for record in (before, after)):
+            compared = self.fingerprint(key)
+            with before_change():
+                if not is_equal():
+                    return False
 
         if after is None:
             return bool(self._unlink([self._file(encoded)], only_if=is_unchanged))

@@ -58,7 +58,6 @@ from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.record_format import (
     HASHED_SUFFIX,
     RECORD_SUFFIX,
-    chunks,
     decode_file_name,
     file_name,
     key_in,
@@ -537,7 +536,7 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared, Tagged):
                     "PartNumber": number,
                     "ETag": again.upload_part(**upload, PartNumber=number, Body=bytes(body))["ETag"],
                 }
-                for number, body in enumerate(chunks(pieces, PART), 1)
+                for number, body in enumerate(buffers.chunks(pieces, PART), 1)
                 if body
             ]
             return _tag(

@@ -41,7 +41,6 @@ from laila.pools.backend import (
 from laila.pools.backends.name_index import indexed_name, name_range
 from laila.pools.backends.sqlite_database import Database
 from laila.pools.base import Pool, PoolCapabilities, pool_path
-from laila.pools.record_format import chunks
 from laila.system import buffers
 from laila.system.files.reserve import is_full
 
@@ -287,7 +286,7 @@ def _store(connection: sqlite3.Connection, key: bytes, record: Encoded, *, repla
     first: bytes | memoryview = head
     others: list[bytes | memoryview] = []
     if record.buffers or len(head) >= CHUNK:
-        first, *others = chunks([head, *record.buffers], CHUNK)
+        first, *others = buffers.chunks([head, *record.buffers], CHUNK)
     row = key, indexed_name(key.decode(), record.head), lengths, checksum, sum(sizes), first
     if not connection.execute(_INSERT, row).rowcount:
         if not replace:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from laila.codec import Encoded
-from laila.pools.record_format import pack
+from laila.pools.record_format import pack, write_in_pieces
 from laila.system.files.durable_files import (
     TEMPORARY,
     flush_drive,
@@ -25,7 +25,9 @@ from laila.system.files.durable_files import (
     refuse_links,
     share,
     try_flock,
+    write_all,
 )
+from laila.system.files.extents import has_extents
 
 _OPEN = 128  # files that are open at once
 _NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
@@ -40,11 +42,13 @@ def write_records(records: Iterable[tuple[str, tuple[bytes, Encoded]]], root: Pa
         for path, (key, record) in records:
             files.append(os.open(path, _NEW, 0o666))
             sharing = sharing and share(files[-1], root)  # if the umask fits one file, it fits all
-            parts = pack(key, record)
-            for chunk in parts if record.buffers else [b"".join(parts)]:
-                rest = memoryview(chunk).cast("B")
-                while rest:
-                    rest = rest[os.write(files[-1], rest) :]
+            if not record.buffers:
+                write_all(files[-1], b"".join(pack(key, record)))
+            elif has_extents(record.buffers):
+                write_in_pieces(files[-1], key, record)
+            else:
+                for part in pack(key, record):
+                    write_all(files[-1], part)
             if len(files) == _OPEN:
                 _finish(files, fsync)
         _finish(files, fsync)

@@ -51,7 +51,7 @@ from laila.system.files.durable_files import (
     try_flock,
 )
 from laila.system.files.format_file import REPLICA, SHARED, FormatFile, unknown_format
-from laila.system.files.reserve import Reserve
+from laila.system.files.reserve import Reserve, kept_free
 from laila.system.files.revalidation import SMB
 from laila.system.files.volume_verdict import VolumeGuard
 
@@ -59,7 +59,6 @@ log = logging.getLogger("laila.replication")
 
 _TABLE_FILES = ("table-wal", "table-shm", "table")
 RESERVE_FILE = 512 << 10
-_MIN_RESERVE, _MAX_RESERVE = 2 << 20, 64 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +111,7 @@ class Directory:
         self._volume = VolumeGuard(root)
         self.identity = Identity("")
         self.lock_file = -1
-        self.reserve = _MIN_RESERVE
+        self.reserve = kept_free(0)
         """The bytes of the disk that are kept free for removals."""
         self.unreadable = ""
         """If set, what is wrong with a page of the table. The next `open` then copies its rows to a new one."""
@@ -224,7 +223,7 @@ class Directory:
                 raise StorageError(f"{path} was removed while it was in use", reason="ENOENT")
         usage = os.fstatvfs(self.lock_file)
         total = usage.f_blocks * usage.f_frsize
-        self.reserve = max(_MIN_RESERVE, min(total // 16, _MAX_RESERVE))
+        self.reserve = kept_free(total)
         return usage.f_bavail * usage.f_frsize - self.reserve, total
 
     def keep_reserve(self, wanted: bool) -> None:

@@ -288,9 +288,7 @@ class AtomicWrite:
             os.close(self._descriptor)
 
     def write(self, data: Buffer) -> None:
-        view = memoryview(data).cast("B")
-        while len(view):
-            view = view[os.write(self._descriptor, view) :]
+        write_all(self._descriptor, data)
 
     def write_at(self, at: int, data: bytes) -> None:
         """Write at this offset, without changing the position that `write` uses."""
@@ -395,6 +393,20 @@ def reported(doing: str, passing: tuple[type[Exception], ...] = (LailaError,)) -
         raise
     except OSError as error:
         raise storage_error(doing, error) from error
+
+
+def start_writeback(descriptor: int, offset: int) -> None:
+    """Ask the system to begin writing a file's new pages from `offset` on, so that a later fsync has less to do."""
+    if hasattr(os, "posix_fadvise"):
+        with contextlib.suppress(OSError):  # it is only a hint
+            os.posix_fadvise(descriptor, offset, 0, os.POSIX_FADV_DONTNEED)
+
+
+def write_all(descriptor: int, data: Buffer) -> None:
+    """Write all bytes to an open file. Raises OSError."""
+    rest = memoryview(data).cast("B")
+    while rest:
+        rest = rest[os.write(descriptor, rest) :]
 
 
 def reported_unless_missing(doing: str) -> contextlib.AbstractContextManager[None]:

@@ -11,6 +11,13 @@ from pathlib import Path
 from laila.system.files.durable_files import closing, open_shared, refuse_links
 
 _BLOCK = 1 << 20
+_MIN_KEPT_FREE = 2 << 20
+_MAX_KEPT_FREE = 64 << 20
+
+
+def kept_free(disk_size: int) -> int:
+    """Return the bytes of a disk that new data must leave free, so that a replica on it can still remove rows."""
+    return max(_MIN_KEPT_FREE, min(disk_size // 16, _MAX_KEPT_FREE))
 
 
 def is_full(error: BaseException | None) -> bool:

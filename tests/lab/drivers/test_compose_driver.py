@@ -67,7 +67,7 @@ class TestComposeDriver(DriverConformance):
         assert isinstance(driver, ComposeDriver)
         host = driver._nodes.get(node).attrs["HostConfig"]
         assert (host["ReadonlyRootfs"], host["CapDrop"]) == (True, ["ALL"])
-        assert (host["Memory"], host["PidsLimit"]) == (1280 << 20, 256)
+        assert (host["Memory"], host["PidsLimit"]) == (512 << 20, 256)
         assert host["RestartPolicy"]["Name"] in ("", "no")
         assert driver.exec(node, ["sh", "-c", "echo x > /x"]).code != 0
 

@@ -1,0 +1,42 @@
+"""Chooses the disks on which a node keeps large values while they pass through it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from laila.node.config import NodeConfig
+from laila.node.pools import REPLICATED, SERVED_KINDS
+from laila.node.replicas import ServedReplica
+from laila.peering.policy import Policy
+from laila.pools.spool import Spool
+from laila.system.files.mounts import mount_of
+
+_FILESYSTEM = "filesystem"
+_IN_MEMORY = ("tmpfs", "ramfs")
+
+
+def add_spools(config: NodeConfig, policy: Policy, replicated: Mapping[str, ServedReplica]) -> None:
+    """Give the node's filesystem and replicated pools a spool, and its relay too. Raises StorageError.
+
+    A pool uses its own disk, so that one that hangs delays no other pool. On a network volume it uses the state
+    directory instead, because not every file server keeps an open file that has no name.
+    """
+    policy.communication.relay_spool = in_state = _in_state_directory(config)
+    for pool in config.pools:
+        served = replicated.get(pool.name)
+        directory = served.path if served else pool.path
+        if directory is None or pool.kind not in (_FILESYSTEM, REPLICATED):
+            continue
+        spool = Spool(directory, config.limits.max_body) if mount_of(directory).one_kernel else in_state
+        policy.memory.pool(pool.name).backend.spool = spool
+        if served and spool:
+            served.client.disk = spool, served.service.values
+
+
+def _in_state_directory(config: NodeConfig) -> Spool | None:
+    """Return None if its files would take memory, or the small ephemeral disk of a stateless node."""
+    kinds = {pool.kind for pool in config.pools}
+    is_stateless = not kinds.isdisjoint(SERVED_KINDS) and kinds.isdisjoint((_FILESYSTEM, REPLICATED))
+    if config.state_dir is None or is_stateless or mount_of(config.state_dir).fstype in _IN_MEMORY:
+        return None
+    return Spool(config.state_dir, config.limits.max_body)

@@ -1,0 +1,241 @@
+"""The files in which a node keeps large values while they pass through it.
+
+A value that arrives is written to a temporary file without a name, so nothing is left of it even after kill -9. A value
+that is stored on this machine is read from its own file, which stays open in case the value is replaced meanwhile.
+
+Files are read and written rather than mapped: a disk error is then an exception instead of SIGBUS, and no thread waits
+for the disk unless it means to. A value is read several times, such as for its digest and to send it. So the digest of
+each block is kept in memory, and a disk that returns other bytes the next time causes an error.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import gc
+import os
+import queue
+import shutil
+import sys
+import tempfile
+import threading
+import weakref
+from collections.abc import Callable, Iterable
+from functools import partial
+from pathlib import Path
+from typing import ClassVar
+
+from blake3 import blake3
+
+from laila.codec import Buffer
+from laila.errors import StorageError
+from laila.system import buffers
+from laila.system.activity import checkpoint
+from laila.system.files.durable_files import reported, write_all
+from laila.system.files.extents import BLOCK, THRESHOLD, Extent
+from laila.system.files.reserve import kept_free
+from laila.system.open_files import leaves_room_for_files
+
+COLLECT_INTERVAL = 30.0
+"""Seconds without a job after which open files cause a garbage collection."""
+_SMALL_RECORD = 64 << 10
+"""A record of up to this size is not worth an open file."""
+_FILE_COST = 1500
+_BLOCK_COST = 150
+"""Bytes of memory for an open file, and for the digest of each of its blocks."""
+_last_read = threading.local()
+"""The digest and the content of the block that each thread has read last. Many small buffers may share one."""
+
+
+class Spool:
+    """Temporary files in one directory, and a thread that waits for its disk on behalf of the links.
+
+    Attributes:
+        max_in_memory: The largest value that is kept in memory after all if it gets no file, as on a full disk.
+        threshold: The bytes of one call's values beyond which they stay on disk.
+        descriptors: The descriptors of its open files.
+    """
+
+    _lock: ClassVar = threading.Lock()
+    _temporary: ClassVar[weakref.WeakKeyDictionary[BlockFile, int]] = weakref.WeakKeyDictionary()
+    """The temporary files of all spools, each with the device that it is on."""
+
+    def __init__(self, directory: Path, max_in_memory: int) -> None:
+        self.directory = directory
+        self.max_in_memory = max_in_memory
+        self.threshold = min(THRESHOLD, max_in_memory)
+        self.descriptors: set[int] = set()
+        self._jobs: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
+        threading.Thread(
+            target=_run_jobs, args=(self._jobs, self.descriptors), name="laila-spool", daemon=True
+        ).start()
+        weakref.finalize(self, self._jobs.put, None).atexit = False
+
+    def submit(self, job: Callable[[], object]) -> None:
+        """Run a job in the spool's thread, after the earlier ones. This is safe under any lock and in a finalizer."""
+        self._jobs.put(job)
+
+    def create(self, size: int) -> BlockFile:
+        """Return an empty temporary file for this many bytes. Raises StorageError.
+
+        The disk must have room for every temporary file and for a second copy of it, which its pool is going to write.
+        """
+        with reported(f"keep a large value in {self.directory}"):
+            with tempfile.TemporaryFile(dir=self.directory, prefix=".spool-", buffering=0) as opened:
+                file = self.adopt(opened.fileno(), size)
+                device = os.fstat(opened.fileno()).st_dev
+            room = self.room()
+        with self._lock:
+            others = [other for other, its_device in self._temporary.items() if its_device == device]
+            room -= sum(2 * other.size - other.written for other in others if not other.closed)
+            if 2 * size <= room:
+                self._temporary[file] = device
+                return file
+        file.close()
+        raise self.no_room(size, room)
+
+    def copy(self, pieces: Iterable[Buffer], size: int) -> BlockFile:
+        """Return a temporary file with these `size` bytes. Raises StorageError."""
+        file = self.create(size)
+        try:
+            for block in buffers.chunks(pieces, BLOCK):
+                checkpoint()
+                file.append(memoryview(block))
+        except BaseException:
+            file.close()
+            raise
+        return file
+
+    def adopt(self, descriptor: int, size: int) -> BlockFile:
+        """Return a file that does not change, with a descriptor of its own. Raises OSError."""
+        if not leaves_room_for_files(descriptor):
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+        return BlockFile(self, os.dup(descriptor), size)
+
+    def placement(self, records: int) -> Placement:
+        """Begin a read of this many records."""
+        return Placement(self, records)
+
+    def room(self) -> int:
+        """Return the free bytes beyond those that a replica on this disk needs for removals. Raises OSError."""
+        usage = shutil.disk_usage(self.directory)
+        return usage.free - kept_free(usage.total)
+
+    def no_room(self, size: int, room: int) -> StorageError:
+        return StorageError(
+            f"the disk of {self.directory} has room for {max(0, room):,} bytes, and a value of {size:,} bytes needs "
+            "twice its size while it is transferred; enlarge the disk, free some space, or send fewer values at once",
+            reason="ENOSPC",
+            executed="no",
+        )
+
+
+class Placement:
+    """Decides for each record of one read whether it stays in a file."""
+
+    __slots__ = ("_room", "spool")
+
+    def __init__(self, spool: Spool, records: int) -> None:
+        self.spool = spool
+        # A call on several entries may take several reads, and needs room for their heads too.
+        self._room = spool.threshold if records == 1 else spool.threshold // 4
+
+    def in_file(self, size: int, open_file: Callable[[], Extent]) -> Extent | None:
+        """Return what `open_file` does, or None if a record of this size belongs in memory. Raises OSError."""
+        if size <= max(self._room, _SMALL_RECORD):
+            self._room -= size
+            return None
+        buffers.announce_long_read()
+        buffers.count(_FILE_COST + size // BLOCK * _BLOCK_COST)
+        try:
+            return open_file()
+        except OSError:
+            if size > self.spool.max_in_memory:
+                raise
+            return None
+
+
+class BlockFile:
+    """An open file whose blocks are verified whenever they are read again. Its methods raise StorageError.
+
+    The spool's thread closes it, because freeing a large file takes long. That also happens once nothing refers to it.
+    """
+
+    def __init__(self, spool: Spool, descriptor: int, size: int) -> None:
+        self.spool = spool
+        self.size = size
+        self.written = 0
+        self._descriptor = descriptor
+        self._digests: dict[int, bytes] = {}
+        self._last_block: memoryview | None = None
+        self._in_use = threading.Lock()
+        spool.descriptors.add(descriptor)
+        self.close = weakref.finalize(self, spool.submit, partial(_close, spool, descriptor, self._in_use))
+        self.close.atexit = False
+
+    @property
+    def closed(self) -> bool:
+        return not self.close.alive
+
+    @property
+    def content(self) -> Extent:
+        return Extent(self, 0, self.size)
+
+    def end_with(self, block: memoryview) -> None:
+        """Add the last block without waiting for the disk. It stays in memory."""
+        self._last_block = block
+
+    def append(self, block: memoryview) -> None:
+        """Write the next block."""
+        self._digests[self.written // BLOCK] = blake3(block).digest()
+        with self._in_use, reported(f"keep a large value in {self.spool.directory}"):
+            self._require_open()
+            if (room := self.spool.room()) < len(block):  # others have filled the disk since
+                raise self.spool.no_room(self.size, room + self.written)
+            write_all(self._descriptor, block)
+        self.written += len(block)
+
+    def block(self, index: int) -> memoryview:
+        offset = index * BLOCK
+        if self._last_block is not None and offset == self.written:
+            return self._last_block
+        if self._digests.get(index) == getattr(_last_read, "digest", b""):
+            return memoryview(_last_read.data)
+        size = min(BLOCK, self.size - offset)
+        with reported(f"read a large value in {self.spool.directory}"):
+            with self._in_use:
+                self._require_open()
+                data = os.pread(self._descriptor, size, offset)
+            digest = blake3(data).digest()
+            if len(data) != size or self._digests.setdefault(index, digest) != digest:
+                raise OSError(errno.EIO, "its file has changed on the disk")
+        _last_read.digest = digest
+        _last_read.data = data
+        return memoryview(data)
+
+    def _require_open(self) -> None:
+        if self.closed:  # the descriptor may belong to another file by now
+            raise OSError(errno.EBADF, "its transfer has ended")
+
+
+def _close(spool: Spool, descriptor: int, in_use: threading.Lock) -> None:
+    spool.descriptors.remove(descriptor)
+    with in_use, contextlib.suppress(OSError):
+        os.close(descriptor)
+
+
+def _run_jobs(jobs: queue.SimpleQueue[Callable[[], object] | None], descriptors: set[int]) -> None:
+    while True:
+        try:
+            job = jobs.get(timeout=COLLECT_INTERVAL)
+        except queue.Empty:
+            if descriptors:  # a traceback may keep a file in a cycle, which an idle node would never collect
+                gc.collect()
+            continue
+        if job is None:
+            return
+        try:
+            job()
+        except Exception as error:  # other transfers still need this thread
+            sys.excepthook(type(error), error, error.__traceback__)
+        del job  # it may refer to a file, which would stay open until the next job

@@ -1,0 +1,117 @@
+"""Every route through a node takes values beyond `max_body`, in a replicated pool and in a filesystem pool."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import laila
+from laila import Policy, constant, variable
+from laila.errors import ConditionFailed
+from laila.peering.limits import MIB
+from laila.peering.peer import RemoteMemory
+from laila.pools.entries import MAX_HEAD
+from laila.tables.node_table import NodeTable
+from tests.node.replicated_nodes import configure, leader_first, start
+from tests.support.running_nodes import Nodes, Running
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.real, pytest.mark.disk]  # a relay has no spool in memory
+NAMELESS = re.compile(r"(?<!-shm) \(deleted\)$")  # one such file belongs to SQLite
+LIMITS = ("--limits", "max_body=1MiB")
+
+
+def large() -> bytes:
+    return os.urandom(MIB + 100)
+
+
+def use_entries(peer: RemoteMemory) -> None:
+    layers = [np.full(600, number) for number in range(300)]
+    assert np.array_equal(peer.remember(peer.memorize(constant(layers)).data).data, layers)
+    text = "x" * MAX_HEAD
+    assert peer.remember(peer.memorize(constant(text, ttl=600)).data).data == text
+    shards = [b"small", *(os.urandom(200_000) for _ in range(8))]
+    assert peer.remember(peer.memorize(list(map(constant, shards))).data).data == shards
+
+
+def use_versions(peer: RemoteMemory) -> None:
+    first = large()
+    peer.memorize(variable(first, nickname="model"), if_absent=True).wait(60)
+    with pytest.raises(ConditionFailed):
+        peer.memorize(variable(large(), nickname="model"), if_absent=True).wait(60)
+    peer.update("model", lambda weights: weights + b"!")
+    assert peer.wait_for(nickname="model", timeout=60).data == first + b"!"
+
+
+def use_manifests(peer: RemoteMemory) -> None:
+    for value in large(), large():
+        parts = {"named": constant(value, nickname="part"), "unnamed": constant(value[1:])}
+        manifest = laila.Manifest(data=parts, nickname="set")
+        peer.memorize(manifest).wait(60)
+        assert peer.remember("part").data == value
+    peer.forget(manifest).wait(60)
+    assert not peer.exists("part").data
+
+
+def use_table(table: NodeTable) -> None:
+    version = None
+    for value in large(), large():
+        version = table.put("rows/large", version, value)
+        (row,) = table.get(["rows/large"])
+        assert (row.version, bytes(row.value)) == (version, value)
+
+
+def nameless_files(node: Running) -> list[str]:
+    """Return the node's open files that have no name, and so take space unseen. Only Linux tells."""
+    targets = []
+    for link in Path(f"/proc/{node.process.pid}/fd").glob("*"):
+        with contextlib.suppress(FileNotFoundError):
+            targets.append(str(link.readlink()))
+    return [target for target in targets if target.startswith(str(node.state)) and NAMELESS.search(target)]
+
+
+def use_every_route(node: Running, relay: Running, secret: str) -> None:
+    with Policy() as app:
+        peer = app.peers[app.add_peer(node.address, secret)]
+        use_entries(peer)
+        use_manifests(peer)
+        use_versions(app.peers[app.add_peer(relay.address, secret)].at(node.name))
+        with NodeTable(f"laila://{node.address}/alpha", secret, app) as table:
+            use_table(table)
+        wait_until(lambda: not nameless_files(node) + nameless_files(relay), "all files to be closed")
+
+
+def test_a_filesystem_pool(nodes: Nodes) -> None:
+    node = nodes.node("far", *LIMITS)
+    node.start("--pools", f"alpha=filesystem:{node.state}/files").ready()
+    relay = nodes.node("near", *LIMITS, "--peers", node.address).start().ready()
+    wait_until(relay.links, "the link")
+    use_every_route(node, relay, nodes.secret)
+
+
+def test_a_replicated_pool(nodes: Nodes) -> None:
+    leader, follower, third = leader_first(start(configure(nodes), *LIMITS))
+    use_every_route(follower, leader, nodes.secret)
+    value = os.urandom(2 * MIB)
+
+    def copies(node: Running) -> list[Path]:
+        found = []
+        for path in node.state.glob("replica/.laila/values/*"):
+            with contextlib.suppress(FileNotFoundError):
+                found += [path] if path.stat().st_size // MIB == 2 else []
+        return found
+
+    with Policy() as app:
+        entry_id = app.peers[app.add_peer(leader.address, nodes.secret)].memorize(constant(value)).wait(60)
+        wait_until(lambda: copies(third), "the third copy")
+        for node in follower, leader:  # a damaged copy of its own is not served
+            (path,) = wait_until(lambda node=node: copies(node), "its copy")
+            with path.open("r+b") as file:
+                file.seek(MIB)
+                file.write(bytes(100))
+            assert app.peers[app.add_peer(node.address, nodes.secret)].remember(entry_id).data == value

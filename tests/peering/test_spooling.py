@@ -1,0 +1,356 @@
+"""Values beyond `max_body` pass through a node's disk, which may be full, hung or faulty."""
+
+from __future__ import annotations
+
+import errno
+import gc
+import os
+import shutil
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+from laila import Policy, constant
+from laila.errors import AccessDenied, BadValue, Corrupt, LimitExceeded, StorageError
+from laila.peering.limits import MIB
+from laila.peering.peer import Peer
+from laila.peering.transport.authorities import credential
+from laila.peering.transport.link import Link
+from laila.peering.transport.spooling import WINDOW
+from laila.peering.verbs.table_operations import TABLE_SERVICE, TableRequest
+from laila.peering.wire import frames as wire
+from laila.peering.wire.envelopes import Streamed
+from laila.peering.wire.messages import Opcode, pack, pack_call, unpack_error
+from laila.pools import FilesystemPool
+from laila.pools.spool import BlockFile, Spool
+from laila.system.files.extents import BLOCK
+from laila.system.files.reserve import kept_free
+from laila.system.keyring import Role
+from tests.peering.hand_moved import QUIET, HandMovedPeer, hand_moved
+from tests.peering.support import SECRET, node
+from tests.support.waiting import wait_until
+
+LIMITS = replace(QUIET, max_body=MIB, workers=1)
+LARGE = os.urandom(3 * MIB + 5)
+PUT = pack_call(Opcode.MEMORIZE, None, (["key"], [b""], [1]))
+
+
+class WatchedSpool(Spool):
+    """Keeps its files referred to, so that only an explicit `close` frees them."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, LIMITS.max_body)
+        self.files: list[BlockFile] = []
+
+    def adopt(self, descriptor: int, size: int) -> BlockFile:
+        self.files.append(super().adopt(descriptor, size))
+        return self.files[-1]
+
+    def await_empty(self) -> None:
+        wait_until(lambda: all(file.closed for file in self.files), "all files to be closed")
+
+    @contextmanager
+    def hung(self) -> Iterator[None]:
+        over = threading.Event()
+        self.submit(over.wait)
+        try:
+            yield
+        finally:
+            over.set()
+
+
+class Site(NamedTuple):
+    server: Policy
+    port: int
+    spool: WatchedSpool
+    peer: Peer
+
+    def put(self, value: Any) -> None:
+        self.peer.memorize(constant(value, global_id="key")).wait(60)
+
+    def get(self) -> Any:
+        return self.peer.remember("key").wait(60).data
+
+    def link_to(self, peer: HandMovedPeer) -> Link:
+        return wait_until(lambda: self.server.peers[peer.node_id].link, "the link")
+
+    def require_unchanged(self) -> None:
+        self.spool.await_empty()
+        assert self.get() == "old"
+        assert not list(self.spool.directory.glob(".tmp/*.tmp.*"))
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    with node("near", limits=LIMITS) as (server, listener), Policy(limits=QUIET) as client:
+        pool = server.memory.alpha_pool = FilesystemPool(tmp_path)
+        spool = pool.backend.spool = server.communication.relay_spool = WatchedSpool(tmp_path)
+        pool["key"] = "old"
+        yield Site(
+            server, listener.port, spool, client.peers[client.add_peer(f"127.0.0.1:{listener.port}", SECRET)]
+        )
+
+
+def leave_free(monkeypatch: pytest.MonkeyPatch, room: int) -> None:
+    usage = shutil.disk_usage("/")
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=kept_free(usage.total) + room))
+
+
+def await_credit(sender: HandMovedPeer) -> None:
+    while not sender.session.sending:
+        sender.meet()
+
+
+def send_until(sender: HandMovedPeer, kind: type) -> Any:
+    while True:
+        sender.send()
+        data = sender.socket.recv(65536)
+        assert data, "the node closed the link"
+        for event in sender.session.feed(data):
+            assert type(event) in (kind, wire.ProgressReport)
+            if type(event) is kind:
+                return event
+
+
+@pytest.mark.parametrize("size", [MIB + 1, 3 * BLOCK, WINDOW + BLOCK + 1])
+def test_a_value_beyond_max_body_is_stored_as_any_other(site: Site, size: int) -> None:
+    site.put(LARGE[:size])
+    assert site.get() == LARGE[:size]
+    site.spool.await_empty()
+    with FilesystemPool(site.spool.directory) as plain:
+        assert plain["key"] == LARGE[:size]
+
+
+def test_a_pool_without_a_spool_refuses_it(site: Site) -> None:
+    with pytest.raises(LimitExceeded, match="replicated or filesystem pool"):
+        site.peer.memorize(constant(LARGE), pool="store").wait(60)
+
+
+def test_a_disk_needs_room_for_two_copies_beside_the_reserve(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leave_free(monkeypatch, 2 * len(LARGE) - 1)
+    with pytest.raises(StorageError, match="twice its size") as refusal:
+        site.put(LARGE)
+    assert (refusal.value.reason, refusal.value.executed) == ("ENOSPC", "no")
+    site.require_unchanged()
+    leave_free(monkeypatch, 2 * len(LARGE))
+    site.put(LARGE)
+    leave_free(monkeypatch, 0)
+    assert site.get() == LARGE
+
+
+def test_transfers_share_the_room_of_their_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    leave_free(monkeypatch, 3 * MIB)
+    first = Spool(tmp_path, MIB).create(MIB)
+    with pytest.raises(StorageError, match="fewer values at once"):
+        Spool(tmp_path, MIB).create(MIB)
+    first.close()
+    Spool(tmp_path, MIB).create(MIB).close()
+
+
+def test_an_idle_node_closes_a_file_in_a_cycle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("laila.pools.spool.COLLECT_INTERVAL", 0.01)
+    spool = Spool(tmp_path, MIB)
+    gc.disable()
+    try:
+        cycle: list[object] = [spool.create(MIB)]
+        cycle.append(cycle)
+        del cycle
+        wait_until(lambda: not spool.descriptors, "the file to be closed")
+    finally:
+        gc.enable()
+
+
+def test_a_disk_that_fills_up_meanwhile_fails_only_that_call(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with hand_moved(site.port) as sender:
+        sender.session.request(PUT, [LARGE])
+        await_credit(sender)
+        leave_free(monkeypatch, 0)
+        error = unpack_error(send_until(sender, wire.Failure).envelope)
+        assert (error.reason, error.executed) == ("ENOSPC", "no")
+        sender.meet()
+        assert not site.link_to(sender).session.receiving
+    site.require_unchanged()
+
+
+@pytest.mark.parametrize("end", ["cancel", "disconnect"])
+def test_a_broken_transfer_leaves_nothing(site: Site, end: str) -> None:
+    with hand_moved(site.port) as sender:
+        request_id = sender.session.request(PUT, [LARGE])
+        await_credit(sender)
+        sender.send()
+        assert not list(site.spool.directory.glob(".spool*"))
+        if end == "cancel":
+            sender.session.cancel(request_id)
+            sender.send()
+            site.require_unchanged()
+    site.require_unchanged()
+
+
+def test_a_hung_disk_takes_one_window_and_stops_no_link(site: Site) -> None:
+    with hand_moved(site.port) as sender:
+        sender.session.request(PUT, [LARGE])
+        await_credit(sender)
+        with site.spool.hung():
+            sender.send()
+            sender.meet()
+            assert sender.session.unsent == len(LARGE) - WINDOW
+            for timeouts in 2, 4:
+                site.link_to(sender).check_progress(time.monotonic() + timeouts * LIMITS.request_timeout)
+            sender.session.request(pack_call(Opcode.REMEMBER, None, ["key"]))
+            assert send_until(sender, wire.Reply).request_id == 2
+        assert send_until(sender, wire.Reply).request_id == 1
+
+
+def test_a_sender_may_not_exceed_its_credit(site: Site) -> None:
+    with hand_moved(site.port) as sender:
+        sender.session.request(PUT, [LARGE])
+        await_credit(sender)
+        with site.spool.hung():
+            sender.session.sending[0].credit += 1
+            assert "0 were due" in send_until(sender, wire.Goodbye).text
+    site.require_unchanged()
+
+
+def test_a_read_from_a_hung_disk_fails_and_its_link_stays(site: Site) -> None:
+    site.put(LARGE)
+    (link,) = (peer.link for peer in site.server.peers.values())
+    with site.spool.hung():
+        read = site.peer.remember("key")
+
+        def has_ended() -> bool:
+            link.check_progress(time.monotonic() + 0.6 * LIMITS.request_timeout)
+            return read.done
+
+        wait_until(has_ended, "the read to fail")
+    assert "has not answered" in str(read.exception)
+    assert site.get() == LARGE
+
+
+@pytest.mark.parametrize("verb", ["put", "get"])
+def test_a_long_call_reports_progress_and_takes_no_worker(
+    site: Site, monkeypatch: pytest.MonkeyPatch, verb: str
+) -> None:
+    site.put(LARGE)
+    (link,) = (peer.link for peer in site.server.peers.values())
+    reading = threading.Event()
+    over = threading.Event()
+    pread = os.pread
+
+    def slow_read(*arguments: int) -> bytes:
+        reading.set()
+        over.wait()
+        return pread(*arguments)
+
+    monkeypatch.setattr(os, "pread", slow_read)
+    call = site.peer.memorize(constant(LARGE)) if verb == "put" else site.peer.remember("key")
+    try:
+        assert reading.wait(60)
+        assert [activity.progressed_at > 0 for activity in link.activities.values()] == [True]
+        site.peer.memorize(constant("small")).wait(30)
+    finally:
+        over.set()
+    call.wait(60)
+
+
+def test_a_value_that_the_disk_has_changed_is_not_stored(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "pread", lambda _, size, offset: bytes(size))
+    with pytest.raises(StorageError, match="has changed on the disk"):
+        site.put(LARGE)
+    site.require_unchanged()
+
+
+def damage(site: Site) -> None:
+    (path,) = site.spool.directory.glob("*/key.rec")
+    with path.open("r+b") as file:
+        file.seek(2 * MIB)
+        file.write(bytes(100))
+
+
+def test_a_damaged_file_is_not_sent(site: Site) -> None:
+    site.put(LARGE)
+    damage(site)
+    with pytest.raises(Corrupt):
+        site.get()
+
+
+@pytest.mark.parametrize("change", ["replaced", "damaged"])
+def test_an_answer_has_the_bytes_that_were_verified(site: Site, change: str) -> None:
+    site.put(LARGE)
+    with hand_moved(site.port) as reader:
+        reader.session.request(pack_call(Opcode.REMEMBER, None, ["key"]))
+        offer = send_until(reader, wire.BodyOffered)
+        site.put("new") if change == "replaced" else damage(site)
+        reader.session.accept_body(offer.kind, offer.request_id)
+        reader.send()
+        if change == "replaced":
+            assert bytes(reader.read_until(wire.Reply).buffers[0]) == LARGE
+        else:
+            assert unpack_error(reader.read_until(wire.Failure).envelope).reason == "EIO"
+    site.spool.await_empty()
+
+
+@pytest.mark.parametrize("call", ["write", "pread"])
+@pytest.mark.parametrize("verb", ["put", "get"])
+def test_a_relay_reports_the_error_of_its_disk(
+    site: Site, monkeypatch: pytest.MonkeyPatch, verb: str, call: str
+) -> None:
+    real = getattr(os, call)
+
+    def failing(*arguments: Any) -> Any:
+        if threading.current_thread().name == "laila-spool" and os.fstat(arguments[0]).st_size > BLOCK:
+            raise OSError(errno.EIO, "a bad block")
+        return real(*arguments)
+
+    with node("far", limits=QUIET) as (far, _):
+        far.add_peer(f"127.0.0.1:{site.port}", SECRET)
+        relayed = site._replace(peer=site.peer.at("far"))
+        relayed.put(LARGE)
+        with monkeypatch.context() as patch:
+            patch.setattr(os, call, failing)
+            with pytest.raises(StorageError, match="a bad block"):
+                relayed.put(LARGE[1:]) if verb == "put" else relayed.get()
+        assert relayed.get() == LARGE
+        site.spool.await_empty()
+
+
+@pytest.mark.parametrize("target", ["alpha", "service:relay"])
+def test_a_caller_that_may_not_write_gets_no_file(site: Site, target: str) -> None:
+    site.server.communication.access.add(f"deny * write {target}")
+    with pytest.raises(AccessDenied):
+        (site.peer if target == "alpha" else site.peer.at("far")).memorize(constant(LARGE)).wait(60)
+    assert site.spool.files == []
+
+
+def test_a_read_only_credential_gets_no_file(site: Site) -> None:
+    with Policy() as reader:
+        peer = reader.peers[reader.add_peer(f"127.0.0.1:{site.port}", credential(SECRET, Role.READ))]
+        with pytest.raises(AccessDenied):
+            peer.memorize(constant(LARGE)).wait(60)
+    assert site.spool.files == []
+
+
+def test_a_false_preview_gets_no_file_into_another_pool(site: Site) -> None:
+    envelope = pack_call(Opcode.MEMORIZE, "store", (["key"], [bytes(40_000)], [1]))
+    with hand_moved(site.port) as sender:
+        sender.session.request(Streamed(len(envelope), [envelope], beginning=PUT), [LARGE])
+        await_credit(sender)
+        sender.session.sending[0].credit = 50_000
+        assert "preview" in send_until(sender, wire.Goodbye).text
+
+
+def test_a_repeated_field_gets_no_file_into_another_pool(site: Site) -> None:
+    fields = TableRequest("put", "alpha", ["rows/one"])._asdict() | {"twin": "store"}
+    envelope = pack_call(Opcode.INVOKE, TABLE_SERVICE, fields).replace(pack("twin"), pack("pool"))
+    with hand_moved(site.port) as sender:
+        sender.session.request(envelope, [LARGE])
+        assert isinstance(unpack_error(send_until(sender, wire.Failure).envelope), BadValue)
