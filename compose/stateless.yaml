@@ -35,7 +35,7 @@ x-node: &node
     start_period: 20s
   deploy:
     resources:
-      limits: {cpus: "1.0", memory: 1280M, pids: 256}
+      limits: {cpus: "1.0", memory: 1280M, pids: 256} # a value of a pool in a server may have a tenth of the memory
 
 x-environment: &environment
   LAILA_STATE_DIR: /tmp/state

@@ -31,7 +31,7 @@ secret:
 # Each value is a scalar or {valueFrom: …}.
 env:
   LAILA_GRACE: 20
-  # Bodies are received into memory, so each should be at most a tenth of the memory limit.
+  # Each should be at most a tenth of the memory limit. Only replicated and filesystem pools take larger values.
   LAILA_LIMITS: max_body=48MiB,body_budget=48MiB
 
 resources:

@@ -266,7 +266,8 @@ def default_limits() -> Limits:
     Unless memory is scarce, the budget holds two bodies, so that one slow transfer does not delay all others.
     """
     budget = min(16 * GIB, memory() // 10)
-    return Limits(body_budget=budget, max_body=max(budget // 2, min(budget, 128 * MIB)))
+    outbox = min(Limits().outbox, max(budget // 2, 16 * MIB))
+    return Limits(body_budget=budget, max_body=max(budget // 2, min(budget, 128 * MIB)), outbox=outbox)
 
 
 def limits(value: Any, base: Path) -> Limits:

@@ -63,7 +63,7 @@ class Limits:
             it returns.
         max_requests: The maximum number of requests in flight on one link, in each direction.
         max_body: The maximum size of one request or answer, in bytes. The default is a quarter of the available memory,
-            but at most 8 GiB.
+            but at most 8 GiB. In `laila node`, large values of replicated and filesystem pools do not count.
         body_budget: Bytes of memory for all bodies that the node receives concurrently; further ones wait. The default
             is half of the available memory, but at most 16 GiB.
         max_batch: The maximum number of entries in one call.

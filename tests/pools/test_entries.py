@@ -12,7 +12,7 @@ import laila
 from laila import codec
 from laila.codec import msgpack_head
 from laila.errors import BadValue, Corrupt, UnsupportedType
-from laila.pools.entries import Entry, Kind
+from laila.pools.entries import MAX_HEAD, Entry, Kind
 from laila.pools.ids import is_generated_id, nickname_id
 
 
@@ -25,6 +25,25 @@ def test_large_bytes_are_not_copied_into_the_head(monkeypatch: pytest.MonkeyPatc
     for value in (data, {"file": data}, [data], {"files": [data]}):
         laila.constant(value)
     assert max(map(len, packed)) < 1000
+
+
+@pytest.mark.parametrize("other", [1, bytes(70_000)], ids=["alone", "beside a buffer"])
+def test_a_large_payload_leaves_the_head(other: object) -> None:
+    value = ["x" * MAX_HEAD, other]
+    entry = laila.variable(value, nickname="text", ttl=600)
+    assert len(entry.record.head) < 1000
+    with laila.Policy() as policy:
+        policy.memorize(entry).wait()
+        assert policy.update("text", lambda old: [*old, 2]).data == [*value, 2]
+        remembered = policy.remember("text", evolution=0)
+        assert remembered.data == value
+        if other == 1:  # no memory of the record was handed out
+            assert remembered.result.data == value
+
+
+def test_a_head_may_end_like_that_of_a_large_payload() -> None:
+    value = [bytes(70_000), b"\xc1"]
+    assert laila.constant(value).data == value
 
 
 def test_nickname_ids_are_those_of_the_public_library() -> None:
