@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,7 +12,11 @@ import pytest
 
 from laila.maif import load_maif
 from laila.node.status import disk_problems
+from laila.peering.wire.frames import Failure
+from laila.peering.wire.messages import Opcode, pack_call, unpack_error
+from laila.system.files.extents import BLOCK
 from tests.node.replicated_nodes import content, open_store, text
+from tests.peering.hand_moved import hand_moved
 from tests.support.running_nodes import Nodes
 from tests.support.waiting import wait_until
 
@@ -81,3 +86,21 @@ def test_a_node_that_stops_on_a_full_disk_loses_nothing(nodes: Nodes, small: Pat
         assert content(store.load("doc")) == "kept"
     assert node.stop() == 0
     assert load_maif(small / "replica" / "doc.maif").sequence == 1
+
+
+def test_a_node_that_is_killed_during_a_transfer_gives_its_space_back(nodes: Nodes, small: Path) -> None:
+    flags = "--pools", f"alpha=filesystem:{small}/files", "--limits", "max_body=256KiB"
+    node = nodes.node("n1", *flags).start().ready()
+    put = pack_call(Opcode.MEMORIZE, None, (["key"], [b""], [1]))
+    used = shutil.disk_usage(small).used
+    with hand_moved(node.port, nodes.secret) as sender:
+        sender.session.request(put, [bytes(4 * BLOCK)])
+        sender.send()
+        assert unpack_error(sender.read_until(Failure).envelope).reason == "ENOSPC"
+        sender.session.request(put, [bytes(BLOCK + 1)])
+        while not sender.session.sending:
+            sender.meet()
+        sender.send()
+        wait_until(lambda: shutil.disk_usage(small).used >= used + BLOCK, "the first block")
+        node.kill()
+    wait_until(lambda: shutil.disk_usage(small).used <= used, "the space")
