@@ -109,8 +109,12 @@ class Future(Waitable):
         Raises:
             DeadlineExceeded: The timeout expired. The call itself continues.
         """
-        self.finish(timeout)
-        return self.result
+        if not self.done:
+            self.finish(timeout)
+        self._observed = True
+        if self._error is not None:
+            raise self._error
+        return self._to_result(self._value)
 
     @property
     def data(self) -> Any:
@@ -127,12 +131,7 @@ class Future(Waitable):
     @property
     def result(self) -> Any:
         """The remembered entry or entries; for other calls, the same as `data`. Blocks until the call has finished."""
-        if not self.done:
-            self.finish(None)
-        self._observed = True
-        if self._error is not None:
-            raise self._error
-        return self._to_result(self._value)
+        return self.wait()
 
     @property
     def exception(self) -> BaseException | None:

@@ -399,7 +399,10 @@ class Entry(_Fields, Wrapper):
     def _to_store(self) -> list[tuple[str, Encoded]]:
         """The keys and records for `memorize`."""
         object.__setattr__(self, "locally_modified", False)
-        return [(key, self.record) for key in dict.fromkeys((self.global_id, self.reference))]
+        items = [(self.global_id, self.record)]
+        if (reference := self.reference) != self.global_id:
+            items.append((reference, self.record))
+        return items
 
     def _members(self) -> list[str] | None:
         """The ids of the entries that `remember` fetches in place of this one, and `forget` removes with it."""

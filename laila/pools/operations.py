@@ -12,6 +12,7 @@ pool, and a call with an id pays nothing.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from laila.codec import Encoded
@@ -73,7 +74,7 @@ def store(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -> 
     if len(references) == 1 and "@" not in references[0]:
         pool.put(references[0], records[0])
     elif pool.transactional or any("@" in reference for reference in references):
-        pool.atomically(lambda view: manifest_index.store(view, references, records))
+        pool.atomically(partial(manifest_index.store, references=references, records=records))
     else:
         pool.put_many(list(zip(references, records, strict=True)))
 

@@ -37,8 +37,9 @@ def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any
     if op is REMEMBER:
         return operations.fetch(pool, nickname, arguments)
     if op is MEMORIZE:
-        operations.store(pool, *arguments)
-        return len(arguments[0])
+        references, records = arguments
+        operations.store(pool, references, records)
+        return len(references)
     if op is FORGET:
         return operations.forget(pool, nickname, *arguments)
     if op is EXISTS:

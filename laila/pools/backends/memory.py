@@ -87,7 +87,8 @@ class MemoryBackend(Backend, Searchable, Versioned):
         self._versions: dict[str, str] = {}
         """A record gets a random version when one is first asked for. A digest would keep the I/O thread busy."""
         self._names = NameIndex()
-        self._unindexed: set[str] = set()
+        self._unindexed: dict[str, None] = {}
+        """Not a set, because records are indexed faster in the order in which they were written."""
         self._nbytes = 0
         self._writing = unlocked_in_child(new_mutex())
 
@@ -105,9 +106,7 @@ class MemoryBackend(Backend, Searchable, Versioned):
 
     def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
         with self._writing:
-            if not replace:
-                records = {key: record for key, record in records.items() if key not in self._records}
-            self._place(records)
+            self._place(records if replace else self._absent(records))
 
     def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
         check_key(key)
@@ -175,13 +174,20 @@ class MemoryBackend(Backend, Searchable, Versioned):
 
     # The caller of each method below has the lock.
 
+    def _absent(self, batch: Mapping[str, Encoded]) -> dict[str, Encoded]:
+        return {key: record for key, record in batch.items() if key not in self._records}
+
     def _place(self, batch: Mapping[str, Encoded]) -> None:
         """Store the records if there is room. Their fields are read by index, which is faster than by name."""
-        records, grown, has_buffers = self._records, 0, False
-        added, renamed = [], []
+        records = self._records
+        grown = 0
+        has_buffers = False
+        added = []
+        renamed = []
         for key, record in batch.items():
             if record[1]:
-                grown, has_buffers = grown + _size(record), True
+                grown += _size(record)
+                has_buffers = True
             else:
                 grown += len(record[0])
             if (old := records.get(key)) is None:
@@ -201,12 +207,12 @@ class MemoryBackend(Backend, Searchable, Versioned):
         for key in renamed:
             self._unindex(key, records[key])
             added.append(key)
-        records.update(batch)
+        records |= batch
         self._nbytes += grown
-        if added:
-            self._unindexed.update(added)
-            if len(self._unindexed) > MAX_UNINDEXED:
-                self._index()
+        for key in added:
+            self._unindexed[key] = None
+        if len(self._unindexed) > MAX_UNINDEXED:
+            self._index()
 
     def _drop(self, key: str) -> bool:
         self._versions.pop(key, None)
@@ -223,7 +229,7 @@ class MemoryBackend(Backend, Searchable, Versioned):
 
     def _unindex(self, key: str, record: Encoded) -> None:
         if key in self._unindexed:
-            self._unindexed.remove(key)
+            del self._unindexed[key]
         else:
             self._names.remove(key, record)
 
