@@ -73,7 +73,7 @@ class Encoded(NamedTuple):
     @property
     def nbytes(self) -> int:
         """Total bytes of the head and all buffers."""
-        return len(self.head) + sum(map(nbytes_of, self.buffers))
+        return len(self.head) + (sum(map(nbytes_of, self.buffers)) if self.buffers else 0)
 
 
 def encode(value: Any, rewrite: Rewrite | None = None) -> Encoded:

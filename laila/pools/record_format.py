@@ -52,9 +52,12 @@ _BYTE_ESCAPES = [chr(byte) if byte in _PLAIN else f"={byte:02x}" for byte in ran
 
 def pack(key: bytes, record: Encoded, *, crc: bool = True) -> list[bytes | memoryview]:
     """Return the parts of a record's file. Without `crc`, its checksum is zero."""
-    views = [cast(memoryview, one) if isinstance(one, Extent) else memoryview(one) for one in record.buffers]
-    front = struct.pack("<IIQ", len(key), len(views), len(record.head))
-    if views:
+    views = []
+    front = struct.pack("<IIQ", len(key), len(record.buffers), len(record.head))
+    if record.buffers:
+        views = [
+            cast(memoryview, one) if isinstance(one, Extent) else memoryview(one) for one in record.buffers
+        ]
         front += struct.pack(f"<{len(views)}Q", *(view.nbytes for view in views))
     front += key
     position = _CHECKED_FROM + len(front) + len(record.head)
@@ -132,7 +135,7 @@ def unpack(data: Buffer | Extent, key: bytes, path: Path | str, *, crc: bool = T
     head = bytes(view[position : position + head_length])
     position += head_length
     parts: list[Any] = []
-    for length in struct.unpack_from(f"<{count}Q", front, _FIXED.size):
+    for length in struct.unpack_from(f"<{count}Q", front, _FIXED.size) if count else ():
         position += -position % _ALIGNMENT
         parts.append(view[position : position + length])
         position += length

@@ -47,7 +47,7 @@ class Watchdog:
                 self._renew_at = math.inf
             else:
                 self._timer.restart()
-                self._renew_at = now + self._seconds / 3
+                self._renew_at = now + self._seconds / 2
 
     def _start(self) -> _KernelTimer | None:
         if sys.platform != "linux" or threads_are_green():

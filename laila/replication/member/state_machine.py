@@ -244,8 +244,7 @@ class StateMachine:
         return Result(Status.COMMITTED, revision, deleted)
 
     def _put(self, put: Put, revision: int, time: float) -> None:
-        old = self.table.get(put.key)
-        if old is not None and not put.replace:
+        if not put.replace and self.table.get(put.key, value=False):
             return
         expires = put.expires if put.ttl is None else time + put.ttl
         if expires == 0:
@@ -253,7 +252,7 @@ class StateMachine:
         row = Row(
             put.key, revision, put.size, put.digest, put.label, put.summary, expires, put.keeper, put.value
         )
-        self.table.put(row, old)
+        old = self.table.put(row)
         self._note_change(put.key, old, revision, removed=False)
         if old is not None and old.label != put.label:
             self._release(old.label)

@@ -243,13 +243,26 @@ class Table(Reader):
         self.history = history.History(self.database)
         self._saved_header = self.header.pack()
 
-    def put(self, row: Row, replaced: Row | None) -> None:
-        if replaced is not None:
-            self._count(replaced, -1)
-        self._execute(INSERT, (*row, self._count(row, 1)))
+    def put(self, row: Row) -> Row | None:
+        """Write a row, and return the one that it replaces."""
+        key, revision, size, digest, label, summary, expires, keeper, value = row
+        stored = self._execute(_GET, (key,)).fetchone()
+        checksum = checksum_of(row[:8])
+        if stored is None:
+            self._count(key, 1, size, checksum)
+            self._execute(INSERT, (*row, checksum))
+            return None
+        old = verified(stored)
+        self._count(key, 0, size - old.size, checksum ^ stored[9])
+        if (old.label, old.keeper) == (label, keeper) and old.expires is expires is None:
+            # SQLite leaves an index alone only if the statement names none of its columns.
+            self._execute(_UPDATE, (revision, size, digest, summary, value, checksum, key))
+        else:
+            self._execute(INSERT, (*row, checksum))
+        return old
 
     def delete(self, row: Row) -> None:
-        self._count(row, -1)
+        self._count(row.key, -1, -row.size, checksum_of(row[:8]))
         self._execute("DELETE FROM rows WHERE key = ?", (row.key,))
 
     def deadlines(self, *, held_by: bytes | None = None) -> Iterable[tuple[float, bytes]]:
@@ -311,15 +324,18 @@ class Table(Reader):
             self.database.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, int(not merge))
         self.database.close()
 
-    def _count(self, row: Row, sign: int) -> int:
-        """Add a row to the header's totals, or subtract it. Return its checksum."""
-        header, checksum, space = self.header, checksum_of(row[:8]), row.key[:1]
-        count, size = header.totals.get(space, (0, 0))
-        header.totals[space] = count + sign, size + sign * row.size
+    def _count(self, key: bytes, rows: int, size: int, checksum: int) -> None:
+        """Add a change of a key to the header's totals and hash."""
+        header = self.header
+        space = key[:1]
+        total_rows, total_size = header.totals.get(space, (0, 0))
+        header.totals[space] = total_rows + rows, total_size + size
         header.hash ^= checksum
-        return checksum
 
 
+_UPDATE = (
+    "UPDATE rows SET revision = ?, size = ?, digest = ?, summary = ?, value = ?, checksum = ? WHERE key = ?"
+)
 _GET = f"SELECT {COLUMNS} FROM rows WHERE key = ?"  # noqa: S608
 _STAT = f"SELECT {_WITHOUT_VALUE} FROM rows WHERE key = ?"  # noqa: S608
 _SCAN = f"SELECT {_WITHOUT_VALUE} FROM rows WHERE key >= ? AND key < ? ORDER BY key"  # noqa: S608
