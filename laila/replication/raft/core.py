@@ -138,7 +138,7 @@ class Raft:
         return snapshot.position > self.log.commit and self.log.term(snapshot.position) != snapshot.term
 
     def ready(self) -> Ready:
-        """Return the pending work. Call `persisted` after its write, and before any other method."""
+        """Return the pending work. Call `persisted` after its write, if any, and before any other method."""
         log = self.log
         leader = self.leader
         state = self._saved if self._saved == (self.term, self._vote) else HardState(self.term, self._vote)
