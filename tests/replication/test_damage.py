@@ -46,7 +46,7 @@ def filled_table(path: Path) -> Table:
     table.seal(table.create(path), path, Header())
     opened = Table(path)
     for row in ROWS:
-        opened.put(row, None)
+        opened.put(row)
     opened.commit()
     return opened
 

@@ -54,14 +54,14 @@ def logged(opened: Table) -> int:
 
 
 def test_holding_a_row_does_not_write_its_value_again(opened: Table) -> None:
-    opened.put(large := row(60_000), None)
+    opened.put(large := row(60_000))
     logged(opened)
     opened.hold(large.key)
     assert logged(opened) < 5 * pages.PAGE
 
 
 def test_a_row_whose_keeper_was_removed_before_a_restart_is_due(opened: Table) -> None:
-    opened.put(held := row(10), None)
+    opened.put(held := row(10))
     opened.hold(held.key)
     machine = StateMachine(opened, Mock(), Mock(), time.time)
     assert (machine.next_due, list(machine.due_keys(2.0))) == (held.expires, [held.key])
@@ -84,7 +84,7 @@ def test_the_history_is_trimmed_as_fast_as_the_room_allows(opened: Table, outdat
 
 def test_a_damaged_page_in_the_log_stops_a_checkpoint_before_it_begins(opened: Table) -> None:
     for _ in range(100):
-        opened.put(row(1000), None)
+        opened.put(row(1000))
     opened.commit()
     before = opened.path.read_bytes()
     with Path(f"{opened.path}-wal").open("r+b") as log:
