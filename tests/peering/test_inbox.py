@@ -66,6 +66,7 @@ class Service:
 @pytest.fixture
 def service(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Iterator[Service]:
     monkeypatch.setattr(inbox, "BUSY_SECONDS", math.inf)
+    monkeypatch.setattr(inbox, "SHARED_SECONDS", 0.0)
     monkeypatch.setattr(inbox, "MAX_ABSENCE", getattr(request, "param", 600.0))
     with node(limits=QUIET) as (server, listener), Policy(limits=replace(QUIET, max_requests=4)) as client:
         service = Service(server)
@@ -90,6 +91,25 @@ def test_a_borrowed_link_serves_other_calls_in_both_directions(service: Service)
     (client,) = service.policy.peers.values()
     assert client.keys().wait(30) == []
     service.ask_until_borrowed()
+
+
+@pytest.mark.parametrize("message", ["request", "relayed answer"])
+def test_a_link_with_other_calls_is_left_to_the_io_thread(
+    service: Service, monkeypatch: pytest.MonkeyPatch, message: str
+) -> None:
+    """Otherwise each of those calls would wait for an fsync of the service."""
+    monkeypatch.setattr(inbox, "SHARED_SECONDS", math.inf)
+    service.ask_until_borrowed()
+    assert all(service.peer.ask("own", {})["borrowed"] for _ in range(2 * inbox.BUSY_EVENTS))
+    if message == "request":
+        service.peer.keys("store").wait(30)
+    else:
+        (client,) = service.policy.peers
+        for communication in (service.policy.communication, service.peer.communication):
+            communication.access.relayed_calls = True
+        with Policy(limits=QUIET) as third:
+            third.peers[third.add_peer(service.peer.address, SECRET)].at(client).keys().wait(30)
+    assert not any(service.peer.ask("own", {})["borrowed"] for _ in range(2 * inbox.BUSY_EVENTS))
 
 
 def test_a_large_body_is_left_to_the_io_thread(service: Service) -> None:

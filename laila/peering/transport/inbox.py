@@ -5,6 +5,7 @@ thread *borrows* the channels on which its requests arrive, and handles all of t
 
 It may block between two reads, as on a hung disk. A watchdog then returns its channels to the I/O thread, as it does
 when the service becomes idle. A channel also returns when a caller waits on it, and when a large body arrives.
+Other calls must not wait for the service's disk, so a channel that carries one returns for `SHARED_SECONDS`.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ MAX_ABSENCE = 0.03
 BUSY_EVENTS = 16
 BUSY_SECONDS = 0.1
 """A thread is busy if it handles `BUSY_EVENTS` within this time."""
+SHARED_SECONDS = 1.0
 _BATCH = 256
 """The most events that one call of `run` handles."""
 
@@ -49,6 +51,8 @@ class Inbox:
         self._poller = new_poller()
         self._waiting = False
         self._channels: dict[int, Channel] = {}
+        self._shared_until: dict[int, float] = {}
+        """The monotonic time until which a channel is not borrowed again, by descriptor."""
         self._watchdog = Watchdog(MAX_ABSENCE, self._return_channels)
         self._count = 0
         self._counted_since = -math.inf
@@ -81,11 +85,15 @@ class Inbox:
                 self._return_channels()
         for descriptor, mask in ready:
             if (channel := self._channels.get(descriptor)) is not None:
+                others = channel.messages_in - len(events)  # each message for the service adds an event
                 try:
                     channel.ready(mask)
                 except Exception as error:  # an error of one link must not end the service
                     self._reactor.failed(error)
-                if channel.session.receiving:
+                if channel.messages_in - len(events) > others:
+                    self._shared_until[descriptor] = time.monotonic() + SHARED_SECONDS
+                    channel.end_loan()
+                elif channel.session.receiving:
                     channel.end_loan()
             elif descriptor == self._poller.wake_descriptor:
                 self._poller.clear()
@@ -102,9 +110,12 @@ class Inbox:
 
     # ---- called by a channel, with its lock ----
 
-    def watch(self, descriptor: int, channel: Channel) -> None:
+    def watch(self, descriptor: int, channel: Channel) -> bool:
+        if time.monotonic() < self._shared_until.get(descriptor, -math.inf):
+            return False
         self._poller.register(descriptor, READ)
         self._channels[descriptor] = channel
+        return True
 
     def unwatch(self, descriptor: int) -> None:
         del self._channels[descriptor]
