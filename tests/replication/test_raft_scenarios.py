@@ -224,3 +224,16 @@ def test_a_split_vote_is_repeated_soon() -> None:
     assert not any(raft.leader for raft in group.raft.values())
     group.tick("bc", ELECTION_TICKS // 2)
     assert any(raft.leader for raft in group.raft.values())
+
+
+@pytest.mark.parametrize(("ids", "ticks"), [("abc", 0), ("abcde", 1)])
+def test_a_trailing_candidate_does_not_prolong_a_failover(ids: str, ticks: int) -> None:
+    """The leader a is gone, and the first timer to expire is that of c, which lacks an entry."""
+    group = Group({id: [1, 1] if id in "abd" else [1] for id in ids})
+    group.raft["c"].campaign()
+    group.deliver(ids[1:])
+    for _ in range(ticks):
+        assert {raft.term for raft in group.raft.values()} == {1}
+        group.raft["b"].tick()
+        group.deliver(ids[1:])
+    assert group.raft["b"].leader is not None

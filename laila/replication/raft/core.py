@@ -242,6 +242,18 @@ class Raft:
                 self._vote = sender
                 self._follow(self.term)
         self._send(sender, VoteResponse(request.term if granted else self.term, granted, request.pre_vote))
+        if request.term > self.term and not up_to_date:
+            self._campaign_instead()
+
+    def _campaign_instead(self) -> None:
+        """Stand in for a candidate that was refused a pre-vote for its log. A thrifty leader leaves such members."""
+        voters = self._voters()
+        if self._votes is not None or self.id not in voters:
+            return
+        if len(voters) <= 3:
+            self.campaign()
+        else:  # several may have refused it, and would split the vote if all began now
+            self._timeout = self._elapsed + 1
 
     def _on_vote_response(self, sender: str, response: VoteResponse) -> None:
         if not response.granted:
