@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import signal
 import subprocess
 import sys
@@ -55,6 +56,49 @@ def test_a_client_watches_the_updates_of_another_nodes_client(cluster: list[Runn
                 leader.kill()
             writer.update("count", lambda old: old + 1, default=0)
             assert waiting.result().data == count
+
+
+BUSY_CLIENT = """
+import os, pathlib, sys, threading, time
+import laila
+
+def count():
+    for _ in range(10):
+        laila.update(name, lambda old: old + 1, default=0, pool=pool)
+    unawaited = laila.memorize(laila.constant(1), pool=pool)
+    while not unawaited.done:
+        time.sleep(0.005)
+
+name = str(os.getpid())
+pool = laila.ReplicatedPool(sys.argv[2:], secret=pathlib.Path(sys.argv[1]))
+threads = [threading.Thread(target=count) for _ in range(2)]
+for thread in threads:
+    thread.start()
+for thread in threads:
+    thread.join()
+count()
+laila.remember(nickname=name, pool=pool).wait()
+in_flight = laila.memorize(laila.constant(1), pool=pool)
+child = os.fork()
+count()
+if not child:
+    os._exit(0)
+in_flight.wait()
+print(os.waitpid(child, 0)[1], laila.remember(nickname=name, pool=pool).data)
+"""
+
+
+@pytest.mark.real
+def test_a_busy_client_and_its_forked_child_work_with_threads_and_with_gevent(
+    nodes: Nodes, cluster: list[Running]
+) -> None:
+    for prelude in ("", "import gevent.monkey; gevent.monkey.patch_all()"):
+        if prelude and importlib.util.find_spec("gevent") is None:
+            pytest.skip("gevent is not installed")
+        command = [sys.executable, "-c", prelude + BUSY_CLIENT, nodes.secret_file, *places(cluster)]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+        assert done.stdout == "0 50\n", done.stderr
+        assert "/laila/" not in done.stderr
 
 
 @pytest.mark.real

@@ -56,6 +56,34 @@ def test_a_snapshot_keeps_its_values_until_it_is_closed(world: Cluster) -> None:
     assert not files(head(world))
 
 
+def test_a_backup_does_not_take_a_change_of_leaders_for_damage(
+    world: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another member leads during the downloads, and lacks a value that only the snapshot still has."""
+
+    def to_leader(request: protocol.Request, deadline: float) -> object:
+        wanted = other if type(request) is protocol.Download else first
+        if (current := world.leader()) is not wanted:
+            current.run(lambda: member(current).lead().hand_over({member(wanted).raft.id}))
+            current_thread().sleep(1)
+        return reader.transport.to_member(wanted.advertised, request, 0)
+
+    def back_up() -> None:
+        with reader.snapshot() as snapshot:
+            programs.put(reader, {b"ekey": b"replaced"})
+            current_thread().sleep(SETTLED)
+            assert not files(other)
+            list(snapshot.rows)
+
+    write(world, {b"ekey": LARGE})
+    first = head(world)
+    other = followers(world)[0]
+    reader = connect(world)
+    monkeypatch.setattr(reader.transport, "to_leader", to_leader)
+    with pytest.raises(NotFound, match="try again"):
+        world.run_program(back_up)
+
+
 def test_a_snapshot_lasts_while_it_is_read(world: Cluster) -> None:
     snapshot, *_ = world.ask(head(world), protocol.OpenSnapshot(ANY, 0))
     for pause, ended in ((0.6, False), (0.6, False), (1.1, True)):

@@ -15,10 +15,12 @@ from laila.replication.member import requests, retention, state_machine
 from laila.replication.protocol import ANY
 from laila.replication.raft.messages import MemberInfo
 from laila.replication.storage import history
+from laila.replication.storage.wal import PADDING
 from tests.replication import programs
 from tests.replication.cluster import Cluster
 from tests.replication.programs import connect
 from tests.replication.scripts import LARGE, delete, followers, head, member, read, write
+from tests.replication.simulated_disk import PowerLoss
 
 pytestmark = pytest.mark.linux
 
@@ -214,6 +216,38 @@ def test_an_installed_snapshot_survives_a_power_loss(
         world.pass_time(0.001)
     world.chance.seed(seed)
     late.crash(power=True)
+    late.start()
+    assert member(late).raft.id == id
+    assert member(late).machine.table.get(b"ekey")
+
+
+def test_a_power_loss_while_the_log_is_replaced_is_not_taken_for_damage(
+    world: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a snapshot, the new segment is durable, and the old one with its padding has not been removed yet."""
+
+    def sync_until_both_exist(descriptor: int, path: str) -> None:
+        sync(descriptor, path)
+        if path == str(log) and late.member is None and set(log.iterdir()) > before:
+            raise PowerLoss
+
+    monkeypatch.setattr(retention, "STALLED_BYTES", 0)
+    late = followers(world)[0]
+    id = member(late).raft.id
+    late.crash(power=False)
+    write(world, {b"ekey": b"value"})
+    world.pass_time(5)
+    late.start()
+    log = late.disk.metadata / "log"
+    before = set(log.iterdir())
+    with max(before - {log / "synced"}).open("ab") as segment:
+        segment.write(PADDING)
+        segment.flush()
+        os.fsync(segment.fileno())
+    sync = late.disk.sync
+    with monkeypatch.context() as patch:
+        patch.setattr(late.disk, "sync", sync_until_both_exist)
+        world.until(lambda: late.replica is None, "the log was not replaced")
     late.start()
     assert member(late).raft.id == id
     assert member(late).machine.table.get(b"ekey")

@@ -41,16 +41,6 @@ def test_the_store_stays_safe_and_recovers(part: int, tmp_path: Path) -> None:
         assert all(totals[name] for name in reached), totals
 
 
-def test_a_backup_does_not_take_a_change_of_leaders_for_damage(tmp_path: Path) -> None:
-    """With this seed, another member leads for a moment, and lacks a value that only the snapshot still has."""
-    simulate(21107, tmp_path)
-
-
-def test_a_power_loss_while_the_log_is_replaced_is_not_taken_for_damage(tmp_path: Path) -> None:
-    """With this seed, a member loses power after a snapshot, when its old segment and its new one both exist."""
-    simulate(22133, tmp_path)
-
-
 def test_a_seed_repeats_its_run(tmp_path: Path) -> None:
     first, second = (simulate(7, tmp_path, SECONDS) for _ in range(2))
     assert first.programs.history == second.programs.history
