@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import zlib
 from pathlib import Path
 
 import numpy as np
@@ -114,4 +115,5 @@ def test_a_replicated_pool(nodes: Nodes) -> None:
             with path.open("r+b") as file:
                 file.seek(MIB)
                 file.write(bytes(100))
-            assert app.peers[app.add_peer(node.address, nodes.secret)].remember(entry_id).data == value
+            read = app.peers[app.add_peer(node.address, nodes.secret)].remember(entry_id).data
+            assert zlib.crc32(read) == zlib.crc32(value)  # pytest would take minutes to show a difference

@@ -8,6 +8,7 @@ import os
 import shutil
 import threading
 import time
+import tracemalloc
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -125,6 +126,16 @@ def test_a_value_beyond_max_body_is_stored_as_any_other(site: Site, size: int) -
     site.spool.await_empty()
     with FilesystemPool(site.spool.directory) as plain:
         assert plain["key"] == LARGE[:size]
+
+
+def test_the_layers_of_a_checkpoint_are_allocated_as_they_arrive() -> None:
+    body = wire.IncomingBody(1, b"", [100_000] * 200, size=20_000_000)
+    tracemalloc.start()
+    try:
+        body.accept()
+        assert tracemalloc.get_traced_memory()[1] < body.size // 2
+    finally:
+        tracemalloc.stop()
 
 
 def test_a_pool_without_a_spool_refuses_it(site: Site) -> None:

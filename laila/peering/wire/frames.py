@@ -23,7 +23,7 @@ from typing import Any, NamedTuple, Protocol
 from laila.codec import Buffer, nbytes_of
 from laila.errors import ProtocolError
 from laila.peering.wire.messages import Hello, Opcode
-from laila.system.buffers import Lease, allocate, uncounted
+from laila.system.buffers import MAP_FROM, Lease, allocate, uncounted
 from laila.system.files.extents import BLOCK, Extent
 
 HEADER = struct.Struct(">IBBHI")
@@ -240,6 +240,7 @@ class IncomingBody:
         self.sink: Sink | None = None
         """If set, it gets the buffers. The table is always received into memory."""
         self.buffers: tuple[Buffer, ...] = ()
+        self._unfilled = memoryview(b"")
 
     @property
     def due(self) -> int:
@@ -259,32 +260,48 @@ class IncomingBody:
             self._begin_block()
             return
         with uncounted():  # the receive budget counts it, whichever thread gets here
-            self.buffers = views = tuple(map(allocate, self.sizes))
-        self._unfilled = deque(view for view in views if view.nbytes)
+            self._mapped = deque(allocate(size) for size in self.sizes if size >= MAP_FROM)
+        self._views: list[memoryview] = []
+        self._begin_buffer()
 
     def close(self) -> None:
         if self.sink is not None:
             self.sink.close()
 
+    def _begin_buffer(self) -> None:
+        """Continue with the next buffer that is not empty.
+
+        A small one is allocated only now, because that fills it with zeros. For all layers of a checkpoint at once,
+        it would keep the link silent for seconds.
+        """
+        while len(self._views) < len(self.sizes):
+            size = self.sizes[len(self._views)]
+            self._unfilled = self._mapped.popleft() if size >= MAP_FROM else allocate(size)
+            self._views.append(self._unfilled)
+            if size:
+                return
+        self.buffers = tuple(self._views)
+
     def _begin_block(self) -> None:
         self._block = allocate(min(BLOCK, self.left))
-        self._unfilled = deque([self._block])
+        self._unfilled = self._block
 
     def view(self, limit: int) -> memoryview:
         """Return a view of up to `limit` bytes to receive into. It is never empty while `left` is positive."""
-        return self._unfilled[0][:limit]
+        return self._unfilled[:limit]
 
     def advance(self, count: int) -> None:
         """Record that `count` bytes were written to the memory returned by `view`."""
         self.left -= count
-        view = self._unfilled.popleft()
-        if count < view.nbytes:
-            self._unfilled.appendleft(view[count:])
+        if count < self._unfilled.nbytes:
+            self._unfilled = self._unfilled[count:]
         elif self.tabled:
-            self._read_table(memoryview(self.buffers[0]))
+            self._read_table(self._views.pop())
         elif self.sink is not None:
             self.sink.write(self._block)
             self._begin_block()
+        else:
+            self._begin_buffer()
 
     def fill(self, data: memoryview) -> None:
         """Copy in bytes that arrived together with others."""
