@@ -170,7 +170,7 @@ class Exchange:
     @property
     def least_room(self) -> int:
         """The room of the fullest member that has ever answered, or of this one if that is less."""
-        return min((self.room, *map(_ROOM, self._answers.values())))
+        return int(min((self.room, *map(_ROOM, self._answers.values()))))
 
     def _members(self) -> _Roster:
         membership, own = self._raft.log.membership, self._raft.id
