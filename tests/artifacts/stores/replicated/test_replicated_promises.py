@@ -192,8 +192,8 @@ def test_idle_waits_send_no_requests(cluster: Cluster, monkeypatch: pytest.Monke
         sent.append(request.__struct_config__.tag)
         return submit(node, store, request)
 
-    api, other, sent, submit = through(cluster, "direct"), cluster.peer(cluster.members[0]), [], remote.submit
-    monkeypatch.setattr(remote, "submit", record)
+    api, other, sent, submit = through(cluster, "direct"), cluster.peer(cluster.members[0]), [], remote.Call
+    monkeypatch.setattr(remote, "Call", record)
     names = [f"k{number}" for number in range(20)]
     with ThreadPoolExecutor(len(names)) as threads:
         waits = [threads.submit(api.wait_for, name, timeout=60) for name in names]
