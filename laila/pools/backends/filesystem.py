@@ -33,7 +33,7 @@ import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, ClassVar, TypeVar
+from typing import TYPE_CHECKING, BinaryIO, ClassVar, NamedTuple, TypeVar
 
 from laila.codec import Buffer, Encoded
 from laila.errors import LailaError, StorageError
@@ -324,12 +324,12 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
         return peek_many(self._beginnings, encode_keys(self, keys))
 
     def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
-        return [self._beginning(self._file(key), size) for key in keys]
+        return [self._read_if_stored(self._file(key), lambda path: _first_bytes(path, size)) for key in keys]
 
-    def _beginning(self, path: Path, size: int) -> bytes | None:
+    def _read_if_stored(self, path: Path, read: Callable[[Path], T]) -> T | None:
         with reported(f"read {path}"):
             try:
-                return self._current(path, lambda path: _first_bytes(path, size))
+                return self._current(path, read)
             except FileNotFoundError:
                 self._check_root()
                 return None
@@ -338,15 +338,9 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
         return [self._is_stored(key) for key in encode_keys(self, keys)]
 
     def _is_stored(self, key: bytes) -> bool:
-        path = self._file(key)
-        with reported(f"read {path}"):
-            try:
-                # Unlike `stat`, opening a file always asks the file server.
-                self._current(path, _status if self._is_local else lambda path: _first_bytes(path, 0))
-            except FileNotFoundError:
-                self._check_root()
-                return False
-        return True
+        # Unlike `stat`, opening a file always asks the file server.
+        read: Callable[[Path], object] = _status if self._is_local else lambda path: _first_bytes(path, 0)
+        return self._read_if_stored(self._file(key), read) is not None
 
     def _files(self) -> Iterator[os.DirEntry[str]]:
         """Yield the file of every entry. Only one shard's listing is in memory at a time."""
@@ -393,8 +387,8 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
     def fingerprint(self, key: str) -> object:
         path = self._file(check_key(key))
         revalidate(path, self._disk.fstype)
-        with contextlib.suppress(OSError), path.open("rb", buffering=0) as file:
-            return os.fstat(file.fileno()).st_ctime_ns, file.read(PREFIX_BYTES)
+        with contextlib.suppress(OSError):
+            return _fingerprint(path)
         return None
 
     def feed(self) -> Feed | None:
@@ -422,18 +416,23 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
 
     def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
         (encoded,) = encode_keys(self, [key])
-        compared: object = None
-
-        def is_unchanged() -> bool:
-            return (compared is not None and self.fingerprint(key) == compared) or is_equal()
+        # Reading a large record under the lock would keep all other writers waiting.
+        is_large = any(record and has_extents(record.buffers) for record in (before, after))
 
         def is_equal() -> bool:
             return same(self._record(encoded, self._reader(1)), before)
 
-        # Comparing a large record under the lock would keep all other writers waiting.
-        if any(record and has_extents(record.buffers) for record in (before, after)):
-            compared = self.fingerprint(key)
+        def is_unchanged() -> bool:
+            if not is_large:
+                return is_equal()
+            current = self._read_if_stored(self._file(encoded), _fingerprint)
+            if current is None or compared is None:
+                return current is None and before is None
+            return current == compared or (current.prefix == compared.prefix and is_equal())
+
+        if is_large:
             with before_change():
+                compared = self._read_if_stored(self._file(encoded), _fingerprint)
                 if not is_equal():
                     return False
 
@@ -685,6 +684,16 @@ def _ctime(name: str, directory: int) -> int:
         return os.stat(name, dir_fd=directory, follow_symlinks=False).st_ctime_ns
     except OSError:
         return -1
+
+
+class _Fingerprint(NamedTuple):
+    ctime: int
+    prefix: bytes
+
+
+def _fingerprint(path: Path) -> _Fingerprint:
+    with path.open("rb", buffering=0) as file:
+        return _Fingerprint(os.fstat(file.fileno()).st_ctime_ns, file.read(PREFIX_BYTES))
 
 
 def _status(path: Path) -> os.stat_result:
