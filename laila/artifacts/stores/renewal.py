@@ -12,6 +12,7 @@ from laila.artifacts import TrustSet
 from laila.artifacts.stores import rows
 from laila.artifacts.stores.agents.on_pool import AGENTS, TASKS, records_in
 from laila.artifacts.stores.agents.signatures import Signatures
+from laila.artifacts.stores.agents.signed_files import MAX_FILE
 from laila.artifacts.stores.shared import certificate_file
 from laila.artifacts.trust import Renewed
 from laila.errors import LailaError, MixedReplicas
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
 _Signers = tuple[tuple[bytes, bytes | None] | None, ...]
 """The key and the certificate of each file in a row, or None for a damaged one."""
 _PAGE = 1000
+_MAX_ROW = 4 * MAX_FILE
+"""A larger row of a task counts as damaged. Otherwise a writer could exhaust the memory of the node that revokes it."""
 
 
 class TableRenewal:
@@ -76,7 +79,7 @@ class TableRenewal:
                 yield hash((key, row.version)), (rows.signer_of(row),)
         signatures = Signatures(TrustSet())
         for key, row in self._table.scan([key for key in keys if not key.startswith(ARTIFACTS)]):
-            files = map(signatures.intact, records_in(row))
+            files = map(signatures.intact, records_in(row)) if len(row.value) <= _MAX_ROW else [None]
             signers = tuple(
                 (bytes.fromhex(file.signer), file.certificate) if file else None for file in files
             )

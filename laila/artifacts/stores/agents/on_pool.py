@@ -169,10 +169,11 @@ class _RowChange:
 
 def records_in(row: StoredRow) -> list[bytes]:
     """Return the records in the row of a task. A damaged row is one record."""
+    value = bytes(row.value)  # in a node, it may be in a file
     with contextlib.suppress(msgspec.DecodeError):
-        if records := msgspec.msgpack.decode(row.value, type=list[bytes]):
+        if records := msgspec.msgpack.decode(value, type=list[bytes]):
             return records
-    return [bytes(row.value)]
+    return [value]
 
 
 class _TaskRows(TaskLogs):
