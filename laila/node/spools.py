@@ -21,13 +21,14 @@ def add_spools(config: NodeConfig, policy: Policy, replicated: Mapping[str, Serv
     A pool uses its own disk, so that one that hangs delays no other pool. On a network volume it uses the state
     directory instead, because not every file server keeps an open file that has no name.
     """
-    policy.communication.relay_spool = in_state = _in_state_directory(config)
+    policy.communication.relay_spool = _in_state_directory(config)
     for pool in config.pools:
         served = replicated.get(pool.name)
         directory = served.path if served else pool.path
         if directory is None or pool.kind not in (_FILESYSTEM, REPLICATED):
             continue
-        spool = Spool(directory, config.limits.max_body) if mount_of(directory).one_kernel else in_state
+        is_local = mount_of(directory).one_kernel
+        spool = Spool(directory, config.limits.max_body) if is_local else _in_state_directory(config)
         policy.memory.pool(pool.name).backend.spool = spool
         if served and spool:
             served.client.disk = spool, served.service.values

@@ -30,7 +30,7 @@ from blake3 import blake3
 from laila.codec import Buffer
 from laila.errors import StorageError
 from laila.system import buffers
-from laila.system.activity import checkpoint
+from laila.system.activity import Activity, checkpoint, contribute_to
 from laila.system.files.durable_files import reported, write_all
 from laila.system.files.extents import BLOCK, THRESHOLD, Extent
 from laila.system.files.reserve import kept_free
@@ -54,6 +54,7 @@ class Spool:
         max_in_memory: The largest value that is kept in memory after all if it gets no file, as on a full disk.
         threshold: The bytes of one call's values beyond which they stay on disk.
         descriptors: The descriptors of its open files.
+        transfers: Advances with every call that uses its files. The calls that wait behind those do not time out.
     """
 
     _lock: ClassVar = threading.Lock()
@@ -65,6 +66,7 @@ class Spool:
         self.max_in_memory = max_in_memory
         self.threshold = min(THRESHOLD, max_in_memory)
         self.descriptors: set[int] = set()
+        self.transfers = Activity()
         self._jobs: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         threading.Thread(
             target=_run_jobs, args=(self._jobs, self.descriptors), name="laila-spool", daemon=True
@@ -194,6 +196,7 @@ class BlockFile:
                 raise self.spool.no_room(self.size, room + self.written)
             write_all(self._descriptor, block)
         self.written += len(block)
+        contribute_to(self.spool.transfers)
 
     def block(self, index: int) -> memoryview:
         offset = index * BLOCK
@@ -209,6 +212,7 @@ class BlockFile:
             digest = blake3(data).digest()
             if len(data) != size or self._digests.setdefault(index, digest) != digest:
                 raise OSError(errno.EIO, "its file has changed on the disk")
+        contribute_to(self.spool.transfers)
         _last_read.digest = digest
         _last_read.data = data
         return memoryview(data)

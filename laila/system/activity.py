@@ -31,14 +31,28 @@ class Activity:
     True
     """
 
-    __slots__ = ("abandoned", "on_abandon", "progressed_at")
+    __slots__ = ("abandoned", "on_abandon", "part_of", "progressed_at", "waits_for")
 
-    def __init__(self) -> None:
+    def __init__(self, waits_for: Activity | None = None) -> None:
+        self.waits_for = waits_for
+        """Work that may delay this one, and whose progress therefore counts too."""
+        self.part_of: Activity | None = None
+        """Work that advances whenever this one does."""
         self.abandoned = False
         self.progressed_at = -math.inf
         """The monotonic time of the last progress."""
         self.on_abandon: Callable[[], object] | None = None
         """Ends work that has no thread, and so reaches no checkpoint."""
+
+    def advance(self, now: float) -> None:
+        self.progressed_at = max(self.progressed_at, now)
+        if self.part_of is not None:
+            self.part_of.advance(now)
+
+    def has_advanced(self, since: float) -> bool:
+        return self.progressed_at >= since or (
+            self.waits_for is not None and self.waits_for.has_advanced(since)
+        )
 
     def abandon(self) -> None:
         """Tell the work that its caller has gone."""
@@ -75,9 +89,15 @@ def checkpoint() -> None:
 
 def report_progress(at: float) -> None:
     """Report progress that was made at this monotonic time."""
-    activity = _current.get()
-    if activity is not None and at > activity.progressed_at:
-        activity.progressed_at = at
+    if (activity := _current.get()) is not None:
+        activity.advance(at)
+
+
+def contribute_to(whole: Activity) -> None:
+    """Report progress of `whole`, now and whenever the current activity makes any."""
+    whole.advance(time.monotonic())
+    if (activity := _current.get()) is not None:
+        activity.part_of = whole
 
 
 def stop_if_abandoned() -> None:

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from laila import Policy, constant
+from laila.artifacts.stores.renewal import TableRenewal
 from laila.errors import AccessDenied, BadValue, Corrupt, LimitExceeded, StorageError
 from laila.peering.limits import MIB
 from laila.peering.peer import Peer
@@ -25,21 +26,27 @@ from laila.peering.transport.authorities import credential
 from laila.peering.transport.link import Link
 from laila.peering.transport.spooling import WINDOW
 from laila.peering.verbs.table_operations import TABLE_SERVICE, TableRequest
+from laila.peering.verbs.versioned_operations import READ, SERVICE, VersionedRequest
 from laila.peering.wire import frames as wire
 from laila.peering.wire.envelopes import Streamed
 from laila.peering.wire.messages import Opcode, pack, pack_call, unpack_error
 from laila.pools import FilesystemPool
+from laila.pools.backends import filesystem
 from laila.pools.spool import BlockFile, Spool
-from laila.system.files.extents import BLOCK
+from laila.pools.table import StoredRow
+from laila.system.activity import Activity, checkpoint
+from laila.system.files import mounts
+from laila.system.files.extents import BLOCK, Extent
 from laila.system.files.reserve import kept_free
 from laila.system.keyring import Role
 from tests.peering.hand_moved import QUIET, HandMovedPeer, hand_moved
 from tests.peering.support import SECRET, node
 from tests.support.waiting import wait_until
 
-LIMITS = replace(QUIET, max_body=MIB, workers=1)
+LIMITS = replace(QUIET, max_body=MIB, body_budget=4 * WINDOW, workers=1)
 LARGE = os.urandom(3 * MIB + 5)
 PUT = pack_call(Opcode.MEMORIZE, None, (["key"], [b""], [1]))
+GET = pack_call(Opcode.REMEMBER, None, ["key"])
 
 
 class WatchedSpool(Spool):
@@ -101,6 +108,25 @@ def site(tmp_path: Path) -> Iterator[Site]:
 def leave_free(monkeypatch: pytest.MonkeyPatch, room: int) -> None:
     usage = shutil.disk_usage("/")
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=kept_free(usage.total) + room))
+
+
+@contextmanager
+def held_reads(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
+    """Hold up every read of a block. The event is set when one has begun."""
+    reading = threading.Event()
+    over = threading.Event()
+    pread = os.pread
+
+    def slow_read(*arguments: int) -> bytes:
+        reading.set()
+        over.wait()
+        return pread(*arguments)
+
+    monkeypatch.setattr(os, "pread", slow_read)
+    try:
+        yield reading
+    finally:
+        over.set()
 
 
 def await_credit(sender: HandMovedPeer) -> None:
@@ -217,7 +243,7 @@ def test_a_hung_disk_takes_one_window_and_stops_no_link(site: Site) -> None:
             assert sender.session.unsent == len(LARGE) - WINDOW
             for timeouts in 2, 4:
                 site.link_to(sender).check_progress(time.monotonic() + timeouts * LIMITS.request_timeout)
-            sender.session.request(pack_call(Opcode.REMEMBER, None, ["key"]))
+            sender.session.request(GET)
             assert send_until(sender, wire.Reply).request_id == 2
         assert send_until(sender, wire.Reply).request_id == 1
 
@@ -253,24 +279,178 @@ def test_a_long_call_reports_progress_and_takes_no_worker(
 ) -> None:
     site.put(LARGE)
     (link,) = (peer.link for peer in site.server.peers.values())
-    reading = threading.Event()
-    over = threading.Event()
-    pread = os.pread
-
-    def slow_read(*arguments: int) -> bytes:
-        reading.set()
-        over.wait()
-        return pread(*arguments)
-
-    monkeypatch.setattr(os, "pread", slow_read)
-    call = site.peer.memorize(constant(LARGE)) if verb == "put" else site.peer.remember("key")
-    try:
+    with held_reads(monkeypatch) as reading:
+        call = site.peer.memorize(constant(LARGE)) if verb == "put" else site.peer.remember("key")
         assert reading.wait(60)
         assert [activity.progressed_at > 0 for activity in link.activities.values()] == [True]
         site.peer.memorize(constant("small")).wait(30)
-    finally:
-        over.set()
     call.wait(60)
+
+
+def reported(site: Site, peer: HandMovedPeer, *, advancing: bool) -> set[int]:
+    """Return the requests whose progress the node reports, after another transfer has advanced or not."""
+    link = site.link_to(peer)
+    peer.meet()
+    link.check_progress(time.monotonic())
+    peer.meet()
+    if advancing:
+        site.spool.copy([b"block"], 5).close()
+    link.check_progress(time.monotonic())
+    peer.session.ping(b"")
+    peer.send_piece()
+    events: list[Any] = []
+    while wire.Pong not in map(type, events):
+        events += peer.session.feed(peer.socket.recv(65536))
+    return {event.request_id for event in events if type(event) is wire.ProgressReport} - {0}
+
+
+def test_queued_calls_wait_as_long_as_the_large_values_of_their_pool_advance(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site.put(LARGE)
+    with hand_moved(site.port) as rank, held_reads(monkeypatch) as reading:
+        running = site.peer.remember("key")
+        assert reading.wait(60)
+        rank.session.request(PUT, [LARGE[: MIB + 1]])
+        while rank.session.unsent:
+            await_credit(rank)
+            rank.send()
+        rank.session.request(GET)
+        rank.session.request(
+            pack_call(Opcode.INVOKE, SERVICE, VersionedRequest(READ, "key").to_wire(None)[0])
+        )
+        rank.session.request(pack_call(Opcode.MEMORIZE, None, (["key"], [b""], None)))
+        assert reported(site, rank, advancing=False) == set()
+        assert reported(site, rank, advancing=True) == {1, 2, 3, 4}
+    running.wait(60)
+
+
+def test_a_call_advances_its_pool_also_after_it_has_read_its_file(tmp_path: Path) -> None:
+    spool = Spool(tmp_path, MIB)
+    call = Activity()
+    call.run(bytes, spool.copy([os.urandom(16)], 16).content)
+    since = time.monotonic()
+    call.run(checkpoint)
+    assert spool.transfers.has_advanced(since)
+
+
+def test_further_transfers_wait_for_their_turn_and_leave_memory_for_other_calls(site: Site) -> None:
+    with hand_moved(site.port) as sender:
+        for _ in range(4):
+            sender.session.request(PUT, [LARGE])
+        await_credit(sender)
+        assert reported(site, sender, advancing=False) == set()
+        assert reported(site, sender, advancing=True) == {2, 3, 4}
+        site.put(LARGE)
+        site.put(LARGE[: MIB // 2])
+
+
+def test_an_exiting_program_sees_that_its_large_write_advances(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with held_reads(monkeypatch) as reading:
+        call = site.peer.memorize(constant(LARGE))
+        assert reading.wait(60)
+        link = site.peer.link
+        before = link.unfinished({})
+        link.handle(wire.ProgressReport(link.session.newest))
+        assert link.unfinished({}) != before
+    call.wait(60)
+
+
+def ask_for_one_byte(reader: HandMovedPeer) -> None:
+    reader.session.request(GET)
+    offer = send_until(reader, wire.BodyOffered)
+    reader.session.accept_body(offer.kind, offer.request_id)
+    reader.session.output()
+    reader.socket.sendall(wire.frame(wire.FrameKind.REPLY_CREDIT, offer.request_id, wire.CREDIT.pack(1)))
+    reader.meet()
+
+
+def test_slow_readers_fail_neither_another_read_nor_a_relayed_write(site: Site) -> None:
+    site.put(LARGE[: MIB + 1])
+    with hand_moved(site.port) as first, hand_moved(site.port) as second, hand_moved(site.port) as last:
+        for reader in [first] * 6 + [second]:  # they take all the memory for reading ahead
+            ask_for_one_byte(reader)
+            while reader.session.body_bytes_in < reader.session.newest:
+                reader.meet()
+        ask_for_one_byte(last)
+        with node("far", limits=QUIET) as (far, _):
+            far.add_peer(f"127.0.0.1:{site.port}", SECRET)
+            site.peer.at("far").memorize(constant(LARGE)).wait(30)
+        for reader, left in (last, 1), (second, 0):
+            for timeouts in 2, 4:
+                site.link_to(reader).check_progress(time.monotonic() + timeouts * LIMITS.request_timeout)
+            assert len(site.link_to(reader).unsent_answers()) == left
+
+
+def test_a_large_task_does_not_stop_the_rotation_of_a_secret(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    table = site.server.memory.alpha_pool.table
+    table.put("tasks/large", None, LARGE)
+    assert TableRenewal(table).renew([SECRET]).signers == 0
+    never_read = StoredRow("1", b"", Extent(site.spool.create(1), 0, 2 << 30))
+    monkeypatch.setattr(table, "scan", lambda keys: [(key, never_read) for key in keys])
+    assert TableRenewal(table).renew([SECRET]).signers == 0
+
+
+@pytest.mark.parametrize("old", [None, "old"])
+def test_the_loser_of_a_swap_does_not_read_the_winner_under_the_lock(
+    site: Site, monkeypatch: pytest.MonkeyPatch, old: str | None
+) -> None:
+    def overtaken(*arguments: Any, **options: Any) -> None:
+        monkeypatch.undo()
+        filesystem.write_records(*arguments, **options)
+        pool[key] = LARGE
+
+    pool = site.server.memory.alpha_pool
+    key = "key" if old else "absent"
+    pool["source"] = LARGE[1:]
+    before, after = pool.get_many([key, "source"])
+    monkeypatch.setattr(filesystem, "write_records", overtaken)
+    assert not pool.swap(key, before, after)
+    assert len(site.spool.files) == 1
+
+
+def move_to_network(site: Site, monkeypatch: pytest.MonkeyPatch, fstype: str) -> FilesystemPool:
+    mount = replace(mounts.mount_of(site.spool.directory), fstype=fstype)
+    monkeypatch.setattr(mounts, "mount_of", lambda path: mount)
+    pool = FilesystemPool(site.spool.directory / "volume")
+    pool.backend.spool = site.spool
+    site.server.memory.alpha_pool = pool
+    return pool
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("fstype", ["nfs4", "cifs"])
+def test_an_answer_outlasts_its_file_on_a_network_volume(
+    site: Site, monkeypatch: pytest.MonkeyPatch, fstype: str
+) -> None:
+    pool = move_to_network(site, monkeypatch, fstype)
+    site.peer.memorize(constant(LARGE[1:], global_id="key"), if_absent=True).wait(60)
+    site.peer.update("key", lambda value: LARGE[:1] + value)
+    with hand_moved(site.port) as reader:
+        reader.session.request(GET)
+        offer = send_until(reader, wire.BodyOffered)
+        next(pool.path.glob("*/key.rec")).write_bytes(b"")
+        reader.session.accept_body(offer.kind, offer.request_id)
+        reader.send()
+        assert bytes(reader.read_until(wire.Reply).buffers[0]) == LARGE
+
+
+@pytest.mark.linux
+def test_a_swap_does_not_trust_a_replaced_file_that_smb_still_serves(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pool = move_to_network(site, monkeypatch, "cifs")
+    pool["key"] = "newer"
+    (path,) = pool.path.glob("*/key.rec")
+    on_server = path.read_bytes()
+    pool["key"] = LARGE
+    monkeypatch.setattr(filesystem, "await_current", lambda *_: path.write_bytes(on_server))
+    assert not pool.swap("key", pool.get("key"), constant("stale").record)
+    assert pool["key"] == "newer"
 
 
 def test_a_value_that_the_disk_has_changed_is_not_stored(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -298,7 +478,7 @@ def test_a_damaged_file_is_not_sent(site: Site) -> None:
 def test_an_answer_has_the_bytes_that_were_verified(site: Site, change: str) -> None:
     site.put(LARGE)
     with hand_moved(site.port) as reader:
-        reader.session.request(pack_call(Opcode.REMEMBER, None, ["key"]))
+        reader.session.request(GET)
         offer = send_until(reader, wire.BodyOffered)
         site.put("new") if change == "replaced" else damage(site)
         reader.session.accept_body(offer.kind, offer.request_id)

@@ -3,17 +3,26 @@
 from __future__ import annotations
 
 import errno
+import math
 import os
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
+from laila import Policy
 from laila.errors import BadValue, Corrupt, NotFound
+from laila.peering.verbs.long_poll import MAX_HOLD, LongPoll
 from laila.replication import client, protocol, timeouts
 from laila.replication.member import retention
 from laila.replication.protocol import ANY
+from laila.replication.remote import OWN, RemoteTransport
 from laila.replication.states import BEHIND, OK
 from laila.replication.storage import history, values
+from laila.system.activity import Activity
 from tests.replication import programs
 from tests.replication.cluster import Cluster
 from tests.replication.programs import connect
@@ -34,6 +43,7 @@ from tests.replication.scripts import (
     wipe,
     write,
 )
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.linux
 SETTLED = 3 * timeouts.CHECKPOINT
@@ -161,6 +171,39 @@ def test_progress_with_one_value_of_a_list_keeps_the_earlier_ones(world: Cluster
     slow = connect(world, slowness=slowness)
     world.run_program(lambda: programs.put(slow, values), seconds=3 * len(values) * slowness)
     assert read(world, b"e0") == values[b"e0"]
+
+
+def test_the_last_piece_of_an_upload_has_the_time_for_verifying_the_value(
+    world: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def request(request: protocol.Request, **options: Any) -> object:
+        if type(request) is protocol.Upload:
+            allowances.append(options.get("allowance", 0))
+        return client.Client.request(writer, request, **options)
+
+    allowances: list[float] = []
+    writer = connect(world)
+    monkeypatch.setattr(writer, "request", request)
+    world.run_program(lambda: programs.put(writer, {b"ekey": bytes(300_000)}))
+    assert allowances[0] == 0 < allowances[-1]
+
+
+def test_a_node_keeps_its_caller_waiting_while_the_leader_has_time_left() -> None:
+    view, _, answer = polls = [LongPoll(MAX_HOLD) for _ in range(3)]
+    numbers = dict.fromkeys(("epoch", "term", "membership_index", "version"), 1)
+    view.end({"store": "store", "id": "own", "leader": "own", "members": [], **numbers})
+    own = SimpleNamespace(submit=lambda request: polls.pop(0))
+    call = Activity()
+    with (
+        Policy() as policy,
+        closing(RemoteTransport([OWN], policy, "s" * 32, own)) as transport,
+        ThreadPoolExecutor() as threads,
+    ):
+        threads.submit(call.run, transport.to_leader, protocol.Barrier(ANY), math.inf)
+        try:
+            wait_until(lambda: call.has_advanced(0), "progress")
+        finally:
+            answer.end(True)
 
 
 def test_an_upload_must_have_its_digest(world: Cluster) -> None:

@@ -1,7 +1,8 @@
 """A budget of memory that the calls of all links and pools share, and that none of them can use up.
 
 The calls of one link on one pool get three quarters of it, and those of one link or one pool seven eighths. A larger
-call counts as three quarters, so the rest stays available beside it.
+call counts as three quarters, so the rest stays available beside it. Transfers of files keep their memory for minutes,
+so those of one pool get only half, and a quarter on one link.
 
 A claim that fits overtakes one that does not. Together, such claims leave room for the one that they have overtaken,
 which is therefore granted once the earlier ones are released.
@@ -65,14 +66,22 @@ class MemoryBudget:
         pool: Hashable | None,
         use: Callable[[Claim], bool],
         wanted: Callable[[], bool],
+        *,
+        is_file: bool = False,
     ) -> None:
         """Call `use` as soon as there is room; it returns whether it took the memory. `pool` is None if unknown.
 
         The claim is dropped once `wanted`, which must take no lock, returns False.
         """
         claim = self._claim(size, link, pool)
+        if is_file and size <= self.size // 4:
+            claim.shares = {
+                ("files", link, pool): self.size // 4,
+                ("files", pool): self.size // 2,
+                **claim.shares,
+            }
         with self._lock:
-            queue = self._waiting.setdefault((link, pool, size.bit_length()), deque())
+            queue = self._waiting.setdefault((link, pool, size.bit_length(), is_file), deque())
             queue.append(_Waiter(claim, use, wanted))
         self.serve()
 

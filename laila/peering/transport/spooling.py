@@ -86,7 +86,8 @@ class BodyWriter:
 class BodyReader:
     """Reads an outgoing body ahead of its link. `refill` and `close` are called under the link's lock.
 
-    It claims its memory only when the body has credit, or a body that is not taken could block one that is.
+    It claims its memory only when the body has credit, or a body that is not taken could block one that is. Without a
+    `budget`, that memory is counted already.
     """
 
     def __init__(
@@ -94,7 +95,7 @@ class BodyReader:
         link: Channel,
         body: OutgoingBody,
         buffers: Sequence[Buffer],
-        budget: MemoryBudget,
+        budget: MemoryBudget | None,
         failed: Callable[[StorageError], None],
     ) -> None:
         self._link = link
@@ -113,7 +114,7 @@ class BodyReader:
         if self._is_busy or body is None or body.loaded == body.left or body.loaded > WINDOW - BLOCK:
             return
         self._is_busy = True
-        if self._claim is None:
+        if self._claim is None and self._budget is not None:
             ask = partial(self._budget.ask, WINDOW, self._link, self._spool, self._start, self._is_open)
             self._link.call_soon(ask)
         else:

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple, Protocol
 from laila.codec import Buffer, nbytes_of
 from laila.errors import ProtocolError
 from laila.peering.wire.messages import Hello, Opcode
+from laila.system.activity import Activity
 from laila.system.buffers import MAP_FROM, Lease, allocate, uncounted
 from laila.system.files.extents import BLOCK, Extent
 
@@ -239,6 +240,8 @@ class IncomingBody:
         """The bytes for which credit has been given."""
         self.sink: Sink | None = None
         """If set, it gets the buffers. The table is always received into memory."""
+        self.waits_for: Activity | None = None
+        """The transfers that may have the memory which this body needs before it is accepted."""
         self.buffers: tuple[Buffer, ...] = ()
         self._unfilled = memoryview(b"")
 
