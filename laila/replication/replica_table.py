@@ -12,7 +12,7 @@ from laila.replication.protocol import ANY, GetStatus
 from laila.system import buffers
 
 ROW = b"r"
-"""Begins the key of every row that is no artifact."""
+"""Begins the key of every row that is not an artifact."""
 _UPKEEP = ("certificates/", "locks/", "turns/", "plain/", "removed/")
 """Full disks accept these small rows, because a removal and a rotation of the secret need them."""
 

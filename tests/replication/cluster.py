@@ -306,6 +306,7 @@ class Cluster(Scheduler):
             thread.kill()
         for machine in self.machines.values():
             machine.crash(power=False)
+            machine.disk.close()
 
     # -- the network --
 

@@ -32,6 +32,8 @@ class SimulatedDisk:
         self._names: dict[str, set[str]] = {}
         self._tables: dict[int, tuple[bytes, bytes]] = {}
         self._named_table = 0
+        self._pins: dict[int, int] = {}
+        """A descriptor for each recorded inode. Otherwise ext4 could give its number to a new file."""
         self.failure: BaseException | None = None
         self.countdown = 0
         self.full = ""
@@ -63,6 +65,20 @@ class SimulatedDisk:
         else:
             self._contents[status.st_ino] = Path(f"/proc/self/fd/{descriptor}").read_bytes()
             self._tables.pop(status.st_ino, None)
+            if status.st_ino not in self._pins:
+                self._forget_removed_files()
+                self._pins[status.st_ino] = os.open(f"/proc/self/fd/{descriptor}", os.O_PATH)
+
+    def close(self) -> None:
+        while self._pins:
+            os.close(self._pins.popitem()[1])
+
+    def _forget_removed_files(self) -> None:
+        for inode, descriptor in list(self._pins.items()):
+            if inode != self._named_table and not os.fstat(descriptor).st_nlink:
+                del self._contents[inode]
+                self._tables.pop(inode, None)
+                os.close(self._pins.pop(inode))
 
     def lose_power(self) -> None:
         """Keep or undo, by chance, each change since its last fsync. No file may be open."""

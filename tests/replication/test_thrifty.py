@@ -12,6 +12,7 @@ from laila.errors import StorageError
 from laila.replication import timeouts
 from laila.replication.client import Client
 from laila.replication.commands import Delete, Put, Result, Transaction
+from laila.replication.member import hedge
 from laila.replication.protocol import ANY, HandOver, Write
 from laila.replication.raft import leader
 from laila.replication.states import OK
@@ -111,7 +112,8 @@ def test_the_withheld_bytes_are_bounded(world: Cluster) -> None:
 
 
 @pytest.mark.usefixtures("rare_ticks")
-def test_an_entry_with_a_large_value_is_not_withheld(world: Cluster) -> None:
+def test_an_entry_with_a_large_value_is_not_withheld(world: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hedge, "DELAY", 60.0)
     last = trailing(world)
     repeat(world, lambda client: put(client, {b"ekey": large_value()}), 1)
     world.pass_time(MAX_DELAY)
