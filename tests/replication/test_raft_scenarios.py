@@ -115,6 +115,17 @@ def test_a_leader_counts_its_own_entry_only_after_its_fsync() -> None:
     assert first.log.commit == index
 
 
+def test_the_members_change_one_at_a_time() -> None:
+    group = Group({id: [] for id in "abcde"})
+    first = group.elect("abcde")
+    assert first.leader is not None
+    first.leader.reconfigure(first.log.membership[:-1])
+    group.deliver("ab")
+    assert not first.leader.may_reconfigure
+    group.tick("abc", 2)
+    assert first.leader.may_reconfigure
+
+
 def test_a_new_leader_changes_no_members_before_its_first_entry_is_committed() -> None:
     """A change of its predecessor may be on a minority, and their majorities need not overlap with a second one's."""
     group = Group({id: [1] for id in "abcd"}, commit=1)
