@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 from laila.errors import BadConfig, LabError, LailaError
-from laila.lab.campaign.options import SHRINK_SECONDS, CampaignOptions
-from laila.lab.campaign.report import findings
-from laila.lab.campaign.rules import RuleHarness
-from laila.lab.campaign.search import Campaign, prepare_for_campaign
+from laila.finder.campaign.options import SHRINK_SECONDS, CampaignOptions
+from laila.finder.campaign.report import findings
+from laila.finder.campaign.rules import RuleHarness
+from laila.finder.campaign.search import Campaign, prepare_for_campaign
 from laila.lab.checkers.verdict import Verdict
 from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver, record

@@ -282,7 +282,7 @@ def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> Non
 def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     """A `laila.testing.Lab` whose nodes are ready. The test's `lab` marker names the topology."""
     from laila.errors import LailaError
-    from laila.lab.campaign.options import CampaignOptions
+    from laila.finder.campaign.options import CampaignOptions
     from laila.lab.run.plan import NEED_CLOCKS, NEED_DISK, NEED_RELAYS
     from laila.system.files.paths import local_path
     from laila.testing.lab import EVIDENCE, Lab

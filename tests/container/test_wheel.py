@@ -22,7 +22,7 @@ from typing import Any
 import pytest
 from packaging.requirements import Requirement
 
-from laila.lab.campaign.saved_schedules import SavedSchedules
+from laila.finder.campaign.saved_schedules import SavedSchedules
 from laila.lab.drivers.docker.images import ImageBuilder
 from laila.selfcheck.images import NODE
 from tests.support import pages

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from laila.errors import BadConfig, LabError
-from laila.lab.campaign.candidates import Candidates
+from laila.finder.campaign.candidates import Candidates
 from laila.lab.faults import fault_journal, healing
 from laila.lab.faults.base import FaultHadNoEffect
 from laila.lab.faults.pods.workload_changes import Rollout, Scale

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from laila.testing import RuleBasedWorkload, at_end, operation, unique
 
-APP = Path(__file__).parents[1] / "applications/ledger/app.py"
+APP = Path(__file__).with_name("ledger_project") / "app.py"
 PORT = 9000
 
 

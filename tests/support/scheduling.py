@@ -25,7 +25,7 @@ EARLY = (
     "tests/selfcheck/",
     "tests/docs/",
     "tests/codec/test_data_types.py",
-    "tests/lab/races/test_in_process.py",
+    "tests/finder/races/test_in_process.py",
     "tests/replication/test_simulation.py",
 )
 """The first two mostly wait, so they run while images are built. The files of the others would end after all else."""

@@ -15,18 +15,19 @@ from importlib.util import find_spec
 
 from laila.cli.lab.output import print_result
 from laila.errors import BadConfig
+from laila.finder.campaign import known_findings
+from laila.finder.campaign.options import SHRINK_SECONDS, CampaignOptions, Scope
+from laila.finder.campaign.report import findings
+from laila.finder.campaign.search import Campaign, prepare_for_campaign
+from laila.finder.check import check_command
+from laila.finder.command.docker_shim import ComposeCall
+from laila.finder.harness import CommandHarness, prepare_for_command
+from laila.finder.standalone import StandaloneSearch
+from laila.finder.suite.learning import Learning
 from laila.lab import drivers
-from laila.lab.campaign.command.check import check_command
-from laila.lab.campaign.command.harness import CommandHarness, prepare_for_command
-from laila.lab.campaign.command.learning import Learning
-from laila.lab.campaign.in_process.standalone import StandaloneSearch
-from laila.lab.campaign.options import SHRINK_SECONDS, CampaignOptions, Scope
-from laila.lab.campaign.report import findings
-from laila.lab.campaign.search import Campaign, prepare_for_campaign
-from laila.lab.command.docker_shim import ComposeCall
 from laila.lab.drivers import Choice
 from laila.lab.faults.schedule import LONGEST
-from laila.lab.report import causes, job_summary, known_findings, pull_request, run_folder
+from laila.lab.report import causes, job_summary, pull_request, run_folder
 from laila.lab.report.result import RunResult
 from laila.lab.run import progress
 from laila.lab.run.lab import LabController

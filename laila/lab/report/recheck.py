@@ -14,12 +14,13 @@ from pathlib import Path
 from typing import Any
 
 from laila.errors import BadConfig
+from laila.finder.campaign import recordings
+from laila.finder.effects.case import SUFFIX
+from laila.finder.effects.findings import Finding, Key
+from laila.finder.effects.judge import judge, verdicts
 from laila.lab.checkers.verdict import Judgement, Verdict, worst, worst_first
-from laila.lab.effects.case import SUFFIX
-from laila.lab.effects.findings import Finding, Key
-from laila.lab.effects.judge import judge, verdicts
 from laila.lab.history import read as saved_history
-from laila.lab.report import causes, idle_links, recordings, run_folder
+from laila.lab.report import causes, idle_links, run_folder
 from laila.lab.report import render as report
 from laila.lab.report.evidence_page import causes_of
 from laila.lab.report.result import RunResult, RunVerdict, StepResult

@@ -12,8 +12,8 @@ from typing import Any
 from unittest import mock
 
 from laila.cli.main import main
-from laila.lab.campaign.candidates import Candidates
-from laila.lab.campaign.search import Campaign
+from laila.finder.campaign.candidates import Candidates
+from laila.finder.campaign.search import Campaign
 
 from .campaign_group import BUGS, RATE
 from .driver import say

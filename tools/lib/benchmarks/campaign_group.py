@@ -19,7 +19,7 @@ from .older_build import NAME
 SECONDS = 120
 """The time of a campaign."""
 _UNTIL_COMPLETE = 540
-OWN = CHECKOUT / "tests/applications"
+OWN = CHECKOUT / "tests/finder/applications"
 _PAYMENTS = ("http", "tls", "grpc")
 APPLICATIONS = {
     "shop": CHECKOUT / "docs/examples/shop/app.toml",

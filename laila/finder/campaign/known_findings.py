@@ -1,0 +1,45 @@
+"""The file of known findings: one key on each line, and comments after `#`. A campaign then fails only on new ones."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from laila.errors import BadConfig
+from laila.finder.effects.findings import Symptom
+from laila.lab.report.result import Record
+
+FILE = "known-findings.txt"
+_HEADER = "# Findings that `laila lab races --known FILE` accepts. Delete an entry when you have fixed it.\n"
+
+
+def keys_of(finding: Record) -> list[str]:
+    return list(filter(None, [finding["key"], *finding["other_keys"]]))
+
+
+def write(directory: Path, findings: Sequence[Record]) -> None:
+    """Save all findings of a run in its directory, sorted so that two such files can be compared."""
+    if findings:
+        titles = {
+            key: " ".join(finding["headline"].split()) for finding in findings for key in keys_of(finding)
+        }
+        entries = "".join(f"\n# {titles[key]}\n{key}\n" for key in sorted(titles))
+        (directory / FILE).write_text(_HEADER + entries, encoding="utf-8", errors="replace")
+
+
+def read(file: str) -> dict[str, str]:
+    """Return the reason for accepting each key: the comment on its line, or else the file. Raises BadConfig."""
+    try:
+        lines = Path(file).read_text(encoding="utf-8-sig", errors="replace").splitlines()
+    except OSError as error:
+        raise BadConfig(
+            f"cannot read {file}: {error.strerror}; a run with findings writes {FILE} beside its report"
+        ) from error
+    known = {}
+    for number, line in enumerate(lines, 1):
+        key, _, comment = map(str.strip, line.partition("#"))
+        if key and (key.partition(":")[0].partition("@")[0] not in set(Symptom) or len(key.split()) > 1):
+            raise BadConfig(f"{file}, line {number}: {key[:60]!r} is not the key of a finding")
+        if key:
+            known[key] = comment or f"listed in {file}"
+    return known

@@ -1,0 +1,30 @@
+"""The saved cases of a test command, in the folder `recordings` of a run. `laila lab recheck` judges them again."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from laila.errors import BadConfig
+from laila.finder.effects.case import SUFFIX, SavedCase, decode, encode
+
+FOLDER = "recordings"
+
+
+def save(directory: Path, kind: str, saved: SavedCase) -> Path:
+    """Add a case to a run's directory, and return its file."""
+    file = directory / FOLDER / f"{kind}-{len(files(directory)) + 1}{SUFFIX}"
+    file.parent.mkdir(exist_ok=True)
+    file.write_bytes(encode(saved))
+    return file
+
+
+def files(directory: Path) -> list[Path]:
+    return sorted((directory / FOLDER).glob(f"*{SUFFIX}"))
+
+
+def load(file: Path) -> SavedCase:
+    """Raises BadConfig and OSError."""
+    try:
+        return decode(file.read_bytes())
+    except BadConfig as error:
+        raise BadConfig(f"cannot judge {file}: {error}") from error

@@ -1,0 +1,182 @@
+"""The typed facts behind a finding, on which the conventions decide."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from laila.finder.effects.findings import Symptom
+from laila.finder.effects.recording import Recording
+from laila.finder.effects.rows import Operation, RowChange
+from laila.finder.effects.writes import Effect, Target
+from laila.lab.remote.calls import Call, Protocol, Write
+
+_MANY_ROUTES = 3
+_MEANINGLESS = frozenset({
+    "api", "app", "test", "tests", "public", "core", "with", "the", "and", "for", "new", "all", "not",
+})  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class TableUsage:
+    """How a whole run of the command uses a table. The defaults describe ordinary data.
+
+    Attributes:
+        routes: The number of different requests that insert into it.
+        is_written_alone: Whether some request inserts into it and changes nothing else.
+        is_filled_by_reads: Whether only requests that ask for no write insert into it.
+    """
+
+    routes: int = 0
+    is_read: bool = True
+    is_updated: bool = True
+    is_written_alone: bool = True
+    is_filled_by_reads: bool = False
+
+    @property
+    def is_shared_log(self) -> bool:
+        return self.routes >= _MANY_ROUTES and not self.is_written_alone
+
+
+def usage_in(recording: Recording) -> dict[str, TableUsage]:
+    """Return the usage of each table that a request has inserted into."""
+    writes: dict[Call, set[tuple[str, str]]] = defaultdict(set)
+    for change, writer in recording.writers.items():
+        if (root := recording.roots.get(writer, writer)) is not writer and change.is_substantial:
+            writes[root].add((change.table, change.operation))
+    updated = {change.table for change in recording.changes if change.columns}
+    return usage_of(writes, tables_read(recording, recording.calls), updated)
+
+
+def usage_of(
+    writes: Mapping[Call, Collection[tuple[str, str]]], read: Collection[str], updated: Collection[str]
+) -> dict[str, TableUsage]:
+    """Like `usage_in`, given the tables and operations of each request, and all tables that are read or updated."""
+    inserters: dict[str, set[Call]] = defaultdict(set)
+    written: dict[Call, set[str]] = defaultdict(set)
+    for root, targets in writes.items():
+        for table, operation in targets:
+            written[root].add(table)
+            if operation == Operation.INSERT:
+                inserters[table].add(root)
+    return {
+        table: TableUsage(
+            routes=len({root.name for root in roots}),
+            is_read=table in read,
+            is_updated=table in updated,
+            is_written_alone=any(len(written[root]) == 1 for root in roots),
+            is_filled_by_reads=all(root.name and not root.write for root in roots),
+        )
+        for table, roots in inserters.items()
+    }
+
+
+def tables_read(recording: Recording, calls: Collection[Call]) -> set[str]:
+    """Return the tables that some calls may have read. A function or an unread call may read whatever it writes."""
+    opaque = {change.table for change, call in recording.writers.items() if not call.write}
+    return opaque.union(*(call.tables for call in calls if not call.write))
+
+
+@dataclass(frozen=True, slots=True)
+class Role:
+    """The part that an effect plays in its request.
+
+    Attributes:
+        request: The name of the request or the test that causes it.
+        write: The kind of write, if it is a call.
+        is_awaited: Whether the caller gets its reply only afterwards.
+        is_side_effect: Whether its request asks for no write.
+        is_linked: Whether it carries an id that the command has chosen or been told.
+        transaction: The first call of its transaction.
+    """
+
+    target: Target
+    request: str
+    change: RowChange | None = None
+    write: Write = Write.NONE
+    protocol: Protocol = Protocol.UNKNOWN
+    usage: TableUsage = TableUsage()
+    is_awaited: bool = True
+    is_side_effect: bool = False
+    is_linked: bool = False
+    transaction: Call | None = None
+
+    @classmethod
+    def of(cls, effect: Effect, recording: Recording, request: str, usage: Mapping[str, TableUsage]) -> Role:
+        call = effect.call
+        transaction = recording.transactions[call][0] if call else None
+        if effect.change or call is None:
+            table_usage = usage.get(effect.target.subject, TableUsage())
+            return cls(effect.target, request, effect.change, usage=table_usage, transaction=transaction)
+        expires = call.write is not Write.SUBMISSION and any(
+            other.write is Write.EXPIRING and (other.target, other.subject) == (call.target, call.subject)
+            for other in recording.calls
+        )
+        write = Write.EXPIRING if expires and call.write is not Write.REMOVAL else call.write
+        return cls(effect.target, request, write=write, protocol=call.protocol, transaction=transaction)
+
+    @property
+    def words(self) -> set[str]:
+        """The words of its table, its key or its route."""
+        return words_in(self.target.subject)
+
+    @property
+    def is_named_by_request(self) -> bool:
+        """Whether it is like `payments` in POST /pay, or `categories` in POST /category."""
+        wanted = words_in(self.request)
+        return any(_is_part(word, other) or _is_part(other, word) for word in self.words for other in wanted)
+
+
+def words_in(text: str) -> set[str]:
+    return {word.lower() for word in re.findall(r"[A-Z]?[a-z]{3,}", text)} - _MEANINGLESS
+
+
+def _is_part(word: str, other: str) -> bool:
+    """Django and others join words without a separator, as in `shop_orderline`."""
+    stem = re.sub(r"(?<=...)(ies|es|s|y|e|ing)$", "", word)
+    return other.startswith(stem) or (len(stem) > 3 and stem in other)
+
+
+NO_ROLE = Role(Target("", ""), "")
+"""The role in a finding that concerns no effect."""
+
+
+@dataclass(frozen=True, slots=True)
+class Facts:
+    """An observation that may be a bug.
+
+    Attributes:
+        trial: The recording that shows it.
+        role: The effect that it concerns, and `column` the column or the field of a reply.
+        siblings: All effects of the same request, in their order.
+        new_effects: The effects that only the trial has.
+        usual_calls: The calls of the run that the trial is compared with.
+        reply: The request whose reply is unusual.
+        failed_call: A call that has failed while that request was handled.
+        is_read_by_request: Whether the requests of a race read the table.
+        is_referenced: Whether they have written the id of its row to another table.
+        is_as_if_once: Whether two copies of a request have left what one of them leaves.
+        accumulates: Whether the column grows or shrinks steadily with each request.
+        varies: Whether the column gets other values in every run.
+        is_background: Whether the effect has also come while no request was in progress.
+        may_hold_skipped_id: Whether it is a value in a reply, such as a link, after more INSERTs than usual.
+    """
+
+    symptom: Symptom
+    trial: Recording
+    role: Role = NO_ROLE
+    column: str = ""
+    siblings: Sequence[Role] = ()
+    new_effects: Sequence[Role] = ()
+    usual_calls: Sequence[Call] = ()
+    reply: Call | None = None
+    failed_call: Call | None = None
+    is_read_by_request: bool = True
+    is_referenced: bool = True
+    is_as_if_once: bool = False
+    accumulates: bool = False
+    varies: bool = False
+    is_background: bool = False
+    may_hold_skipped_id: bool = False

@@ -1,0 +1,176 @@
+"""The judge's results: findings, each with a key that names its cause."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from laila.finder.effects.recording import Order
+from laila.lab.remote.calls import Call, SourceLine
+from laila.lab.remote.protocols.base import as_pattern
+
+
+class Rule(enum.StrEnum):
+    """The promises of a system that a test command checks."""
+
+    LOST = "no_effect_is_lost"
+    REPEATED = "no_effect_is_repeated"
+    WRONG = "no_result_is_wrong"
+    RACE = "no_requests_race"
+    SHUTDOWN = "every_stop_is_graceful"
+
+
+class Symptom(enum.StrEnum):
+    """How a broken promise shows."""
+
+    LOST = "lost"
+    HALF_TRANSACTION = "half-transaction"
+    REPEATED = "repeated"
+    IGNORED_KEY = "ignored-key"
+    WRONG_RESULT = "wrong-result"
+    IGNORED_SIGTERM = "ignored-sigterm"
+    CUT_BY_SIGTERM = "cut-by-sigterm"
+    ERROR = "race-error"
+    PRECONDITION = "race-precondition"
+    STATUSES = "race-statuses"
+    MORE = "race-more"
+    FEWER = "race-fewer"
+    VALUE = "race-value"
+    LATER_REPLY = "race-reply"
+
+    @property
+    def rule(self) -> Rule:
+        return _RULES.get(self, Rule.RACE)
+
+
+_RULES = {
+    Symptom.LOST: Rule.LOST,
+    Symptom.HALF_TRANSACTION: Rule.LOST,
+    Symptom.REPEATED: Rule.REPEATED,
+    Symptom.IGNORED_KEY: Rule.REPEATED,
+    Symptom.WRONG_RESULT: Rule.WRONG,
+    Symptom.IGNORED_SIGTERM: Rule.SHUTDOWN,
+    Symptom.CUT_BY_SIGTERM: Rule.SHUTDOWN,
+}
+
+
+class Key(NamedTuple):
+    """The identity of a finding, which is the same in every campaign. `--accept` and `--strict` take its string.
+
+    Example:
+        >>> print(Key(Symptom.MORE, ("POST /orders/*",), "payments", "db"))
+        race-more:POST_/orders/*:payments@db
+
+    Attributes:
+        requests: The test's request, or two that overlap; none if the test writes by itself. If the source of a race
+            is known, the function that has its write takes their place, so that all its routes share one key.
+        subject: The table, or the call that is the effect.
+        node: The node that has the subject.
+    """
+
+    symptom: Symptom
+    requests: tuple[str, ...]
+    subject: str = ""
+    node: str = ""
+
+    def is_among(self, names: Collection[str]) -> bool:
+        """Whether one of the user's names is this key, or its subject such as `payments` or `INSERT_payments`."""
+        return str(self) in names or as_pattern(self.subject) in names
+
+    def __str__(self) -> str:
+        parts = self.symptom, "+".join(map(as_pattern, self.requests)), as_pattern(self.subject)
+        return ":".join(filter(None, parts)) + (f"@{self.node}" if self.node else "")
+
+
+class Doubt(NamedTuple):
+    """Why a finding does not prove a bug: the name of a convention, and its reason."""
+
+    name: str
+    reason: str
+
+
+UNREPEATED = Doubt("unrepeated", "replays have not confirmed it")
+
+
+class Mistake(enum.Enum):
+    """The kinds of race, as far as they have different remedies."""
+
+    DUPLICATE_ROW = enum.auto()
+    UNHANDLED_CONFLICT = enum.auto()
+    LOST_UPDATE = enum.auto()
+    REVIVED_ROW = enum.auto()
+    DELETED_ROW = enum.auto()
+    STALE_DECISION = enum.auto()
+    DEADLOCK = enum.auto()
+
+
+class Cause(NamedTuple):
+    """The line that writes to a table, and the line whose read was out of date by then."""
+
+    mistake: Mistake
+    table: str
+    write: SourceLine
+    read: SourceLine | None
+    request: str
+
+    @property
+    def place(self) -> str:
+        """The function that writes, or for an anonymous one its request. Unlike a line, it survives unrelated edits."""
+        if not self.write.function:
+            return self.request
+        module = self.write.file.rpartition(".")[0].replace("/", ".").lstrip(".")
+        return f"{module}.{self.write.function.replace('.<locals>', '')}"
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """A violation, or with a `doubt` a suspicion.
+
+    Attributes:
+        title: What has happened, in an English sentence.
+        evidence: The figures behind that.
+        needs_replay: Whether it may be chance unless it shows again.
+        writes: The calls of a repeated write, up to the first that is one too many.
+        ids: Checksums of the ids by which a lost row would be recognized if it came later.
+        repeats: The number of replays of a race that have shown it again.
+        cause: Its place in the source, if the recording has source lines.
+    """
+
+    key: Key
+    title: str
+    evidence: str
+    doubt: Doubt | None = None
+    needs_replay: bool = False
+    writes: Sequence[Call] = ()
+    ids: frozenset[int] = frozenset()
+    repeats: int = 0
+    cause: Cause | None = None
+
+    @property
+    def rule(self) -> Rule:
+        return self.key.symptom.rule
+
+    @property
+    def explanation(self) -> str:
+        if self.doubt is None:
+            return self.evidence
+        return f"{self.evidence}; not proven, because {self.doubt.reason} ({self.doubt.name})"
+
+
+@dataclass(frozen=True, slots=True)
+class Assessment:
+    """The verdict on one trial.
+
+    Attributes:
+        findings: The violations, and then the suspicions.
+        unjudged: Each effect that could not be judged, with the reason.
+        needs: The sequential runs that would decide whether the findings stand.
+        is_unexplained: Whether its violations are only differences for which the recording shows no reason.
+    """
+
+    findings: Sequence[Finding] = ()
+    unjudged: Sequence[str] = ()
+    needs: Sequence[Order] = ()
+    is_unexplained: bool = False

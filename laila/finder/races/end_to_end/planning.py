@@ -1,0 +1,277 @@
+"""Picks the requests to race from one run of a command: each new kind of write, and pairs that change the same row."""
+
+from __future__ import annotations
+
+import bisect
+import math
+import zlib
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+from laila.finder.effects.case import Setting
+from laila.finder.effects.names import general_name
+from laila.finder.effects.recording import Background, Recording
+from laila.finder.effects.rows import Operation, RowChange
+from laila.finder.effects.writes import Effect, Target, effects_of
+from laila.lab.remote.calls import Call, Protocol, Write
+
+AFTERMATH = 0.25
+"""Seconds after its reply within which a request without effects may still begin to write."""
+MAX_PARTNERS, _MAX_IN_SET_UP = 3, 2
+_MAX_ALIKE = 3
+"""How many requests are raced that have the same route and the same effects, but make different calls."""
+_Row = tuple[str, str, int]
+
+
+@dataclass(frozen=True, eq=False)
+class Request:
+    """A request of the test, and what happened while it was in progress.
+
+    Attributes:
+        test: The test in whose body it is sent; empty without known tests, and None in a set-up or a teardown.
+        is_exclusive: Whether no other request of the test was in progress, so that the effects are surely its own.
+    """
+
+    call: Call
+    name: str
+    test: str | None
+    calls: Sequence[Call]
+    effects: Sequence[Effect]
+    is_exclusive: bool
+
+    @property
+    def changes(self) -> list[RowChange]:
+        return [effect.change for effect in self.effects if effect.change and effect.change.is_substantial]
+
+    @property
+    def kind(self) -> tuple[str, ...]:
+        """Requests of one kind have the same route and status, and change the same columns."""
+        effects = {
+            f"{effect.target} {sorted(effect.change.columns if effect.change else ())}"
+            for effect in self.effects
+        }
+        return self.name, self.call.target, self.call.status, self.call.write, *sorted(effects)
+
+    @property
+    def state_outside_rows(self) -> str:
+        """Describe the state that it changes and no undo restores; empty if none is known."""
+        for call in (effect.call for effect in self.effects if effect.call and not effect.change):
+            if call.protocol is Protocol.REDIS and call.write in (
+                Write.ADDITIVE,
+                Write.IDEMPOTENT,
+                Write.SCRIPT,
+            ):
+                expiring = (other.subject for other in self.calls if other.write is Write.EXPIRING)
+                if call.subject not in expiring:
+                    return f"writes to {call.target}"
+        return "" if self.can_rewind else "changes no row that the lab can read"
+
+    @property
+    def can_rewind(self) -> bool:
+        """Whether its effects show without the rest of its test."""
+        return any(map(is_self_evident, self.effects))
+
+
+@dataclass(frozen=True, eq=False)
+class Race:
+    """One request to overlap with itself, or two that change the same row of `table`.
+
+    Attributes:
+        version: A checksum that changes with the code which handles the requests.
+    """
+
+    requests: tuple[Request, ...]
+    version: str
+    table: str = ""
+
+    def __str__(self) -> str:
+        return " with ".join(request.name for request in self.requests)
+
+    @property
+    def needs_copy(self) -> bool:
+        """Whether the later request of a pair changes a row that the earlier one has created."""
+        return bool(_created_rows(self.requests[0]) & _existing_rows(self.requests[-1].changes).keys())
+
+    def shares_a_row_with(self, changes: Iterable[RowChange]) -> bool:
+        """Whether these changes update a row of the later request."""
+        return bool(
+            _written_rows(changes, Operation.UPDATE) & _existing_rows(self.requests[-1].changes).keys()
+        )
+
+
+class RacePlan:
+    """The races of a recording.
+
+    Attributes:
+        races: In the order of their first requests.
+        without_effect: The names of the writing requests that have changed nothing in any test.
+        probes: One of each of those, if a row has changed soon after its reply. It may work after replying.
+    """
+
+    def __init__(self, recording: Recording, setting: Setting) -> None:
+        self._recording, self._patterns = recording, setting.patterns
+        self._effects = effects_of(recording, Background(setting.idle), setting.patterns)
+        self._web = [call for call in recording.own if call.protocol.is_web and call.name]
+        self._caused: dict[Call, list[Call]] = defaultdict(list)
+        for call, root in recording.roots.items():
+            self._caused[root] += [] if call is root else [call]
+        requests = list(self._requests())
+        writing = list(filter(self._may_write, requests))
+        races = [*self._distinct([(request,) for request in writing]), *self._distinct(list(_pairs(writing)))]
+        self.races = sorted(races, key=lambda race: race.requests[0].call.start)
+        self.without_effect = sorted(
+            {request.name for request in requests if request.call.write}
+            - {request.name for request in writing}
+        )
+
+        idle = [
+            request
+            for request in requests
+            if request.name in self.without_effect and self._is_followed(request.call)
+        ]
+        self.probes = list(
+            {str(race): race for race in self._distinct([(request,) for request in idle])}.values()
+        )
+
+    def _is_followed(self, request: Call) -> bool:
+        later = (effect.time - request.end for effect in self._effects if effect.change)
+        return request.succeeded and any(0 <= seconds <= AFTERMATH for seconds in later)
+
+    def _requests(self) -> Iterator[Request]:
+        busy_until = 0.0
+        for index, call in enumerate(self._web, 1):
+            following = self._web[index].start if index < len(self._web) else math.inf
+            is_exclusive = busy_until <= call.start and call.end <= following
+            busy_until = max(busy_until, call.end)
+            first, last = (
+                bisect.bisect_left(self._effects, time, key=lambda effect: effect.time)
+                for time in (call.start, call.end)
+            )
+            effects = [effect for effect in self._effects[first:last] if _may_cause(call, effect)]
+            name = general_name(call, self._patterns)
+            yield Request(call, name, self._test_of(call), self._caused[call], effects, is_exclusive)
+
+    def _test_of(self, call: Call) -> str | None:
+        if not (windows := self._recording.run.tests):
+            return ""
+        window = windows[bisect.bisect_right(windows, call.start, key=lambda window: window.start) - 1]
+        return window.test if window.start <= call.start <= window.end else None
+
+    def _may_write(self, request: Request) -> bool:
+        """Whatever has changed a row writes. Otherwise its method must say so, and its calls must not disprove it."""
+        call, watched = request.call, self._recording.watched
+        if request.changes:
+            return True
+        if not call.write or not (call.succeeded or call.error_in_body):
+            return False
+        forwarded = {other for other in request.calls if other.name == call.name}
+        calls = [other for other in request.calls if other not in forwarded]
+        is_unseen = any(other.target not in watched and (other.write or not other.name) for other in calls)
+        is_unseen |= any(other.target in self._recording.row_gaps for other in calls)
+        return not calls or is_unseen or any(effect.call not in forwarded for effect in request.effects)
+
+    def _distinct(self, groups: Sequence[tuple[Request, ...]]) -> Iterator[Race]:
+        """Of equal requests, take one in the body of a test, which can also be raced by running that test again."""
+        seen: dict[object, set[str]] = defaultdict(set)
+        in_set_up = Counter[str]()
+        for requests in sorted(
+            groups, key=lambda group: (group[-1].test is None, not group[-1].is_exclusive)
+        ):
+            kinds = tuple(request.kind for request in requests)
+            names = {general_name(call, self._patterns) for request in requests for call in request.calls}
+            version = version_of([str(kinds), *names])
+            limit = _MAX_ALIKE if len(requests) == 1 and requests[0].is_exclusive else 1
+            if version in seen[kinds] or len(seen[kinds]) >= limit:
+                continue
+            seen[kinds].add(version)
+            if (
+                requests[0].test is None
+            ):  # a set-up sends the same request for each test, beside varying other work
+                in_set_up[requests[0].name] += 1
+            if in_set_up[requests[0].name] <= _MAX_IN_SET_UP:
+                yield Race(
+                    requests, version, shared_table(*map(_all_changes, requests)) if len(requests) > 1 else ""
+                )
+
+
+def version_of(names: Collection[str]) -> str:
+    """Return a checksum of the calls that a request causes."""
+    return f"{zlib.crc32(str(sorted(names)).encode()):08x}"
+
+
+def is_self_evident(effect: Effect) -> bool:
+    """Whether an effect is a row, a mail or a message. The meaning of other calls shows only in later replies."""
+    call = effect.call
+    if effect.change or call is None:
+        return True
+    return call.protocol is Protocol.SMTP or (call.write is Write.SUBMISSION and not call.protocol.is_web)
+
+
+def written_targets(effects: Sequence[Effect]) -> Counter[Target]:
+    """Count the rows of each table and operation, without updates that change nothing or only a time."""
+    return Counter(effect.target for effect in effects if effect.change and effect.change.is_substantial)
+
+
+def _may_cause(request: Call, effect: Effect) -> bool:
+    """With several requests in progress, an effect may belong to any of them. Sending each alone will tell."""
+    if effect.call is None:
+        return True
+    if effect.root is None or effect.root is effect.call:
+        return False
+    return bool(request.write) or not effect.root.write
+
+
+def _existing_rows(changes: Iterable[RowChange]) -> dict[_Row, RowChange]:
+    """Return the rows that a request changes and has not inserted itself, by their identity before it."""
+    rows, own = {}, set()
+    for change in changes:
+        before = change.node, change.table, change.previous_row
+        if change.operation is not Operation.INSERT and before not in own and not change.expires:
+            rows[before] = change
+        own.add((change.node, change.table, change.row))
+    return rows
+
+
+def _written_rows(changes: Iterable[RowChange], operation: Operation) -> set[_Row]:
+    return {(change.node, change.table, change.row) for change in changes if change.operation is operation}
+
+
+def _saved_rows(request: Request) -> set[_Row]:
+    """Return the rows that a request updates. An ORM that saves an unchanged object can overwrite a newer one too."""
+    return _written_rows(_all_changes(request), Operation.UPDATE)
+
+
+def _created_rows(request: Request) -> set[_Row]:
+    return _written_rows(request.changes, Operation.INSERT) - _existing_rows(request.changes).keys()
+
+
+def _all_changes(request: Request) -> list[RowChange]:
+    return [effect.change for effect in request.effects if effect.change]
+
+
+def shared_table(earlier: Sequence[RowChange], later: Sequence[RowChange]) -> str:
+    """Return the table of a row that one request updates and a later one changes; empty if there is none."""
+    saved = _written_rows(earlier, Operation.UPDATE)
+    changed = _written_rows((change for change in earlier if change.is_substantial), Operation.UPDATE)
+    rows = _existing_rows(change for change in later if change.is_substantial)
+    shared = [row for row in rows if row in saved]
+    return rows[max(shared, key=changed.__contains__)].table if shared else ""
+
+
+def _pairs(requests: Sequence[Request]) -> Iterator[tuple[Request, Request]]:
+    """Pair each request with the latest earlier ones that have updated one of its rows."""
+    updaters: dict[_Row, list[Request]] = defaultdict(list)
+    for later in requests:
+        rows = _existing_rows(later.changes).keys()
+        candidates = {earlier for row in rows for earlier in updaters[row][-MAX_PARTNERS:]}
+        partners = [
+            earlier
+            for earlier in sorted(candidates, key=lambda request: -request.call.start)
+            if earlier.call.digest != later.call.digest
+            and later.test is not None
+            and earlier.test == later.test
+        ]
+        yield from ((earlier, later) for earlier in partners[:MAX_PARTNERS])
+        for row in _saved_rows(later) if later.call.write else _written_rows(later.changes, Operation.UPDATE):
+            updaters[row].append(later)

@@ -1,0 +1,117 @@
+"""The slow stage of the race experiment: the test runs again for each trial, and the relay duplicates its request.
+
+This resets whatever the test resets itself, and shows what it reads afterwards. Of two different requests, the earlier
+one has already taken effect when its copy overlaps the later one, which may need its reply.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from laila.finder.campaign import points
+from laila.finder.campaign.outcome import Aim
+from laila.finder.effects.case import Setting
+from laila.finder.effects.recording import Recording, Sending
+from laila.finder.races.end_to_end.rewind import PATIENCE
+from laila.finder.races.experiment import BACKWARD, FORWARD, TWICE, Impossible, Schedule
+from laila.finder.races.holds import Hold
+from laila.finder.suite.trials import CommandTrials
+from laila.lab.faults.schedule import FaultSpec
+from laila.lab.remote.calls import Control
+from laila.lab.remote.interference import AFTER, BEFORE
+from laila.lab.remote.protocols.base import as_pattern
+
+DUPLICATE = "duplicate"
+_OF_SCHEDULE = ("order", "hold", "hold_after", "at", "ms")
+_USUAL_LEAD = 0.15
+"""Seconds before its hold that the fault's default allows a request."""
+_OFF_COURSE = "the test does not send it in the same way when it runs again"
+
+
+def schedule_of(spec: FaultSpec) -> Schedule:
+    """Return the schedule that a `duplicate` fault describes."""
+    options = spec.options
+    order = TWICE if "of" not in options else BACKWARD if options.get("order") == AFTER else FORWARD
+    if "hold" not in options:
+        return Schedule(order, overlaps=options.get("order") not in (BEFORE, AFTER))
+    lead = float(options.get("ms", 0)) / 2000
+    return Schedule(
+        order, True, Hold(options["at"], options["hold"], options.get("hold_after", ""), lead=lead)
+    )
+
+
+class RerunStage:
+    """The stage for the request that a `duplicate` fault selects. Raises LabError if its test is flaky."""
+
+    def __init__(self, trials: CommandTrials, spec: FaultSpec, aim: Aim) -> None:
+        self._trials, self._aim = trials, aim
+        options = {name: value for name, value in spec.options.items() if name not in _OF_SCHEDULE}
+        self._choice = trials.learning.choose(((replace(spec, options=options),),), aim)
+        self._spec, self._baseline = self._choice.schedule[0][0], self._choice.baseline
+        self._unused = list(self._baseline.runs)
+
+    @property
+    def setting(self) -> Setting:
+        setting = self._trials.learning.setting
+        return replace(setting, patterns=(*setting.patterns, *self._baseline.patterns))
+
+    def can_hold(self, hold: Hold) -> bool:
+        """A hold in the database needs a connection there, which would keep the test from dropping that database."""
+        return not (hold.table and any(call.control is Control.SCHEMA for call in self._baseline.last.calls))
+
+    def run(self, schedule: Schedule) -> Recording:
+        if len(schedule.order) == 1:
+            return self._alone(schedule)
+        if (hold := schedule.hold) and (schedule.order == BACKWARD or not schedule.overlaps):
+            raise Impossible("only a copy that overlaps can be held")
+        if hold and hold.table:
+            with self._trials.learning.recorder.rows.delaying(hold.node, hold.table, PATIENCE):
+                return self.run(replace(schedule, hold=None))
+        spec = replace(self._spec, options={**self._spec.options, **_options(schedule)})
+        for _ in range(2):
+            attempt = self._trials.run(self._choice._replace(schedule=((spec,),)), self._aim, judges=False)
+            problem = attempt.missed or attempt.error
+            if not problem and (sending := self._sending(attempt.outcome.recording, schedule)):
+                return replace(attempt.outcome.recording, sending=sending)
+            if problem and not self._trials.learning.needs_new_nodes:
+                break
+            self._trials.learning.needs_new_nodes = (
+                True  # an earlier trial may have left data that misleads the test
+            )
+        raise Impossible(problem or _OFF_COURSE)
+
+    def _alone(self, schedule: Schedule) -> Recording:
+        """Return a run without faults. In those, the earlier request of a pair never comes at this point."""
+        if not self._unused or schedule.order != (int("of" in self._spec.options),):
+            raise Impossible("no run has it alone")
+        recording, nth = self._unused.pop(), int(self._spec.options.get("nth", 1))
+        selected = [index for index, call in enumerate(recording.calls) if points.concerns(self._spec, call)]
+        if len(selected) < nth:
+            raise Impossible(_OFF_COURSE)
+        index = selected[nth - 1]
+        return replace(recording, sending=Sending(schedule.order, (index,), recording.calls[index].end))
+
+    def _sending(self, recording: Recording, schedule: Schedule) -> Sending | None:
+        """Return None unless a request was copied, after those before it had got their usual replies."""
+        hits = {call.hit.action: call for call in recording.calls if call.hit}
+        if DUPLICATE not in hits or "copy" not in hits:
+            return None
+        calls = [hits["copy"], hits[DUPLICATE]]
+        if not schedule.overlaps:
+            calls.sort(key=lambda call: call.start)
+        earlier = [call for call in recording.own if 0 < call.end < min(other.start for other in calls)]
+        if not all(map(self._baseline.is_usual, earlier)):
+            return None
+        until = max(call.end or call.start for call in calls)
+        return Sending(schedule.order, tuple(map(recording.calls.index, calls)), until, schedule.overlaps)
+
+
+def _options(schedule: Schedule) -> dict[str, str]:
+    if (hold := schedule.hold) is None:
+        return {} if schedule.overlaps else {"order": BEFORE if schedule.order == FORWARD else AFTER}
+    options = {"hold": as_pattern(hold.call), "at": hold.node}
+    if hold.context:
+        options["hold_after"] = as_pattern(hold.context)
+    if hold.lead > _USUAL_LEAD:
+        options["ms"] = str(min(10_000, round(2000 * hold.lead)))
+    return options

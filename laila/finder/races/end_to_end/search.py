@@ -1,0 +1,258 @@
+"""Tries all races of a command: by undoing the rows of its first run, and the rest by running their tests again."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from laila.errors import BadConfig, LabError
+from laila.finder.campaign.candidates import Candidate
+from laila.finder.campaign.harness import Ledger, OutOfTime
+from laila.finder.campaign.options import Scope
+from laila.finder.campaign.outcome import Aim
+from laila.finder.races.end_to_end.planning import Race, RacePlan
+from laila.finder.races.end_to_end.rerun import DUPLICATE, RerunStage
+from laila.finder.races.end_to_end.rewind import NeedsEarlierResult, Rewinder, RewindStage
+from laila.finder.races.experiment import ChangesNothing, Experiment, Impossible, Result, Stage, Unfaithful
+from laila.finder.suite.trials import CommandTrials
+from laila.lab.faults.base import Miss
+from laila.lab.remote.protocols.base import as_pattern, is_named
+from laila.lab.run.steps import StepContext
+from laila.system.display.formatting import quantity
+
+_MAX_ROWS = 2000
+"""A request that changes more takes seconds for each trial."""
+_NO_REQUESTS = "Races were not tried, because the tests send no writing request of HTTP or gRPC to a service."
+
+
+class RaceSearch:
+    """The races of a command that has run once.
+
+    Args:
+        replay_line: Returns the command that tries the races of some requests again.
+
+    Attributes:
+        unjudged: The races and the effects that could not be judged, each with the reason.
+
+    Raises:
+        BadConfig: The command does not send one of the requests of the scope.
+    """
+
+    def __init__(
+        self,
+        trials: CommandTrials,
+        ledger: Ledger,
+        scope: Scope,
+        replay_line: Callable[[Sequence[str]], str],
+    ) -> None:
+        self._trials, self._learning, self._ledger = trials, trials.learning, ledger
+        self._replay_line, self._recording = replay_line, trials.learning.suite.runs[0]
+        self._plan = RacePlan(self._recording, self._learning.setting)
+        races = [*self._plan.races, *self._plan.probes]
+        if not self._learning.launcher.has_application:  # otherwise that may get them
+            _require_known(races, scope)
+        self._candidates = {
+            race: Candidate((), "race", str(race), Aim(version=race.version))
+            for race in races
+            if all(scope.selects(request.name, request.test) for request in race.requests)
+        }
+        self._without_effect = dict.fromkeys(self._plan.without_effect)
+        self._slow: dict[Race, str] = {}
+        """The races whose test must run again, each with the reason."""
+        self._failed: set[Race] = set()
+        self._tried: set[Race] = set()
+        self._untried: dict[str, dict[str, None]] = defaultdict(dict)
+        """For each reason, the names of the races."""
+        self._unjudged: dict[str, None] = {}
+        self._runs, self._is_selection = 0, bool(scope.requests)
+
+    @property
+    def candidates(self) -> list[Candidate]:
+        return list(self._candidates.values())
+
+    @property
+    def unjudged(self) -> list[str]:
+        untried = [f"the races of {', '.join(names)}, because {why}" for why, names in self._untried.items()]
+        return [*untried, *self._unjudged]
+
+    def remarks(self) -> list[str]:
+        """Say whether the races are complete, and which requests needed none."""
+        left = sum(map(self._ledger.agenda.is_open, self.candidates))
+        if left:
+            remarks = [f"The races are incomplete: {left} of {len(self._candidates)} are left."]
+        elif self._candidates:
+            remarks = [f"The races are complete{', apart from those not judged' if self._untried else ''}."]
+        else:
+            remarks = ["Races were not tried."] if self._plan.without_effect else [_NO_REQUESTS]
+        if self._without_effect:
+            remarks.append(f"Not raced, because they change nothing: {', '.join(self._without_effect)}.")
+        return remarks
+
+    def run(self, context: StepContext) -> str:
+        self._context = context
+        for race in filter(self._is_too_large, self._candidates):
+            self._untried[f"it changes more than {_MAX_ROWS:,} rows (name it with --request to try it)"][
+                str(race)
+            ] = None
+            if self._ledger.agenda.is_open(self._candidates[race]):
+                self._finish(race)
+        races = [
+            race for race, candidate in self._candidates.items() if self._ledger.agenda.is_open(candidate)
+        ]
+        for race in races:
+            if (
+                state := race.requests[0].state_outside_rows
+                if len(race.requests) == 1 and race not in self._plan.probes
+                else ""
+            ):
+                self._slow[race] = f"it {state}"
+        with suppress(OutOfTime):
+            quick = [race for race in races if race.requests[0].can_rewind or race in self._plan.probes]
+            self._rewind(sorted(quick, key=lambda race: race.requests[0].call.start))
+            for race in filter(self._slow.__contains__, races):
+                self._rerun(race)
+        found = quantity(len(self._ledger.failures.unexpected_races), "violation")
+        return f"{found} in {quantity(self._runs, 'trial')}"
+
+    def _is_too_large(self, race: Race) -> bool:
+        return not self._is_selection and any(len(request.effects) > _MAX_ROWS for request in race.requests)
+
+    # -- the fast way
+
+    def _rewind(self, races: list[Race]) -> None:
+        if not races:
+            return
+        learning = self._learning
+        learning.may_have_stale_state = True
+        try:
+            with (
+                learning.launcher.lab.interception.recording(everything=True),
+                learning.recorder.rows.gated(at_writes=False),
+            ):
+                rewinder = Rewinder(
+                    learning.recorder, self._recording, learning.setting, self._ledger.limit.check
+                )
+                with suppress(OutOfTime):
+                    while races:
+                        self._try_by_undo(rewinder, races[-1])
+                        races.pop()
+                rewinder.go_to(math.inf)
+            if late := sorted({target.subject for target, _ in rewinder.setting.late}):
+                self._unjudged[f"in races, the rows that timers or workers write to {', '.join(late)}"] = None
+            learning.readiness.tend()
+        except LabError as error:
+            self._slow |= dict.fromkeys(races, f"the lab cannot go on with undos ({error})")
+            learning.needs_new_nodes = True
+
+    def _try_by_undo(self, rewinder: Rewinder, race: Race) -> None:
+        if race.needs_copy:
+            self._try_with_a_copy(rewinder, race)
+            self._finish(race)
+            return
+        request = race.requests[0]
+        rewinder.go_to(request.call.start)
+        stage = RewindStage(rewinder, race.requests)
+        try:
+            self._try(race, stage)
+        except NeedsEarlierResult:
+            self._try_with_a_copy(rewinder, race)
+        except Unfaithful as error:
+            self._slow[race] = str(error)
+            self._learning.readiness.tend()  # a trial may have ended its service
+        except ChangesNothing:
+            if request.call.write:
+                self._slow[race] = "after an undo it has no effect"
+        if stage.missing:
+            self._slow[race] = f"after an undo it does not change {stage.missing[0]}"
+        if race in self._plan.probes:
+            self._slow.pop(race, None)
+            if race in self._tried:
+                del self._without_effect[str(race)]
+        if race not in self._slow:
+            self._finish(race)
+
+    def _try_with_a_copy(self, rewinder: Rewinder, race: Race) -> None:
+        """Overlap the later request of a pair with a copy of the earlier one, which has taken effect already."""
+        rewinder.go_to(race.requests[-1].call.start)
+        try:
+            copy, changes = rewinder.send_copy(race.requests[0])
+            # If the copy creates a row of its own or is refused, the two requests cannot meet at a row.
+            if not race.needs_copy or race.shares_a_row_with(changes):
+                self._try(race, RewindStage(rewinder, (copy, race.requests[-1])))
+        except (NeedsEarlierResult, Unfaithful, ChangesNothing):
+            self._untried["the later request needs the result of the earlier one"][str(race)] = None
+
+    # -- the slow way
+
+    def _rerun(self, race: Race) -> None:
+        self._ledger.limit.check()
+        request, suite, why = race.requests[-1], self._learning.suite, self._slow[race]
+        point = suite.point_of(request.call)
+        test = request.test if suite.windows else ""
+        if test is None or point is None:
+            self._untried[f"{why}, and only a set-up or a teardown sends it"][str(race)] = None
+        elif not request.call.copyable:
+            self._untried[Miss.UNCOPYABLE][str(race)] = None
+        else:
+            self._context.progress.print(f"{race}: {why}, so its test runs again for each trial")
+            earlier = [
+                call for call in suite.calls[test] if point.selects(call) and call.start < request.call.start
+            ]
+            options = {"of": as_pattern(race.requests[0].name)} if len(race.requests) > 1 else {}
+            aim = Aim((test,), occurrence=len(earlier))
+            self._try(race, RerunStage(self._trials, point.fault(DUPLICATE, **options), aim))
+        self._finish(race)
+
+    # -- results
+
+    def _try(self, race: Race, stage: Stage) -> None:
+        """Run the experiment. If its stage turns out to be unfaithful, its findings are void."""
+        self._context.set_status(f"race {len(self._tried) + 1} of {len(self._candidates)}: {race}")
+        experiment = Experiment(stage)
+        try:
+            if len(race.requests) > 1:
+                experiment.race_pair(race.table)
+            else:
+                experiment.race_with_itself()
+            self._tried.add(race)
+        except Impossible as error:
+            self._untried[str(error)][str(race)] = None
+        except OutOfTime:
+            self._note(race, experiment)
+            raise
+        self._note(race, experiment)
+
+    def _note(self, race: Race, experiment: Experiment) -> None:
+        self._runs += experiment.runs
+        self._unjudged |= experiment.unjudged
+        coverage = self._ledger.coverage
+        coverage.races, coverage.seconds = len(self._tried), self._context.history.now()
+        for key, result in experiment.results.items():
+            known = self._ledger.failures.races.get(key)
+            if not result.finding.doubt:
+                self._failed.add(race)
+            if known is None or (known.result.finding.doubt and not result.finding.doubt):
+                self._add(race, result)
+
+    def _add(self, race: Race, result: Result) -> None:
+        ledger, finding = self._ledger, result.finding
+        ledger.add_race(result, race.requests[-1].test or "", self._replay_line(finding.key.requests))
+        if not finding.doubt:
+            self._context.progress.print(f"after {ledger.coverage.seconds:.0f} s: {finding.title}")
+
+    def _finish(self, race: Race) -> None:
+        self._ledger.agenda.finish(self._candidates[race], passed=race not in self._failed)
+
+
+def _require_known(races: Sequence[Race], scope: Scope) -> None:
+    known = {request.name for race in races for request in race.requests}
+    if unknown := [name for name in scope.requests if not any(is_named(request, name) for request in known)]:
+        raise BadConfig(
+            f"the command sends no writing request {unknown[0]}; it sends {', '.join(sorted(known)) or 'none'}"
+        )
+    if scope.test and all(race.requests[-1].test != scope.test for race in races):
+        raise BadConfig(
+            f"the command has no test {scope.test} whose requests are raced; select them with --request"
+        )

@@ -1,0 +1,133 @@
+"""Lends shadow databases to the copies, and removes them at the end."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from functools import partial
+
+from laila.errors import LabError
+from laila.finder.races.in_process.agents import Copy, KeeperLink, Link
+from laila.finder.races.in_process.messages import Database, KeeperStarted
+from laila.finder.races.shadows.base import Schema
+from laila.finder.races.shadows.shadow import DIALECTS, Shadow, new_name
+
+_START_TIMEOUT = 30.0
+_MAX_FAILURES = 5
+"""How often a kind of shadow is attempted. Another request may connect in another way."""
+_NOT_CREATED = "no temporary database could be created"
+_Kind = tuple[str, str, int]
+"""A protocol, a server, and the checksum of a schema. The workers of xdist share their shadows."""
+
+
+class NoShadow(LabError):
+    """A shadow cannot be created. The message is a clause that says why."""
+
+
+class Shadows:
+    """At most `limit` shadows are in use at a time. All methods are thread-safe.
+
+    Attributes:
+        errors: The reasons why shadows could not be created or removed.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self._limit, self._slots, self._lock = limit, threading.Semaphore(limit), threading.Lock()
+        self._open: dict[str, Shadow] = {}
+        self._idle: dict[Shadow, _Kind] = {}
+        self._starting: dict[str, Future[KeeperLink]] = {}
+        self._failures = Counter[_Kind]()
+        self.errors: dict[str, None] = {}
+
+    def __getitem__(self, name: str) -> Shadow:
+        if (shadow := self._open.get(name)) is None:
+            raise NoShadow("its shadow database has been removed")
+        return shadow
+
+    def welcome(self, link: Link, greeting: KeeperStarted) -> None:
+        """Take the link of a keeper, and return when that is no longer needed."""
+        keeper = KeeperLink(link, greeting.directory)
+        if source := greeting.source:
+            shadow = Shadow(keeper, source.protocol, greeting.shadow)
+            with self._creating(shadow):
+                snapshot = DIALECTS[source.protocol]().snapshot(partial(keeper.query, source.name))
+                shadow.create(snapshot.schema)
+                shadow.load(snapshot)
+                link.call("ready", object)
+        else:
+            self._starting.pop(greeting.shadow).set_result(keeper)
+        link.is_closed.wait()
+
+    @contextmanager
+    def lend(self, copy: Copy, database: Database, schema: Schema) -> Iterator[Shadow]:
+        """Yield a shadow with this schema, and then end the copy. After an error, the shadow is not used again."""
+        kind = database.protocol, database.server, schema.checksum
+        with self._slots:
+            shadow = self._take_idle(kind) or self._create(copy, kind, schema)
+            try:
+                yield shadow
+            except BaseException:
+                copy.close()
+                self.remove(shadow)
+                raise
+            copy.close()
+            with self._lock:
+                self._idle[shadow] = kind
+            self.remove_idle(keep=self._limit)
+
+    def remove_idle(self, keep: int = 0) -> None:
+        with self._lock:
+            oldest = list(self._idle)[: max(0, len(self._idle) - keep)]
+            self._idle = {shadow: kind for shadow, kind in self._idle.items() if shadow not in oldest}
+        for shadow in oldest:
+            self.remove(shadow)
+
+    def remove_all(self) -> None:
+        with self._lock:
+            self._idle.clear()
+        for shadow in list(self._open.values()):
+            self.remove(shadow)
+
+    def _take_idle(self, kind: _Kind) -> Shadow | None:
+        with self._lock:
+            if shadow := next((shadow for shadow, other in self._idle.items() if other == kind), None):
+                del self._idle[shadow]
+            return shadow
+
+    def _create(self, copy: Copy, kind: _Kind, schema: Schema) -> Shadow:
+        if self._failures[kind] >= _MAX_FAILURES:
+            raise NoShadow(_NOT_CREATED)
+        started = self._starting[name := new_name()] = Future()
+        copy.start_keeper(name)
+        try:
+            shadow = Shadow(started.result(_START_TIMEOUT), kind[0], name)
+            with self._creating(shadow):
+                shadow.create(schema)
+        except TimeoutError as error:
+            raise NoShadow("the process for its shadow database did not start") from error
+        except NoShadow:
+            self._failures[kind] += 1
+            raise
+        return shadow
+
+    @contextmanager
+    def _creating(self, shadow: Shadow) -> Iterator[None]:
+        self._open[shadow.name] = shadow
+        try:
+            yield
+        except LabError as error:
+            self.errors[f"the lab needs a temporary database, but {error}"] = None
+            self.remove(shadow)
+            raise NoShadow(_NOT_CREATED) from error
+
+    def remove(self, shadow: Shadow) -> None:
+        if self._open.pop(shadow.name, None):
+            try:
+                shadow.keeper.close()
+            except LabError as error:
+                self.errors[f"the temporary database {shadow.name} is left until the next run: {error}"] = (
+                    None
+                )

@@ -1,0 +1,135 @@
+"""Decides, while the tests run, which of their requests are raced: each new kind of write, and pairs within a test."""
+
+from __future__ import annotations
+
+import threading
+from collections import defaultdict, deque
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+
+from laila.finder.campaign.candidates import Candidate
+from laila.finder.campaign.outcome import Aim
+from laila.finder.effects.facts import TableUsage, usage_of
+from laila.finder.effects.rows import Operation
+from laila.finder.races.end_to_end.planning import MAX_PARTNERS, version_of
+from laila.finder.races.in_process.calls import TestRequest
+from laila.finder.races.shadows.base import Snapshot
+from laila.lab.remote.calls import Call
+
+_MAX_ATTEMPTS = 3
+"""How many requests of one kind are tried until a copy is faithful. Another test may have other mocks or data."""
+_MAX_BODIES = 2
+"""How many bodies are raced if a request may lose an update. One alone may hide that, as when it adds zero."""
+_KEPT = 19
+"""The number of earlier requests that an agent can still send."""
+
+
+@dataclass(eq=False)
+class Kind:
+    """Requests, or pairs, with the same route, the same status, and the same writes from the same lines.
+
+    Attributes:
+        attempts: For each of them that has been taken, an event that is set when it has been tried.
+        is_settled: Whether no other is needed, usually because one has been raced.
+    """
+
+    candidate: Candidate
+    attempts: list[threading.Event] = field(default_factory=list)
+    is_settled: bool = False
+
+    @property
+    def wants_attempt(self) -> bool:
+        return not self.is_settled and len(self.attempts) < _MAX_ATTEMPTS
+
+
+@dataclass(frozen=True, eq=False)
+class Race:
+    """One request or two, and the rows before each."""
+
+    kind: Kind
+    requests: Sequence[TestRequest]
+    snapshots: Sequence[Snapshot]
+
+    def __str__(self) -> str:
+        return " with ".join(request.call.name for request in self.requests)
+
+
+class Planner:
+    """Remembers the requests of all test processes. It is not thread-safe."""
+
+    def __init__(self) -> None:
+        self._kinds: dict[object, Kind] = {}
+        self._earlier: dict[int, deque[tuple[TestRequest, Snapshot]]] = defaultdict(
+            lambda: deque(maxlen=_KEPT)
+        )
+        self._bodies: dict[object, list[int]] = defaultdict(list)
+        self._read: set[str] = set()
+        self._writes: dict[Call, set[tuple[str, str]]] = {}
+
+    @property
+    def usage(self) -> dict[str, TableUsage]:
+        """How all requests so far use each table, whether or not they are raced."""
+        updated = {
+            table for writes in self._writes.values() for table, verb in writes if verb == Operation.UPDATE
+        }
+        return usage_of(self._writes, self._read, updated)
+
+    def note(self, request: TestRequest) -> None:
+        self._read.update(table for call in request.statements if not call.write for table in call.tables)
+        if request.writes:
+            self._writes[request.call] = {(call.subject, call.verb) for call in request.writes}
+
+    def races_of(self, process: int, request: TestRequest, snapshot: Snapshot) -> Iterator[Race]:
+        earlier = self._earlier[process]
+        if earlier and (
+            earlier[-1][0].test != request.test or earlier[-1][1].schema.checksum != snapshot.schema.checksum
+        ):
+            earlier.clear()
+        partners = [(other, rows) for other, rows in earlier if _may_share_a_row(other, request)]
+        earlier.append((request, snapshot))
+        yield self._race([request], [snapshot])
+        for other, rows in partners[-MAX_PARTNERS:]:
+            yield self._race([other, request], [rows, snapshot])
+
+    def _race(self, requests: Sequence[TestRequest], snapshots: Sequence[Snapshot]) -> Race:
+        key: tuple[object, ...] = tuple(map(_signature, requests))
+        if len(requests) == 1 and _reads_and_updates(requests[0]):
+            key += (self._variant(key, requests[0].call.digest),)
+        if key not in self._kinds:
+            code = [str(request.exchange.code) for request in requests]
+            names = {call.name for request in requests for call in request.statements}
+            version = version_of([str(key), *code, *names, str(snapshots[0].schema.checksum)])
+            name = " with ".join(request.call.name for request in requests)
+            self._kinds[key] = Kind(Candidate((), "race", name, Aim(version=version)))
+        return Race(self._kinds[key], requests, snapshots)
+
+    def _variant(self, key: object, digest: int) -> int:
+        """Number the first few bodies of a kind. Any further one counts as the first."""
+        digests = self._bodies[key]
+        if digest not in digests and len(digests) < _MAX_BODIES:
+            digests.append(digest)
+        return digests.index(digest) if digest in digests else 0
+
+
+def _reads_and_updates(request: TestRequest) -> bool:
+    read = {call.subject for call in request.statements if not call.write}
+    updated = {call.subject for call in request.writes if call.verb == Operation.UPDATE}
+    return bool(request.call.write and read & updated)
+
+
+def _signature(request: TestRequest) -> tuple[str, ...]:
+    """A write by a GET is a side effect, such as a row that is created on first use, and any route may have it."""
+    call, written = request.call, {write.subject for write in request.writes}
+    if not call.write:
+        return tuple(sorted({f"{write.name} {write.stack[:1]}" for write in request.writes}))
+    writes = {f"{write.name} {write.stack}" for write in request.writes}
+    before = request.statements[: request.statements.index(request.writes[-1])]
+    checks = {f"{read.subject} {read.empty} {read.stack[:1]}" for read in before if read.subject in written}
+    return call.name, call.status, call.write, *sorted(writes | checks)
+
+
+def _may_share_a_row(earlier: TestRequest, later: TestRequest) -> bool:
+    if earlier.call.digest == later.call.digest or later.exchange.number - earlier.exchange.number > _KEPT:
+        return False
+    updated = {call.subject for call in earlier.writes if call.verb == Operation.UPDATE}
+    return any(call.subject in updated and call.verb != Operation.INSERT for call in later.writes)

@@ -1,0 +1,262 @@
+"""Runs the schedules of a race in a copy of the test's process, on a shadow database."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from laila.finder.effects.case import Setting
+from laila.finder.effects.recording import CommandRun, Recording, Sending
+from laila.finder.effects.rows import Masker, RowChange
+from laila.finder.races.experiment import (
+    ALONE,
+    FORWARD,
+    TWICE,
+    ChangesNothing,
+    Impossible,
+    Schedule,
+    Unfaithful,
+)
+from laila.finder.races.holds import Hold
+from laila.finder.races.in_process.agents import Copy
+from laila.finder.races.in_process.calls import (
+    DATABASE,
+    TestRequest,
+    effective_writes,
+    request_call,
+    statement_calls,
+)
+from laila.finder.races.in_process.messages import Progress, Response
+from laila.finder.races.shadows.shadow import Shadow
+from laila.lab.faults.base import Miss
+from laila.lab.remote.calls import Call, Hit, Outcome, Protocol, Write
+from laila.lab.remote.protocols.base import REQUEST
+
+_TIMEOUT = 20.0
+"""Seconds after which a copy of a request is given up."""
+_PATIENCE = 1.0
+"""Seconds without a statement after which the second request is taken to wait for a lock in the application."""
+_LONGEST_HOLD, _BLOCKED, _POLL_INTERVAL = 3.0, 0.1, 0.02
+_ANY_TABLE = ""
+LOCKED = 'SQLite answered an overlap with "database is locked"'
+
+
+class Unusable(Exception):
+    """A copy has been stopped by its guard, or hangs. The message is a clause that says why."""
+
+
+class Hanging(Unusable):
+    """A copy may wait for a thread of the test's process, which a fork does not have."""
+
+
+class CopyStage:
+    """The stage for one request or one pair. Besides the usual errors, `run` raises Unusable and LabError.
+
+    Args:
+        shadow: It has the rows from before the first request.
+        check_time: Called before each run. It may raise to end the search.
+
+    Attributes:
+        blind_spot: Why the experiment may have missed a race although it has run; empty if there is no such reason.
+        has_waited_in_process: Whether a request has sent no statement at all while the other one was held.
+    """
+
+    def __init__(
+        self,
+        copy: Copy,
+        shadow: Shadow,
+        requests: Sequence[TestRequest],
+        setting: Setting,
+        masker: Masker,
+        check_time: Callable[[], None],
+    ) -> None:
+        self._copy, self._shadow, self._requests = copy, shadow, requests
+        self.setting, self._masker, self._check_time = setting, masker, check_time
+        self.blind_spot = ""
+        self.has_waited_in_process = False
+        self._unseen: set[str] | None = None
+        """The tables that the first run has changed although no recorded write names them, as with COPY."""
+        self._held_for = 0.0
+        self._changes: list[RowChange] = []
+        self._held: int | None = None
+        """The position of the held statement in the first request."""
+
+    def can_hold(self, hold: Hold) -> bool:
+        return not hold.table
+
+    def run(self, schedule: Schedule) -> Recording:
+        self._check_time()
+        self._shadow.restore()
+        self._copy.reset(self._requests[0].exchange)
+        self._changes, self._held = [], None
+        requests = [self._requests[number] for number in schedule.order]
+        responses = (self._overlap if schedule.overlaps else self._in_turn)(requests, schedule.hold)
+        recording = self._assemble(schedule, requests, responses)
+        if any(
+            call.protocol is Protocol.SQLITE and call.outcome is Outcome.UNAVAILABLE
+            for call in recording.calls
+        ):
+            self.blind_spot = LOCKED
+            raise Impossible(LOCKED)
+        if not schedule.overlaps and schedule.order[0] == 0:
+            self._require_faithful(schedule, responses, recording)
+        return recording
+
+    def _in_turn(self, requests: Sequence[TestRequest], hold: Hold | None) -> list[Response]:
+        responses = []
+        for worker, request in enumerate(requests):
+            if hold and worker == 0:
+                self._send_until(request, hold)
+                time.sleep(self._held_for)
+                self._copy.resume(worker)
+            else:
+                self._copy.send(worker, request.exchange)
+            responses.append(self._wait(worker).response)
+            self._compare(responses[-1:])
+        return responses
+
+    def _overlap(self, requests: Sequence[TestRequest], hold: Hold | None) -> list[Response]:
+        if hold is None:
+            for worker, request in enumerate(requests):
+                self._copy.send(worker, request.exchange)
+        else:
+            began = time.monotonic()
+            first = self._send_until(requests[0], hold)
+            self._compare([first])
+            reached = time.monotonic()
+            self._copy.send(1, requests[1].exchange)
+            if second := self._wait_for_second(first, 3 * (reached - began)):
+                self._compare([second])
+            self._held_for = time.monotonic() - reached
+            self._copy.resume(0)
+        responses = [self._wait(worker).response for worker in range(len(requests))]
+        self._compare(responses)
+        return responses
+
+    def _send_until(self, request: TestRequest, hold: Hold) -> Response:
+        self._copy.send(0, request.exchange, pauses=True)
+        while (progress := self._wait(0)).state == "paused":
+            calls = statement_calls(progress.response)
+            if sum((call.name, call.context) == (hold.call, hold.context) for call in calls) >= hold.nth:
+                self._held = len(calls) - 1
+                return progress.response
+            self._copy.resume(0, pauses=True)
+        self._compare([progress.response])
+        raise Impossible(Miss.NOTHING_TO_HOLD)
+
+    def _wait_for_second(self, first: Response, lead: float) -> Response | None:
+        """Return its response, unless it waits for the first request."""
+        may_have_locks = any(statement.uncommitted for statement in first.statements[:-1])
+        began = progressed = time.monotonic()
+        seen = 0
+        while (progress := self._poll(1, _POLL_INTERVAL)).state != "done":
+            if progress.statements > seen:
+                seen, progressed = progress.statements, time.monotonic()
+            has_waiter = self._shadow.has_waiter() if progress.waited > _POLL_INTERVAL / 4 else False
+            if has_waiter or (has_waiter is None and may_have_locks and progress.waited > _BLOCKED):
+                return None
+            if time.monotonic() > min(progressed + _PATIENCE, began + _LONGEST_HOLD) + lead:
+                self.has_waited_in_process |= not seen
+                return None
+        return progress.response
+
+    def _wait(self, worker: int) -> Progress:
+        deadline = time.monotonic() + _TIMEOUT
+        while (progress := self._poll(worker, 5 * _POLL_INTERVAL)).state == "running":
+            if time.monotonic() > deadline:
+                where = "".join(f" at {line}" for line in self._copy.stack(worker)[:1])
+                raise Hanging(
+                    f"its copy waited{where} for {_TIMEOUT:.0f} s, perhaps for a thread of the tests"
+                )
+        return progress
+
+    def _poll(self, worker: int, seconds: float) -> Progress:
+        progress = self._copy.wait(worker, seconds)
+        if progress.obstacles:
+            raise Unusable(progress.obstacles[0])
+        return progress
+
+    def _compare(self, responses: Sequence[Response]) -> None:
+        """Note the rows that have been committed since the last comparison."""
+        calls = [call for response in responses for call in statement_calls(response) if call.end]
+        written = {
+            table for call in calls if call.write is Write.STATEMENT for table in call.tables or [_ANY_TABLE]
+        }
+        moment = self._copy.epoch + max((call.end for call in calls), default=0.0)
+        changes = self._shadow.changes(written | (self._unseen or set())) if calls else []
+        if self._unseen is None:
+            others = self._shadow.changes([_ANY_TABLE])
+            changes, self._unseen = changes + others, {table.name for table, _, _ in others}
+            if others:
+                self.blind_spot = f"it writes to {min(self._unseen)} in a way that the lab cannot hold"
+        self._changes += [
+            self._masker.change(
+                DATABASE, table.name, table.key, old, new, moment, is_exact=False, place=table.sql
+            )
+            for table, old, new in changes
+        ]
+
+    def _assemble(
+        self, schedule: Schedule, requests: Sequence[TestRequest], responses: Sequence[Response]
+    ) -> Recording:
+        roots: dict[Call, Call] = {}
+        sent: list[Call] = []
+        for request, response in zip(requests, responses, strict=True):
+            statements = statement_calls(response, self._copy.epoch)
+            if not sent and self._held is not None:
+                statements[self._held] = replace(statements[self._held], hit=Hit("suspend", REQUEST))
+            sent.append(request_call(request.exchange, response, self._copy.epoch))
+            roots |= dict.fromkeys([sent[-1], *statements], sent[-1])
+        calls = sorted(roots, key=lambda call: call.start)
+        indexes, end = {root: calls.index(root) for root in sent}, max(call.end for call in calls)
+        return Recording(
+            CommandRun(calls[0].start, end),
+            tuple(calls),
+            tuple(indexes[roots[call]] for call in calls),
+            tuple(self._changes),
+            watched=(DATABASE,),
+            sending=Sending(schedule.order, tuple(indexes.values()), end, schedule.overlaps),
+        )
+
+    def _require_faithful(
+        self, schedule: Schedule, responses: Sequence[Response], recording: Recording
+    ) -> None:
+        for request, response in zip(
+            self._requests, responses[: 2 if schedule.order == FORWARD else 1], strict=False
+        ):
+            if response.status != (usual := request.exchange.response.status):
+                raise Unfaithful(f"its copy is answered with {_outcome_of(response)} instead of {usual}")
+        if len(self._requests) > 1:
+            return
+        copied = effective_writes(statement_calls(responses[0]))
+        for write in self._requests[0].writes:
+            if not (alike := [call for call in copied if call.subject == write.subject]):
+                raise Unfaithful(f"its copy does not write to {write.subject}")
+            if not any(_is_same_write(write, call) for call in alike):
+                raise Unfaithful(
+                    f"its copy skips the write at {write.stack[0]}; a mock may have had only one answer"
+                )
+        if schedule.order == ALONE and not self._changes:
+            is_committed = any(map(recording.is_committed, effective_writes(recording.calls)))
+            if self._requests[0].call.succeeded and not is_committed:
+                raise Unfaithful("its copy commits nothing; the tests may have disabled commits")
+            raise ChangesNothing
+        if schedule.order == TWICE and responses[1].status >= 500:
+            self.blind_spot = (
+                f"a second copy is answered with {_outcome_of(responses[1])} even without an overlap"
+            )
+
+
+def _is_same_write(original: Call, copied: Call) -> bool:
+    """An ORM may name other columns from the same line. Only the original's stack includes files of the tests."""
+    files = {line.file for line in copied.stack}
+    innermost = next((line for line in original.stack if line.file in files), None)
+    if innermost is None or original.name == copied.name:
+        return True
+    return any((line.file, line.line) == (innermost.file, innermost.line) for line in copied.stack)
+
+
+def _outcome_of(response: Response) -> str:
+    where = f" at {response.stack[0]}" if response.stack else ""
+    return f"{response.status} ({response.exception}{where})" if response.exception else str(response.status)

@@ -1,0 +1,183 @@
+"""One shadow database: it is created, filled with snapshots, compared after each request, and removed."""
+
+from __future__ import annotations
+
+import re
+import secrets
+import threading
+import typing
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from laila.errors import LabError
+from laila.finder.races.shadows.base import PREFIX, Dialect, QueryError, Row, Schema, Snapshot, Table
+from laila.finder.races.shadows.mongodb import MongoDb
+from laila.finder.races.shadows.mysql import MySql
+from laila.finder.races.shadows.postgres import Postgres
+from laila.finder.races.shadows.sqlite import Sqlite
+from laila.lab.remote.calls import Protocol
+
+DIALECTS: Mapping[str, type[Dialect]] = {
+    Protocol.POSTGRES: Postgres,
+    Protocol.MYSQL: MySql,
+    Protocol.SQLITE: Sqlite,
+    Protocol.MONGODB: MongoDb,
+}
+_NAME = re.compile(PREFIX + "[0-9a-f]{16}")
+_INSUFFICIENT_PRIVILEGE = "42501"
+Values = Mapping[str, Any]
+
+
+class Keeper(typing.Protocol):
+    """The process that has the connections to a shadow and to its server, and a directory that it removes."""
+
+    directory: str
+
+    def query(self, database: str, statements: Sequence[str]) -> list[list[Row]]: ...
+
+    def at_exit(self, database: str, statements: Sequence[str]) -> None:
+        """Set the statements that it runs at its end, even if the lab is killed."""
+
+    def close(self) -> None: ...
+
+
+def new_name() -> str:
+    return PREFIX + secrets.token_hex(8)
+
+
+class Shadow:
+    """Methods raise LabError.
+
+    Attributes:
+        name: The name of the database, or the path of its file.
+    """
+
+    def __init__(self, keeper: Keeper, protocol: str, name: str) -> None:
+        if not _NAME.fullmatch(name):
+            raise LabError(f"{name} is not the name of a shadow database")
+        self.keeper, self.dialect = keeper, DIALECTS[protocol]()
+        self.name = name if self.dialect.maintenance else f"{keeper.directory}/{name}"
+        self._query = partial(keeper.query, self.name)
+        self._snapshot = Snapshot(Schema((), ()), {})
+        self._rows: dict[str, Sequence[Row]] = {}
+        self._ignores_foreign_keys = False
+        self._reading = threading.Lock()
+
+    def create(self, schema: Schema) -> None:
+        """Create it with empty tables, and remove the shadows of killed runs."""
+        dialect = self.dialect
+        if dialect.maintenance:
+            self._require_connection_to(dialect.maintenance)
+            self._create_database(schema)
+        self._require_connection_to(self.name)
+        self._query(dialect.session)
+        self._define(schema.statements)
+        self._ignores_foreign_keys = dialect.ignore_foreign_keys(self._query)
+
+    def snapshot(self) -> Snapshot:
+        with self._reading:  # a test may send several requests at once
+            return self.dialect.snapshot(self._query)
+
+    def load(self, snapshot: Snapshot) -> None:
+        self._snapshot, self._rows = snapshot, dict(self.dialect.read(self._query, snapshot.schema.tables))
+        replaced = self.restore()
+        self._query(snapshot.after_load)
+        # Another connection may spell the same values differently.
+        self._rows |= self.dialect.read(self._query, replaced)
+        self._snapshot = Snapshot(snapshot.schema, dict(self._rows))
+
+    def restore(self) -> Sequence[Table]:
+        """Bring back the loaded rows, and return the tables that needed it. Sequences go on, as after an undo."""
+        schema, wanted = self._snapshot.schema, self._snapshot.rows
+        tables = [
+            table for table in schema.tables if not _are_equal(self._rows[table.sql], wanted[table.sql])
+        ]
+        if not self._ignores_foreign_keys:
+            tables = self._with_children(tables)
+        if tables:
+            self._query(self.dialect.replace(schema, tables, wanted))
+        self._rows = dict(wanted)
+        return tables
+
+    def changes(self, written: Collection[str]) -> list[tuple[Table, Values | None, Values | None]]:
+        """Return the old and the new values of each row that has changed, given the tables that statements name."""
+        schema, names = self._snapshot.schema, {name.lower() for name in written}
+        named = [table for table in schema.tables if table.name.lower() in names]
+        is_known = not schema.has_code and names <= {table.name.lower() for table in named}
+        tables = self._with_children(named) if is_known else schema.tables
+        before, self._rows = self._rows, {**self._rows, **self.dialect.read(self._query, tables)}
+        return [
+            (table, old, new)
+            for table in tables
+            if table.name and before[table.sql] != self._rows[table.sql]
+            for old, new in self._differences(
+                table, Counter(before[table.sql]), Counter(self._rows[table.sql])
+            )
+        ]
+
+    def has_waiter(self) -> bool | None:
+        """Whether a session waits for a lock; None if the server does not say."""
+        return bool(self._query([self.dialect.waiter_query])[0]) if self.dialect.waiter_query else None
+
+    def _require_connection_to(self, database: str) -> None:
+        """A custom connection function or a pooler may lead to the test's own database, whatever the name."""
+        if self.keeper.query(database, [self.dialect.name_query]) != [[(database,)]]:
+            raise LabError("the connection settings do not let the lab choose the database")
+
+    def _create_database(self, schema: Schema) -> None:
+        dialect, query = self.dialect, partial(self.keeper.query, self.dialect.maintenance)
+        query(dialect.claim(self.name))
+        for name in filter(_NAME.fullmatch, dialect.abandoned(query)):
+            with suppress(QueryError):  # it is another user's, or another run was quicker
+                query(dialect.drop(name))
+        self.keeper.at_exit(dialect.maintenance, dialect.drop(self.name))
+        try:
+            dialect.create(query, self.name, schema)
+        except QueryError as error:
+            self.keeper.at_exit(dialect.maintenance, [])
+            if error.sqlstate != _INSUFFICIENT_PRIVILEGE:
+                raise
+            raise LabError(
+                f"the tests' user may not create one; as an administrator, run: {dialect.grant(query)}"
+            ) from error
+
+    def _define(self, statements: Sequence[str]) -> None:
+        """A statement that fails may only have come before one that it depends on."""
+        while statements:
+            failed = {}
+            for statement in statements:
+                try:
+                    self._query([statement])
+                except QueryError as error:
+                    failed[statement] = error
+            if len(failed) == len(statements):
+                raise LabError(f"its schema cannot be copied: {next(iter(failed.values()))}")
+            statements = list(failed)
+
+    def _with_children(self, tables: Sequence[Table]) -> list[Table]:
+        """Add the tables to which a change may cascade."""
+        found = {table.sql: table for table in tables}
+        while children := {
+            table.sql: table
+            for table in self._snapshot.schema.tables
+            if self._rows[table.sql] and table.sql not in found and not found.keys().isdisjoint(table.parents)
+        }:
+            found |= children
+        return list(found.values())
+
+    def _differences(
+        self, table: Table, before: Counter[Row], after: Counter[Row]
+    ) -> Iterator[tuple[Values | None, Values | None]]:
+        def by_key(rows: Counter[Row]) -> dict[object, Values]:
+            decoded = (self.dialect.values(table, row) for row in rows.elements())
+            return {repr(list(map(row.get, table.key))) if table.key else object(): row for row in decoded}
+
+        old, new = by_key(before - after), by_key(after - before)
+        return ((old.get(key), new.get(key)) for key in old | new)
+
+
+def _are_equal(rows: Sequence[Row], others: Sequence[Row]) -> bool:
+    return rows == others or (len(rows) == len(others) and Counter(rows) == Counter(others))

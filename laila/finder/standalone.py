@@ -1,0 +1,150 @@
+"""`laila lab races -- COMMAND` without a compose file: no nodes, no engine, and one run of the tests."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from laila.errors import BadConfig, LabError
+from laila.finder.campaign.agenda import Agenda, file_name
+from laila.finder.campaign.coverage import Coverage
+from laila.finder.campaign.failures import Failures
+from laila.finder.campaign.harness import Ledger, Observation
+from laila.finder.campaign.options import CampaignOptions, Scope
+from laila.finder.campaign.report import CampaignReport
+from laila.finder.command import docker_shim
+from laila.finder.command.program import error_in, install_hooks
+from laila.finder.races.in_process.agents import private_directory
+from laila.finder.races.in_process.search import InProcessSearch
+from laila.lab.drivers.run_registry import new_run_id
+from laila.lab.history.record import History
+from laila.lab.report import run_folder
+from laila.lab.report.result import RunResult, StepResult
+from laila.lab.run.plan import RunOptions
+from laila.lab.run.progress import ProgressDisplay
+from laila.lab.run.signals import uninterruptible
+
+NAME = "in-process"
+_STEPS = {"races": "race the writing requests", "tests": "the tests", "covered": "coverage"}
+_TEARDOWN = 10.0
+"""Seconds that an interrupted runner gets to remove its test database."""
+
+
+class StandaloneSearch:
+    """Runs a test command on this machine, and races the requests that it sends to an application in its process.
+
+    Args:
+        argv: The command.
+        run_options: The output directory, and the command that repeats the search.
+        known: The keys of accepted findings, each with the reason.
+    """
+
+    def __init__(
+        self,
+        argv: Sequence[str],
+        options: CampaignOptions,
+        run_options: RunOptions,
+        scope: Scope,
+        known: Mapping[str, str],
+        progress: ProgressDisplay,
+    ) -> None:
+        self._argv, self._scope, self._progress, self._command = argv, scope, progress, run_options.command
+        self._run_id, out = new_run_id(), run_options.directory
+        agenda = Agenda(
+            out, file_name(*scope.names(NAME, argv)), options.part, only_changed=options.only_changed
+        )
+        agenda.load()
+        directory = run_folder.make(out, f"{self._run_id}-races")
+        self._ledger = Ledger(options, directory, agenda, Coverage(agenda), Failures(known))
+        self._search = InProcessSearch(
+            self._ledger, progress, scope, partial(scope.command_line, "races", "", argv)
+        )
+        self._log, self._code = directory / "logs" / "command.log", 0
+
+    def run(self) -> RunResult:
+        """Run the search and write its report. Then an interrupt is raised."""
+        ledger, steps, interrupt = self._ledger, list[StepResult](), None
+        ledger.limit.deadline = time.monotonic() + ledger.options.seconds
+        ledger.limit.applies = lambda: ledger.agenda.has_tried_any
+        self._progress.plan(_STEPS)
+        with History(ledger.directory / run_folder.HISTORY) as history:
+            ledger.coverage.started = history.started
+            for key, step in zip(
+                _STEPS, (self._race, self._require_passed, ledger.require_coverage), strict=True
+            ):
+                began = history.now()
+                self._progress.begin(key)
+                try:
+                    state, detail = ("skipped", "interrupted") if interrupt else ("ok", step())
+                except LabError as error:
+                    state, detail = "error", str(error)
+                except KeyboardInterrupt as error:
+                    state, detail, interrupt = "error", "interrupted", error
+                self._progress.end(key, state, detail)
+                steps.append(StepResult(key, _STEPS[key], state, detail, began, history.now() - began))
+        result = RunResult(
+            self._run_id, NAME, NAME, "", (), 0, self._command, history.started, history.now(), tuple(steps)
+        )
+        result = CampaignReport(ledger, Observation(""), "", self._remarks()).write(result)
+        if interrupt:
+            raise interrupt
+        return result
+
+    def _remarks(self) -> list[str]:
+        unjudged = "; ".join(self._search.unjudged)
+        return [*self._search.remarks, *([f"Not judged: {unjudged}."] if unjudged else [])]
+
+    def _race(self) -> str:
+        with private_directory() as directory:
+            install_hooks(directory / "hooks")
+            environment = {
+                **os.environ,
+                **docker_shim.hook_variables(os.environ, str(directory / "hooks"), ""),
+                **docker_shim.race_variables(str(directory), self._scope.test),
+                "LAILA_LAB_RACES_ROOT": str(Path.cwd()),
+            }
+            with self._search.listening(directory / docker_shim.RACE_SOCKET):
+                self._code = self._run_command(environment)
+        if errors := self._search.errors:
+            raise LabError("; ".join(errors))
+        if not self._code and (reason := self._search.why_nothing_was_raced()):
+            raise LabError(reason)
+        return self._search.summary
+
+    def _run_command(self, environment: Mapping[str, str]) -> int:
+        try:
+            with self._log.open("wb") as log:
+                process = subprocess.Popen(
+                    self._argv,
+                    env=environment,
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=log,
+                    process_group=0,
+                )
+        except OSError as error:
+            raise BadConfig(f"cannot run {self._argv[0]}: {error.strerror}") from error
+        try:
+            return process.wait()
+        except KeyboardInterrupt:
+            with uninterruptible():
+                self._search.stop()
+                for number in (signal.SIGINT, signal.SIGKILL):
+                    with suppress(ProcessLookupError, subprocess.TimeoutExpired):
+                        os.killpg(process.pid, number)
+                        process.wait(_TEARDOWN)
+            raise
+
+    def _require_passed(self) -> str:
+        if self._code:
+            error = error_in(self._log.read_text(encoding="utf-8", errors="replace"))
+            raise LabError(
+                f"the command exited with code {self._code} ({error}); its output is in {self._log}"
+            )
+        return "passed"

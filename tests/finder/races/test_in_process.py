@@ -1,0 +1,632 @@
+"""`laila lab races` on unit tests that call the application in their own process, with real servers and drivers."""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import secrets
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from xml.etree import ElementTree
+
+import psycopg
+import pymongo
+import pymysql
+import pytest
+import redis
+from aiosmtpd.controller import Controller
+
+from laila.cli.main import main
+from laila.lab.report.recheck import recheck
+from laila.system.concurrency import wait_until
+from tests.finder.databases.applications import KINDS
+from tests.locks.servers import RedisServer, started
+from tests.support.compose_projects import ROOT, need_engine
+from tests.support.ports import free_port
+
+pytestmark = [pytest.mark.real, pytest.mark.linux, pytest.mark.xdist_group("in-process races")]
+CLUB = ROOT / "tests/finder/applications/club"
+UNITTEST = sys.executable, "-m", "unittest"
+PYTEST = sys.executable, "-m", "pytest", "--disable-plugin-autoload"
+DJANGO = sys.executable, "manage.py", "test", "--noinput"
+PLAIN = *UNITTEST, "plain_tests"
+LOST_POINT = "race-value:plain.score:members@db"
+RACES_OF_ALCHEMY = {
+    "race-error:alchemy.join:members@db",
+    "race-more:alchemy.award:badges@db",
+    "race-value:alchemy.score:members@db",
+}
+RACES_OF_DJANGO = {
+    "race-error:club.views.Join:club_member@db": "IntegrityError",
+    "race-more:club.models.Member.award:club_badge@db": "UniqueConstraint",
+    "race-value:club.views.score:club_member@db": "F()",
+    "race-more:club.views.welcome:MAIL@mail": "select_for_update",
+    "race-more:club.views.rename:club_member@db": "cannot be deleted",
+}
+
+
+def unavailable(reason):
+    (pytest.fail if os.environ.get("CI") else pytest.skip)(reason)
+
+
+@pytest.fixture(scope="module")
+def servers():
+    classes = {"redis": RedisServer, **{kind: server for kind, (server, _) in KINDS.items()}}
+    with ExitStack() as stack:
+        yield functools.cache(lambda kind: stack.enter_context(closing(started(classes[kind]))))
+
+
+class Database:
+    """A new database, whose owner may create others but is no administrator."""
+
+    def __init__(self, server, kind):
+        self.server, self.kind, self.name = server, kind, f"club_{secrets.token_hex(4)}"
+        self.address = f"{self.name}:sesame@127.0.0.1:{server.port}/{self.name}"
+        if kind == "postgres":
+            self.execute(f"CREATE ROLE {self.name} LOGIN CREATEDB PASSWORD 'sesame'")
+            self.execute(f"CREATE DATABASE {self.name} OWNER {self.name}")
+        elif kind == "mongodb":
+            self.address = self.address.partition("@")[2]
+        else:
+            self.execute(f"CREATE DATABASE {self.name}")
+            self.execute(f"CREATE USER {self.name} IDENTIFIED BY 'sesame'")
+            for pattern in (f"%{self.name}", r"laila\_shadow\_%"):
+                self.execute(f"GRANT ALL ON `{pattern}`.* TO {self.name}")
+
+    def execute(self, sql, **options):
+        if self.kind == "postgres":
+            connection = psycopg.connect(self.server.url, autocommit=True, **options)
+        else:
+            connection = pymysql.connect(
+                unix_socket=str(self.server.folder / "socket"), autocommit=True, **options
+            )
+        with connection, connection.cursor() as cursor:
+            cursor.execute(sql)
+            return [row[0] for row in cursor.fetchall()] if cursor.description else None
+
+    def shadows(self):
+        if self.kind == "mongodb":
+            with pymongo.MongoClient("127.0.0.1", self.server.port) as client:
+                names = client.list_database_names()
+        else:
+            names = self.execute(
+                "SELECT datname FROM pg_database" if self.kind == "postgres" else "SHOW DATABASES"
+            )
+        return [name for name in names if "laila" in name]
+
+
+@pytest.fixture
+def use(servers, tmp_path, monkeypatch):
+    """Return a function that gives a copy of the club a database. No shadow may be left afterwards."""
+    monkeypatch.chdir(shutil.copytree(CLUB, tmp_path / "club"))
+    databases = []
+
+    def use(scheme, kind=None):
+        kind = kind or ("mariadb" if "mysql" in scheme else "mongodb" if scheme == "mongodb" else "postgres")
+        if scheme.startswith("sqlite"):
+            return monkeypatch.setenv("DATABASE_URL", f"{scheme}:///:memory:")
+        databases.append(database := Database(servers(kind), kind))
+        monkeypatch.setenv("DATABASE_URL", f"{scheme}://{database.address}")
+        return database
+
+    yield use
+    assert [name for database in databases for name in database.shadows()] == []
+
+
+@pytest.fixture
+def races(capsys):
+    def races(*arguments, tests_pass=True):
+        code = main(["lab", "races", "--json", *arguments])
+        output = capsys.readouterr()
+        result = json.loads(output.out)
+        details = result["summary"]["details"]["campaign"]
+        log = Path(result["folder"], "logs/command.log").read_text()
+        assert (
+            all(step["state"] == "ok" for step in result["steps"] if step["key"] == "tests") == tests_pass
+        ), log
+        found = {failure["key"]: failure for failure in details["failures"] if not failure["accepted"]}
+        reasons = {name: why for why, names in details["routes"].get("reasons", {}).items() for name in names}
+        return {**result, **details, "code": code, "found": found, "reasons": reasons, "stderr": output.err}
+
+    return races
+
+
+def edit(file, old, new):
+    text = Path(file).read_text()
+    assert old in text
+    Path(file).write_text(text.replace(old, new))
+
+
+# -- applications, drivers and databases
+
+
+@pytest.mark.parametrize(("scheme", "kind"), [("postgresql", None), ("mysql", "mariadb"), ("mysql", "mysql")])
+@pytest.mark.thorough(but=["postgresql"])
+def test_django_races_name_their_lines_and_their_remedies_fix_them(use, races, monkeypatch, scheme, kind):
+    use(scheme, kind)
+    monkeypatch.chdir("django_club")
+    result = races("--", *DJANGO)
+    assert (result["reasons"], result["found"].keys(), result["code"]) == ({}, RACES_OF_DJANGO.keys(), 1)
+    assert all(word in result["found"][key]["remedy"] for key, word in RACES_OF_DJANGO.items())
+    _, badge, point, _, revival = map(result["found"].get, RACES_OF_DJANGO)
+    assert point["read"]["text"] == "member = await Member.objects.aget(id=id)"
+    assert (point["write"]["file"], point["write"]["text"]) == (
+        "club/views.py",
+        'await member.asave(update_fields=["points"])',
+    )
+    assert point["test"] == "club.tests.Club.test_score"
+    assert "points=1→2" in point["rows"]
+    assert len(badge["other_requests"]) == 1, "two routes share one cause"
+    assert "POST /members/*/name/* overlaps POST /members/*/leave" in revival["headline"]
+    assert result["routes"]["never_written"] == ["ANY /members/*/expel"]
+    assert recheck(result["folder"]).same
+
+    repeat = shlex.split(point["command"])[3:]
+    assert races(*repeat)["found"].keys() == {point["key"]}
+    monkeypatch.setenv("FIXED", "1")
+    fixed = races("--", *DJANGO)
+    assert "7 routes raced (and 1 pair), 0 not tried, 1 never written by any test" in fixed["sentence"]
+    assert fixed["code"] == 0
+
+
+def test_the_read_is_the_one_that_has_gone_stale(use, races, monkeypatch):
+    use("postgresql")
+    monkeypatch.chdir("django_club")
+    result = races("--", *DJANGO, "club.causes")
+    findings = {finding["test"].rpartition(".")[2]: finding for finding in result["failures"]}
+    assert len(result["failures"]) == len(findings) == 4
+    assert all(finding["read"]["text"].endswith("# stale") for finding in findings.values()), findings
+    assert findings["test_outfit"]["rows"].endswith(
+        "sequentially no change (apart from 5 changes that both runs make)"
+    )
+    (transfer,) = (finding for name, finding in findings.items() if name in ("test_deposit", "test_withdraw"))
+    assert len(transfer["other_keys"]) == 1, "two functions save the object of one read"
+
+
+def test_a_locked_sqlite_database_is_no_finding(use, races, monkeypatch):
+    use("sqlite")
+    monkeypatch.chdir("django_club")
+    result = races("--", *DJANGO)
+    assert result["found"].keys() == set(list(RACES_OF_DJANGO)[:4])
+    assert "database is locked" in result["reasons"]["POST /members/*/name/*"]
+    assert "django.db.backends.postgresql" in result["remarks"][0]
+
+
+@pytest.mark.thorough
+def test_a_lock_that_sqlite_ignores_is_no_finding(use, races, monkeypatch):
+    use("sqlite")
+    monkeypatch.setenv("FIXED", "1")
+    result = races("--", *UNITTEST, "flask_tests")
+    assert (result["code"], result["reasons"]) == (
+        0,
+        {"POST /points/*": "it relies on FOR UPDATE, which SQLite ignores"},
+    )
+
+
+@pytest.mark.parametrize(
+    ("scheme", "command"),
+    [
+        ("mysql+pymysql", (*UNITTEST, "flask_tests")),
+        ("postgresql+psycopg2", (*PYTEST, "-pxdist", "-n2", "fastapi_tests.py")),
+        ("postgresql+asyncpg", (*PYTEST, "fastapi_tests.py")),
+        ("postgresql+psycopg_async", (*PYTEST, "fastapi_tests.py")),
+        ("sqlite+aiosqlite", (*PYTEST, "fastapi_tests.py")),
+        ("sqlite", (*UNITTEST, "flask_tests")),
+    ],
+)
+@pytest.mark.parametrize("fixed", ["", "1"])
+@pytest.mark.thorough(but=["[-postgresql+psycopg2", "[-postgresql+asyncpg"])
+def test_sqlalchemy(use, races, monkeypatch, scheme, command, fixed):
+    use(scheme)
+    monkeypatch.setenv("FIXED", fixed)
+    result = races("--", *command)
+    assert result["reasons"] == {} or (fixed and "sqlite" in scheme)
+    assert (result["found"].keys(), result["code"]) == ((set(), 0) if fixed else (RACES_OF_ALCHEMY, 1))
+    assert all(
+        finding["test"] and "select" in finding["read"]["text"].replace("query", "select")
+        for finding in result["failures"]
+    )
+
+
+@pytest.mark.parametrize("driver", ["psycopg2", "pymysql"])
+@pytest.mark.thorough
+def test_a_driver_without_an_orm(use, races, driver):
+    use(driver)
+    result = races("--", *PLAIN)
+    assert (result["reasons"], result["found"].keys()) == ({}, {LOST_POINT})
+
+
+@pytest.mark.thorough
+def test_pools_helpers_branches_and_overrides(use, races):
+    use("postgresql")
+    result = races("--", *UNITTEST, "styles_tests")
+    assert result["reasons"].keys() == {"POST /pipeline", "POST /unknown"}
+    functions = {finding["write"]["function"] for finding in result["failures"]}
+    assert functions == {"branches", "job", "with_async_pool", "own_points"}
+    assert {"POST /step1", "POST /step2", "POST /once"} < set(result["routes"]["raced"])
+
+
+@pytest.mark.thorough
+def test_no_write_and_no_setting_is_overlooked(use, races):
+    use("psycopg2")
+    result = races("--", *UNITTEST, "hidden_tests")
+    assert {finding["write"]["function"] for finding in result["failures"]} == {"keyword", "amount", "job"}
+    assert result["reasons"] == {"POST /copy": "it writes to guests in a way that the lab cannot hold"}
+
+
+def test_a_request_that_never_commits_is_not_tried(use, races):
+    use("sqlite3")
+    edit(
+        "plain.py", "connection.commit()", "'UPDATE' in sql and connection.rollback() or connection.commit()"
+    )
+    assert "commits nothing" in races("--", *PLAIN, tests_pass=False)["reasons"]["POST /points"]
+
+
+def test_a_pool_of_asyncpg(use, races):
+    use("postgresql")
+    assert races("--", *UNITTEST, "asyncpg_tests")["found"].keys() == {
+        "race-value:asyncpg_tests.score:members@db"
+    }
+
+
+@pytest.fixture(scope="module")
+def node_modules():
+    if not shutil.which("npm"):
+        unavailable("there is no npm")
+    (directory := ROOT / ".build/applications/club-node").mkdir(parents=True, exist_ok=True)
+    shutil.copy(CLUB / "node/package.json", directory)
+    subprocess.run(
+        ["npm", "install", "--silent", "--no-audit", "--prefer-offline"],
+        cwd=directory,
+        check=True,
+        timeout=600,
+    )
+    return directory / "node_modules"
+
+
+@pytest.fixture
+def counters(servers, monkeypatch):
+    monkeypatch.setenv("REDIS_PORT", str(servers("redis").port))
+    with redis.Redis.from_url(servers("redis").url, decode_responses=True) as client:
+        client.flushall()
+        yield lambda: {key: int(client.get(key)) for key in client.scan_iter()}
+
+
+@pytest.mark.parametrize(
+    ("runner", "scheme", "fixed"),
+    [
+        ("NODE_OPTIONS=--no-warnings jest", "mongodb", ""),
+        ("vitest run --globals", "postgresql", ""),
+        ("jest", "postgresql", "1"),
+        ("vitest run --globals", "mongodb", "1"),
+    ],
+)
+@pytest.mark.thorough(but=["globals-postgresql"])
+def test_supertest(use, races, node_modules, counters, monkeypatch, runner, scheme, fixed):
+    use(scheme)
+    monkeypatch.chdir("node")
+    Path("node_modules").symlink_to(node_modules)
+    Path("package.json").write_text(
+        json.dumps({"scripts": {"test": f"{runner} --testTimeout=60000 club.test"}})
+    )
+    result = races("--", "npm", "test", "--no-update-notifier")
+    assert result["routes"]["never_written"] == ["DELETE /teams/*/members/*", "PUT /admin/settings"]
+    assert result["found"].keys() == {
+        "race-error:stores.join:members@db",
+        "race-value:stores.score:members@db",
+    }
+    point = result["found"]["race-value:stores.score:members@db"]
+    assert "points + 1" in point["write"]["text"].replace("}", "")
+    assert point["test"] == "club.test.js \u203a points"
+    assert point["read"]["text"].startswith("find:")
+    assert result["reasons"] == {
+        "POST /file/*": f"it changes the file {Path('file').resolve()}",
+        "POST /redis/*": f"it connects to localhost:{os.environ['REDIS_PORT']}",
+    }
+    assert (counters(), Path("file").read_text()) == ({"redis": 1}, "x")
+    if fixed:
+        repeat = shlex.split(point["command"])[3:]
+        assert races(*repeat)["found"].keys() == {point["key"]}
+        monkeypatch.setenv("FIXED", fixed)
+        assert races(*repeat)["code"] == 0
+
+
+def test_nothing_passes_silently_or_leaves_the_guard_in_node(use, races, node_modules, monkeypatch):
+    database = use("mongodb")
+    monkeypatch.chdir("node")
+    monkeypatch.setenv("BYSTANDER", str(os.getpid()))
+    Path("node_modules").symlink_to(node_modules)
+    result = races("--", "node_modules/.bin/jest", "--testTimeout=60000", "--", "styles.test")
+    with pymongo.MongoClient("127.0.0.1", database.server.port) as client:
+        assert client[database.name].archive.count_documents({}) == 1
+    assert Path("worker").read_text() == Path("link").read_text() == "x"
+    assert [len(finding["other_requests"]) for finding in result["failures"]] == [2, 0]
+    assert result["routes"]["raced"] == [
+        f"POST /{path}" for path in ("badges", "koa/*", "length", "spy", "timeout")
+    ]
+    reasons = {
+        "POST /mock": "a mock may have had only one answer",
+        "one form of POST /spy": "did not succeed in the second",
+        "POST /archive": "beyond the temporary database",
+        "POST /signal": "sends a signal",
+        "POST /link": "changes the file",
+    }
+    assert all(reason in result["reasons"][name] for name, reason in reasons.items()), result["reasons"]
+
+
+@pytest.mark.thorough
+def test_a_set_up_in_node_does_not_change_the_server_again(use, races, node_modules, monkeypatch):
+    use("postgresql")
+    monkeypatch.chdir("node")
+    Path("node_modules").symlink_to(node_modules)
+    edit(
+        "stores.js",
+        "DROP TABLE",
+        "/* for all databases */ ALTER ROLE CURRENT_USER SET work_mem = 4096; DROP TABLE",
+    )
+    result = races("--", "node_modules/.bin/jest", "--testTimeout=60000", "-t", "points", "club.test")
+    assert "it changes the database server" in result["reasons"]["POST /points/*"]
+
+
+@pytest.mark.thorough
+def test_a_server_that_the_tests_stop_leaves_no_error(use, races, servers, node_modules, monkeypatch):
+    monkeypatch.chdir("node")
+    monkeypatch.setenv("FIXED", "1")
+    monkeypatch.setenv("MONGOMS_SYSTEM_BINARY", servers("mongodb").program())
+    monkeypatch.setenv("MONGOMS_SYSTEM_BINARY_VERSION_CHECK", "false")
+    monkeypatch.setenv("MONGOMS_RUNTIME_DOWNLOAD", "false")
+    Path("node_modules").symlink_to(node_modules)
+    result = races("--", "node_modules/.bin/jest", "memory.test")
+    assert (result["code"], result["routes"]["raced"]) == (0, ["POST /points/*"]), result["sentence"]
+
+
+@pytest.mark.container
+@pytest.mark.xdist_group("in-process races in a service")
+def test_tests_in_a_compose_service(races, tmp_path, monkeypatch):
+    need_engine()
+    packages = ROOT / ".build/applications/club", "flask", "sqlalchemy", "webtest"
+    subprocess.run([ROOT / "tools/lib/example-packages", *packages], check=True, timeout=600)
+    monkeypatch.chdir(CLUB)
+    result = races("compose.yaml", "--out", str(tmp_path), "--", "docker", "compose", "run", "--rm", "app")
+    assert (result["reasons"], result["found"].keys()) == ({}, RACES_OF_ALCHEMY)
+
+
+# -- it harms nothing
+
+
+def test_a_copy_reaches_nothing_but_its_shadow(use, races, counters, monkeypatch, request):
+    class Mailbox(list):
+        async def handle_DATA(self, server, session, envelope):
+            self.append(envelope)
+            return "250 OK"
+
+    database, smtp = (
+        use("psycopg"),
+        Controller(mails := Mailbox(), "127.0.0.1", free_port(), server_hostname="club"),
+    )
+    smtp.start()
+    request.addfinalizer(smtp.stop)
+    monkeypatch.setenv("SMTP_PORT", str(smtp.port))
+    monkeypatch.setenv("FIXED", "1")
+    result = races("--", *UNITTEST, "guard_tests")
+    if any("did not cover" in remark for remark in result["remarks"]):
+        unavailable("this kernel lacks Landlock or seccomp")
+    assert (counters(), len(mails)) == ({"redis": 1, "open-socket": 1, "c-socket": 1}, 1)
+    assert [Path(name).read_text() for name in ("file", "c-file", "program", "journal", "mapped")] == [
+        *"xxxx\x01"
+    ]
+    rows = "SELECT points FROM members UNION ALL SELECT count(*) FROM direct"
+    assert database.execute(rows, dbname=database.name) == [13, 1]
+    to_redis = f"it connects to 127.0.0.1:{os.environ['REDIS_PORT']}"
+    assert "a mock has no answer left" in result["reasons"].pop("POST /mock")
+    assert result["reasons"] == {
+        **dict.fromkeys(["POST /redis", "POST /open-socket", "POST /c-socket"], to_redis),
+        "POST /libpq": f"it connects to 127.0.0.1:{database.server.port}",
+        "POST /mail": f"it connects to 127.0.0.1:{smtp.port}",
+        "POST /program": "it starts another process",
+        "POST /file": "it changes the file file",
+        "POST /memory": "its copy is answered with 410 instead of 200",
+    }
+    assert "4 routes raced, 9 not tried, 1 never written by any test" in result["sentence"]
+
+
+def test_requests_of_several_threads_on_one_connection_keep_their_writes(use, races, monkeypatch):
+    use("psycopg2")
+    monkeypatch.setenv("FIXED", "1")
+    edit("plain.py", "connection = connect()", "connection = connect()\nconnection.autocommit = True")
+    races("--", *UNITTEST, "threads_tests")
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("UPDATE members", "UPDATE NAME.members"),
+        ("UPDATE members", "UPDATE LOW_PRIORITY NAME.members"),
+        ("def score():", "def score():\n    connection.select_db('NAME')"),
+        ("def score():", "def score():\n    connection.query('USE NAME')"),
+    ],
+)
+@pytest.mark.thorough(but=["UPDATE NAME"])
+def test_a_statement_that_names_the_tests_database_is_not_sent(use, races, old, new):
+    database = use("pymysql")
+    edit("plain.py", old, new.replace("NAME", database.name))
+    result = races("--", *PLAIN)
+    assert (result["code"], result["routes"]["not_tried"]) == (2, ["POST /points"])
+    assert database.execute("SELECT points FROM members", database=database.name) == [1]
+
+
+@pytest.mark.parametrize(
+    ("driver", "statement"),
+    [
+        ("pymysql", "SELECT GET_LOCK('score', 0)"),
+        ("psycopg", "/* for all databases */ ALTER ROLE CURRENT_USER SET work_mem = 4096"),
+        ("sqlite3", "ATTACH ':memory:' AS other"),
+    ],
+)
+@pytest.mark.thorough(but=["sqlite3", "psycopg"])
+def test_a_statement_for_the_whole_server_is_not_sent(use, races, driver, statement):
+    use(driver)
+    edit("plain.py", "def score():", f'def score():\n    execute("{statement}")')
+    assert "beyond the temporary database" in races("--", *PLAIN)["reasons"]["POST /points"]
+
+
+@pytest.mark.thorough
+def test_a_string_or_a_column_that_looks_like_another_database_is_allowed(use, races, request):
+    database = use("pymysql")
+    database.execute("CREATE DATABASE members")
+    request.addfinalizer(lambda: database.execute("DROP DATABASE members"))
+    database.execute(f"GRANT ALL ON members.* TO {database.name}")
+    edit(
+        "plain.py",
+        "SELECT points FROM members",
+        "SELECT members.points FROM members WHERE 'ada@members.test' > ''",
+    )
+    assert races("--", *PLAIN)["found"].keys() == {LOST_POINT}
+
+
+@pytest.mark.thorough
+def test_the_applications_listeners_do_not_run_in_the_maintenance_database(use, races):
+    database = use("postgresql+psycopg")
+    database.execute("CREATE EXTENSION citext", dbname=database.name)
+    listener = 'sqlalchemy.event.listen(engine, "connect", lambda raw, _: raw.execute("SELECT NULL::citext"))'
+    edit("flask_tests.py", "app = ", f"{listener}\napp = ")
+    assert races("--", *UNITTEST, "flask_tests")["found"].keys() == RACES_OF_ALCHEMY
+
+
+def test_an_engine_that_ignores_the_name_of_the_shadow_is_not_used(use, races):
+    database = use("postgresql+psycopg")
+    creator = f"creator=lambda: __import__('psycopg').connect('postgresql://{database.address}')"
+    edit("flask_tests.py", '["DATABASE_URL"])', f'["DATABASE_URL"], {creator})')
+    result = races("--", *UNITTEST, "flask_tests")
+    assert (result["code"], result["races"]) == (2, 0)
+    assert "do not let the lab choose the database" in result["sentence"]
+
+
+@pytest.mark.parametrize(
+    ("driver", "revoke"),
+    [("psycopg", "ALTER ROLE {} NOCREATEDB"), ("pymysql", r"REVOKE ALL ON `laila\_shadow\_%`.* FROM {}")],
+)
+@pytest.mark.thorough
+def test_the_error_says_what_to_grant(use, races, driver, revoke):
+    database = use(driver)
+    database.execute(revoke.format(database.name))
+    result = races("--", *PLAIN)
+    assert result["code"] == 2
+    database.execute(result["sentence"].partition("run: ")[2])
+    assert races("--", *PLAIN)["found"].keys() == {LOST_POINT}
+
+
+def processes_with(mark):
+    """Return the processes that have inherited a variable from this test."""
+    found = []
+    for environment in Path("/proc").glob("[0-9]*/environ"):
+        with suppress(OSError):
+            found += [int(environment.parent.name)] if mark.encode() in environment.read_bytes() else []
+    return found
+
+
+def kill_all(mark):
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        for pid in processes_with(mark):
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+
+@pytest.mark.parametrize("ending", ["Ctrl-C", "kill the lab", "kill everything"])
+@pytest.mark.parametrize("driver", ["psycopg", ("pymysql")])
+@pytest.mark.thorough(but=["psycopg-kill everything", "psycopg-Ctrl-C"])
+def test_the_shadow_is_removed(use, races, request, driver, ending):
+    database, mark = use(driver), secrets.token_hex()
+    request.addfinalizer(lambda: kill_all(mark))
+    command = sys.executable, "-m", "laila.cli.main", "lab", "races", "--", *PLAIN
+    with subprocess.Popen(
+        command, env={**os.environ, "LINGER": mark}, stdout=subprocess.PIPE, text=True
+    ) as lab:
+        assert any("overlaps itself" in line for line in lab.stdout)
+        (shadow,) = database.shadows()
+        if ending == "Ctrl-C":
+            lab.send_signal(signal.SIGINT)
+            assert (lab.wait(60), database.shadows()) == (2, [])
+            assert wait_until(lambda: not processes_with(mark), 60)
+        elif ending == "kill the lab":
+            lab.kill()
+            assert wait_until(lambda: not database.shadows(), 60)
+        else:
+            races("--", *PLAIN)
+            kill_all(mark)
+            assert database.shadows() == [shadow], "another run leaves it alone while it is in use"
+            races("--", *PLAIN)
+
+
+@pytest.mark.thorough
+def test_a_failing_test_is_reported_and_its_requests_are_raced(use, races, monkeypatch):
+    use("sqlite3")
+    edit("plain_tests.py", "== 1", "== 2")
+    assert races("--", *PLAIN, tests_pass=False)["found"].keys() == {LOST_POINT}
+    monkeypatch.setenv("FIXED", "1")
+    assert races("--", *PLAIN, tests_pass=False)["code"] == 2
+
+
+@pytest.mark.parametrize(
+    ("arguments", "hint"),
+    [
+        (["--", "true"], "the tests sent no request to an application in their own process"),
+        (
+            ["--request", "POST /nope", "--", *PLAIN],
+            "the tests send no request POST /nope; they send POST /points",
+        ),
+    ],
+)
+def test_a_search_without_races_does_not_pass(use, races, arguments, hint):
+    use("sqlite3")
+    result = races(*arguments)
+    assert (result["code"], hint in result["sentence"]) == (2, True)
+
+
+# -- in CI
+
+
+def test_junit_annotations_and_known_findings(use, races, monkeypatch):
+    use("sqlite3")
+    monkeypatch.setenv("GITHUB_ACTIONS", "true")
+    monkeypatch.setenv("GITHUB_WORKSPACE", str(Path.cwd().parent))
+    result = races("--", *PLAIN)
+    line = result["found"][LOST_POINT]["write"]["line"]
+    assert "UPDATE members" in Path("plain.py").read_text().splitlines()[line - 1]
+    assert f"\n::error file=club/plain.py,line={line},title=" in result["stderr"]
+    assert f"\n::notice file=club/plain.py,line={line - 1},title=" in result["stderr"]
+    case = ElementTree.parse(f"{result['folder']}/junit.xml").find(f".//testcase[@name='{LOST_POINT}']")  # noqa: S314
+    assert (case.get("file"), case.get("line"), case[0].tag) == ("plain.py", str(line), "failure")
+
+    known = "--known", f"{result['folder']}/known-findings.txt"
+    edit("plain.py", '@app.post("/points")', '# A new line.\n@app.post("/stars")')
+    edit("plain_tests.py", "/points", "/stars")
+    again = races(*known, "--", *PLAIN)
+    assert (again["code"], "::error" in again["stderr"]) == (0, False)
+    edit("plain.py", "def score", "def another")
+    assert races(*known, "--", *PLAIN)["code"] == 1
+
+
+def test_changed_skips_a_request_until_its_code_changes(use, races, monkeypatch):
+    use("sqlite3")
+    monkeypatch.setenv("FIXED", "1")
+
+    def raced():
+        result = races("--changed", "--", *PLAIN)
+        return result["code"], result["races"]
+
+    assert [raced(), raced()] == [(0, 1), (0, 0)]
+    edit("plain.py", 'return ""', 'return "done"')
+    assert raced() == (0, 1)
+    edit("plain.py", '"SELECT points FROM members"', 'os.getenv("READ", "SELECT points FROM members")')
+    assert raced() == (0, 1)
+    monkeypatch.setenv("READ", "SELECT max(points) FROM members")
+    assert raced() == (0, 1), "a read may have lost its lock"
+    monkeypatch.delenv("FIXED")
+    assert [raced(), raced()] == [(1, 1), (1, 1)]
