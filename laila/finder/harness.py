@@ -18,7 +18,7 @@ from laila.finder.campaign.harness import Ledger, Observation, OutOfTime
 from laila.finder.campaign.options import CampaignOptions, Scope
 from laila.finder.command.docker_shim import RACE_DIRECTORY, RACE_SOCKET, ComposeCall
 from laila.finder.races.end_to_end.rerun import DUPLICATE
-from laila.finder.races.end_to_end.search import RaceSearch
+from laila.finder.races.end_to_end.search import EndToEndSearch
 from laila.finder.races.in_process.agents import private_directory
 from laila.finder.races.in_process.search import InProcessSearch
 from laila.finder.suite.candidates import CommandCandidates
@@ -96,7 +96,7 @@ class CommandHarness:
         self._argv, self._source = tuple(argv), source
         self._scope = scope or Scope(strict=lab.topology.strict)
         self._in_process: InProcessSearch | None = None
-        self._races: RaceSearch | None = None
+        self._races: EndToEndSearch | None = None
         self._is_observed = False
 
     @property
@@ -120,7 +120,7 @@ class CommandHarness:
         learning.learn(ledger.agenda.patterns, runs_twice=not only_races)
         suite, ledger.agenda.patterns = learning.suite, sorted(learning.setting.patterns)
         if DUPLICATE not in self._lab.topology.excluded_faults:
-            self._races = RaceSearch(self._trials, ledger, self._scope, self._race_line)
+            self._races = EndToEndSearch(self._trials, ledger, self._scope, self._race_line)
             ledger.agenda.may_grow = learning.launcher.has_application
         faults = (
             None

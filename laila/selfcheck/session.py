@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Any
 
 from laila.errors import LabError
-from laila.lab.drivers.client_connection import Outcome, RemoteClient
+from laila.lab.drivers.client_connection import OperationResult, RemoteClient
 from laila.lab.drivers.compose import stand_ins
 from laila.lab.report.result import Summary
 from laila.lab.run.client import Client, ProgramClient
@@ -184,7 +184,7 @@ class LailaSession(SystemSession):
         timeout: float = 0.0,
         phase: str = "",
         **fields: Any,
-    ) -> Outcome:
+    ) -> OperationResult:
         """Run one operation with a program, or with the memory client of a node, and add it to the history.
 
         `at` is the other node on whose memory that client works; a program gets it as a field of its request.

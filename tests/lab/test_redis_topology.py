@@ -18,7 +18,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab import drivers, faults, workloads
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Clients, Pausing
-from laila.lab.drivers.client_connection import Outcome, RemoteClient
+from laila.lab.drivers.client_connection import OperationResult, RemoteClient
 from laila.lab.drivers.clients import ProgramClients, read_files
 from laila.lab.drivers.compose.driver import ComposeDriver
 from laila.lab.drivers.docker.clients import CLIENT_DIR
@@ -101,12 +101,14 @@ def client(request: pytest.FixtureRequest, driver: Driver) -> Iterator[RemoteCli
     beside.close()
 
 
-def ask(client: RemoteClient, op: str, key: str, value: object = None, timeout: float = 60.0) -> Outcome:
+def ask(
+    client: RemoteClient, op: str, key: str, value: object = None, timeout: float = 60.0
+) -> OperationResult:
     """As a trial asks."""
     return client.call(op, timeout=timeout, **protocol.request(Invocation(op, key, value)))
 
 
-def told(op: str, outcome: Outcome) -> tuple[str, object]:
+def told(op: str, outcome: OperationResult) -> tuple[str, object]:
     """As a trial understands it."""
     found = answer(Invocation(op, ""), outcome)
     return found.outcome, found.value

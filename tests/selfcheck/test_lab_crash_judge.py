@@ -11,7 +11,7 @@ import pytest
 from laila.errors import LabError
 from laila.lab.checkers.operations import FAIL, OK, Op
 from laila.lab.drivers.capabilities import Unsupported
-from laila.lab.drivers.client_connection import Outcome
+from laila.lab.drivers.client_connection import OperationResult
 from laila.lab.run.steps import CheckFailed
 from laila.selfcheck.steps import crashes
 from laila.selfcheck.steps.crashes import CrashTimes, find_violation
@@ -59,7 +59,7 @@ def test_each_outcome_is_judged(case: Op, fault: str) -> None:
     assert find_violation(case, "victim", CRASH_TIMES) == fault
 
 
-def judge_executed(there: bool, no_pause: str = "", **calls: Outcome) -> None:
+def judge_executed(there: bool, no_pause: str = "", **calls: OperationResult) -> None:
     """Judge these calls, and one write that ended with "no" and is `there` on the victim, or not."""
 
     def fail_on(findings: list[str], message: str) -> None:
@@ -74,8 +74,8 @@ def judge_executed(there: bool, no_pause: str = "", **calls: Outcome) -> None:
 
 
 def test_a_write_that_cannot_have_run_must_not_be_there() -> None:
-    sent = Outcome(0, 1, error="PeerLost", executed="maybe")
-    judge_executed(False, maybe=sent, no=Outcome(2, 3, error="UnknownPeer"))
+    sent = OperationResult(0, 1, error="PeerLost", executed="maybe")
+    judge_executed(False, maybe=sent, no=OperationResult(2, 3, error="UnknownPeer"))
     with pytest.raises(CheckFailed, match="the write of id ended with executed='no', and victim has it"):
         judge_executed(True, maybe=sent)
 

@@ -68,7 +68,7 @@ class Launcher:
         nodes = [node for node in self.lab.topology.nodes if node.name in self.lab.interception.hosts]
         return {node.name for node in nodes if self.runner_service in (None, node.service or node.name)}
 
-    def start(self, test: str = "", *, in_order: bool = False, races: Path | None = None) -> Session:
+    def start(self, test: str = "", *, in_order: bool = False, races: Path | None = None) -> RunningCommand:
         """Start the command, or only one of its tests; `in_order` after the earlier ones. Raises BadConfig.
 
         `races` is a short path to `race_directory`. With it, the runner gets the agents for races instead of the hooks.
@@ -99,7 +99,7 @@ class Launcher:
         argv = list(self.argv)
         if docker_shim.ComposeCall.of(argv):
             argv[0] = Path(argv[0]).name
-        return Session(self, argv, environment, directory, private / f"output-{directory.name}")
+        return RunningCommand(self, argv, environment, directory, private / f"output-{directory.name}")
 
     def race_directory(self) -> Path:
         """Return the directory that the agents for races share with the lab, also from within a service."""
@@ -136,7 +136,7 @@ class Launcher:
         return private
 
 
-class Session:
+class RunningCommand:
     """A command that has been started. Methods that wait raise Trespass. `close` kills whatever is left of it.
 
     Attributes:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from laila.finder.command.program import Event, Launcher, Session, error_in
+from laila.finder.command.program import Event, Launcher, RunningCommand, error_in
 from laila.finder.effects.recording import CommandRun
 
 TIMEOUT = 3600.0
@@ -42,7 +42,7 @@ class Execution:
 
     def __init__(self, launcher: Launcher, selection: Selection) -> None:
         self._launcher, self._selection = launcher, selection
-        self.session: Session | None = None
+        self.session: RunningCommand | None = None
         self.failed_set_up: CommandRun | None = None
 
     def start(self) -> None:
@@ -101,7 +101,7 @@ class Runner:
 
     def __init__(self, launcher: Launcher) -> None:
         self._launcher = launcher
-        self._resident: Session | None = None
+        self._resident: RunningCommand | None = None
         self.has_left_a_process = False
 
     @contextmanager
@@ -166,7 +166,7 @@ class Runner:
                 self.end_session()
 
     @staticmethod
-    def _wait_for_set_up(session: Session, test: str) -> Event | None:
+    def _wait_for_set_up(session: RunningCommand, test: str) -> Event | None:
         while event := session.wait(TIMEOUT, ["begin", "finished", "leaving"]):
             if event["kind"] != "begin" or event["test"] == test:
                 return None if event["kind"] == "leaving" else event

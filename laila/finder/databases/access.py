@@ -62,12 +62,12 @@ PRODUCTS = (
         "postgres|postmaster|initdb",
         "postgresql",
         5432,
-        "postgres:Postgres",
+        "postgres:PostgresRows",
         logins.postgres_logins,
         ".s.PGSQL.5432",
     ),
-    Product("MySQL", "mysqld|mariadbd", "mysql|mariadb", 3306, "mysql:MySql", logins.mysql_logins),
-    Product("MongoDB", "mongod", "mongodb", 27017, "mongodb:MongoDb", logins.mongodb_logins),
+    Product("MySQL", "mysqld|mariadbd", "mysql|mariadb", 3306, "mysql:MySqlRows", logins.mysql_logins),
+    Product("MongoDB", "mongod", "mongodb", 27017, "mongodb:MongoDbRows", logins.mongodb_logins),
 )
 
 

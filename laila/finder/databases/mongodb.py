@@ -37,7 +37,7 @@ _RAW = _DECODED.with_options(document_class=RawBSONDocument)
 
 
 @dataclass(slots=True)
-class _Copy:
+class _CollectionSnapshot:
     """The documents of a collection by their keys, both in BSON. `version` is None if they may be out of date."""
 
     documents: dict[bytes, bytes] = field(default_factory=dict)
@@ -45,7 +45,7 @@ class _Copy:
     size: int = 0
 
 
-class MongoDb(Database):
+class MongoDbRows(Database):
     """A standalone MongoDB server, or the primary of a replica set."""
 
     has_log = False
@@ -53,7 +53,7 @@ class MongoDb(Database):
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
         self._client = _client(endpoint)
-        self._copies: dict[Table, _Copy] = {}
+        self._copies: dict[Table, _CollectionSnapshot] = {}
         self._uncopied: set[Table] = set()
         self._gaps = Gaps()
         self._watching = False
@@ -80,7 +80,9 @@ class MongoDb(Database):
                 fresh = self._read_changed(only)
         changes: list[Change] = []
         for table, copy in fresh.items():
-            changes += _difference(table, self._copies.pop(table, _Copy()).documents, copy.documents)
+            changes += _difference(
+                table, self._copies.pop(table, _CollectionSnapshot()).documents, copy.documents
+            )
             if copy.version is not None:
                 self._copies[table] = copy
         return changes
@@ -139,33 +141,36 @@ class MongoDb(Database):
             .items()
         }
 
-    def _read_changed(self, only: Collection[str]) -> dict[Table, _Copy]:
+    def _read_changed(self, only: Collection[str]) -> dict[Table, _CollectionSnapshot]:
         versions, fresh = self._versions(only), {}
         room = MAX_BYTES - sum(copy.size for copy in self._copies.values())
         for table in {**self._copies, **versions}:
-            known, version = self._copies.get(table, _Copy()), versions.get(table)
+            known, version = self._copies.get(table, _CollectionSnapshot()), versions.get(table)
             if (only and table.name not in only) or (version is not None and version == known.version):
                 continue
             if version is None:
                 self._gaps.add(f"{table.name} was dropped")  # an undo does not bring its indexes back
                 self._uncopied.discard(table)
-                fresh[table] = _Copy()
+                fresh[table] = _CollectionSnapshot()
             elif copy := self._read(table, version, room + known.size):
                 fresh[table] = copy
                 room -= copy.size - known.size
             else:
                 self._uncopied.add(table)
-                self._copies[table] = _Copy(version=version)
+                self._copies[table] = _CollectionSnapshot(version=version)
                 if self._watching:
                     self._gaps.add(f"{table.name} has changed, but the lab keeps no copy of it")
         return fresh
 
-    def _read(self, table: Table, version: object, room: int) -> _Copy | None:
+    def _read(self, table: Table, version: object, room: int) -> _CollectionSnapshot | None:
         """Copy a collection; None if it is too large, or holds the buckets of a time series."""
         if table in self._uncopied or table.name.startswith("system."):
             return None
-        keys = {document: key for key, document in self._copies.get(table, _Copy()).documents.items()}
-        copy, checksum = _Copy(), hashlib.md5(usedforsecurity=False)
+        keys = {
+            document: key
+            for key, document in self._copies.get(table, _CollectionSnapshot()).documents.items()
+        }
+        copy, checksum = _CollectionSnapshot(), hashlib.md5(usedforsecurity=False)
         with self._collection(table).find(batch_size=MAX_ROWS).sort("_id") as cursor:
             for found in cursor:
                 document = bytes(found.raw)
@@ -185,7 +190,7 @@ class MongoDb(Database):
         writes += [pymongo.InsertOne(RawBSONDocument(document, _RAW)) for document in restored.values()]
         self._collection(table).bulk_write(writes, bypass_document_validation=True)
         if table not in self._uncopied:
-            copy = self._copies.setdefault(table, _Copy())
+            copy = self._copies.setdefault(table, _CollectionSnapshot())
             copy.version = None
             for key in documents:
                 copy.documents.pop(key, None)

@@ -18,7 +18,7 @@ from laila.finder.databases.base import Change, Database
 from laila.finder.databases.endpoint import Endpoint, Standby
 from laila.finder.databases.gaps import MAX_BYTES, MAX_ROWS, TOO_MANY, Gaps
 from laila.finder.databases.mysql_cascades import Cascades
-from laila.finder.databases.mysql_session import NO_TABLE, Session, StatementFailed
+from laila.finder.databases.mysql_session import NO_TABLE, MySqlSession, StatementFailed
 from laila.finder.databases.mysql_tables import UNREADABLE, Catalog, Layout, Place, read_catalog
 from laila.finder.databases.mysql_triggers import LOG, Entry
 from laila.finder.databases.net_effect import batches, repairs
@@ -33,7 +33,7 @@ _LOCK_WAIT = re.compile("User lock|Waiting for .* lock")
 class _Log:
     """Returns each committed entry once. Ids are no position in the log, because commits come in any order."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: MySqlSession) -> None:
         self._session = session
         self._unpurged: list[str] = []
         self._recent: dict[int, None] = {}  # a crash can bring purged entries back
@@ -79,13 +79,13 @@ class _Log:
             self.purge(above=0)
 
 
-class MySql(Database):
+class MySqlRows(Database):
     """A MySQL or MariaDB server, entered with all privileges."""
 
     has_log = True
 
     def __init__(self, endpoint: Endpoint) -> None:
-        self._session = Session(endpoint)
+        self._session = MySqlSession(endpoint)
         self._log = _Log(self._session)
         self._gaps = Gaps()
         self._cascades = Cascades(self._gaps)

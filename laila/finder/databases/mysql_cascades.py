@@ -19,7 +19,7 @@ Write = tuple[Layout, Image | None, Image | None]
 """A table, and the old and the new version of a row."""
 
 
-class _Copy:
+class _TableSnapshot:
     """The rows of a child table, with an index for each of its foreign keys."""
 
     def __init__(self, layout: Layout, keys: Sequence[ForeignKey]) -> None:
@@ -64,7 +64,7 @@ class Cascades:
 
     def __init__(self, gaps: Gaps) -> None:
         self._gaps = gaps
-        self._copies: dict[Place, _Copy] = {}
+        self._copies: dict[Place, _TableSnapshot] = {}
         self._by_parent: dict[Place, list[ForeignKey]] = {}
         self._by_child: dict[Place, list[ForeignKey]] = {}
 
@@ -88,7 +88,7 @@ class Cascades:
 
     def load(self, layout: Layout, images: Sequence[Image]) -> None:
         """Take all rows of a child table."""
-        copy = self._copies[layout.place] = _Copy(layout, self._by_child[layout.place])
+        copy = self._copies[layout.place] = _TableSnapshot(layout, self._by_child[layout.place])
         for image in images:
             copy.add(image)
 

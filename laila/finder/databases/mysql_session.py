@@ -35,7 +35,7 @@ class StatementFailed(LabError):
         self.number = number
 
 
-class Session:
+class MySqlSession:
     """One connection, which is opened again when it was lost. `connections` counts how often it was opened."""
 
     def __init__(self, endpoint: Endpoint) -> None:

@@ -14,7 +14,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from laila.finder.databases.base import Row, Table
-from laila.finder.databases.mysql_session import Session
+from laila.finder.databases.mysql_session import MySqlSession
 from laila.finder.databases.net_effect import Image
 
 Place = tuple[str, str]
@@ -196,7 +196,7 @@ _QUERIES = (
 )
 
 
-def read_catalog(session: Session) -> Catalog:
+def read_catalog(session: MySqlSession) -> Catalog:
     """Read the definitions of all tables of the application."""
     tables, columns, triggers, keys, rules = map(_by_table, session.run(*_QUERIES))
     catalog = Catalog({}, {}, [])

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import NamedTuple
 
-from laila.finder.databases.mysql_session import Session, StatementFailed
+from laila.finder.databases.mysql_session import MySqlSession, StatementFailed
 from laila.finder.databases.mysql_tables import PREFIX, UNREADABLE, Catalog, Layout, Place, digest, quote
 
 LOG = "mysql.laila_lab_log"
@@ -60,7 +60,7 @@ def outdated(catalog: Catalog) -> list[Place]:
     ]
 
 
-def install(session: Session, catalog: Catalog, places: Sequence[Place]) -> set[Place]:
+def install(session: MySqlSession, catalog: Catalog, places: Sequence[Place]) -> set[Place]:
     """Bring the triggers of these tables up to date. Returns the tables where that is not possible now."""
     drops, creations = {}, {}
     for place in places:
@@ -145,9 +145,9 @@ def _enforcer(layout: Layout) -> str:
     )
 
 
-def _alter_all(session: Session, work: Mapping[Place, Sequence[str]]) -> set[Place]:
+def _alter_all(session: MySqlSession, work: Mapping[Place, Sequence[str]]) -> set[Place]:
     def alter_share(places: Sequence[Place]) -> set[Place]:
-        with closing(Session(session.endpoint)) as helper:
+        with closing(MySqlSession(session.endpoint)) as helper:
             helper.run("DO 0")
             return {place for place in places if not _alter(helper, place, work[place])}
 
@@ -158,7 +158,7 @@ def _alter_all(session: Session, work: Mapping[Place, Sequence[str]]) -> set[Pla
         return set().union(*pool.map(alter_share, [list(work)[start::count] for start in range(count)]))
 
 
-def _alter(session: Session, place: Place, statements: Sequence[str]) -> bool:
+def _alter(session: MySqlSession, place: Place, statements: Sequence[str]) -> bool:
     """Run DDL unless the table is in use: a transaction that reads and then writes it would deadlock with a waiter."""
     try:
         for statement in statements:

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 
 from laila.errors import LabError
-from laila.finder.databases.mysql_session import DUPLICATE_KEY, Session, StatementFailed
+from laila.finder.databases.mysql_session import DUPLICATE_KEY, MySqlSession, StatementFailed
 from laila.finder.databases.mysql_tables import Layout, Place, quote
 from laila.finder.databases.mysql_triggers import FORCED, LOG, UNDO, UNDOING, Entry
 from laila.finder.databases.net_effect import Image, Repair, batches, by_place
@@ -21,7 +21,7 @@ _MAX_VISITS = 8
 """How often one table may be restored. The triggers of two tables can keep changing each other's rows."""
 
 
-def undo(session: Session, layouts: Mapping[Place, Layout], planned: Sequence[Repair]) -> None:
+def undo(session: MySqlSession, layouts: Mapping[Place, Layout], planned: Sequence[Repair]) -> None:
     """Apply repairs to the tables with these layouts."""
     try:
         _Undo(session, layouts, planned, in_place=True).run()
@@ -35,7 +35,12 @@ class _Undo:
     """One attempt. With `in_place`, a row of a table with triggers is updated, since they may forbid its deletion."""
 
     def __init__(
-        self, session: Session, layouts: Mapping[Place, Layout], planned: Sequence[Repair], *, in_place: bool
+        self,
+        session: MySqlSession,
+        layouts: Mapping[Place, Layout],
+        planned: Sequence[Repair],
+        *,
+        in_place: bool,
     ) -> None:
         self._session, self._layouts, self._in_place = session, layouts, in_place
         self._pending = by_place(planned)

@@ -15,7 +15,7 @@ from laila.finder.databases.base import Change, Database, Row, Table
 from laila.finder.databases.endpoint import Endpoint, LoginRefused, Standby
 from laila.finder.databases.gaps import Gaps
 from laila.finder.databases.net_effect import Image, by_place, repairs
-from laila.finder.databases.postgres_sessions import NotInstalled, Sessions
+from laila.finder.databases.postgres_sessions import NotInstalled, PostgresSessions
 from laila.finder.databases.postgres_sql import GATE, HOLD_NUMBERS, LAB, literal
 from laila.system.concurrency import wait_until
 
@@ -38,14 +38,14 @@ class _Log:
     changes: list[Change] = field(default_factory=list)
 
 
-class Postgres(Database):
+class PostgresRows(Database):
     """A PostgreSQL server, entered as a superuser."""
 
     has_log = True
 
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
-        self._sessions = Sessions(endpoint)
+        self._sessions = PostgresSessions(endpoint)
         self._home = endpoint.login.database or "postgres"
         self._logs: dict[str, _Log] = {}
         self._gaps = Gaps()

@@ -27,7 +27,7 @@ class NotInstalled(LabError):
     """The database lacks the lab's log."""
 
 
-class Sessions:
+class PostgresSessions:
     """Runs statements in any database of a server. The connections to the `pinned` databases stay open."""
 
     def __init__(self, endpoint: Endpoint) -> None:

@@ -42,7 +42,7 @@ class Measure(NamedTuple):
         return self._replace(aspect=aspect, row=0)
 
 
-class Step(NamedTuple):
+class Increment(NamedTuple):
     """The sum of a column's readable steps, and the steps that are masked."""
 
     total: float = 0
@@ -54,7 +54,7 @@ class Step(NamedTuple):
 
 
 State = Mapping[Measure, Any]
-"""A count, a `Step`, or for VALUES and CELL a mapping from each value to the number of rows that have gained it."""
+"""A count, an `Increment`, or for VALUES and CELL the number of rows that have gained each value."""
 
 
 def state_after(effects: Iterable[Effect]) -> State:
@@ -82,7 +82,7 @@ def state_after(effects: Iterable[Effect]) -> State:
             repeated = (count - 1 for value, count in gains.items() if count > 1 and _can_identify(value))
             state[measure.of_column(Aspect.DUPLICATES)] = sum(repeated)
     state |= {measure: _sum(parts) for measure, parts in steps.items()}
-    return {measure: value for measure, value in state.items() if value and value != Step()}
+    return {measure: value for measure, value in state.items() if value and value != Increment()}
 
 
 _ROWS = {Operation.INSERT: +1, Operation.UPDATE: 0, Operation.DELETE: -1}
@@ -92,6 +92,6 @@ def _can_identify(value: Value) -> bool:
     return not (value is None or isinstance(value, bool) or is_time(value))
 
 
-def _sum(steps: list[Value]) -> Step:
+def _sum(steps: list[Value]) -> Increment:
     total = round(sum(step for step in steps if isinstance(step, int | float)), 6)
-    return Step(total, tuple(sorted(step for step in steps if isinstance(step, Masked))))
+    return Increment(total, tuple(sorted(step for step in steps if isinstance(step, Masked))))

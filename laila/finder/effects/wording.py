@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from laila.finder.effects.rows import Operation, RowChange, Value, show
-from laila.finder.effects.state import Aspect, Measure, Step
+from laila.finder.effects.state import Aspect, Increment, Measure
 from laila.finder.effects.writes import Target
 from laila.system.display.formatting import quantity
 
@@ -54,7 +54,7 @@ def difference(measure: Measure, actual: Any, expected: Any, reference: str = "s
     if measure.aspect is Aspect.DUPLICATES:
         return f"two rows get the same {column}"
     if measure.aspect is Aspect.STEP:
-        steps = actual or Step(), expected or Step()
+        steps = actual or Increment(), expected or Increment()
         if any(step.masked for step in steps):
             return f"{column} changes by another amount than {reference}"
         return f"{column} changes by {steps[0].total:+g}, and {reference} by {steps[1].total:+g}"

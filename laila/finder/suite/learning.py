@@ -19,7 +19,7 @@ from laila.errors import BadConfig, LabError
 from laila.finder.campaign import points
 from laila.finder.campaign.harness import TimeLimit
 from laila.finder.campaign.outcome import Aim
-from laila.finder.command.program import Launcher, Session
+from laila.finder.command.program import Launcher, RunningCommand
 from laila.finder.command.readiness import Readiness
 from laila.finder.command.recorder import Recorder
 from laila.finder.command.runner import TIMEOUT, Runner, Selection
@@ -51,7 +51,7 @@ _MAX_FIRST_RUNS = 5
 _FETCH_INTERVAL, _PRINT_INTERVAL = 0.5, 15.0
 
 
-class Choice(NamedTuple):
+class TrialSetup(NamedTuple):
     """How a schedule is tried. Its fault may have been aimed at a later one of the calls that it selects."""
 
     selection: Selection
@@ -196,7 +196,7 @@ class Learning:
                 self._save_output(session)
             return session.result()
 
-    def _save_output(self, session: Session) -> None:
+    def _save_output(self, session: RunningCommand) -> None:
         self._logs.mkdir(parents=True, exist_ok=True)
         with session.output_file.open("rb") as output, (self._logs / "command.log").open("ab") as log:
             shutil.copyfileobj(output, log)
@@ -274,7 +274,7 @@ class Learning:
 
     # -- single tests
 
-    def choose(self, schedule: Schedule, aim: Aim) -> Choice:
+    def choose(self, schedule: Schedule, aim: Aim) -> TrialSetup:
         """Return the cheapest way to run a test that reaches a schedule's faults; if none does, any that passes."""
         specs = [spec for turn in schedule for spec in turn]
         self._lab.manual.validate(specs)
@@ -292,8 +292,8 @@ class Learning:
             if (baseline := self._baseline(selection)) is None:
                 continue
             if len(specs) == 1 and (aimed := _aimed(specs[0], aim, baseline, selection.test)):
-                return Choice(selection, baseline, ((aimed,),))
-            choice = Choice(selection, baseline, schedule)
+                return TrialSetup(selection, baseline, ((aimed,),))
+            choice = TrialSetup(selection, baseline, schedule)
             calls = baseline.last.calls
             if len(specs) > 1 and any(points.concerns(spec, call) for spec in specs for call in calls):
                 return choice

@@ -21,7 +21,7 @@ from laila.finder.effects.checks.faults import FaultCheck
 from laila.finder.effects.findings import UNREPEATED, Finding, Key, Rule
 from laila.finder.effects.judge import judge, strictly, verdicts
 from laila.finder.effects.recording import CommandRun, Recording
-from laila.finder.suite.learning import Choice, Learning
+from laila.finder.suite.learning import Learning, TrialSetup
 from laila.lab.faults import fault_class
 from laila.lab.faults.base import FaultHadNoEffect, Unrecovered
 from laila.lab.faults.requests.base import RequestFault
@@ -35,7 +35,7 @@ from laila.lab.run.events import note_fault, note_healing
 from laila.lab.run.plan import Plan
 from laila.lab.run.steps import Step, StepContext
 
-PATIENCE = 30.0
+LATE_WRITE_TIMEOUT = 30.0
 """The default for the seconds that a write may be late."""
 SHORT_WAIT = 1.0
 """Seconds to wait for a write whose absence would prove nothing or is known, and for a retry in the background."""
@@ -48,7 +48,7 @@ _SLOWDOWN = 5
 
 
 @dataclass(slots=True)
-class Known:
+class EarlierFailures:
     """The failures of earlier trials, which are neither waited for nor replayed again.
 
     Attributes:
@@ -61,7 +61,7 @@ class Known:
 
 
 def command_plan(
-    learning: Learning, choice: Choice, plan: Plan, outcome: TrialOutcome, known: Known | None
+    learning: Learning, choice: TrialSetup, plan: Plan, outcome: TrialOutcome, known: EarlierFailures | None
 ) -> Plan:
     """Return the plan that runs a test under the chosen faults, and fills in `outcome`.
 
@@ -98,19 +98,19 @@ class _CommandTrial:
     def __init__(
         self,
         learning: Learning,
-        choice: Choice,
+        choice: TrialSetup,
         context: StepContext,
         plan: Plan,
         outcome: TrialOutcome,
-        known: Known | None,
+        known: EarlierFailures | None,
     ) -> None:
         self._learning, self._context, self._plan = learning, context, plan
         self._selection, self._baseline, self._schedule = choice
-        self._outcome, self._judges, self._known = outcome, known is not None, known or Known()
+        self._outcome, self._judges, self._known = outcome, known is not None, known or EarlierFailures()
         self._recorder, self._interception = learning.recorder, learning.launcher.lab.interception
         self._faults = replace(trial_steps.make_fault_context(context, plan), interception=self._interception)
         self._exits = trial_steps.make_exit_watch(context, self._faults)
-        self._patience = PATIENCE if plan.settle is None else plan.settle
+        self._late_write_timeout = LATE_WRITE_TIMEOUT if plan.settle is None else plan.settle
         self._recovery_timeout = context.thresholds.heal_within
         self._records: list[ScheduledFault] = []
 
@@ -270,14 +270,14 @@ class _CommandTrial:
 
     def _wait_briefly(self, run: CommandRun) -> frozenset[int]:
         """Wait for the effects that are due. If a missing row can be recognized later, return its ids instead."""
-        if self._patience > SHORT_WAIT and not (self._known.catches_up or self._selection.is_clean):
+        if self._late_write_timeout > SHORT_WAIT and not (self._known.catches_up or self._selection.is_clean):
             lost = self._wait_for_writes(run, SHORT_WAIT)
             if not self._is_new(lost):
                 return frozenset()
             if lost[0].ids:
                 self._recorder.expect(lost[0].ids)
                 return lost[0].ids
-        self._wait_for_writes(run, self._patience)
+        self._wait_for_writes(run, self._late_write_timeout)
         return frozenset()
 
     def _is_new(self, lost: Sequence[Finding]) -> bool:
@@ -288,11 +288,11 @@ class _CommandTrial:
         began, interval = time.monotonic(), _POLL_INTERVAL
         strict = self._learning.setting.strict
         while lost := strictly(FaultCheck(self._baseline, self._recorder.result(run)).lost(), strict):
-            patience = seconds if self._is_new(lost) else min(seconds, SHORT_WAIT)
+            timeout = seconds if self._is_new(lost) else min(seconds, SHORT_WAIT)
             # Only a node can catch up. A test that makes its own writes has ended.
-            if (waited := time.monotonic() - began) >= patience or not lost[0].key.requests:
+            if (waited := time.monotonic() - began) >= timeout or not lost[0].key.requests:
                 break
-            time.sleep(min(patience - waited, interval := min(0.5, 1.5 * interval)))
+            time.sleep(min(timeout - waited, interval := min(0.5, 1.5 * interval)))
         return lost
 
     # -- the recovery
@@ -342,7 +342,7 @@ class _CommandTrial:
 
     def _note_lasting_losses(self, run: CommandRun) -> None:
         """An effect that is missing without a fault shows lasting damage, or else a baseline that is out of date."""
-        if all(finding.doubt for finding in self._wait_for_writes(run, self._patience)):
+        if all(finding.doubt for finding in self._wait_for_writes(run, self._late_write_timeout)):
             return
         findings = self._assess(self._recorder.result(run))
         lasting = {

@@ -15,8 +15,8 @@ from laila.finder.campaign.harness import OutOfTime
 from laila.finder.campaign.outcome import Aim, TrialOutcome
 from laila.finder.campaign.shrink import CONFIRMATIONS
 from laila.finder.effects.findings import Key
-from laila.finder.suite.learning import Choice, Learning
-from laila.finder.suite.trial import PATIENCE, SHORT_WAIT, Known, command_plan
+from laila.finder.suite.learning import Learning, TrialSetup
+from laila.finder.suite.trial import LATE_WRITE_TIMEOUT, SHORT_WAIT, EarlierFailures, command_plan
 from laila.lab.faults.schedule import Schedule, format_schedule
 from laila.lab.report.result import RunResult
 from laila.lab.run.plan import Plan, RunOptions
@@ -41,7 +41,7 @@ class CommandTrials:
     ) -> None:
         self.lab, self.learning = learning.launcher.lab, learning
         self._plan, self._options, self._meanwhile = plan, options, meanwhile
-        self._known = Known(catches_up=meanwhile is None)
+        self._known = EarlierFailures(catches_up=meanwhile is None)
         self._deadlines: dict[Key, float] = {}
         """For each lost row that is waited for, until when on the monotonic clock."""
         self._proving: set[Key] = set()
@@ -100,15 +100,15 @@ class CommandTrials:
         self._known.keys.update(finding.key for finding in attempt.outcome.proven)
         return attempt
 
-    def _stays_lost(self, choice: Choice, attempt: Attempt) -> bool:
+    def _stays_lost(self, choice: TrialSetup, attempt: Attempt) -> bool:
         """Wait for an overdue row during its replays and other trials. New nodes would end that wait early."""
         outcome, recorder, nodes = attempt.outcome, self.learning.recorder, self.lab.run_id
         if not outcome.findings or self._meanwhile is None:
             return False
-        patience = PATIENCE if self._plan.settle is None else self._plan.settle
+        timeout = LATE_WRITE_TIMEOUT if self._plan.settle is None else self._plan.settle
         is_first = outcome.findings[0].key not in self._deadlines
         deadline = self._deadlines.setdefault(
-            outcome.findings[0].key, time.monotonic() + patience - SHORT_WAIT
+            outcome.findings[0].key, time.monotonic() + timeout - SHORT_WAIT
         )
         replays: list[Attempt] = []
         wanted = CONFIRMATIONS if is_first and outcome.proven and not stops_a_node(choice.schedule) else 0
@@ -130,7 +130,7 @@ class CommandTrials:
             shutil.rmtree(replay.result.directory, ignore_errors=True)
         return False
 
-    def run(self, choice: Choice, aim: Aim, *, judges: bool = True) -> Attempt:
+    def run(self, choice: TrialSetup, aim: Aim, *, judges: bool = True) -> Attempt:
         """Run one trial. Unless it `judges`, it only records."""
         lab, learning = self.lab, self.learning
         learning.prepare(choice.selection)

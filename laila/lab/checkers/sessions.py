@@ -26,7 +26,7 @@ NO_ORDER = "reads that no order of the writes allows"
 NOTHING = 0
 """The number of a read that found nothing."""
 
-Step = tuple[Op, Op]
+SessionPair = tuple[Op, Op]
 """A read or a write, and a later read by the same client, which must not find an older value."""
 
 
@@ -48,7 +48,7 @@ def judge(ops: Sequence[Op], key: str) -> Judgement:
         return conclude(CHECK, key, count, reason=reason)
     writes: dict[object, Op] = {op.value: op for op in written}
     explanations: list[Explanation] = []
-    steps: list[Step] = []
+    steps: list[SessionPair] = []
     for own in by_client(op for op in ops if op.outcome == OK):
         violations, allowed = _of_client(own, writes)
         explanations += violations
@@ -74,12 +74,12 @@ def judge(ops: Sequence[Op], key: str) -> Judgement:
     return conclude(CHECK, key, count, reason=reason, excuses=excuses)
 
 
-def _of_client(own: Sequence[Op], writes: dict[object, Op]) -> tuple[list[Explanation], list[Step]]:
+def _of_client(own: Sequence[Op], writes: dict[object, Op]) -> tuple[list[Explanation], list[SessionPair]]:
     """Return the violations in one client's reads, and the steps that are not violations by themselves."""
     explanations: list[Explanation] = []
     before: dict[str, Op] = {}
     """The last read and the last write."""
-    steps: list[Step] = []
+    steps: list[SessionPair] = []
     for op in own:
         if op.op == "read":
             if (why := _without_write(op, writes)) is not None:
@@ -105,7 +105,7 @@ class _WriteOrder:
     Write n is node 2n + 1. Node 2n stands for the start of that write, and so comes before it and all later ones.
     """
 
-    def __init__(self, written: Sequence[Op], reads: Sequence[Op], steps: Sequence[Step]) -> None:
+    def __init__(self, written: Sequence[Op], reads: Sequence[Op], steps: Sequence[SessionPair]) -> None:
         self.writes = [op for op in written if op.outcome != FAIL]
         self.nodes = {op.value: 2 * n + 1 for n, op in enumerate(self.writes)}
         self.reads = [op for op in reads if _is_number(op.result) and op.result in self.nodes]
@@ -126,7 +126,7 @@ class _WriteOrder:
         text += ". An unanswered write takes effect only once, before it is first read"
         return [Explanation.of(NO_ORDER, text, (op for step in listed for op in step), offender)]
 
-    def _edge(self, step: Step) -> tuple[int, int]:
+    def _edge(self, step: SessionPair) -> tuple[int, int]:
         return self.nodes[_number(step[0])], self.nodes[_number(step[1])]
 
     def _cycle(self, until: float) -> list[int]:

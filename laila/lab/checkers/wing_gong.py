@@ -33,7 +33,7 @@ CLOCK_INTERVAL = 256
 BITS_PER_POINT = 2000
 """A large point counts as one extra point for each multiple of this number of bits."""
 
-Step = Callable[[Any, tuple[Any, ...]], Any]
+Transition = Callable[[Any, tuple[Any, ...]], Any]
 """Maps (state, what) to the next state, or to IMPOSSIBLE. States are hashable."""
 
 
@@ -83,7 +83,7 @@ class SearchResult:
 
 def search(
     initial: Hashable,
-    step: Step,
+    step: Transition,
     calls: Iterable[ModelCall],
     bounds: Bounds = DEFAULT_BOUNDS,
     *,
@@ -120,7 +120,12 @@ class _Point:
 
 class _Search:
     def __init__(
-        self, initial: Hashable, step: Step, calls: Iterable[ModelCall], bounds: Bounds, cumulative: bool
+        self,
+        initial: Hashable,
+        step: Transition,
+        calls: Iterable[ModelCall],
+        bounds: Bounds,
+        cumulative: bool,
     ) -> None:
         self.cumulative = cumulative
         ordered = sorted(calls, key=attrgetter("start"))

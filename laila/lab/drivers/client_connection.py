@@ -1,8 +1,8 @@
 """The controller's end of the connection to a client program. Every call returns, and its outcome is data.
 
-An `Outcome` is a success, a typed error from the node, or one of two errors that only the controller can detect:
-`ClientGone` (the program exited) and `NoAnswer` (it did not reply within the operation's timeout plus a margin). Times
-are on the controller's monotonic clock, so all outcomes of a run are comparable.
+An `OperationResult` is a success, a typed error from the node, or one of two errors that only the controller can
+detect: `ClientGone` (the program exited) and `NoAnswer` (it did not reply within the operation's timeout plus a
+margin). Times are on the controller's monotonic clock, so all outcomes of a run are comparable.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ AGENT_START = 30.0
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class OperationResult:
     """The outcome of one operation. `error` is the class name of the error raised on the node; empty on success."""
 
     started: float
@@ -52,24 +52,26 @@ class Outcome:
 class RemoteClient(JsonLineClient):
     """A connection to a running client program on `node`. Thread-safe."""
 
-    def call(self, op: str, *, timeout: float = 10.0, **fields: Any) -> Outcome:
+    def call(self, op: str, *, timeout: float = 10.0, **fields: Any) -> OperationResult:
         """Run one operation and return its outcome, waiting at most `timeout + MARGIN` seconds."""
         started = time.monotonic()
         try:
             answer = self.exchange({"op": op, "timeout": timeout, **fields}, timeout + MARGIN)
         except LinkError as gone:
-            return Outcome(started, time.monotonic(), error="ClientGone", message=str(gone))
+            return OperationResult(started, time.monotonic(), error="ClientGone", message=str(gone))
         except TimeoutError:
             late = f"no answer to {op} within {timeout + MARGIN:g} s (its timeout was {timeout:g} s)"
-            return Outcome(started, time.monotonic(), error="NoAnswer", message=late)
+            return OperationResult(started, time.monotonic(), error="NoAnswer", message=late)
         ended = time.monotonic()
         done, result, error = answer.get("ok", False), answer.get("result") or {}, answer.get("error") or {}
         if not isinstance(done, bool) or not isinstance(result, dict) or not isinstance(error, dict):
             details = json.dumps(answer)[:200]
-            return Outcome(started, ended, error=BAD_ANSWER, message=f"malformed answer to {op}: {details}")
+            return OperationResult(
+                started, ended, error=BAD_ANSWER, message=f"malformed answer to {op}: {details}"
+            )
         if done:
-            return Outcome(started, ended, result=result)
-        return Outcome(
+            return OperationResult(started, ended, result=result)
+        return OperationResult(
             started,
             ended,
             error=str(error.get("code") or "an error without a code"),
@@ -93,7 +95,7 @@ class RemoteClient(JsonLineClient):
         If there is no reply, stops the program and raises LabError saying that `what` did not start. With `optional`,
         an error counts as a reply, because not every client implements `hello`.
         """
-        answers: list[Outcome] = []
+        answers: list[OperationResult] = []
         caller = threading.Thread(
             target=lambda: answers.append(self.call("hello", timeout=timeout)), daemon=True
         )

@@ -26,7 +26,7 @@ from laila.lab.faults.base import (
     undo_by_agents,
 )
 from laila.lab.faults.link_selection import LinkSelection, Route, shown
-from laila.lab.faults.network import ANSWERED, Effect, PacketControl, ProxyControl, by_packets
+from laila.lab.faults.network import ANSWERED, Impairment, PacketControl, ProxyControl, by_packets
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.remote.fault_agent.packet_queue import HOLD
 from laila.lab.remote.fault_agent.probes import PROBE_PORTS
@@ -118,8 +118,8 @@ class NetworkFault(Fault):
     def _choose(self) -> LinkSelection:
         return link_selection.between(self.context, self.spec)
 
-    def _effect(self) -> Effect:
-        return Effect({"drop": True})
+    def _effect(self) -> Impairment:
+        return Impairment({"drop": True})
 
     # -- the fault
 
@@ -382,8 +382,8 @@ class OneWay(NetworkFault, kind="one-way"):
     def _choose(self) -> LinkSelection:
         return link_selection.towards(self.context, self.spec)
 
-    def _effect(self) -> Effect:
-        return Effect({"drop": True}, tcp_flags=NEW if self.uses_open_connections else "")
+    def _effect(self) -> Impairment:
+        return Impairment({"drop": True}, tcp_flags=NEW if self.uses_open_connections else "")
 
     def _delivery_rate(
         self, routes: Sequence[Route], bounds: Bounds, error: type[LabError] = FaultHadNoEffect
@@ -427,10 +427,10 @@ class Reset(NetworkFault, kind="reset"):
     again = Option(0, "set to 1 to also reset new connections while the fault lasts", maximum=1)
     uses_open_connections = True
 
-    def _effect(self) -> Effect:
+    def _effect(self) -> Impairment:
         if self.again:
-            return Effect({"reset": True}, REJECT, OPEN)
-        return Effect({"reset": True}, REJECT, OPEN, ends=("in",), once=True)
+            return Impairment({"reset": True}, REJECT, OPEN)
+        return Impairment({"reset": True}, REJECT, OPEN, ends=("in",), once=True)
 
     def _observe(self) -> str:
         reset = self._ping_all(RESET)
@@ -452,8 +452,8 @@ class Refuse(NetworkFault, kind="refuse"):
     cuts = False
     uses_open_connections = True
 
-    def _effect(self) -> Effect:
-        return Effect({"refuse": True}, REJECT, NEW)
+    def _effect(self) -> Impairment:
+        return Impairment({"refuse": True}, REJECT, NEW)
 
     def _observe(self) -> str:
         return f"new connections within {SILENCE_TIMEOUT:g} s: {self._cut((REFUSED,))}, {self._ping_all(ANSWERED)}"
@@ -520,10 +520,10 @@ class Latency(_MeasuredFault, kind="latency"):
     def _delay(self) -> tuple[float, float]:
         return self.ms, min(self.jitter, self.ms)
 
-    def _effect(self) -> Effect:
+    def _effect(self) -> Impairment:
         ms, jitter = self._delay()
         links = {"delay_ms": ms, "jitter_ms": jitter}
-        return Effect(links, HOLD, hold={"ms": ms, "jitter_ms": jitter}, ends=("in",))
+        return Impairment(links, HOLD, hold={"ms": ms, "jitter_ms": jitter}, ends=("in",))
 
     def _measure_route(self, route: Route, affected: bool) -> float:
         """The mean of round trips, infinite when one fails. A single quick one shows that there is no delay."""
@@ -545,9 +545,9 @@ class Loss(_MeasuredFault, kind="loss"):
     unit = " %"
     what = "datagrams lost"
 
-    def _effect(self) -> Effect:
+    def _effect(self) -> Impairment:
         probability = f"--probability {self.percent / 100:.6f}"
-        return Effect({}, f"-m statistic --mode random {probability} -j DROP", ends=("in",))
+        return Impairment({}, f"-m statistic --mode random {probability} -j DROP", ends=("in",))
 
     def _measure_route(self, route: Route, affected: bool) -> float:
         """Send enough datagrams that at least 40 should be lost, which keeps the sampling error small."""
@@ -566,9 +566,9 @@ class Bandwidth(_MeasuredFault, kind="bandwidth"):
     unit = " kbit/s"
     what = "bandwidth"
 
-    def _effect(self) -> Effect:
+    def _effect(self) -> Impairment:
         kbit = {"kbit": self.kbit}
-        return Effect(kbit, HOLD, hold=kbit, ends=("out",))
+        return Impairment(kbit, HOLD, hold=kbit, ends=("out",))
 
     def _measure_route(self, route: Route, affected: bool) -> float:
         """Measure with data that takes a second at the requested bandwidth."""

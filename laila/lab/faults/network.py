@@ -60,7 +60,7 @@ _MARGIN = 10.0
 
 
 @dataclass(frozen=True, slots=True)
-class Effect:
+class Impairment:
     """The effect of a fault on the traffic of a route, for both controls."""
 
     links: Mapping[str, Any]
@@ -115,7 +115,7 @@ class PacketControl:
         self._replaced: list[Counter[str]] = []
         """The counters of earlier rules."""
 
-    def apply(self, routes: Sequence[Route], effect: Effect) -> None:
+    def apply(self, routes: Sequence[Route], effect: Impairment) -> None:
         """Apply an effect to these routes, under the fault's name. Raises LabError.
 
         Call it again after a restart, to replace the rules that are out of date.
@@ -146,9 +146,9 @@ class PacketControl:
         in_parallel(change, nodes)
 
     def _rules_behind_relay(
-        self, node: str, routes: Sequence[Route], effect: Effect, addresses: Mapping[str, Addresses]
+        self, node: str, routes: Sequence[Route], effect: Impairment, addresses: Mapping[str, Addresses]
     ) -> list[str]:
-        drops_all = effect.rule == Effect({}).rule and not (effect.tcp_flags or effect.once)
+        drops_all = effect.rule == Impairment({}).rule and not (effect.tcp_flags or effect.once)
         if not drops_all or node not in self._context.driver.run.facts.get(interception.FACT, ()):
             return []
         ips = {name: address.ips for name, address in addresses.items()}
@@ -157,7 +157,7 @@ class PacketControl:
         return packet_rules.behind_relay(node, routes, ips)
 
     def _rules_with_nodes(
-        self, node: str, routes: Sequence[Route], effect: Effect, addresses: Mapping[str, Addresses]
+        self, node: str, routes: Sequence[Route], effect: Impairment, addresses: Mapping[str, Addresses]
     ) -> list[str]:
         """Return a node's rules for its routes to and from other nodes."""
         routes = [route for route in routes if self._test not in route]
@@ -167,7 +167,7 @@ class PacketControl:
         return exemptions + effect.rules(packet_rules.at_node(node, routes, effect.ends, addresses))
 
     def _rules_with_test(
-        self, node: str, routes: Sequence[Route], effect: Effect, addresses: Mapping[str, Addresses]
+        self, node: str, routes: Sequence[Route], effect: Impairment, addresses: Mapping[str, Addresses]
     ) -> list[str]:
         """Return a node's rules for its routes to and from the test."""
         link = node, self._test
@@ -183,7 +183,7 @@ class PacketControl:
             matches += self._forwarded(node, routes, effect)
         return packet_rules.test_exemptions(link, ips, addresses) + effect.rules(matches)
 
-    def _forwarded(self, node: str, routes: Sequence[Route], effect: Effect) -> list[Match]:
+    def _forwarded(self, node: str, routes: Sequence[Route], effect: Impairment) -> list[Match]:
         """Match the test's connections through the node's forwarded ports."""
         agent, ports = self._context.agent(node), self._packets.forwarded_ports(node)
         if effect.once:
@@ -405,7 +405,7 @@ class ProxyControl:
         """The system's connections that earlier rules have affected."""
         self._pipes: dict[Route, Pipe] = {}
 
-    def apply(self, routes: Sequence[Route], effect: Effect) -> None:
+    def apply(self, routes: Sequence[Route], effect: Impairment) -> None:
         self._traffic = self.traffic()
         self._links.rule(self._fault, routes, until=self._until, **effect.links)
         self._hits = None

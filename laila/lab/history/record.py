@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from laila.lab.checkers.operations import FAIL, INVOKED, OK, UNKNOWN, Op
-from laila.lab.drivers.client_connection import Outcome
+from laila.lab.drivers.client_connection import OperationResult
 from laila.lab.history.assertions import ASSERTION, AssertionRecord
 from laila.lab.history.client_errors import ErrorCounts
 from laila.system.closable import Closable
@@ -158,7 +158,9 @@ class History(HistorySummary, Closable):
         record |= {key: value for key, value in (("node", node), ("peer", peer), ("role", role)) if value}
         self._append(record, flush=True)
 
-    def op(self, op: str, outcome: Outcome, *, client: str, at: str, phase: str, **fields: Any) -> None:
+    def op(
+        self, op: str, outcome: OperationResult, *, client: str, at: str, phase: str, **fields: Any
+    ) -> None:
         """Add an operation of a step, sent by the client on node `client` to node `at`."""
         record: dict[str, Any] = {
             "t": round(outcome.started - self.began, 6),

@@ -15,7 +15,7 @@ from . import protocols
 from .calls import Outcome
 from .interference import AFTER, BEFORE, COPY_ANSWERED, ORIGINAL_ANSWERED, READY, Interference
 from .protocols.base import REPLY, REQUEST, OpenCall, UnreadableError
-from .recording import Recording
+from .recording import CallLog
 from .relay import Onward
 
 _REQUEST_TIMEOUT = 2.0
@@ -26,7 +26,7 @@ _TIMEOUT = 30.0
 _BLOCK = 64 << 10
 
 
-class Copy:
+class RequestCopy:
     """A request that the relay sends itself. It is the observer of its own reader.
 
     Args:
@@ -36,13 +36,13 @@ class Copy:
     """
 
     def __init__(
-        self, original: OpenCall, record: Callable[[OpenCall], Recording | None], *, is_encrypted: bool
+        self, original: OpenCall, record: Callable[[OpenCall], CallLog | None], *, is_encrypted: bool
     ) -> None:
         self.original, self._record, self._is_encrypted = original, record, is_encrypted
         self.call: OpenCall | None = None
         self.reply: list[bytes] = []
         """Its parts, of which an empty one ends the connection."""
-        self._recording: Recording | None = None
+        self._recording: CallLog | None = None
         self._writer: asyncio.StreamWriter | None = None
         self._unsent = bytearray()
 
@@ -122,7 +122,7 @@ class Copy:
 class Duplicate(Interference):
     """Its creator sets `copy` and `released`, which is called when the original goes on to the server."""
 
-    copy: Copy
+    copy: RequestCopy
     released: Callable[[], None]
     _has_hung_up = False
     _reply_timer: asyncio.TimerHandle | None = None

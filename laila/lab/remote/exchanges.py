@@ -16,13 +16,13 @@ from typing import Any
 
 from . import protocols
 from .calls import Outcome, Protocol
-from .duplicates import Copy, Duplicate
+from .duplicates import Duplicate, RequestCopy
 from .gate import Gate
 from .interference import INTERFERENCES, Action, Interference
 from .kept_requests import KeptRequest, KeptRequests
 from .protocols.base import REPLY, REQUEST, OpenCall, Reader, UnreadableError, is_named
-from .protocols.raw import Raw
-from .recording import Recording
+from .protocols.raw import RawReader
+from .recording import CallLog
 from .relay import End, RelayedConnection
 from .timed_gate import Lane, TimedGate
 from .tls import TlsBridge, TlsHandshake
@@ -123,7 +123,7 @@ class RequestRules:
     def __init__(self, is_listening: Callable[[int], bool] = lambda port: True) -> None:
         self.is_listening = is_listening
         self.rules: dict[str, RequestRule] = {}
-        self.recordings: dict[str, Recording] = {}
+        self.recordings: dict[str, CallLog] = {}
         self.identities: dict[str, str] = {}
         """For each target whose TLS is read, its certificate and key."""
         self.gates: dict[str, TimedGate] = defaultdict(TimedGate)
@@ -162,7 +162,7 @@ class RequestRules:
         self.identities[target] = pem
 
     def op_record(self, target: str, everything: bool = False) -> None:
-        self.recordings[target] = Recording(everything)
+        self.recordings[target] = CallLog(everything)
 
     def op_samples(self, target: str) -> dict[str, Any]:
         """Return the next page of calls, and whether none has been left out."""
@@ -195,7 +195,7 @@ class RequestRules:
     def op_admit(self, target: str) -> None:
         self.gates[target].keeper.admit()
 
-    def record_copy(self, source: str, target: str, port: int, call: OpenCall) -> Recording | None:
+    def record_copy(self, source: str, target: str, port: int, call: OpenCall) -> CallLog | None:
         """Note a call that the relay sends itself, and return the recording that has it."""
         call.number, connection = next(self.call_numbers), next(self.connection_numbers)
         if recording := self.recordings.get(target):
@@ -266,7 +266,9 @@ class Exchanges:
     def _may_begin_tls(self) -> bool:
         reader = self._reader
         is_between = (
-            reader is None or reader.expects_tls or (isinstance(reader, Raw) and reader.between_requests)
+            reader is None
+            or reader.expects_tls
+            or (isinstance(reader, RawReader) and reader.between_requests)
         )
         return is_between and not (self._bridge or self._opaque)
 
@@ -279,7 +281,7 @@ class Exchanges:
         if identity := self._rules.identities.get(self.target):
             self._bridge = TlsBridge(identity, self._read, self._transmit)
         else:
-            self._reader = Raw(self, encrypted=True)
+            self._reader = RawReader(self, encrypted=True)
             self._opaque = _OpaqueTls(self._read, self._transmit, self._is_watched)
 
     def _is_watched(self) -> bool:
@@ -315,7 +317,7 @@ class Exchanges:
         return None
 
     def _stop_reading(self, reader: Reader, side: str) -> None:
-        self._reader = Raw(self)
+        self._reader = RawReader(self)
         for direction in (REPLY, REQUEST):
             self._flush(reader, direction)
         for call in self._requests.copy():
@@ -466,14 +468,14 @@ class Exchanges:
             rule.action, self._connection, call, subject, self._send, claim, ended
         )
         if isinstance(interference, Duplicate):
-            interference.copy = Copy(
+            interference.copy = RequestCopy(
                 rule.earlier or call, self._copy_recorder(), is_encrypted=bool(self._bridge)
             )
             interference.released = partial(self._record_release, call)
         rule.active.add(interference)
         interference.selected()
 
-    def _copy_recorder(self) -> Callable[[OpenCall], Recording | None]:
+    def _copy_recorder(self) -> Callable[[OpenCall], CallLog | None]:
         return partial(self._rules.record_copy, self.source(), self.target, self.port)
 
     def _record_release(self, call: OpenCall) -> None:

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass
 
-from .duplicates import Copy
+from .duplicates import RequestCopy
 from .protocols.base import OpenCall, UnreadableError
-from .recording import Recording
+from .recording import CallLog
 from .relay import Onward
 
 MAX_KEPT = 64 << 20
@@ -20,12 +20,12 @@ _TIMEOUT = 30.0
 
 @dataclass(frozen=True, slots=True)
 class KeptRequest:
-    """The bytes of a request, and the arguments with which a `Copy` sends them."""
+    """The bytes of a request, and the arguments with which a `RequestCopy` sends them."""
 
     data: bytes
     onward: Onward
     is_encrypted: bool
-    record: Callable[[OpenCall], Recording | None]
+    record: Callable[[OpenCall], CallLog | None]
 
 
 class KeptRequests:
@@ -53,7 +53,7 @@ class KeptRequests:
         """Begin to send a request again. Return the number of the new call, or None if the request is not kept."""
         if (request := self._writes.get(number) or self._reads.get(number)) is None:
             return None
-        copy = Copy(
+        copy = RequestCopy(
             OpenCall("", copy=bytearray(request.data)), request.record, is_encrypted=request.is_encrypted
         )
         copy.send()
@@ -70,7 +70,7 @@ class KeptRequests:
         return task.done()
 
 
-async def _deliver(copy: Copy, onward: Onward) -> None:
+async def _deliver(copy: RequestCopy, onward: Onward) -> None:
     with closing(copy), suppress(OSError, UnreadableError):  # the recorded call then has no reply
         async with asyncio.timeout(_TIMEOUT):
             await copy.connect(onward)

@@ -136,7 +136,7 @@ def _outcome(call: OpenCall) -> dict[str, Any]:
     }
 
 
-class Recording:
+class CallLog:
     """The calls to one node. Each is a JSON object with the fields of `calls.Call`.
 
     With `everything` no call is left out. The lab then has to fetch them as they come.

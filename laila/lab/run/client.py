@@ -28,7 +28,7 @@ from typing import Any, TypeVar, cast
 
 from laila.errors import LabError, LailaError
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
-from laila.lab.drivers.client_connection import BAD_ANSWER, DEAD, MARGIN, Outcome, RemoteClient
+from laila.lab.drivers.client_connection import BAD_ANSWER, DEAD, MARGIN, OperationResult, RemoteClient
 from laila.lab.history.client_errors import in_code
 from laila.lab.run.defects import Defects
 from laila.lab.run.pace import Pace
@@ -317,7 +317,7 @@ def describe_error(error: BaseException) -> str:
     return text + "".join(own[-1:])
 
 
-def answer(invocation: Invocation, outcome: Outcome) -> ClientResult:
+def answer(invocation: Invocation, outcome: OperationResult) -> ClientResult:
     """Convert a program's outcome to a ClientResult."""
     if outcome.error == BAD_ANSWER:
         return _invalid(outcome.message)

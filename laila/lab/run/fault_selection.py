@@ -20,7 +20,7 @@ from laila.lab.run.plan import ALL, Plan
 
 
 @dataclass(frozen=True, slots=True)
-class Selection:
+class FaultSelection:
     """The faults that a trial will inject, and those that it leaves out, each with the reason."""
 
     turns: Schedule
@@ -41,7 +41,7 @@ def validate(driver: Driver, plan: Plan) -> None:
         faults.validate_spec(context, spec)
 
 
-def select(driver: Driver, plan: Plan, workload_names: Collection[str]) -> Selection:
+def select(driver: Driver, plan: Plan, workload_names: Collection[str]) -> FaultSelection:
     """Select the faults for a trial of these workloads, on a prepared driver.
 
     Raises BadConfig as `validate` does. Raises LabError if a fault that the plan names is not supported, or if the
@@ -66,7 +66,7 @@ def select(driver: Driver, plan: Plan, workload_names: Collection[str]) -> Selec
     turns = tuple(turn for turn in turns if str(turn[0]) not in omitted)
     if not turns and plan.faults == ALL:
         raise LabError("none of the faults is supported here; see `laila lab doctor`")
-    return Selection(turns, skipped, inapplicable)
+    return FaultSelection(turns, skipped, inapplicable)
 
 
 def _no_target(spec: FaultSpec, driver: Driver, workload_names: Collection[str]) -> str:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.errors import LabError
-from laila.lab.drivers.client_connection import Outcome, RemoteClient
+from laila.lab.drivers.client_connection import OperationResult, RemoteClient
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import FaultRecord
 from laila.lab.report.result import Summary
@@ -119,7 +119,7 @@ class FileServerSession(SystemSession):
         """Return the command line that runs a `laila` command on a client."""
         return self._machine("enter", _number(client), sys.executable, "-m", "laila.cli.main", *argv[1:])
 
-    def op(self, client: str, op: str, **fields: Any) -> Outcome:
+    def op(self, client: str, op: str, **fields: Any) -> OperationResult:
         """Run one operation with the client's program, and add it to the history."""
         program = self.programs.at(client, "lists")
         outcome = program.client.call(op, timeout=self.thresholds.op_timeout, **fields)

@@ -10,7 +10,7 @@ from contextlib import closing, contextmanager
 from typing import Any
 
 from laila.errors import LabError
-from laila.lab.drivers.client_connection import Outcome
+from laila.lab.drivers.client_connection import OperationResult
 from laila.lab.faults import fault_journal
 from laila.lab.faults.process_faults import Kill, Pause
 from laila.lab.faults.schedule import FaultSpec
@@ -185,11 +185,11 @@ def _page(context: StepContext, node: str, path: str) -> tuple[int, str]:
         return 0, str(error)
 
 
-def _write(context: StepContext, node: str, key: str, value: str | None) -> Outcome:
+def _write(context: StepContext, node: str, key: str, value: str | None) -> OperationResult:
     return _op(context, node, "write", key=key, value=value)
 
 
-def _op(context: StepContext, node: str, op: str, **fields: Any) -> Outcome:
+def _op(context: StepContext, node: str, op: str, **fields: Any) -> OperationResult:
     """Run one operation through a node, and add it to the history."""
     program = context.session.programs.at(node, "")
     outcome = program.client.call(op, timeout=context.thresholds.op_timeout, **fields)

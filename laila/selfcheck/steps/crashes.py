@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from laila.errors import DeadlineExceeded, LabError
 from laila.lab.checkers.operations import Op
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude
-from laila.lab.drivers.client_connection import Outcome
+from laila.lab.drivers.client_connection import OperationResult
 from laila.lab.faults import fault_journal
 from laila.lab.faults.process_faults import Kill
 from laila.lab.faults.schedule import FaultSpec
@@ -167,7 +167,7 @@ class _Crash:
     workload: PeerMemory
     seen: dict[str, float] = field(default_factory=dict)
     """The seconds until each survivor saw the loss."""
-    calls: dict[str, Outcome] = field(default_factory=dict)
+    calls: dict[str, OperationResult] = field(default_factory=dict)
     """Up to two calls to the victim, by the `executed` that they must end with."""
     _pausing: float = 0.0
     _killing: float = 0.0
@@ -271,7 +271,7 @@ def _detection_times(
 
 
 def judge_executed(
-    session: LailaSession, unsent: Sequence[str], victim: str, calls: Mapping[str, Outcome]
+    session: LailaSession, unsent: Sequence[str], victim: str, calls: Mapping[str, OperationResult]
 ) -> None:
     """Callers retry calls that cannot have run, so a wrong "no" runs one twice, and a wrong "maybe" abandons it."""
     when = {

@@ -17,7 +17,7 @@ from laila.errors import LabError
 from laila.lab.checkers.operations import short
 from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.capabilities import Pausing
-from laila.lab.drivers.client_connection import Outcome
+from laila.lab.drivers.client_connection import OperationResult
 from laila.lab.faults import fault_journal
 from laila.lab.faults.process_faults import Pause
 from laila.lab.faults.schedule import FaultSpec
@@ -43,7 +43,7 @@ def op_timeout(session: LailaSession) -> float:
     return session.thresholds.heal_within + session.thresholds.op_timeout
 
 
-def op(session: LailaSession, host: str, name: str, **fields: Any) -> Outcome:
+def op(session: LailaSession, host: str, name: str, **fields: Any) -> OperationResult:
     """Run an operation of the program on a node."""
     return session.op(store_at(session, host), name, timeout=op_timeout(session), **fields)
 

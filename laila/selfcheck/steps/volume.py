@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from laila.errors import DeadlineExceeded, LabError, PeerLost
-from laila.lab.drivers.client_connection import Outcome
+from laila.lab.drivers.client_connection import OperationResult
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.probes import written
 from laila.lab.faults.schedule import FaultSpec
@@ -125,7 +125,7 @@ class _Artifact:
         seed = self.session.rng.randrange(1 << 40)
         return str(self.session.must(program, "create", store=self.store, name=self.name, seed=seed)["print"])
 
-    def refused(self, is_expected: Callable[[Outcome], bool]) -> tuple[str, list[str]]:
+    def refused(self, is_expected: Callable[[OperationResult], bool]) -> tuple[str, list[str]]:
         """Try to create with every reader. Returns the errors, and the outcomes that `right` rejects."""
         errors, wrong = set(), []
         for program in self.readers():
@@ -135,7 +135,7 @@ class _Artifact:
                 wrong.append(f"create by {program.name} gave {outcome}")
         return ", ".join(sorted(errors)), wrong
 
-    def load(self, how: str) -> dict[str, Outcome]:
+    def load(self, how: str) -> dict[str, OperationResult]:
         """Load on every node in parallel."""
         reader = partial(_files, self.session, number=READER, volume=self.volume)
         return self.session.each(lambda node: self._op(reader(node), "load", how=how))
@@ -149,7 +149,7 @@ class _Artifact:
             if got.result.get("print") != expected
         ]
 
-    def _op(self, program: ProgramClient, op: str, **fields: Any) -> Outcome:
+    def _op(self, program: ProgramClient, op: str, **fields: Any) -> OperationResult:
         timeout = self.session.thresholds.file_timeout
         return self.session.op(program, op, timeout=timeout, store=self.store, name=self.name, **fields)
 

@@ -8,9 +8,9 @@ import pymongo
 import pymysql
 
 from laila.finder.databases.endpoint import Endpoint, Login
-from laila.finder.databases.mongodb import MongoDb
-from laila.finder.databases.mysql import MySql
-from laila.finder.databases.postgres import Postgres
+from laila.finder.databases.mongodb import MongoDbRows
+from laila.finder.databases.mysql import MySqlRows
+from laila.finder.databases.postgres import PostgresRows
 from tests.lab.remote.servers import MariaDbServer, MongoDbServer, MySqlServer
 from tests.locks.servers import PASSWORD, PostgresServer
 
@@ -78,7 +78,7 @@ class PostgresApplication(SqlApplication):
         self.run("DROP SCHEMA public CASCADE", "CREATE SCHEMA public", self.ITEMS)
 
     def open_database(self, password=PASSWORD):
-        return Postgres(Endpoint("127.0.0.1", self.port, Login("laila", password)))
+        return PostgresRows(Endpoint("127.0.0.1", self.port, Login("laila", password)))
 
 
 class MySqlApplication(SqlApplication):
@@ -100,7 +100,7 @@ class MySqlApplication(SqlApplication):
         self.run("DROP DATABASE shop", "CREATE DATABASE shop", "USE shop", self.ITEMS)
 
     def open_database(self, password="sesame"):
-        return MySql(Endpoint("127.0.0.1", self.port, Login("app", password)))
+        return MySqlRows(Endpoint("127.0.0.1", self.port, Login("app", password)))
 
 
 class MongoApplication:
@@ -114,7 +114,7 @@ class MongoApplication:
         self.collection.create_index("name", unique=True)
 
     def open_database(self, password=""):
-        return MongoDb(Endpoint("127.0.0.1", self.port, Login(password and "app", password)))
+        return MongoDbRows(Endpoint("127.0.0.1", self.port, Login(password and "app", password)))
 
     def insert(self, key, name):
         self.collection.insert_one({"_id": key, "name": name})

@@ -10,7 +10,7 @@ import pytest
 
 from laila.errors import LabError
 from laila.lab.drivers import client_connection
-from laila.lab.drivers.client_connection import Outcome, RemoteClient
+from laila.lab.drivers.client_connection import OperationResult, RemoteClient
 from tests.support.labs import TestedEnd
 from tests.support.waiting import wait_until
 
@@ -20,8 +20,8 @@ def client() -> tuple[RemoteClient, TestedEnd]:
     return RemoteClient(end, "node1"), end
 
 
-def calls(remote: RemoteClient, *ops: str) -> tuple[list[threading.Thread], dict[str, Outcome]]:
-    found: dict[str, Outcome] = {}
+def calls(remote: RemoteClient, *ops: str) -> tuple[list[threading.Thread], dict[str, OperationResult]]:
+    found: dict[str, OperationResult] = {}
 
     def call(op: str) -> None:
         found[op] = remote.call(op, timeout=60)

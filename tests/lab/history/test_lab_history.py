@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from laila.lab.checkers.operations import Op
-from laila.lab.drivers.client_connection import Outcome
+from laila.lab.drivers.client_connection import OperationResult
 from laila.lab.history import record as module
 from laila.lab.history.record import History, HistorySummary, Sample
 from laila.lab.report import run_folder
@@ -120,7 +120,7 @@ def test_read_back_it_is_what_was_kept(tmp_path: Path) -> None:
         for number in range(50):
             history.invoke("register", op(number, ("ok", "fail", "unknown")[number % 3]))
         history.event("up", "a started", node="a", at=history.began + 1)
-        outcome = Outcome(
+        outcome = OperationResult(
             history.began, history.began + 1, error="PeerLost", message="gone", executed="maybe"
         )
         history.op("remember", outcome, client="a", at="b", phase="crash")

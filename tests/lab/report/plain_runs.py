@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from laila.lab.drivers.client_connection import Outcome
+from laila.lab.drivers.client_connection import OperationResult
 from laila.lab.history.record import History
 from laila.lab.report import render as report
 from laila.lab.report import run_folder as folders
@@ -42,7 +42,11 @@ def page(run_result: RunResult, folder: Path) -> Path:
     with History(folder / "history.jsonl") as history:
         history.events.extend(EVENTS)
         history.op(
-            "remember", Outcome(history.began + 2, history.began + 3), client="a", at="b", phase="memory"
+            "remember",
+            OperationResult(history.began + 2, history.began + 3),
+            client="a",
+            at="b",
+            phase="memory",
         )
     (folder / "logs").mkdir()
     (folder / "logs" / "a.log").touch()

@@ -15,7 +15,7 @@ import pytest
 
 from laila.errors import BadConfig
 from laila.lab.checkers.operations import Op
-from laila.lab.drivers.client_connection import Outcome
+from laila.lab.drivers.client_connection import OperationResult
 from laila.lab.history.record import History
 from laila.lab.report import evidence_page
 from laila.lab.report import render as report
@@ -82,7 +82,7 @@ def test_operations_of_checks_are_drawn_where_they_worked(tmp_path: Path) -> Non
             ("memorize", "b", "down", "PeerLost", "no"),
             ("peers", "b", "lists", "", None),
         ):
-            outcome = Outcome(began + 1, began + 2, error=error, message="why", executed=executed)
+            outcome = OperationResult(began + 1, began + 2, error=error, message="why", executed=executed)
             history.op(op, outcome, client="a", at=at, phase=phase, pool="durable")
         found = evidence_page.operations(history)
     assert (found["outcome"], found["seen"]) == ("00121", 5), "what was right to refuse went well"

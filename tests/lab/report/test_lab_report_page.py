@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from laila.lab.checkers.operations import FAIL, UNKNOWN, Op
-from laila.lab.drivers.client_connection import Outcome
+from laila.lab.drivers.client_connection import OperationResult
 from laila.lab.history.record import History
 from laila.lab.report import render as report
 from laila.lab.report.result import RunResult, StepResult
@@ -445,7 +445,7 @@ def test_a_check_without_a_trial_has_the_same_picture(window: Browser, tmp_path:
         history.event("up", "started", node="node1", at=began + 6)
         history.event("bad", "a wrong value was read", node="node1", at=began + 3)
         for number in range(40):
-            outcome = Outcome(began + 1 + number / 20, began + 1.02 + number / 20)
+            outcome = OperationResult(began + 1 + number / 20, began + 1.02 + number / 20)
             history.op("remember", outcome, client="node2", at="node1", phase="before", pool="durable")
         report.publish(SavedRun(tmp_path, run, history, {}))
     window.open((tmp_path / "report.html").as_uri())

@@ -21,7 +21,7 @@ from laila.finder.effects.findings import Assessment, Cause, Doubt, Finding, Key
 from laila.finder.effects.handling import NO_REPLY, Handling
 from laila.finder.effects.recording import Order, Recording
 from laila.finder.effects.rows import Operation, Value, is_number
-from laila.finder.effects.state import Aspect, Measure, Step
+from laila.finder.effects.state import Aspect, Increment, Measure
 from laila.finder.effects.writes import Effect
 from laila.lab.remote.calls import Call, Outcome, Write
 from laila.system.display.formatting import quantity
@@ -318,7 +318,7 @@ class RaceCheck:
         trial, table = self._trial, measure.subject
         clause = wording.difference(measure, trial.state.get(measure), reference.state.get(measure))
         step = measure.of_column(Aspect.STEP)
-        actual, expected = (run.state.get(step, Step()).size for run in (trial, reference))
+        actual, expected = (run.state.get(step, Increment()).size for run in (trial, reference))
         is_numeric = self._is_numeric(measure, reference)
         is_overwritten = measure.aspect is not Aspect.DUPLICATES and not (is_numeric and actual > expected)
         if is_explained := is_overwritten and trial.have_both_read_and_updated(table):
@@ -362,7 +362,7 @@ class RaceCheck:
         run, effect = max(effects, key=lambda pair: _explains(pair[1], measure))
         alone = self._runs[0,][-1].state if self._is_twin and self._runs[0,] else None
         step = measure.of_column(Aspect.STEP)
-        once, twice = ((state or {}).get(step, Step()).size for state in (alone, reference.state))
+        once, twice = ((state or {}).get(step, Increment()).size for state in (alone, reference.state))
         return Facts(
             symptom,
             trial.recording,

@@ -200,7 +200,7 @@ class _RowCounter:
 
 
 class _Copy:
-    """The commands of the lab; see `races.in_process.agents.Copy`."""
+    """The commands of the lab; see `races.in_process.agents.ProcessCopy`."""
 
     def __init__(self, database: tracing.Database, requests: Mapping[int, tracing.Request]) -> None:
         self.database, self.shadow, self.name_query, self.forbidden = database, "", "", ""

@@ -93,7 +93,7 @@ class Observation(tracing.Trace):
             "route": self.route,
             "headers": request.headers,
             "body": request.body[: tracing.MAX_BODY].decode("latin-1"),
-            "code": zlib.crc32(str(sorted(map(sources.checksum_of, files))).encode()),
+            "source_checksum": zlib.crc32(str(sorted(map(sources.checksum_of, files))).encode()),
             "response": {"status": self.status, "statements": list(map(vars, statements))},
         }
 

@@ -10,7 +10,7 @@ const firstRun = require("./first-run.cjs");
 
 const directory = process.env.LAILA_LAB_RUN_DIRECTORY;
 // Seconds without a request after which the tests are taken to wait for something that the guard has stopped.
-const PATIENCE = 90 + Number(process.env.LAILA_LAB_SECONDS);
+const IDLE_TIMEOUT = 90 + Number(process.env.LAILA_LAB_SECONDS);
 
 function temporaryDirectory() {
   const own = fs.mkdtempSync(path.join(directory, "tmp-"));
@@ -29,9 +29,9 @@ async function runIsolated() {
   const runner = spawn(process.execPath, process.argv.slice(2), {env, stdio: "inherit"});
   while (runner.exitCode === null && runner.signalCode === null) {
     await sleep(0.05);
-    if (Date.now() - (fs.statSync(heartbeat, {throwIfNoEntry: false})?.mtimeMs ?? 0) > 1000 * PATIENCE) {
+    if (Date.now() - (fs.statSync(heartbeat, {throwIfNoEntry: false})?.mtimeMs ?? 0) > 1000 * IDLE_TIMEOUT) {
       runner.kill("SIGKILL");
-      return tell("problem", {text: `the isolated run of the tests sent no request for ${Math.round(PATIENCE)} s`});
+      return tell("problem", {text: `the isolated run of the tests sent no request for ${Math.round(IDLE_TIMEOUT)} s`});
     }
   }
 }

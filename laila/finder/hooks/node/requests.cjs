@@ -121,7 +121,7 @@ class Observation extends Trace {
       headers: Object.fromEntries(Object.entries(request.headers).map(([name, value]) => [name, String(value)])),
       body: Buffer.concat(request.chunks).toString("latin1", 0, MAX_BODY),
       response: {status, statements: this.statements},
-      code: sources.checksumOfFiles(this.sites),
+      source_checksum: sources.checksumOfFiles(this.sites),
       obstacle: this.obstacleFor(request.method, route),
     };
     if (!this.link) return tell("read", {exchange});
@@ -133,7 +133,7 @@ class Observation extends Trace {
   }
 }
 
-// A copy of a request; see `races.in_process.agents.Copy`.
+// A copy of a request; see `races.in_process.agents.ProcessCopy`.
 class Worker extends Trace {
   async before(statement, {writes}) {
     if (!this.pauses || !(writes || /^commit/i.test(statement.text))) return;

@@ -74,7 +74,7 @@ class Request:
 
 
 @dataclass(frozen=True, eq=False)
-class Race:
+class RecordedRace:
     """One request to overlap with itself, or two that change the same row of `table`.
 
     Attributes:
@@ -171,7 +171,7 @@ class RacePlan:
         is_unseen |= any(other.target in self._recording.row_gaps for other in calls)
         return not calls or is_unseen or any(effect.call not in forwarded for effect in request.effects)
 
-    def _distinct(self, groups: Sequence[tuple[Request, ...]]) -> Iterator[Race]:
+    def _distinct(self, groups: Sequence[tuple[Request, ...]]) -> Iterator[RecordedRace]:
         """Of equal requests, take one in the body of a test, which can also be raced by running that test again."""
         seen: dict[object, set[str]] = defaultdict(set)
         in_set_up = Counter[str]()
@@ -190,7 +190,7 @@ class RacePlan:
             ):  # a set-up sends the same request for each test, beside varying other work
                 in_set_up[requests[0].name] += 1
             if in_set_up[requests[0].name] <= _MAX_IN_SET_UP:
-                yield Race(
+                yield RecordedRace(
                     requests, version, shared_table(*map(_all_changes, requests)) if len(requests) > 1 else ""
                 )
 

@@ -12,7 +12,7 @@ from laila.finder.campaign import points
 from laila.finder.campaign.outcome import Aim
 from laila.finder.effects.case import Setting
 from laila.finder.effects.recording import Recording, Sending
-from laila.finder.races.end_to_end.rewind import PATIENCE
+from laila.finder.races.end_to_end.rewind import BLOCKED_AFTER
 from laila.finder.races.experiment import BACKWARD, FORWARD, TWICE, Impossible, Schedule
 from laila.finder.races.holds import Hold
 from laila.finder.suite.trials import CommandTrials
@@ -65,7 +65,7 @@ class RerunStage:
         if (hold := schedule.hold) and (schedule.order == BACKWARD or not schedule.overlaps):
             raise Impossible("only a copy that overlaps can be held")
         if hold and hold.table:
-            with self._trials.learning.recorder.rows.delaying(hold.node, hold.table, PATIENCE):
+            with self._trials.learning.recorder.rows.delaying(hold.node, hold.table, BLOCKED_AFTER):
                 return self.run(replace(schedule, hold=None))
         spec = replace(self._spec, options={**self._spec.options, **_options(schedule)})
         for _ in range(2):

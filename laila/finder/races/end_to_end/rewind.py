@@ -34,7 +34,7 @@ from laila.lab.remote.calls import Call
 from laila.lab.remote.interference import Action
 from laila.lab.remote.protocols.base import REQUEST, as_pattern
 
-PATIENCE = 0.3
+BLOCKED_AFTER = 0.3
 """Seconds without a call after which the second request is taken to wait, besides the time that the first took."""
 _SLOW_REPLY, _POLL_INTERVAL, _LONGEST_HOLD = 2.0, 0.005, 2.0
 _QUIET = 0.05
@@ -202,7 +202,7 @@ class Rewinder:
                 began, sent = time.monotonic(), [self._send_until(first, is_reached)]
                 reached = time.monotonic()
                 sent.append(self._send(second))
-                self._wait_for_second(sent[1], hold, PATIENCE + reached - began)
+                self._wait_for_second(sent[1], hold, BLOCKED_AFTER + reached - began)
                 self._held_for = time.monotonic() - reached
         for request in sent:
             self._wait_for_reply(request)
@@ -235,12 +235,12 @@ class Rewinder:
     def _rule(self, hold: Hold, command: str, **arguments: object) -> RuleStatus:
         return RuleStatus(**self._interception.call(hold.node, command, rule=_RULE, **arguments))
 
-    def _wait_for_second(self, second: _Sent, hold: Hold, patience: float) -> None:
+    def _wait_for_second(self, second: _Sent, hold: Hold, timeout: float) -> None:
         """Wait until it is answered, waits for a lock, or makes no progress. A longer hold would cause timeouts."""
         began = progressed = time.monotonic()
         seen = 0
         while not (self._has_ended(second) or self.rows.has_waiter()):
-            if (now := time.monotonic()) > progressed + patience:
+            if (now := time.monotonic()) > progressed + timeout:
                 before, seen, progressed = seen, self._rule(hold, "status").seen, now
                 if seen == before or now > began + _LONGEST_HOLD:
                     return

@@ -12,7 +12,7 @@ from laila.finder.campaign.candidates import Candidate
 from laila.finder.campaign.harness import Ledger, OutOfTime
 from laila.finder.campaign.options import Scope
 from laila.finder.campaign.outcome import Aim
-from laila.finder.races.end_to_end.planning import Race, RacePlan
+from laila.finder.races.end_to_end.planning import RacePlan, RecordedRace
 from laila.finder.races.end_to_end.rerun import DUPLICATE, RerunStage
 from laila.finder.races.end_to_end.rewind import NeedsEarlierResult, Rewinder, RewindStage
 from laila.finder.races.experiment import ChangesNothing, Experiment, Impossible, Result, Stage, Unfaithful
@@ -27,7 +27,7 @@ _MAX_ROWS = 2000
 _NO_REQUESTS = "Races were not tried, because the tests send no writing request of HTTP or gRPC to a service."
 
 
-class RaceSearch:
+class EndToEndSearch:
     """The races of a command that has run once.
 
     Args:
@@ -59,10 +59,10 @@ class RaceSearch:
             if all(scope.selects(request.name, request.test) for request in race.requests)
         }
         self._without_effect = dict.fromkeys(self._plan.without_effect)
-        self._slow: dict[Race, str] = {}
+        self._slow: dict[RecordedRace, str] = {}
         """The races whose test must run again, each with the reason."""
-        self._failed: set[Race] = set()
-        self._tried: set[Race] = set()
+        self._failed: set[RecordedRace] = set()
+        self._tried: set[RecordedRace] = set()
         self._untried: dict[str, dict[str, None]] = defaultdict(dict)
         """For each reason, the names of the races."""
         self._unjudged: dict[str, None] = {}
@@ -116,12 +116,12 @@ class RaceSearch:
         found = quantity(len(self._ledger.failures.unexpected_races), "violation")
         return f"{found} in {quantity(self._runs, 'trial')}"
 
-    def _is_too_large(self, race: Race) -> bool:
+    def _is_too_large(self, race: RecordedRace) -> bool:
         return not self._is_selection and any(len(request.effects) > _MAX_ROWS for request in race.requests)
 
     # -- the fast way
 
-    def _rewind(self, races: list[Race]) -> None:
+    def _rewind(self, races: list[RecordedRace]) -> None:
         if not races:
             return
         learning = self._learning
@@ -146,7 +146,7 @@ class RaceSearch:
             self._slow |= dict.fromkeys(races, f"the lab cannot go on with undos ({error})")
             learning.needs_new_nodes = True
 
-    def _try_by_undo(self, rewinder: Rewinder, race: Race) -> None:
+    def _try_by_undo(self, rewinder: Rewinder, race: RecordedRace) -> None:
         if race.needs_copy:
             self._try_with_a_copy(rewinder, race)
             self._finish(race)
@@ -173,7 +173,7 @@ class RaceSearch:
         if race not in self._slow:
             self._finish(race)
 
-    def _try_with_a_copy(self, rewinder: Rewinder, race: Race) -> None:
+    def _try_with_a_copy(self, rewinder: Rewinder, race: RecordedRace) -> None:
         """Overlap the later request of a pair with a copy of the earlier one, which has taken effect already."""
         rewinder.go_to(race.requests[-1].call.start)
         try:
@@ -186,7 +186,7 @@ class RaceSearch:
 
     # -- the slow way
 
-    def _rerun(self, race: Race) -> None:
+    def _rerun(self, race: RecordedRace) -> None:
         self._ledger.limit.check()
         request, suite, why = race.requests[-1], self._learning.suite, self._slow[race]
         point = suite.point_of(request.call)
@@ -207,7 +207,7 @@ class RaceSearch:
 
     # -- results
 
-    def _try(self, race: Race, stage: Stage) -> None:
+    def _try(self, race: RecordedRace, stage: Stage) -> None:
         """Run the experiment. If its stage turns out to be unfaithful, its findings are void."""
         self._context.set_status(f"race {len(self._tried) + 1} of {len(self._candidates)}: {race}")
         experiment = Experiment(stage)
@@ -224,7 +224,7 @@ class RaceSearch:
             raise
         self._note(race, experiment)
 
-    def _note(self, race: Race, experiment: Experiment) -> None:
+    def _note(self, race: RecordedRace, experiment: Experiment) -> None:
         self._runs += experiment.runs
         self._unjudged |= experiment.unjudged
         coverage = self._ledger.coverage
@@ -236,17 +236,17 @@ class RaceSearch:
             if known is None or (known.result.finding.doubt and not result.finding.doubt):
                 self._add(race, result)
 
-    def _add(self, race: Race, result: Result) -> None:
+    def _add(self, race: RecordedRace, result: Result) -> None:
         ledger, finding = self._ledger, result.finding
         ledger.add_race(result, race.requests[-1].test or "", self._replay_line(finding.key.requests))
         if not finding.doubt:
             self._context.progress.print(f"after {ledger.coverage.seconds:.0f} s: {finding.title}")
 
-    def _finish(self, race: Race) -> None:
+    def _finish(self, race: RecordedRace) -> None:
         self._ledger.agenda.finish(self._candidates[race], passed=race not in self._failed)
 
 
-def _require_known(races: Sequence[Race], scope: Scope) -> None:
+def _require_known(races: Sequence[RecordedRace], scope: Scope) -> None:
     known = {request.name for race in races for request in race.requests}
     if unknown := [name for name in scope.requests if not any(is_named(request, name) for request in known)]:
         raise BadConfig(

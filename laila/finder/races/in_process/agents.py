@@ -99,7 +99,7 @@ class KeeperLink:
             self.link.close()
 
 
-class Copy:
+class ProcessCopy:
     """A copy of the test's process, in which the workers 0 and 1 send requests. Creating it lets the test go on.
 
     Attributes:

@@ -80,11 +80,11 @@ def request_call(exchange: Exchange, response: Response, epoch: float = 0.0) -> 
 
 
 def statement_calls(response: Response, epoch: float = 0.0) -> list[Call]:
-    sessions: dict[int, sql.Session] = defaultdict(sql.Session)
+    sessions: dict[int, sql.SqlSession] = defaultdict(sql.SqlSession)
     return [_statement_call(each, sessions[each.connection], epoch) for each in response.statements]
 
 
-def _statement_call(statement: Statement, session: sql.Session, epoch: float) -> Call:
+def _statement_call(statement: Statement, session: sql.SqlSession, epoch: float) -> Call:
     protocol = next((known for known in Protocol if known == statement.protocol), Protocol.UNKNOWN)
     if protocol is Protocol.SMTP:
         call = OpenCall("MAIL", verb="MAIL", write=Write.ADDITIVE)

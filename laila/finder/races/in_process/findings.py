@@ -11,7 +11,7 @@ from laila.finder.effects.case import Setting
 from laila.finder.effects.findings import Finding, Key, Mistake
 from laila.finder.effects.judge import judge
 from laila.finder.races.experiment import Result
-from laila.finder.races.in_process.planning import Race
+from laila.finder.races.in_process.planning import InProcessRace
 from laila.finder.races.remedies import remedy_for
 
 ReplayLine = Callable[[Sequence[str]], str]
@@ -60,7 +60,7 @@ class Findings:
         self._sightings: list[_Sighting] = []
         self._announced: set[Key] = set()
 
-    def add(self, race: Race, result: Result, library: str, setting: Setting) -> str:
+    def add(self, race: InProcessRace, result: Result, library: str, setting: Setting) -> str:
         """Note a result. Return its title if it is a new violation, as far as the tests have run."""
         names = tuple(request.call.name for request in race.requests)
         self._sightings.append(

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from laila.errors import LabError
-from laila.finder.races.in_process.agents import Copy, KeeperLink, Link
+from laila.finder.races.in_process.agents import KeeperLink, Link, ProcessCopy
 from laila.finder.races.in_process.messages import Database, KeeperStarted
 from laila.finder.races.shadows.base import Schema
 from laila.finder.races.shadows.shadow import DIALECTS, Shadow, new_name
@@ -62,7 +62,7 @@ class Shadows:
         link.is_closed.wait()
 
     @contextmanager
-    def lend(self, copy: Copy, database: Database, schema: Schema) -> Iterator[Shadow]:
+    def lend(self, copy: ProcessCopy, database: Database, schema: Schema) -> Iterator[Shadow]:
         """Yield a shadow with this schema, and then end the copy. After an error, the shadow is not used again."""
         kind = database.protocol, database.server, schema.checksum
         with self._slots:
@@ -97,7 +97,7 @@ class Shadows:
                 del self._idle[shadow]
             return shadow
 
-    def _create(self, copy: Copy, kind: _Kind, schema: Schema) -> Shadow:
+    def _create(self, copy: ProcessCopy, kind: _Kind, schema: Schema) -> Shadow:
         if self._failures[kind] >= _MAX_FAILURES:
             raise NoShadow(_NOT_CREATED)
         started = self._starting[name := new_name()] = Future()

@@ -63,7 +63,7 @@ class Exchange(Struct, frozen=True):
 
     Attributes:
         number: Identifies it in a copy of its process.
-        code: A checksum of the source files that have sent its statements.
+        source_checksum: A checksum of the source files that have sent its statements.
         obstacle: Why it cannot be copied, if the agent knows that already.
     """
 
@@ -73,7 +73,7 @@ class Exchange(Struct, frozen=True):
     body: str
     response: Response
     number: int = 0
-    code: int = 0
+    source_checksum: int = 0
     obstacle: str = ""
 
 

@@ -43,7 +43,7 @@ class Kind:
 
 
 @dataclass(frozen=True, eq=False)
-class Race:
+class InProcessRace:
     """One request or two, and the rows before each."""
 
     kind: Kind
@@ -79,7 +79,7 @@ class Planner:
         if request.writes:
             self._writes[request.call] = {(call.subject, call.verb) for call in request.writes}
 
-    def races_of(self, process: int, request: TestRequest, snapshot: Snapshot) -> Iterator[Race]:
+    def races_of(self, process: int, request: TestRequest, snapshot: Snapshot) -> Iterator[InProcessRace]:
         earlier = self._earlier[process]
         if earlier and (
             earlier[-1][0].test != request.test or earlier[-1][1].schema.checksum != snapshot.schema.checksum
@@ -91,17 +91,17 @@ class Planner:
         for other, rows in partners[-MAX_PARTNERS:]:
             yield self._race([other, request], [rows, snapshot])
 
-    def _race(self, requests: Sequence[TestRequest], snapshots: Sequence[Snapshot]) -> Race:
+    def _race(self, requests: Sequence[TestRequest], snapshots: Sequence[Snapshot]) -> InProcessRace:
         key: tuple[object, ...] = tuple(map(_signature, requests))
         if len(requests) == 1 and _reads_and_updates(requests[0]):
             key += (self._variant(key, requests[0].call.digest),)
         if key not in self._kinds:
-            code = [str(request.exchange.code) for request in requests]
+            code = [str(request.exchange.source_checksum) for request in requests]
             names = {call.name for request in requests for call in request.statements}
             version = version_of([str(key), *code, *names, str(snapshots[0].schema.checksum)])
             name = " with ".join(request.call.name for request in requests)
             self._kinds[key] = Kind(Candidate((), "race", name, Aim(version=version)))
-        return Race(self._kinds[key], requests, snapshots)
+        return InProcessRace(self._kinds[key], requests, snapshots)
 
     def _variant(self, key: object, digest: int) -> int:
         """Number the first few bodies of a kind. Any further one counts as the first."""

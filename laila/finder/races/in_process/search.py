@@ -29,11 +29,11 @@ from laila.finder.races.experiment import (
     Unfaithful,
 )
 from laila.finder.races.in_process import messages
-from laila.finder.races.in_process.agents import AgentGone, Copy, Link, listening
+from laila.finder.races.in_process.agents import AgentGone, Link, ProcessCopy, listening
 from laila.finder.races.in_process.calls import TestRequest, route_name
 from laila.finder.races.in_process.findings import Findings, ReplayLine
 from laila.finder.races.in_process.lending import NoShadow, Shadows
-from laila.finder.races.in_process.planning import Planner, Race
+from laila.finder.races.in_process.planning import InProcessRace, Planner
 from laila.finder.races.in_process.routes import Routes
 from laila.finder.races.in_process.stage import CopyStage, Hanging, Unusable
 from laila.finder.races.shadows.base import Dialect, QueryError, Snapshot
@@ -265,7 +265,7 @@ class InProcessSearch:
             return self._shadows[write.shadow].snapshot()
         return self._readers.setdefault(database, DIALECTS[database.protocol]()).snapshot(link.query)
 
-    def _admit(self, race: Race) -> bool:
+    def _admit(self, race: InProcessRace) -> bool:
         kind = race.kind
         if not kind.attempts and not self._ledger.agenda.admit(kind.candidate):
             self._routes.skipped.add(str(race))
@@ -278,11 +278,15 @@ class InProcessSearch:
     # -- the races of one copy
 
     def _race_in_copy(
-        self, link: Link, write: messages.FirstWrite, races: list[Race], earlier: Sequence[threading.Event]
+        self,
+        link: Link,
+        write: messages.FirstWrite,
+        races: list[InProcessRace],
+        earlier: Sequence[threading.Event],
     ) -> None:
         """A copy stands by until the earlier requests of its kinds have been tried, and is usually not needed then."""
         try:
-            copy = Copy(link)
+            copy = ProcessCopy(link)
             for attempt in earlier:
                 attempt.wait()
             if all(race.kind.is_settled for race in races):
@@ -308,7 +312,9 @@ class InProcessSearch:
             self._give_up(races, str(error))
 
     @contextmanager
-    def _shadow_for(self, copy: Copy, write: messages.FirstWrite, snapshot: Snapshot) -> Iterator[Shadow]:
+    def _shadow_for(
+        self, copy: ProcessCopy, write: messages.FirstWrite, snapshot: Snapshot
+    ) -> Iterator[Shadow]:
         if not write.shadow:
             with self._shadows.lend(copy, write.database, snapshot.schema) as shadow:
                 yield shadow
@@ -321,7 +327,7 @@ class InProcessSearch:
             copy.settle()
             shadow.load(after_request)  # its test goes on
 
-    def _enter(self, copy: Copy, shadow: Shadow, race: Race) -> None:
+    def _enter(self, copy: ProcessCopy, shadow: Shadow, race: InProcessRace) -> None:
         if gaps := copy.enter(shadow, race.snapshots[0].schema):
             self._remarks[
                 f"On this system, the guard did not cover the {' and '.join(gaps)} of C libraries."
@@ -338,7 +344,7 @@ class InProcessSearch:
             with self._changed:
                 self._routes.note_served(served)
 
-    def _race(self, copy: Copy, shadow: Shadow, race: Race, library: str) -> None:
+    def _race(self, copy: ProcessCopy, shadow: Shadow, race: InProcessRace, library: str) -> None:
         masker = Masker(time.time(), shows_values=self._scope.shows_values)
         setting = Setting(strict=self._scope.strict)
         stage = CopyStage(copy, shadow, race.requests, setting, masker, self._ledger.limit.check)
@@ -364,7 +370,7 @@ class InProcessSearch:
             experiment.unjudged[f"{race} in two processes, because {why}"] = None
         self._collect(race, experiment, stage.blind_spot or reason, library)
 
-    def _collect(self, race: Race, experiment: Experiment, blind_spot: str, library: str) -> None:
+    def _collect(self, race: InProcessRace, experiment: Experiment, blind_spot: str, library: str) -> None:
         has_failed = any(not result.finding.doubt for result in experiment.results.values())
         with self._changed:
             coverage, race.kind.is_settled = self._ledger.coverage, has_failed or not blind_spot
@@ -381,7 +387,7 @@ class InProcessSearch:
             else:
                 self._give_up([race], blind_spot)
 
-    def _give_up(self, races: Sequence[Race], reason: str) -> None:
+    def _give_up(self, races: Sequence[InProcessRace], reason: str) -> None:
         with self._changed:
             for race in races:
                 if not (race.kind.is_settled or self._is_stopping):
@@ -416,7 +422,7 @@ def _intended_changes(alone: Recording) -> Sequence[RowChange]:
     return [change for change in alone.changes if not (change.new and all(map(is_time, change.new.values())))]
 
 
-def _load_for_pair(shadow: Shadow, stage: CopyStage, race: Race) -> str:
+def _load_for_pair(shadow: Shadow, stage: CopyStage, race: InProcessRace) -> str:
     """Load rows from which both requests change the same one, and return its table. Raises ChangesNothing."""
     shares_a_row = is_possible = False
     for snapshot in race.snapshots:

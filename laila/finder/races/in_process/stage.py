@@ -19,7 +19,7 @@ from laila.finder.races.experiment import (
     Unfaithful,
 )
 from laila.finder.races.holds import Hold
-from laila.finder.races.in_process.agents import Copy
+from laila.finder.races.in_process.agents import ProcessCopy
 from laila.finder.races.in_process.calls import (
     DATABASE,
     TestRequest,
@@ -64,7 +64,7 @@ class CopyStage:
 
     def __init__(
         self,
-        copy: Copy,
+        copy: ProcessCopy,
         shadow: Shadow,
         requests: Sequence[TestRequest],
         setting: Setting,

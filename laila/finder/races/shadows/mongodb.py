@@ -16,7 +16,7 @@ def _call(*function_and_arguments: object) -> str:
     return json.dumps(function_and_arguments)
 
 
-class MongoDb(Dialect):
+class MongoDbDialect(Dialect):
     name_query = _call("name")
     maintenance = "admin"
 

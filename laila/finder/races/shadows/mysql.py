@@ -54,7 +54,7 @@ _MODES = "SHOW VARIABLES WHERE Variable_name IN ('autocommit', 'tx_read_only', '
 _ROWS_PER_INSERT = 200
 
 
-class MySql(Dialect):
+class MySqlDialect(Dialect):
     name_query = "SELECT DATABASE()"
     session = (
         "SET foreign_key_checks = 0, sql_mode = 'NO_AUTO_VALUE_ON_ZERO', lock_wait_timeout = 2, "

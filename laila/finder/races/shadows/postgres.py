@@ -46,7 +46,7 @@ def _configure(*, is_local: bool) -> str:
     )
 
 
-class Postgres(Dialect):
+class PostgresDialect(Dialect):
     name_query = "SELECT current_database()::text"
     waiter_query = (
         "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"

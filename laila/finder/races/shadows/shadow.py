@@ -14,17 +14,17 @@ from typing import Any
 
 from laila.errors import LabError
 from laila.finder.races.shadows.base import PREFIX, Dialect, QueryError, Row, Schema, Snapshot, Table
-from laila.finder.races.shadows.mongodb import MongoDb
-from laila.finder.races.shadows.mysql import MySql
-from laila.finder.races.shadows.postgres import Postgres
-from laila.finder.races.shadows.sqlite import Sqlite
+from laila.finder.races.shadows.mongodb import MongoDbDialect
+from laila.finder.races.shadows.mysql import MySqlDialect
+from laila.finder.races.shadows.postgres import PostgresDialect
+from laila.finder.races.shadows.sqlite import SqliteDialect
 from laila.lab.remote.calls import Protocol
 
 DIALECTS: Mapping[str, type[Dialect]] = {
-    Protocol.POSTGRES: Postgres,
-    Protocol.MYSQL: MySql,
-    Protocol.SQLITE: Sqlite,
-    Protocol.MONGODB: MongoDb,
+    Protocol.POSTGRES: PostgresDialect,
+    Protocol.MYSQL: MySqlDialect,
+    Protocol.SQLITE: SqliteDialect,
+    Protocol.MONGODB: MongoDbDialect,
 }
 _NAME = re.compile(PREFIX + "[0-9a-f]{16}")
 _INSUFFICIENT_PRIVILEGE = "42501"

@@ -25,7 +25,7 @@ _INTERNAL_SUFFIX = re.compile("_(?:data|idx|content|docsize|config|segments|segd
 """The tables in which FTS and R*Tree keep a virtual table."""
 
 
-class Sqlite(Dialect):
+class SqliteDialect(Dialect):
     """A column has no fixed type, so rows consist of SQL literals."""
 
     name_query = "SELECT file FROM pragma_database_list WHERE name = 'main'"

@@ -9,7 +9,7 @@ import importlib
 import re
 
 from .base import Observer, Reader
-from .raw import Raw
+from .raw import RawReader
 
 LIBRARIES = ("h11", "hpack", "pamqp", "bson")
 """The packages that readers import. They work as pure Python, and are sent to fault agents along with this one."""
@@ -45,7 +45,7 @@ def reader_for(data: bytes, observer: Observer) -> Reader:
     for name, opening in _OPENINGS.items():
         if opening.match(data):
             return _load(name)(observer)
-    return Raw(observer)
+    return RawReader(observer)
 
 
 def reader_for_greeting(data: bytes, observer: Observer) -> Reader | None:

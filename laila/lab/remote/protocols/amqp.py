@@ -58,7 +58,7 @@ def _call_of(method: Any) -> OpenCall:
     )
 
 
-class Amqp(Reader):
+class AmqpReader(Reader):
     protocol = Protocol.AMQP
 
     def __init__(self, observer: Observer) -> None:
@@ -165,4 +165,4 @@ class Amqp(Reader):
             self._end(call, "basic.nack" if call.fails_at else method.name.lower())
 
 
-READER = Amqp
+READER = AmqpReader

@@ -79,7 +79,7 @@ def _with_readable_codings(request: bytes) -> bytes:
     return _ACCEPT_ENCODING.sub(lambda header: header[1] + web.readable_codings(header[2]), head) + gap + body
 
 
-class Http1(Reader):
+class Http1Reader(Reader):
     protocol = Protocol.HTTP
 
     def __init__(self, observer: Observer) -> None:
@@ -174,4 +174,4 @@ class Http1(Reader):
             self._observer.forward(side, b"", None)
 
 
-READER = Http1
+READER = Http1Reader

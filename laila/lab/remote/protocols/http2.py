@@ -167,7 +167,7 @@ def _note_reply(call: OpenCall, frame: _Frame, fields: dict[bytes, bytes]) -> No
             web.note_status(call, 200)
 
 
-class Http2(Reader):
+class Http2Reader(Reader):
     protocol = Protocol.HTTP
 
     def __init__(self, observer: Observer) -> None:
@@ -304,4 +304,4 @@ class Http2(Reader):
             self._end(call)
 
 
-READER = Http2
+READER = Http2Reader

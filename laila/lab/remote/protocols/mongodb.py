@@ -156,7 +156,7 @@ def _note(call: OpenCall, command: Document, reply: Document) -> None:
     call.uncommitted = "autocommit" in command and not call.context and error is None
 
 
-class MongoDb(Reader):
+class MongoDbReader(Reader):
     protocol = Protocol.MONGODB
 
     def __init__(self, observer: Observer) -> None:
@@ -241,4 +241,4 @@ class MongoDb(Reader):
         return {"ok": 0.0, "errmsg": error["codeName"], **error}
 
 
-READER = MongoDb
+READER = MongoDbReader

@@ -89,7 +89,7 @@ class _Command:
     call: OpenCall | None = None
 
 
-class MySql(Reader):
+class MySqlReader(Reader):
     protocol = Protocol.MYSQL
 
     def __init__(self, observer: Observer) -> None:
@@ -98,7 +98,7 @@ class MySql(Reader):
         self._is_logging_in = True
         self._commands: deque[_Command] = deque()
         self._statements: dict[bytes, bytes] = {}
-        self._session = sql.Session()
+        self._session = sql.SqlSession()
         self._status = 0
         self._await(self._greeting())
 
@@ -295,4 +295,4 @@ class MySql(Reader):
             self._status = 0
 
 
-READER = MySql
+READER = MySqlReader

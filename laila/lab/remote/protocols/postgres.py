@@ -84,7 +84,7 @@ class _Cycle:
         return len(self.batches) > 1 and self.batches[0].unanswered <= 0
 
 
-class Postgres(Reader):
+class PostgresReader(Reader):
     protocol = Protocol.POSTGRES
 
     def __init__(self, observer: Observer) -> None:
@@ -96,7 +96,7 @@ class Postgres(Reader):
         """The description and the text of each statement."""
         self._last_bind = b""
         """Its parameters belong to the next call, even if a Flush comes between the two, as from pg8000."""
-        self._session = sql.Session()
+        self._session = sql.SqlSession()
 
     def _read_request(self, unread: bytearray) -> bool:
         if not self._has_started:
@@ -254,4 +254,4 @@ class Postgres(Reader):
         batch.is_copying = False
 
 
-READER = Postgres
+READER = PostgresReader

@@ -19,7 +19,7 @@ HEAD = 160
 """How many bytes of a request describe it."""
 
 
-class Raw(Reader):
+class RawReader(Reader):
     """A call's text is the beginning of its request, and its context that of the previous request."""
 
     protocol = Protocol.UNKNOWN

@@ -173,7 +173,7 @@ class _Question:
     call: OpenCall
 
 
-class Redis(Reader):
+class RedisReader(Reader):
     protocol = Protocol.REDIS
 
     def __init__(self, observer: Observer) -> None:
@@ -269,4 +269,4 @@ class Redis(Reader):
         return True
 
 
-READER = Redis
+READER = RedisReader

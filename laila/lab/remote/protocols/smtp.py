@@ -24,7 +24,7 @@ _OUTCOMES = {"2": Outcome.OK, "4": Outcome.UNAVAILABLE}
 _TRY_LATER = b"451 4.3.0 Local error in processing\r\n"
 
 
-class Smtp(Reader):
+class SmtpReader(Reader):
     protocol = Protocol.SMTP
 
     def __init__(self, observer: Observer) -> None:
@@ -86,4 +86,4 @@ class Smtp(Reader):
         return True
 
 
-READER = Smtp
+READER = SmtpReader

@@ -134,7 +134,7 @@ def _without_literals(sql: str) -> str:
     return " ".join(_LIST.sub("()", plain).lower().split()).rstrip(" ;")
 
 
-class Session:
+class SqlSession:
     """Makes the calls of one connection."""
 
     def __init__(self) -> None:
