@@ -180,7 +180,8 @@ class Artifact(Versioned):
     def _from_buffer(cls, source: InputBuffer, trust: TrustSet | None) -> Artifact:
         document = read(source)
         header = document.header
-        did, signer = header.did.rstrip(b"\0").decode("utf-8", "replace"), document.security.get("signer_id")
+        did = header.did.rstrip(b"\0").decode("utf-8", "replace")
+        signer = document.security.get("signer_id")
         agent = did.removeprefix(layout.DID_PREFIX)
         if agent == did == document.security.get("signer_did") and type(signer) is str:
             agent = signer  # other programs write both a DID of any method and a plain name
@@ -314,7 +315,8 @@ class Artifact(Versioned):
 
     def __repr__(self) -> str:
         try:
-            version, blocks = self.version, 0 if self._document is None else len(self._document.blocks)
+            version = self.version
+            blocks = 0 if self._document is None else len(self._document.blocks)
         except ArtifactError:
             return f"<Artifact of {self.agent_id!r}, damaged>"
         named = f" {version.name!r} version {version.sequence}" if version is not None else ""
@@ -480,7 +482,9 @@ class Artifact(Versioned):
             fields["model"] = model_name
         kind = b"EMBD"
         if compress and (smaller := contents.compressed(data)) is not None:
-            kind, data, fields[contents.CONTENT_TYPE] = b"BINA", smaller, contents.COMPRESSED
+            kind = b"BINA"
+            data = smaller
+            fields[contents.CONTENT_TYPE] = contents.COMPRESSED
         return self._add(kind, InputBuffer(data), contents.metadata_of(title, metadata, **fields), encrypt)
 
     def add_multimodal(
@@ -582,7 +586,8 @@ class Artifact(Versioned):
 
     def _make_private(self, key: ItemKey) -> None:
         """Begin a new artifact with the block that names its key."""
-        self._key, self._drafts = key, [PendingBlock(b"META", key.id, PRIVATE, uuid.uuid4().bytes, now_us())]
+        self._drafts = [PendingBlock(b"META", key.id, PRIVATE, uuid.uuid4().bytes, now_us())]
+        self._key = key
 
     @property
     def _private(self) -> bool:
@@ -791,7 +796,9 @@ class Artifact(Versioned):
     def as_loaded(self) -> Artifact:
         """Return a second object for the file last loaded or saved, without parsing or verifying it again."""
         other = Artifact(self._identity)
-        other._document, other._findings, other._unusual = self._document, self._findings, self._unusual
+        other._document = self._document
+        other._findings = self._findings
+        other._unusual = self._unusual
         return other
 
     def file_bytes(self) -> memoryview:
@@ -803,7 +810,9 @@ class Artifact(Versioned):
         """Return a second object in the same state, which can be saved without changing this one. For stores."""
         with self._lock:
             other = self.as_loaded()
-            other._drafts, other._key, other._written_valid = [*self._drafts], self._key, self._written_valid
+            other._drafts = [*self._drafts]
+            other._key = self._key
+            other._written_valid = self._written_valid
             return other
 
     def __deepcopy__(self, memo: dict[int, object]) -> Artifact:
@@ -819,8 +828,11 @@ class Artifact(Versioned):
         with self._lock:
             written = {draft.block_id for draft in snapshot._drafts}
             self._drafts = [draft for draft in self._drafts if draft.block_id not in written]
-            self._identity, self._document, self._next_version = saved._identity, saved._document, None
-            self._findings, self._written_valid = saved._findings, saved._written_valid
+            self._identity = saved._identity
+            self._document = saved._document
+            self._next_version = None
+            self._findings = saved._findings
+            self._written_valid = saved._written_valid
 
     # ---- verifying ----
 
@@ -837,7 +849,8 @@ class Artifact(Versioned):
             findings.append(Finding(UNSIGNED, "the artifact", "has unsaved content", document.source.size))
         if any(finding.kind == UNSIGNED for finding in findings):
             return findings
-        key, signer_id = document.public_key, document.security.get("signer_id")
+        key = document.public_key
+        signer_id = document.security.get("signer_id")
         return findings + untrusted(
             trust, key, self.certificate, document.header.security_at, f"{str(signer_id)[:80]!r} with "
         )
@@ -933,7 +946,8 @@ class Artifact(Versioned):
             )
         signer = self._signer(sign, key, stacklevel=4)  # `keyword_aliases` adds a frame
         with self._lock, FileOutput(target, read_up_to) as output:
-            added, requested = len(self._drafts), self._next_version
+            added = len(self._drafts)
+            requested = self._next_version
             writer = self._make_writer(signer)
             if writer is None:
                 output.write_at(0, [self.file_bytes()])
@@ -950,12 +964,14 @@ class Artifact(Versioned):
         """Return the bytes that `save` would write, and leave the artifact in the same state as after a save."""
         signer = self._signer(sign, key)
         with self._lock:
-            added, requested = len(self._drafts), self._next_version
+            added = len(self._drafts)
+            requested = self._next_version
             writer = self._make_writer(signer)
             if writer is None:
                 assert self._document is not None
                 return self._document.source.read(0, self._document.source.size)
-            known_valid, data = self.known_valid and signer is not None, writer.to_bytes()
+            known_valid = self.known_valid and signer is not None
+            data = writer.to_bytes()
             self._adopt_written(read(InputBuffer(data, self.path or "")), added, requested)
             self._written_valid = known_valid
             return data
@@ -1006,7 +1022,8 @@ class Artifact(Versioned):
         return FileWriter(self._identity, signer, drafts, old, sign_again, certificate)
 
     def _version(self, signer: Signer | None) -> Version | None:
-        version, before = self._next_version, self.version
+        version = self._next_version
+        before = self.version
         if version is None:
             if before is None or not self._drafts:
                 return None
@@ -1036,7 +1053,8 @@ class Artifact(Versioned):
         self._document = written
         self._drafts = self._drafts[added:]
         self._next_version = None if self._next_version is requested else self._next_version
-        self._findings, self._written_valid = None, False
+        self._findings = None
+        self._written_valid = False
 
 
 def require_artifact(method: str, value: object) -> None:

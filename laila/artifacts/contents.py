@@ -210,12 +210,17 @@ def item(index: int, block: PendingBlock) -> dict[str, Any]:
     above 1 MiB). `text` is empty except for text and JSON items. Values stay encoded and embeddings stay compressed;
     see `decoded` and `expanded`.
     """
-    item_type, data, metadata = type_name(block.kind), memoryview(block.data), parse_metadata(block.metadata)
-    text, content = "", _bytes(data)
+    item_type = type_name(block.kind)
+    data = memoryview(block.data)
+    metadata = parse_metadata(block.metadata)
+    text = ""
+    content = _bytes(data)
     if item_type == "text":
-        text = content = bytes(data).decode("utf-8", "replace")
+        text = bytes(data).decode("utf-8", "replace")
+        content = text
         if metadata.get(CONTENT_TYPE) == JSON:
-            item_type, content = "json", _parsed(text)
+            item_type = "json"
+            content = _parsed(text)
     elif item_type == "embeddings":
         content = _matrix(data, metadata)
     elif item_type == "binary" and metadata.get(CONTENT_TYPE) == VALUE:

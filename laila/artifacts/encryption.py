@@ -25,7 +25,9 @@ PRIVATE = canonical({"type": "laila.private"})
 MAX_ENCRYPTED = (1 << 31) - 64
 """Maximum size of one item in bytes; `cryptography` accepts less than 2 GiB in one call."""
 _SCHEME = b"laila items, version 1"
-_NONCE, _TAG, _HEADER = 12, 16, 8
+_NONCE = 12
+_TAG = 16
+_HEADER = 8
 _METADATA = b'{"cipher": "AES-256-GCM", "key_id": "%b", "type": "laila.encrypted"}'
 _ENCRYPTED = re.compile(_METADATA % b"([0-9a-f]{16})")
 
@@ -59,11 +61,14 @@ class ItemKey:
         from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
         if secret is None:
-            self.origin, source = "identity", default_identity().key.private_bytes_raw()
+            self.origin = "identity"
+            source = default_identity().key.private_bytes_raw()
         else:
-            self.origin, source = "secret", secret.encode()
+            self.origin = "secret"
+            source = secret.encode()
         derived = HKDF(SHA256(), 40, _SCHEME, self.origin.encode()).derive(source)
-        self._cipher, self.id = AESGCM(derived[:32]), derived[32:].hex().encode()
+        self._cipher = AESGCM(derived[:32])
+        self.id = derived[32:].hex().encode()
 
     def require(self, key_id: bytes, path: str) -> None:
         """Raise Denied unless this key has that id."""

@@ -254,9 +254,11 @@ class FileWriter:
             raise BadValue(
                 f"more than {MAX_ALL_METADATA} bytes of metadata in one artifact; move some into the data"
             )
-        self.blocks, at = [*self.drafts], self._append_offset
+        self.blocks = [*self.drafts]
+        at = self._append_offset
         if self.old is not None and self.sign_again:
-            self.blocks, at = [*map(self.old.content, old), *self.drafts], FILE_HEADER
+            self.blocks = [*map(self.old.content, old), *self.drafts]
+            at = FILE_HEADER
         for block in self.blocks:
             check_size(block.size)
             block.offset = at
@@ -268,11 +270,14 @@ class FileWriter:
 
     def _chain(self) -> None:
         """Link each block to the one before it, and compute the Merkle root."""
-        tree, previous = MerkleTree(), NO_HASH
+        tree = MerkleTree()
+        previous = NO_HASH
         if self.old is not None and self.old.blocks and not self.sign_again:
-            tree, previous = self.old.tree(), self.old.blocks[-1].content_hash
+            tree = self.old.tree()
+            previous = self.old.blocks[-1].content_hash
         for block in self.blocks:
-            block.previous, previous = previous, block.digest
+            block.previous = previous
+            previous = block.digest
             tree.add(block.digest)
         self.root = tree.root
 

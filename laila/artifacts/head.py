@@ -167,7 +167,9 @@ def read_head(path: str | os.PathLike[str]) -> Head:
 
 def _end_of_provenance(descriptor: int, header: layout.FileHeader) -> bytes:
     """The end of the provenance from the last block's entry on. Signing a file again adds entries after it."""
-    begin, end, size = header.provenance_at + 4, header.security_at, _TAIL
+    begin = header.provenance_at + 4
+    end = header.security_at
+    size = _TAIL
     while True:
         at = max(begin, end - size)
         tail = os.pread(descriptor, end - at, at)

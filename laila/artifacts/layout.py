@@ -22,11 +22,16 @@ from laila.artifacts.canonical import canonical, load_json
 from laila.errors import BadValue
 from laila.system.name_rules import check_name
 
-MAGIC, END_MAGIC = b"MAIF", b"FIAM"
-MAJOR, MINOR = 2, 1
+MAGIC = b"MAIF"
+END_MAGIC = b"FIAM"
+MAJOR = 2
+MINOR = 1
 
-FILE_SIGNED, FILE_FINAL, FILE_PROVENANCE = 1, 2, 4
-BLOCK_SIGNED, BLOCK_IMMUTABLE = 1, 2
+FILE_SIGNED = 1
+FILE_FINAL = 2
+FILE_PROVENANCE = 4
+BLOCK_SIGNED = 1
+BLOCK_IMMUTABLE = 2
 UNSIGNED_BITS = 0x33
 """Flags that are cleared before a block's header is signed."""
 

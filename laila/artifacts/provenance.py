@@ -109,18 +109,21 @@ class Chain:
 
     def __init__(self, agent_id: str, sign: Sign | None, raw: bytes = b"[]") -> None:
         self._agent_id = agent_id
-        self._agent, self._did = _quoted(agent_id), _quoted(did_of(agent_id))
+        self._agent = _quoted(agent_id)
+        self._did = _quoted(did_of(agent_id))
         self._sign = sign
         self._before = memoryview(raw)[:-1]
         self._entries: list[tuple[str, str, str]] = []
         """The hash of each new entry, and its text before and after the signature."""
         if raw == b"[]":
-            self._previous, self._position = '""', 0
+            self._previous = '""'
+            self._position = 0
         else:
             last = last_entry(raw)
             if last["action"] != "finalize":
                 raise ValueError("its last entry is not finalize")
-            self._previous, self._position = _quoted(last["entry_hash"]), last["chain_position"] + 1
+            self._previous = _quoted(last["entry_hash"])
+            self._position = last["chain_position"] + 1
 
     def finish(self) -> bytes:
         """Sign the new entries and return the whole chain as JSON text."""
@@ -134,7 +137,8 @@ class Chain:
 
     def genesis(self, created: int, file_id: bytes, creator_id: bytes) -> None:
         """Append the first entry. `created` is the file's creation time, in microseconds since the epoch."""
-        file, creator = f'"file_id": "{file_id.hex()}"', f'"creator_id": "{creator_id.hex()}"'
+        file = f'"file_id": "{file_id.hex()}"'
+        creator = f'"creator_id": "{creator_id.hex()}"'
         rest = f'"format_version": "{FORMAT_VERSION}", "key_algorithm": "Ed25519"'
         hash = genesis_hash(self._agent_id, created)
         self._append(created, "genesis", hash, f"{creator}, {file}, {rest}", f"{file}, {creator}, {rest}")
@@ -154,7 +158,10 @@ class Chain:
 
     def _append(self, at: int, action: str, block_hash: str, metadata: str, stored: str = "") -> None:
         """`metadata`: the members of that object as canonical JSON; `stored`: in the file, if their order differs."""
-        agent, did, previous, position = self._agent, self._did, self._previous, self._position
+        agent = self._agent
+        did = self._did
+        previous = self._previous
+        position = self._position
         covered = (
             f'{{"action": "{action}", "agent_did": {did}, "agent_id": {agent}, "block_hash": "{block_hash}", '
             f'"chain_position": {position}, "metadata": {{{metadata}}}, "previous_entry_hash": {previous}, '
@@ -167,7 +174,8 @@ class Chain:
         )
         rest = f'", "chain_position": {position}, "metadata": {{{stored or metadata}}}}}'
         self._entries.append((hash, front, rest))
-        self._previous, self._position = f'"{hash}"', position + 1
+        self._previous = f'"{hash}"'
+        self._position = position + 1
 
 
 def _signatures(hashes: Sequence[str], sign: Sign | None) -> list[str]:
@@ -180,7 +188,8 @@ def _signatures(hashes: Sequence[str], sign: Sign | None) -> list[str]:
         for index in indexes:
             signatures[index] = sign(hashes[index].encode()).hex()
 
-    indexes, cost = range(len(hashes)), SIGNATURE_COST * len(hashes)
+    indexes = range(len(hashes))
+    cost = SIGNATURE_COST * len(hashes)
     if cost < PARALLEL_THRESHOLD:
         work(indexes)
     else:
@@ -224,9 +233,11 @@ def chain_errors(
     entries: list[dict[str, Any]], document: ParsedFile, prefix: VerifiedPrefix
 ) -> Iterator[tuple[int, str]]:
     """The errors in the entries of this file that follow `prefix`, as (position, message)."""
-    blocks, last = document.blocks, prefix.last_entry
+    blocks = document.blocks
+    last = prefix.last_entry
     previous, first = ("", 0) if last is None else (last["entry_hash"], last["chain_position"] + 1)
-    added, tree = prefix.blocks.count, prefix.blocks.tree.copy()
+    added = prefix.blocks.count
+    tree = prefix.blocks.tree.copy()
     for position, entry in enumerate(entries, first):
         last = entry
         if entry["chain_position"] != position:
@@ -266,7 +277,8 @@ def _mismatch(entry: dict[str, Any], block: Block) -> bool:
 
 
 def _genesis_errors(entry: dict[str, Any], header: FileHeader) -> Iterator[str]:
-    created, metadata = header.created, entry["metadata"]
+    created = header.created
+    metadata = entry["metadata"]
     if entry["block_hash"] != genesis_hash(entry["agent_id"], created) or entry["timestamp"] != created:
         yield "genesis does not match the time and agent of the file"
     if [metadata.get("file_id"), metadata.get("creator_id")] != [

@@ -80,7 +80,8 @@ class ParsedFile:
     def content(self, block: Block) -> PendingBlock:
         """The content of a block, to write it again."""
         source = self.source if self.source.mapped else None
-        data, metadata = self.data(block), self.metadata(block)
+        data = self.data(block)
+        metadata = self.metadata(block)
         return PendingBlock(block.kind, data, metadata, block.block_id, block.timestamp, source)
 
     def is_lineage(self, block: Block) -> bool:
@@ -102,7 +103,9 @@ class ParsedFile:
 
     def summarize(self, first: BlockSummary) -> BlockSummary:
         """Extend a summary of the first blocks to all. Raises ValueError when a lineage block cannot be read."""
-        last_hash, tree, summaries = first.last_hash, first.tree.copy(), []
+        last_hash = first.last_hash
+        tree = first.tree.copy()
+        summaries = []
         for number, block in enumerate(self.blocks[first.count :], first.count):
             last_hash = block.content_hash
             tree.add(last_hash)
@@ -153,13 +156,18 @@ def read(source: InputBuffer) -> ParsedFile:
 
 
 def _blocks(source: InputBuffer, header: FileHeader) -> list[Block]:
-    blocks, at, end, metadata_size = [], FILE_HEADER, header.provenance_at, 0
-    window, window_at = memoryview(b""), at
+    blocks = []
+    at = FILE_HEADER
+    end = header.provenance_at
+    metadata_size = 0
+    window = memoryview(b"")
+    window_at = at
     for number in range(header.blocks):  # `check_header` compared it with the index
         if end - at < BLOCK_HEADER:
             _fail(source.path, f"block {number}", at, f"begins {end - at} bytes before the provenance")
         if at + BLOCK_HEADER > window_at + len(window):
-            window, window_at = source.view(at, min(_WINDOW, end - at)), at
+            window = source.view(at, min(_WINDOW, end - at))
+            window_at = at
         block = layout.unpack_block(at, window, at - window_at)
         if not BLOCK_HEADER + block.metadata_size <= block.size <= end - at:
             what = f"claims to have {block.size} bytes; {end - at} are available"
@@ -213,7 +221,8 @@ def check_header(raw: bytes, size: int, path: str) -> FileHeader:
         )
     if size < FILE_HEADER + FOOTER + 8:
         _fail(path, "the file", size, f"is truncated: {size} bytes are too few for header and footer")
-    header, end = layout.unpack_file_header(raw), size - FOOTER
+    header = layout.unpack_file_header(raw)
+    end = size - FOOTER
     sections = (header.provenance_at, header.security_at, header.index_at)
     if not FILE_HEADER <= sections[0] < sections[1] < sections[2] <= end:
         _fail(path, "the file header", 128, f"puts sections at {sections} in a file of {size} bytes")

@@ -15,9 +15,10 @@ from typing import Any
 
 from laila.errors import BadValue, UnsupportedType
 
-K1, B = 1.2, 0.75
-"""The usual parameters of BM25: how soon repeats of a word stop counting, and how much a long document is
-discounted."""
+K1 = 1.2
+"""BM25's usual value for how soon repeats of a word stop counting."""
+B = 0.75
+"""BM25's usual value for how much a long document is discounted."""
 _UNSPACED = "\u3040-\u30ff\u3400-\u9fff"
 _INDIC = (
     "\u0900-\u0963\u0966-\u0dff"  # their vowel signs are not letters to `re`; 0964 and 0965 end a sentence

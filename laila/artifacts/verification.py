@@ -26,8 +26,10 @@ from laila.artifacts.trust import TrustSet
 from laila.artifacts.verified_prefix import EMPTY, MAX_BODY, MIN_VERSIONS, PrefixCache, VerifiedPrefix
 from laila.errors import ArtifactCorrupt, Unsigned, UntrustedSigner
 
-UNSIGNED, UNTRUSTED = "unsigned", "untrusted"
-"""Kinds of findings about the signer, not about damage."""
+# Kinds of findings about the signer, not about damage.
+UNSIGNED = "unsigned"
+UNTRUSTED = "untrusted"
+
 UNUSUAL = "unusual"
 """The kind of findings that are not errors."""
 verified_prefixes = PrefixCache()
@@ -134,7 +136,8 @@ class Verification:
             valid = provenance.finalizes(last, doc.header.root.hex())
             valid = valid and provenance.entry_hash(last) == last["entry_hash"]
         except ValueError:
-            valid, last = False, {}
+            valid = False
+            last = {}
         if not valid or not self._entry_signed(last):
             self._report(
                 "provenance", "the provenance", "does not end with this version", doc.header.provenance_at
@@ -159,7 +162,8 @@ class Verification:
     # ---- structure ----
 
     def _check_header(self) -> None:
-        doc, header = self._doc, self._doc.header
+        doc = self._doc
+        header = self._doc.header
         if any(doc.header_raw[FILE_HEADER - 4 : FILE_HEADER]):
             self._report("structure", "the file header", "has non-zero reserved bytes", FILE_HEADER - 4)
         expected = layout.FILE_FINAL | layout.FILE_PROVENANCE | (layout.FILE_SIGNED if self._signed else 0)
@@ -196,7 +200,8 @@ class Verification:
             self._report("signature", where, "was not signed by the key that the file names", at)
 
     def _check_security(self) -> None:
-        at, security = self._doc.header.security_at, self._doc.security
+        at = self._doc.header.security_at
+        security = self._doc.security
         if self._key is None:
             self._report("signature", "the security section", "names no Ed25519 key", at)
         for name in ("key_algorithm", "signature_algorithm"):
@@ -222,7 +227,8 @@ class Verification:
             )
 
     def _check_chain(self) -> None:
-        previous, tree = self._prefix.blocks.last_hash, self._prefix.blocks.tree.copy()
+        previous = self._prefix.blocks.last_hash
+        tree = self._prefix.blocks.tree.copy()
         for number, block in self._blocks:
             where = f"block {number}"
             if block.previous != previous:
@@ -270,7 +276,8 @@ class Verification:
     # ---- bytes ----
 
     def _check_footer(self) -> None:
-        doc, named = self._doc, layout.footer_digest(self._doc.footer)
+        doc = self._doc
+        named = layout.footer_digest(self._doc.footer)
         at = doc.source.size - FOOTER
         if doc.footer != layout.pack_footer(doc.source.size, named):
             self._report("footer", "the footer", "does not end a file of this size", at)
@@ -282,7 +289,8 @@ class Verification:
     def _check_contents(self) -> None:
         doc = self._doc
         for number, block in self._blocks:
-            at, constants = block.offset + block.size - block.metadata_size, set[str]()
+            at = block.offset + block.size - block.metadata_size
+            constants = set[str]()
             try:
                 parse_metadata(doc.metadata(block), constant=constants.add)
             except ValueError as error:
@@ -296,13 +304,15 @@ class Verification:
     def _check_signatures(self, numbers: Sequence[int]) -> None:
         for number in numbers:
             block = self._doc.blocks[number]
-            where, at = f"block {number}", block.offset + layout.BLOCK_SIGNATURE_OFFSET
+            where = f"block {number}"
+            at = block.offset + layout.BLOCK_SIGNATURE_OFFSET
             with self._doc.source.message(block.signed_header, block.data_at, block.body_size) as message:
                 self._check_signature(where, block.signature, message, at)
 
     def _check_provenance(self) -> list[dict[str, Any]]:
         """Check the provenance except for the signatures of its entries. Return the entries."""
-        doc, at = self._doc, self._doc.header.provenance_at
+        doc = self._doc
+        at = self._doc.header.provenance_at
         try:
             entries = provenance.parse_after(doc.provenance, self._prefix.provenance_size)
         except ValueError as error:
@@ -311,7 +321,8 @@ class Verification:
         for position, message in provenance.chain_errors(entries, doc, self._prefix):
             self._report("provenance", f"provenance entry {position}", message, at)
         signer = [doc.security.get(name) for name in ("signer_id", "signer_did")]
-        last = self._last_entry = entries[-1] if entries else self._prefix.last_entry
+        last = entries[-1] if entries else self._prefix.last_entry
+        self._last_entry = last
         if last is not None and self._signed and [last["agent_id"], last["agent_did"]] != signer:
             self._report("provenance", "the last provenance entry", "was not made by the signer", at)
         return entries
@@ -337,7 +348,8 @@ def digest(doc: ParsedFile) -> bytes:
     Block headers are taken from the parsed copies: another thread that verifies a large block in place may be
     overwriting them in memory.
     """
-    source, end = doc.source, doc.source.size - FOOTER
+    source = doc.source
+    end = doc.source.size - FOOTER
     sha = hashlib.sha256(doc.header_raw)
     if all(block.size <= JOINED_UP_TO for block in doc.blocks):
         sha.update(source.view(FILE_HEADER, end - FILE_HEADER))

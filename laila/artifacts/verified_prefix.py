@@ -58,10 +58,12 @@ class VerifiedPrefix:
         self, document: ParsedFile, blocks: BlockSummary, last_entry: dict[str, Any] | None
     ) -> VerifiedPrefix | None:
         """Return the prefix that covers all of a verified document, or None if its file has changed since."""
-        body_hash, provenance_hash = self.body_hash.copy(), self.provenance_hash.copy()
+        body_hash = self.body_hash.copy()
+        provenance_hash = self.provenance_hash.copy()
         for block in document.blocks[self.blocks.count :]:
             # Another process can change a mapped file at any time, so the copy that is hashed is checked again.
-            data, metadata = bytes(document.data(block)), document.metadata(block)
+            data = bytes(document.data(block))
+            metadata = document.metadata(block)
             if content_hash(data, metadata) != block.content_hash:
                 return None
             for part in (block.header, data, metadata):

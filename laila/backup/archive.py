@@ -56,7 +56,9 @@ _MAGIC = b"laila backup "
 _FIRST_LINE = _MAGIC + b"1\n"
 _HEADER = struct.Struct("<HQ32s")
 _ENTRY_HEADER = struct.Struct("<8sQd?HH")
-_ENTRY, _RESERVED, _HASHED = "entry:", "entry:#", "entry:#sha256="
+_ENTRY = "entry:"
+_RESERVED = "entry:#"
+_HASHED = "entry:#sha256="
 _MAX_PLAIN_KEY = 500
 _ALIGNMENT = 64
 _PIECE = 2 << 20
@@ -101,7 +103,8 @@ class BackupWriter:
     """Writes one backup through `write`."""
 
     def __init__(self, write: Callable[[Buffer], object], store: str, signer: Signer) -> None:
-        self._write, self._signer = write, signer
+        self._write = write
+        self._signer = signer
         self._hash = hashlib.sha256()
         self._writers = set[tuple[str, str]]()
         self.summary = BackupSummary(store, signer.public_key.hex())
@@ -172,7 +175,8 @@ class VerifiedBackup:
     def __init__(
         self, file: IO[bytes], location: str, trust: TrustSet, progress: OnProgress = no_progress
     ) -> None:
-        self._file, self._location = file, location
+        self._file = file
+        self._location = location
         self._bytes_read = 0
         self._versions: dict[str, tuple[int, int, bytes]] = {}
         """The offset, size and SHA-256 of each name's version."""
@@ -186,11 +190,9 @@ class VerifiedBackup:
                 break
             encoded = self._read(name_size)
             hash.update(header + encoded)
-            name, offset, own_hash = (
-                encoded.decode(errors="replace"),
-                len(_FIRST_LINE) + self._bytes_read,
-                hashlib.sha256(),
-            )
+            name = encoded.decode(errors="replace")
+            offset = len(_FIRST_LINE) + self._bytes_read
+            own_hash = hashlib.sha256()
             for _, piece in self._pieces(size):
                 hash.update(piece)
                 own_hash.update(piece)
@@ -251,13 +253,15 @@ class VerifiedBackup:
         raise Corrupt(f"{self._location} is not a backup; name a file that `laila replicas backup` wrote")
 
     def _read_summary(self, size: int, sha256: str, trust: TrustSet) -> BackupSummary:
-        data, signature = self._read(size), self._read(_SIGNATURE_SIZE)
+        data = self._read(size)
+        signature = self._read(_SIGNATURE_SIZE)
         try:
             stated = json.loads(data)
             summary = BackupSummary(
                 **{field.name: stated[field.name] for field in fields(BackupSummary) if field.name in stated}
             )
-            key, certificate = raw_key(summary.signer), bytes.fromhex(summary.certificate)
+            key = raw_key(summary.signer)
+            certificate = bytes.fromhex(summary.certificate)
         except (BadValue, ValueError, TypeError, RecursionError) as error:
             raise self._damaged("its summary cannot be read") from error
         if not verify_signature(key, signature, _FIRST_LINE + data):

@@ -49,7 +49,8 @@ class VolumeSite(Site, Closable):
     ) -> None:
         if Directory(path).stored_identity() is not None:
             raise BadConfig(f"{path} is a replica; name it with --replica")
-        self._files = files = AgentFiles(path, trust, create=create)
+        files = AgentFiles(path, trust, create=create)
+        self._files = files
         self._metadata = files.root / METADATA_DIR
         self._other_stores = self._stores_below()
         self._certificates = CertificateFile(files.root)

@@ -127,7 +127,8 @@ def _show(artifact: Artifact, intact: bool, verdict: str) -> View:
 
 
 def _row(item: dict[str, Any]) -> dict[str, Any]:
-    content, text = item["content"], item["text"]
+    content = item["content"]
+    text = item["text"]
     count = len(text.encode("utf-8", "replace"))
     if isinstance(content, bytes | memoryview):
         count = memoryview(content).nbytes
@@ -142,7 +143,8 @@ def _log(artifact: Artifact, intact: bool, verdict: str) -> View:
     if not intact:
         lines = ["its history is not shown, because the artifact is damaged"]
         return {"provenance": [], "versions": []}, "", lines
-    entries, versions = artifact.provenance, artifact.history
+    entries = artifact.provenance
+    versions = artifact.history
     rows = []
     for entry in entries:
         signer, what, digest = (plain(entry[key]) for key in ("agent_id", "action", "block_hash"))

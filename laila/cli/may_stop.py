@@ -54,12 +54,15 @@ def may_stop(arguments: argparse.Namespace) -> int:
 
 
 def _wait(arguments: argparse.Namespace, method: str) -> dict[str, Any]:
-    code, since = "", time.monotonic()
+    code = ""
+    since = time.monotonic()
     deadline = since + (arguments.timeout or math.inf)
     while True:
-        answer, now = _ask(arguments, method), time.monotonic()
+        answer = _ask(arguments, method)
+        now = time.monotonic()
         if changed := answer["code"] != code:
-            code, since = answer["code"], now
+            code = answer["code"]
+            since = now
         if arguments.hook and now - since >= HOOK_TIMEOUTS.get(code, math.inf):
             return answer | {"may_stop": True}
         if code in _FINAL or now >= deadline:

@@ -55,13 +55,15 @@ def _snapshot(arguments: argparse.Namespace) -> dict[str, Any]:
 def health(arguments: argparse.Namespace) -> int:
     try:
         response = request(arguments, "/healthz" if arguments.live else "/readyz")
-        healthy, reasons = response.status == 200, response.body.decode("utf-8", "replace").strip()
+        healthy = response.status == 200
+        reasons = response.body.decode("utf-8", "replace").strip()
         if not arguments.live and response.status in (200, 503) and response.body.startswith(b"{"):
             reasons = "; ".join(map(str, response.json().get("reasons", [reasons])))
     except BadConfig:
         raise
     except LailaError as error:
-        healthy, reasons = False, str(error)
+        healthy = False
+        reasons = str(error)
     if arguments.json:
         show({"healthy": healthy, "reasons": [] if healthy else [reasons]})
     elif not healthy:
@@ -137,7 +139,8 @@ def _link_lines(node: dict[str, Any]) -> Iterator[str]:
 
 
 def _link_row(link: dict[str, Any], now: float) -> list[str]:
-    contact, rtt = link["last_contact"], link["rtt"]
+    contact = link["last_contact"]
+    rtt = link["rtt"]
     return [
         link["peer_name"] or link["peer_id"][:8],
         link["state"],

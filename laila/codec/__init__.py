@@ -100,7 +100,9 @@ def encode(value: Any, rewrite: Rewrite | None = None) -> Encoded:
 
 def _is_plain(value: Any) -> bool:
     """Whether a value has few items, only types that msgpack packs itself, and no large bytes."""
-    items, containers, count = [value], 0, 0
+    items = [value]
+    containers = 0
+    count = 0
     for item in items:  # the content of each container is appended, and checked in its turn
         if type(item) in ATOMS:
             continue
@@ -177,9 +179,11 @@ def _inherits(value: Any, encoder: Encoder, rewrite: Rewrite) -> bool:
 
 def _warn(text: str) -> None:
     """Attribute a warning to the first caller outside laila, so that Python shows it once for that line."""
-    level, frame = 1, sys._getframe()
+    level = 1
+    frame = sys._getframe()
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("laila."):
-        level, frame = level + 1, frame.f_back
+        level += 1
+        frame = frame.f_back
     warnings.warn(text, stacklevel=level)
 
 

@@ -217,7 +217,8 @@ def block_of(array: Any) -> tuple[str, memoryview]:
         return ("F" if array.flags.fnc else "C"), memoryview(b"")
     order = "C"
     if array.flags.fnc:
-        order, array = "F", array.T
+        order = "F"
+        array = array.T
     elif not array.flags.c_contiguous:
         array = array.copy(order="C")
     return order, memoryview(array.reshape(-1).view("u1"))

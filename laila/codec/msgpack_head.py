@@ -117,7 +117,8 @@ def count_items(head: bytes, enough: int) -> int:
 
 def tokens(head: bytes) -> Iterator[tuple[int, int]]:
     """Yield the number of tokens in each run, and the size of a string. Raises Corrupt for an invalid token."""
-    position, size = 0, len(head)
+    position = 0
+    size = len(head)
     while position < size:
         run = _RUN.match(head, position)
         if run is not None:

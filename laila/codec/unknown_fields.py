@@ -66,7 +66,8 @@ def merge(cls: type, parts: Sequence[Any], unknown: UnknownFields) -> list[Any]:
     if len(merged) > EXTRA and merged[EXTRA]:
         # They are stored as fields again, or the next old program would take them for ordinary extra values.
         names = type_registry.outdated.get(cls, ())
-        extra = merged[EXTRA] = dict(merged[EXTRA])
+        extra = dict(merged[EXTRA])
+        merged[EXTRA] = extra
         merged[FIELDS] = merged[FIELDS] | {name: extra.pop(name) for name in list(extra) if name in names}
     return merged
 

@@ -105,7 +105,8 @@ def current_owner() -> object:
         task = asyncio.current_task()
         if task is not None:
             return task
-    owner, thread = _thread_owner.get(), threading.current_thread()
+    owner = _thread_owner.get()
+    thread = threading.current_thread()
     if owner is None or owner.thread is not thread:
         owner = _MAIN if thread is _MAIN.thread else ThreadOwner(thread)
         _thread_owner.set(owner)

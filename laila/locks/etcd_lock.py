@@ -66,21 +66,26 @@ class EtcdHold(LeasedHold):
 
     def __init__(self, service: EtcdService, lock: Lock, shared: bool, purpose: str) -> None:
         super().__init__(service, lock, shared, purpose)
-        self.queue = queue = service.queue(lock)
+        queue = service.queue(lock)
+        self.queue = queue
         request_id = secrets.token_hex(12)
         self.key = f"{queue.first}{'r' if shared else 'x'}{request_id}"
         self._tombstone = {"key": to_base64(queue.ended + request_id)}
         self.lifetime = math.inf  # other holds renew the same lease
         self._conflicting = queue.writers if shared else queue.all
-        self._created = self._revision = 0
-        self._blocker = self._watched = ""
-        """The newest key that blocked this one at the last request, and at the last watch."""
+        self._created = 0
+        self._revision = 0
+        self._blocker = ""
+        """The newest key that blocked this one at the last request."""
+        self._watched = ""
+        """The blocking key that was last watched."""
 
     def try_acquire(self, queue: bool) -> int | None:
         self.since = time.time()
         if self.queued:
             return self._check_turn()
-        self.lease = lease = self.service.valid_lease()
+        lease = self.service.valid_lease()
+        self.lease = lease
         token = self._join(lease, queue)
         return self._check_turn() if token is None and self.queued else token
 
@@ -110,7 +115,8 @@ class EtcdHold(LeasedHold):
 
         Otherwise record the key that blocks it. If its own key was deleted, it will rejoin the queue.
         """
-        own, before = self._created, self._created - 1
+        own = self._created
+        before = self._created - 1
         newest = {"sort_target": "CREATE", "sort_order": "DESCEND", "limit": 1, "keys_only": True}
         reads: list[Any] = [
             {"request_range": {**self._conflicting, **newest, "max_create_revision": before}},
@@ -146,7 +152,8 @@ class EtcdHold(LeasedHold):
             deadline.sleep(WATCH_RETRY_INTERVAL)
         self._watched = self._blocker
         if self._blocker and (seconds := deadline.remaining(self.service.poll_interval)) > 0:
-            gateway, timeout = self.service.gateway, self.service.settings.timeout
+            gateway = self.service.gateway
+            timeout = self.service.settings.timeout
             gateway.wait(timeout, self._blocker, self._revision + 1, seconds)
 
     def query_loss(self, timeout: float) -> str:
@@ -220,11 +227,13 @@ class EtcdService(LockService):
             if lease is None or lease.remaining <= 0:
                 sent = now()
                 id, ttl = self.gateway.grant(self.settings.timeout, math.ceil(self.settings.ttl))
-                self.lease = lease = EtcdLease(id, sent, ttl)
+                lease = EtcdLease(id, sent, ttl)
+                self.lease = lease
             return lease
 
     def renew(self, requests: list[EtcdHold], timeout: float) -> None:
-        lease, sent = self.lease, now()
+        lease = self.lease
+        sent = now()
         if lease is None:
             return
         if lease.remaining > 0 and self.gateway.renew(timeout, lease.id):

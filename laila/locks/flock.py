@@ -127,7 +127,8 @@ class FlockService(LockService):
         with self._mutex:
             state = self._states.get(name)
             if state is None:
-                state = self._states[name] = LockFileState(name, self._directory, self.node)
+                state = LockFileState(name, self._directory, self.node)
+                self._states[name] = state
             self._recent[name] = state
             self._recent.move_to_end(name)
             old = self._recent.popitem(last=False)[1] if len(self._recent) > _MAX_CACHED_NAMES else None
@@ -180,7 +181,8 @@ class FlockService(LockService):
             state.release(file)
             raise
         hold = FlockHold(lock, token, shared, since, purpose)
-        hold.file, hold.guard = file, self._guard
+        hold.file = file
+        hold.guard = self._guard
         return hold
 
     def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:

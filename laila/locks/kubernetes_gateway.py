@@ -111,7 +111,8 @@ class KubernetesGateway:
 
     def replace(self, timeout: float, body: Mapping[str, Any]) -> Object | None:
         """Replace the object and return it; None when it has changed since `body` was read."""
-        replace, name = self._api.replace_namespaced_custom_object, body["metadata"]["name"]
+        replace = self._api.replace_namespaced_custom_object
+        name = body["metadata"]["name"]
         return self._call(timeout, replace, (404, 409), name=name, body=body)
 
     def watch(self, timeout: float, name: str, version: int, seconds: int) -> Any:
@@ -172,7 +173,8 @@ class KubernetesGateway:
         **arguments: Any,
     ) -> Object | None:
         """Return the answer, or None for a status in `race_statuses`, which means a lost race."""
-        until, may_retry = now() + timeout, True
+        until = now() + timeout
+        may_retry = True
         while True:
             remaining = max(until - now(), 0.01)
             try:
@@ -186,7 +188,8 @@ class KubernetesGateway:
                 failure = self.server.cannot_lock(error, self._reason(error))
                 pause = _pause(error) if status in _BUSY else remaining
                 if may_retry and not status:  # an idle connection may have been closed: try a new one, once
-                    may_retry, pause = False, 0.0
+                    may_retry = False
+                    pause = 0.0
             if now() + pause >= until:
                 raise failure
             time.sleep(pause)

@@ -96,7 +96,8 @@ class KubernetesHold(LeasedHold):
                 alive = alive.with_token(self.request_id, version, self.next_beat(), time.time())
             return None if alive == state else alive
 
-        use_cached, self._state = self._state is not None, None
+        use_cached = self._state is not None
+        self._state = None
         self._serial = cache.serial
         state, version = cache.change(self.service.settings.timeout, update, use_cached=use_cached)
         self._state = state
@@ -110,7 +111,8 @@ class KubernetesHold(LeasedHold):
 
     def wait_for_turn(self, deadline: Deadline) -> None:
         """Wait until the object has changed, or an entry before this one may be dead."""
-        cache, service = self.cache, self.service
+        cache = self.cache
+        service = self.service
         longest = max(
             0.01, cache.time_to_expiry(self._state or QueueState(), self.request_id, self.shared) + 0.01
         )
@@ -172,7 +174,8 @@ class KubernetesService(LockService):
         with self._mutex:
             cache = self._caches.get(full_name)
             if cache is None:
-                cache = self._caches[full_name] = LeaseCache(self.gateway, full_name)
+                cache = LeaseCache(self.gateway, full_name)
+                self._caches[full_name] = cache
             self._caches.move_to_end(full_name)
             if len(self._caches) > MAX_CACHED_LEASES:
                 oldest = next(iter(self._caches))
@@ -187,7 +190,8 @@ class KubernetesService(LockService):
         cache = self.cache(lock.name)
         state = cache.refresh(self.settings.timeout)
         state = state.without(cache.expired_entries(state))
-        writer, readers = state.writer(), state.readers()
+        writer = state.writer()
+        readers = state.readers()
         others = f"{len(readers)} shared holders, one is {readers[0].holder()}" if readers else ""
         return writer.holder() if writer else None, others
 

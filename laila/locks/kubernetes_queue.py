@@ -32,7 +32,8 @@ from typing import Any
 
 from laila.locks.callers import Holder
 
-NAME, QUEUE = "laila/lock", "laila/queue"
+NAME = "laila/lock"
+QUEUE = "laila/queue"
 LABELS = {"app.kubernetes.io/managed-by": "laila", "app.kubernetes.io/component": "lock"}
 MAX_BYTES = 200_000
 """Maximum bytes of a queue: Kubernetes allows 256 KiB for all annotations.
@@ -64,10 +65,8 @@ class QueueEntry:
         request_id, mode, beat, seconds, token, node, host, pid, since, purpose = row
         if mode not in ("x", "r") or int(seconds) < 1:
             raise ValueError(f"not a queue entry: {row}")
-        texts, numbers = (
-            (str(request_id), str(node), str(host), str(purpose)),
-            (int(beat), int(seconds), int(token)),
-        )
+        texts = (str(request_id), str(node), str(host), str(purpose))
+        numbers = (int(beat), int(seconds), int(token))
         return cls(texts[0], mode == "r", *numbers, texts[1], texts[2], int(pid), float(since), texts[3])
 
     def row(self) -> list[Any]:

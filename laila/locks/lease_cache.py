@@ -32,7 +32,8 @@ from laila.locks.leases import now
 
 WATCH_SECONDS = 20
 """The duration of one watch. The thread ends after a watch when no waiter is left."""
-POLL_INTERVAL, FALLBACK_POLL_INTERVAL = 5.0, 0.5
+POLL_INTERVAL = 5.0
+FALLBACK_POLL_INTERVAL = 0.5
 INITIAL_BACKOFF = 0.02
 """Maximum seconds before the next try after a lost race; it doubles each time, up to sixteen times that."""
 
@@ -58,7 +59,9 @@ class LeaseCache:
         self._seen: dict[str, tuple[int, float]] = {}
         self._write_lock = threading.Lock()
         self._waiters = 0
-        self._watching = self._watch_connected = self._closed = False
+        self._watching = False
+        self._watch_connected = False
+        self._closed = False
         self._response: Any = None
 
     # --- reading and changing
@@ -78,7 +81,8 @@ class LeaseCache:
         succeeded even if this raises.
         """
         until = now() + timeout
-        backoff, current = INITIAL_BACKOFF, False
+        backoff = INITIAL_BACKOFF
+        current = False
         with contextlib.ExitStack() as stack:
             # Threads take turns, to avoid lost races between them. Correctness does not depend on it.
             if self._write_lock.acquire(timeout=timeout):
@@ -88,7 +92,9 @@ class LeaseCache:
                     self.refresh(max(until - now(), 0.01))
                     current = True
                 with self.changed:
-                    lease, state, version = self._lease, self.state, self.version
+                    lease = self._lease
+                    state = self.state
+                    version = self.version
                 if lease is None and create:
                     self._create(max(until - now(), 0.01))
                     current = True
@@ -143,7 +149,10 @@ class LeaseCache:
             if not self._known or version != self.version or (lease is None) != (self._lease is None):
                 self.serial += 1
                 self.changed.notify_all()
-            self._lease, self.state, self.version, self._known = lease, state, version, True
+            self._lease = lease
+            self.state = state
+            self.version = version
+            self._known = True
             seen = self._seen
             self._seen = {
                 entry.request_id: seen[entry.request_id]
@@ -229,7 +238,9 @@ class LeaseCache:
     def _read_watch(self, version: int) -> None:
         response = self._gateway.watch(POLL_INTERVAL, self.name, version, WATCH_SECONDS)
         with self.changed:
-            self._response, closed, self._watch_connected = response, self._closed, True
+            self._response = response
+            closed = self._closed
+            self._watch_connected = True
         try:
             if closed:
                 response.close()
@@ -241,4 +252,5 @@ class LeaseCache:
                     self._store(lease if exists else None, unless=-1)
         finally:
             with self.changed:
-                self._response, self._watch_connected = None, False
+                self._response = None
+                self._watch_connected = False

@@ -152,7 +152,8 @@ class LeasedHold(Hold):
 
     def __init__(self, service: LeaseBackend, lock: Lock, shared: bool, purpose: str) -> None:
         super().__init__(lock, 0, shared, 0.0, purpose)
-        self.service, ttl = service, service.ttl  # read once: etcd may set another one meanwhile
+        self.service = service
+        ttl = service.ttl  # read once: etcd may set another one meanwhile
         self.lease = Lease(now() - ttl, ttl)  # not valid yet
         self.queued = False
         """Whether it may be in the server's queue."""
@@ -181,7 +182,8 @@ class LeasedHold(Hold):
     @contextlib.contextmanager
     def asking(self, client: RetryingClient) -> Iterator[None]:
         """Set `in_doubt` unless the message that the block sends is answered at the first attempt."""
-        unanswered, earlier = client.unanswered, self.in_doubt
+        unanswered = client.unanswered
+        earlier = self.in_doubt
         self.in_doubt = True
         yield
         self.in_doubt = earlier or client.unanswered != unanswered
@@ -241,7 +243,8 @@ class LeaseKeeper:
                     break
                 request.wait_for_turn(deadline)
             else:
-                request.token, request.held = token, True
+                request.token = token
+                request.held = True
                 return request
         except BaseException:
             self.release_later(request)

@@ -56,7 +56,8 @@ def parse_proc_locks(lines: list[str], device: int, inode: int) -> tuple[int, se
     The lines are like `1: FLOCK  ADVISORY  WRITE 4711 08:01:131 0 EOF`; those with `1: -> FLOCK ...` are waiters.
     """
     file_id = f"{os.major(device):02x}:{os.minor(device):02x}:{inode}"
-    exclusive, shared = 0, set[int]()
+    exclusive = 0
+    shared = set[int]()
     for line in lines:
         fields = line.split()
         if len(fields) < 6 or fields[1] != "FLOCK" or fields[5] != file_id or not fields[4].isdigit():
@@ -74,7 +75,10 @@ YIELD_TIME = 0.00005
 """Seconds that waiters get to go first after a release: about the time that waking up takes."""
 RETRY_INTERVAL = 0.25
 """Seconds after which a waiter tries by itself, and checks whether it was cancelled or its service closed."""
-_FIRST_POLL, _LONGEST_POLL = 0.001, 0.02  # seconds between two tries of a waiter that polls
+_FIRST_POLL = 0.001
+"""Seconds between the first two tries of a waiter that polls."""
+_LONGEST_POLL = 0.02
+"""The longest pause of a waiter that polls, in seconds."""
 _FIRST_YIELD = 0.0002  # seconds until a reader first looks whether the writer before it was served
 _MAX_ATTEMPTS = 100  # attempts when the lock file is removed or replaced each time
 _MAX_IDLE_FILES = (
@@ -98,7 +102,8 @@ class LockFileState:
         self._directory = directory
         self._path = f"{directory.path}/{name}.lock"
         self._node = node
-        self._slice_ends = self._released_at = 0.0
+        self._slice_ends = 0.0
+        self._released_at = 0.0
         self._last_content: bytes | None = None  # the last record that this process wrote, and its token
         self._last_token = 0
         self._template = b""
@@ -230,7 +235,8 @@ class LockFileState:
         """Let a reader wait while a writer waits. Return False if that writer is still first at the deadline."""
         if not deadline.expired and self._is_held_exclusively():
             return True  # the kernel's queue decides which request is next
-        before, pause = self._peek(), _FIRST_YIELD
+        before = self._peek()
+        pause = _FIRST_YIELD
         while self._has_waiters() and self._peek() == before:
             writers = self._heartbeat.observe()
             if writers is Writers.STALLED:
@@ -258,7 +264,8 @@ class LockFileState:
 
     def _poll(self, shared: bool) -> LockFile:
         """Do what `block` does by trying repeatedly. A wait in the kernel would stop all greenlets, the holder too."""
-        pause, never = _FIRST_POLL, threading.Event()  # it yields even where `time` was not patched
+        pause = _FIRST_POLL
+        never = threading.Event()  # it yields even where `time` was not patched
         while (file := self._try(shared)) is None:
             if self.closed:
                 raise LockUnavailable(f"the service of the lock {self.name!r} was closed; connect again")

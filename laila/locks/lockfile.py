@@ -125,7 +125,8 @@ class LockFile:
     )
 
     def __init__(self, fd: int, write_errno: int, path: str, record_lock: RecordLock | None = None) -> None:
-        self.fd, self.record_lock = fd, record_lock
+        self.fd = fd
+        self.record_lock = record_lock
         self.write_errno = write_errno
         self.at_gate = False  # whether its holder is still visible at the gate file
         status = os.fstat(fd)
@@ -269,7 +270,8 @@ class LockDirectory:
             return
         with contextlib.suppress(StorageError):  # without /proc the mounts are not known
             mount = mount_of(self.path)
-            point, self.networked = mount.point, not mount.one_kernel
+            point = mount.point
+            self.networked = not mount.one_kernel
             self.on_smb = mount.fstype in SMB
             if self._mount_point not in ("", point) and Path(self._mount_point).is_relative_to(point):
                 raise LockUnavailable(
@@ -287,10 +289,8 @@ def unavailable(path: str, error: OSError) -> LockUnavailable:
         text = f"{path} cannot be locked, because it is read-only for this process ({reason})"
         remedy = "get write permission, or read artifacts without a lock"
     elif error.errno in (errno.ENOENT, errno.ENOTDIR):
-        text, remedy = (
-            f"the directory {directory} does not exist ({reason})",
-            "create it, or mount the volume",
-        )
+        text = f"the directory {directory} does not exist ({reason})"
+        remedy = "create it, or mount the volume"
     elif error.errno in _NO_LOCKS:
         text = f"{path} cannot be locked: this volume does not support flock ({reason})"
         remedy = "use another lock service: redis://, etcd:// or postgresql://"
@@ -298,7 +298,8 @@ def unavailable(path: str, error: OSError) -> LockUnavailable:
         text = f"{path} cannot be locked: another machine keeps removing it, or it is no longer exported ({reason})"
         remedy = "check the mount, then try again"
     elif error.errno == errno.ELOOP:
-        text, remedy = f"{path} is a symbolic link", "remove it: a lock file must be a regular file"
+        text = f"{path} is a symbolic link"
+        remedy = "remove it: a lock file must be a regular file"
     elif error.errno in (errno.ENOSPC, errno.EDQUOT):
         text = f"the volume of {directory} is full ({reason})"
         remedy = "free some space: a lock stores its token there"

@@ -110,7 +110,8 @@ class PostgresService(LockService):
         self.settings, address = ServerSettings.parse(url, options)
         super().__init__(node)
         client_library("the postgresql lock service", "psycopg", "postgres")
-        ttl, timeout = self.settings.ttl, self.settings.timeout
+        ttl = self.settings.ttl
+        timeout = self.settings.timeout
         self.sessions = PostgresSessions(
             address, timeout=timeout, silence=ttl, max_idle=MAX_IDLE_CONNECTIONS, prepare=self._prepare
         )
@@ -196,7 +197,9 @@ class PostgresService(LockService):
         )
         session.held = True
         hold = PostgresHold(lock, token, shared, since, purpose)
-        hold._service, hold._session, hold._session_lock = self, session, threading.Lock()
+        hold._session_lock = threading.Lock()
+        hold._service = self
+        hold._session = session
         hold._ended = threading.Event()
         if not session.owns_backend:
             threading.Thread(target=hold._renew, name="laila-lock-lease", daemon=True).start()

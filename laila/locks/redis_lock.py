@@ -182,7 +182,9 @@ class RedisHold(LeasedHold):
         self._retry_at = 0.0
 
     def try_acquire(self, queue: bool) -> int | None:
-        sent, self.since, self.queued = now(), time.time(), queue
+        sent = now()
+        self.since = time.time()
+        self.queued = queue
         record = json.dumps(holder_record(self.service.node, self.since, self.purpose))
         with self.asking(self.service.client):
             granted, number = self.service.run(

@@ -124,7 +124,8 @@ class WaiterThread:
         request = Future[LockFile]()
         with self._changed:
             self._requests[request] = shared
-            start, self._running = not self._running, True
+            start = not self._running
+            self._running = True
             self._changed.notify()
         if start:
             threading.Thread(target=self._run, name=f"laila-flock {self._name}", daemon=True).start()

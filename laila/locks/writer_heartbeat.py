@@ -26,7 +26,8 @@ INTERVAL = 0.25
 STALLED_AFTER = 3.0
 """Seconds without a beat after which readers stop waiting."""
 _CLOCK_MARGIN = 60.0  # seconds
-_WAITING, _ENDED = b"waiting ", b"ended   "
+_WAITING = b"waiting "
+_ENDED = b"ended   "
 
 
 class Writers(Enum):
@@ -45,7 +46,8 @@ class WriterHeartbeat:
         self._path = path
         self._changed = threading.Condition()
         self._writers = 0
-        self._running = self._closed = False
+        self._running = False
+        self._closed = False
         self._seen: tuple[bytes, float] | None = None
 
     def __enter__(self) -> None:
@@ -61,7 +63,9 @@ class WriterHeartbeat:
 
     def observe(self) -> Writers:
         """Read the file, and compare it with what this service has seen before."""
-        (beat, age), now, seen = self._read(), time.monotonic(), self._seen
+        beat, age = self._read()
+        now = time.monotonic()
+        seen = self._seen
         if beat.startswith(_WAITING) and age >= STALLED_AFTER:
             return Writers.STALLED
         if seen is None or seen[0] != beat:

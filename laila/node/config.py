@@ -82,7 +82,8 @@ def _read_file(path: Path) -> dict[str, RawSetting]:
         text = read_text(path, "check --config or LAILA_CONFIG", MAX_FILE_BYTES)
     except BadConfig as error:
         raise BadConfig(f"the config file {error}") from error
-    values, lines = parse_toml(text, str(path)), key_lines(text)
+    values = parse_toml(text, str(path))
+    lines = key_lines(text)
     return {name: RawSetting(value, str(path), path.parent, lines) for name, value in values.items()}
 
 
@@ -262,7 +263,8 @@ class NodeConfig:
     places: Mapping[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        item, other = self.listen, self.status
+        item = self.listen
+        other = self.status
         same_host = item.host == other.host or item.wildcard or other.wildcard
         if other.port and item.port == other.port and same_host:
             raise self.problem(

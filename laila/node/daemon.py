@@ -80,7 +80,10 @@ class Daemon:
 
         Raises BadConfig if the node cannot run here. `close` then stops the parts that were started.
         """
-        config, state, undo, secrets = self.config, self.state, self._undo, self._secrets
+        config = self.config
+        state = self.state
+        undo = self._undo
+        secrets = self._secrets
         with _attribute_errors(config, "status"):
             pages = routes(state) | {
                 "/may-stop": self._stop_guard.route(secrets.keyring),
@@ -110,7 +113,8 @@ class Daemon:
             state.replicated_pools = dict(self._serve_replicated_pools(policy))
             add_spools(config, policy, state.replicated_pools)
         state.policy = policy
-        state.directories, state.volumes = tuple(_data_directories(config)), config.volumes
+        state.directories = tuple(_data_directories(config))
+        state.volumes = config.volumes
         state.read_only_volumes = tuple(_read_only_volumes(config))
         state.listen = str(ListenAddress(config.listen.host, connection.port))
         dial = partial(policy.communication.maintain, secret=secrets.keyring)
@@ -119,7 +123,8 @@ class Daemon:
         )
         undo.callback(discovery.close)
         discovery.start()
-        state.discovery, state.await_names = discovery, config.await_names == "yes"
+        state.discovery = discovery
+        state.await_names = config.await_names == "yes"
         self._follow_statefulset()
         for served in state.replicas:
             maintenance.callback(served.end)
@@ -204,7 +209,8 @@ class Daemon:
         return members
 
     def _follow_statefulset(self) -> None:
-        name, state = self.config.statefulset, self.state
+        name = self.config.statefulset
+        state = self.state
         if name is None or not state.replicas:
             return
         from laila.node.scaling import PodAddresses, Scaler, ScaleReader  # few nodes need these
@@ -228,7 +234,8 @@ class Daemon:
             policy.services.offer("volume", service)
 
     def _listen(self, policy: Policy) -> Listener:
-        listen, advertise = self.config.listen, self.config.advertise
+        listen = self.config.listen
+        advertise = self.config.advertise
         with _attribute_errors(self.config, "listen"):
             connection = Listener(
                 host=listen.host,
@@ -286,7 +293,8 @@ def _read_only_volumes(config: NodeConfig) -> Iterator[Path]:
     for volume in config.volumes:
         from laila.system.files.mounts import mount_of  # few nodes need it
 
-        status, mount = volume.stat(), mount_of(volume)
+        status = volume.stat()
+        mount = mount_of(volume)
         is_local = mount.one_kernel and mount == mount_of(config.state_dir or "/")
         is_foreign = status.st_uid != os.getuid() and not status.st_mode & stat.S_IWGRP
         if is_local and is_foreign and (problem := write_problem(volume)):

@@ -72,7 +72,8 @@ class Discovery:
         """Stop lookups and dialers. The policy closes the links that are up. Idempotent."""
         self._stop.set()
         with self._lock:
-            dialers, self._targets = list(self._targets.values()), {}
+            dialers = list(self._targets.values())
+            self._targets = {}
         for dialer in dialers:
             self._forget(dialer)
         if self._thread is not None:
@@ -108,7 +109,8 @@ class Discovery:
     def view(self) -> list[dict[str, Any]]:
         """Items for the status page: one per dialed address, and one per name without an answer."""
         with self._lock:
-            targets, unresolved = dict(self._targets), dict(self._unresolved)
+            targets = dict(self._targets)
+            unresolved = dict(self._unresolved)
         views = [
             {
                 "peer": str(source),

@@ -170,7 +170,8 @@ class HttpServer:
         match = _REQUEST_LINE.fullmatch(head.partition(b"\r\n")[0])
         if not match:
             return _text(400, "not a valid HTTP/1 request")
-        method, path = match[1].decode(), match[2].decode().partition("?")[0]
+        method = match[1].decode()
+        path = match[2].decode().partition("?")[0]
         client.head_only = method == "HEAD"
         route = self._routes.get(path)
         if method == "POST" and route is not None and route.post is not None:
@@ -178,7 +179,8 @@ class HttpServer:
                 return _text(403, f"POST {path} is allowed only on the node's own host, or in its container")
             if route.keyring is None or not self._is_authorized(head, route.keyring):
                 return _text(401, self._challenge, {"WWW-Authenticate": f"Laila {self._challenge}"})
-            path, route = f"{path} (POST)", Route(route.post, route.slow)
+            path = f"{path} (POST)"
+            route = Route(route.post, route.slow)
         elif method not in ("GET", "HEAD"):
             return _text(405, "only GET and HEAD are allowed", {"Allow": "GET, HEAD"})
         if route is None:

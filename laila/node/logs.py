@@ -46,7 +46,8 @@ class LinkLog:
     def flush(self) -> None:
         """Log the events since the last call."""
         with self._lock:
-            pending, refused = list(self._pending), self._refused
+            pending = list(self._pending)
+            refused = self._refused
             self._pending.clear()
             self._refused = Counter()
         for at, kind, fields in pending:

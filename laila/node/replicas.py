@@ -97,7 +97,8 @@ class ServedReplica:
         from laila.replication.remote import OWN, RemoteTransport
         from laila.replication.service import ReplicaService
 
-        self.name, self.path = config.name, config.path.absolute()
+        self.name = config.name
+        self.path = config.path.absolute()
         self.service = ReplicaService(
             self.path, policy, secret, node_address(advertise, self.name) if advertise else ""
         )
@@ -205,7 +206,8 @@ class ServedReplica:
         while not self._stopped.wait(timeouts.ANSWER if self.client.transport.store else timeouts.TICK * 2):
             try:
                 if self.client.transport.store and self.status()["last_index"]:
-                    self.service.creation_refusal, self.service.known_members = "", ()
+                    self.service.creation_refusal = ""
+                    self.service.known_members = ()
                     self._scrub_if_due()
                 else:
                     self._look_for_store(discovery)
@@ -282,7 +284,8 @@ class ServedReplica:
 def _member_view(status: dict[str, Any], id: str, address: str, voter: bool) -> dict[str, Any]:
     """Describe a member as this node sees it. Only the leader knows how far the others are behind."""
     follower = status["followers"].get(id, {})
-    lag, error = follower.get("lag"), follower.get("problem") or status["cannot_reach"].get(address)
+    lag = follower.get("lag")
+    error = follower.get("problem") or status["cannot_reach"].get(address)
     if error:
         state = UNREACHABLE
     elif not voter:
@@ -290,6 +293,8 @@ def _member_view(status: dict[str, Any], id: str, address: str, voter: bool) -> 
     else:
         state = BEHIND if follower.get("behind") else OK
     if id == status["id"]:
-        state, lag, error = status["state"], status["lag"], status["reason"]
+        state = status["state"]
+        lag = status["lag"]
+        error = status["reason"]
     flags = {"here": id == status["id"], "leader": id == status["leader"], "voter": voter}
     return {"id": id, "where": address, **flags, "state": state, "lag": lag, "error": error or None}

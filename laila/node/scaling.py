@@ -46,7 +46,8 @@ class ScaleReader:
     """
 
     def __init__(self, name: str, environ: Mapping[str, str], account: Path = SERVICE_ACCOUNT) -> None:
-        self._name, self._account = name, account
+        self._name = name
+        self._account = account
         try:
             self._server = environ["KUBERNETES_SERVICE_HOST"], int(environ["KUBERNETES_SERVICE_PORT"])
             namespace = (account / "namespace").read_text().strip()
@@ -96,7 +97,9 @@ class PodAddresses:
         if advertise is None or not match:
             raise BadConfig(f"`advertise` must be this pod's DNS name, such as {name}-0.SERVICE:7400")
         self.ordinal = int(match[1])
-        self._name, self._domain, self._port = name, match[2], advertise.port
+        self._name = name
+        self._domain = match[2]
+        self._port = advertise.port
 
     def first(self, count: int) -> list[ListenAddress]:
         return [ListenAddress(f"{self._name}-{number}{self._domain}", self._port) for number in range(count)]
@@ -132,7 +135,8 @@ class Scaler:
 
     def unplaced(self) -> list[str]:
         """Describe the other pods whose names do not resolve. A node may be waiting for them."""
-        served, others = self._replicas[0], self._pods.first(self._count)
+        served = self._replicas[0]
+        others = self._pods.first(self._count)
         del others[self._pods.ordinal : self._pods.ordinal + 1]
         pods = [
             address.host.partition(".")[0]
@@ -156,7 +160,8 @@ class Scaler:
     def reconcile(self) -> None:
         """Read the scale, and change the members if this node leads. Raises a LailaError."""
         try:
-            self._count = count = self._read_scale()
+            count = self._read_scale()
+            self._count = count
         except LailaError:
             self._failing_since = self._failing_since or time.monotonic()
             if time.monotonic() - self._failing_since > SCALE_TTL:

@@ -71,7 +71,8 @@ class NodeSecrets:
         self._replica_error: str | None = None
         self._volume_errors: dict[str, str] = {}
         self._renewals: dict[str, TableRenewal] = {}
-        self._stopped, self._wake = threading.Event(), threading.Event()
+        self._stopped = threading.Event()
+        self._wake = threading.Event()
         self._threads: list[threading.Thread] = []
 
     def start(self, node: NodeStatus) -> None:
@@ -152,7 +153,8 @@ class NodeSecrets:
 
     def _certify(self, node: NodeStatus) -> None:
         with self._lock:
-            changes, secrets = self._changes, self.trusted.secrets
+            changes = self._changes
+            secrets = self.trusted.secrets
         if len(secrets) == 1:
             self._renewals.clear()
             return
@@ -162,7 +164,8 @@ class NodeSecrets:
             str(volume): error for volume in self._volumes if (error := _certify_volume(volume, secrets))
         }
         with self._lock:
-            self._certified, self._volume_errors = changes, errors
+            self._certified = changes
+            self._volume_errors = errors
             if changes == self._changes:
                 self.trusted.replace(self.keyring.secrets)
 

@@ -108,7 +108,8 @@ def disk_problems(directories: Iterable[Path]) -> list[str]:
     problems: dict[int, str] = {}
     for directory in directories:
         try:
-            device, usage = directory.stat().st_dev, os.statvfs(directory)
+            device = directory.stat().st_dev
+            usage = os.statvfs(directory)
         except OSError:
             continue
         free = usage.f_bavail * usage.f_frsize
@@ -128,7 +129,8 @@ def disk_problems(directories: Iterable[Path]) -> list[str]:
 
 def write_problem(volume: Path) -> str:
     """Say why this process cannot write to a shared volume; empty if it can. May block, and raises OSError."""
-    usage, status = os.statvfs(volume), volume.stat()
+    usage = os.statvfs(volume)
+    status = volume.stat()
     if usage.f_flag & os.ST_RDONLY:
         reason = "it is mounted read-only; mount it read-write"
     elif not os.access(volume, os.R_OK | os.W_OK | os.X_OK):
@@ -232,7 +234,8 @@ class NodeStatus:
         """The complete status as plain JSON values. May wait for the disks of the pools."""
         policy = self.policy
         silent, unwritable = self._probe_volumes()
-        reasons, pools = self._reasons(silent, unwritable), {} if policy is None else policy.memory.pools
+        reasons = self._reasons(silent, unwritable)
+        pools = {} if policy is None else policy.memory.pools
         return {
             "name": self.name,
             "id": None if policy is None else policy.global_id,
@@ -264,7 +267,8 @@ class NodeStatus:
 
 def routes(state: NodeStatus) -> dict[str, Route]:
     """The pages of the status port."""
-    page, metrics = Path(__file__).with_name("page.html").read_bytes(), Metrics(state)
+    page = Path(__file__).with_name("page.html").read_bytes()
+    metrics = Metrics(state)
     return {
         "/": Route(lambda: Response(page, "text/html; charset=utf-8", headers=_PAGE_HEADERS)),
         "/healthz": Route(lambda: Response(b"ok\n")),
@@ -328,7 +332,8 @@ class Metrics:
         """Compute all metrics. The registry calls this for each scrape."""
         from prometheus_client.core import InfoMetricFamily
 
-        node, policy = self.state.document(), self.state.policy
+        node = self.state.document()
+        policy = self.state.policy
         build = {"version": node["version"], "python": platform.python_version()}
         yield InfoMetricFamily("laila_build", "Versions of laila and Python.", value=build)
         yield _metric(

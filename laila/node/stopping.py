@@ -30,8 +30,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("laila.node")
 
-STAYING, WAITING, STOPPING = "staying", "waiting", "stopping"
-"""The intents that a node reports to its peers."""
+# The intents that a node reports to its peers.
+STAYING = "staying"
+WAITING = "waiting"
+STOPPING = "stopping"
+
 RESERVATION = 60.0
 """Seconds for which a node that was allowed to stop counts as stopped."""
 WAITING_LEASE = 10.0
@@ -142,7 +145,8 @@ class StopGuard:
 
     def report(self, clients: Sequence[str]) -> dict[str, str]:
         """Return this node's intent, and why it cannot cover for a node with these clients, or ""."""
-        now, (intent, expires) = time.monotonic(), self._intent
+        now = time.monotonic()
+        intent, expires = self._intent
         if self._node.phase == "draining" or now < self._reserved_until:
             intent = STOPPING
         elif now >= expires:

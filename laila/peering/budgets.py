@@ -25,13 +25,18 @@ VALUE_COST = 384
 """Bytes of Python objects for each value of a request while it is served, such as an id or a head."""
 _TEXT_COPIES = 4
 """An id is copied when it is resolved and encoded for a backend, and one wide character makes it this much larger."""
-_ROW_COST, _ROW_COPIES, _IN_TRANSACTION = 1200, 5, 64 * 1024
-"""Measured: the bytes for each row of a transaction, and the copies of a value that is small enough to be in it."""
+_ROW_COST = 1200
+"""Bytes of memory for each row of a transaction, as measured."""
+_ROW_COPIES = 5
+"""How many copies exist of a value that travels in its transaction, as measured."""
+_IN_TRANSACTION = 64 * 1024
+"""The size of the largest value that travels in its transaction, in bytes."""
 _KEY_COPIES = 12
 """Measured too. An id is both the key and the label of its row, in the log, the table and each member's message."""
 _ALLOWANCE = 4 * MIB
 """Bytes that every request may take, so that a small `max_body` still admits a few thousand entries."""
-_PACE_INTERVAL, _LINK_CHECK_INTERVAL = 0.002, 0.1
+_PACE_INTERVAL = 0.002
+_LINK_CHECK_INTERVAL = 0.1
 _STEP = 64 * 1024
 """Bytes that a read claims in advance, so that it need not ask again for each small record."""
 
@@ -106,10 +111,15 @@ class _Read:
     """Counts the bytes that one call reads, also in helper threads. Without a deadline, its thread must not wait."""
 
     def __init__(self, memory: MemoryBudget, limits: Limits, link: Multiplexer, pool: str) -> None:
-        self._memory, self._limits, self._link, self._pool = memory, limits, link, pool
+        self._memory = memory
+        self._limits = limits
+        self._link = link
+        self._pool = pool
         self._deadline = time.monotonic() + limits.request_timeout if may_wait() else None
         self._lock = threading.Lock()
-        self._size = self._needed = self._claimed = 0
+        self._size = 0
+        self._needed = 0
+        self._claimed = 0
         self._claim: Claim | None = None
         self._ended = False
 
@@ -141,7 +151,8 @@ class _Read:
                     self._claim.release()
                 # Doubling keeps the number of attempts small.
                 self._needed = min(2 * self._needed, self._limits.max_body)
-                self._claim, self._claimed = self._wait_for_room(self._deadline), self._needed
+                self._claim = self._wait_for_room(self._deadline)
+                self._claimed = self._needed
 
     def _count(self, size: int | None) -> None:
         if size is None:

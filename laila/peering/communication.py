@@ -260,7 +260,8 @@ class Communication(Completable):
             )
             if not listeners:
                 raise BadConfig(f"no policy of this process listens as {address}; call its listen() first")
-            host, port = listeners[0].host, listeners[0].port
+            host = listeners[0].host
+            port = listeners[0].port
         else:
             host, port = _split_uri(uri, "tcp://host:7400")
         peer_id = self.add_tcpip_peer(host, port, secret, timeout=timeout)
@@ -334,7 +335,8 @@ class Communication(Completable):
     def remove_peer(self, peer_id: str) -> None:
         """Close the link to a peer and stop dialing it. Raises UnknownPeer."""
         peer = self.peers[peer_id]
-        address, failover, peer._failover = peer.failover_address, peer._failover, None
+        address = peer.failover_address
+        failover, peer._failover = peer._failover, None
         if failover is not None:
             failover.close()
         dialers = [
@@ -406,7 +408,8 @@ class Communication(Completable):
 
     def abandon(self) -> None:
         """Release all links in a forked child: it has no I/O thread, and the links belong to the parent."""
-        self._closed = self.forked = True
+        self._closed = True
+        self.forked = True
         if self._reactor is not None:
             self._reactor.stopping = True  # under gevent the thread is a greenlet, which the child has too
         self._reactor = None
@@ -435,7 +438,8 @@ class Communication(Completable):
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Keep the I/O thread from serving anything during the block."""
-        waiting, resumed = threading.Event(), threading.Event()
+        waiting = threading.Event()
+        resumed = threading.Event()
 
         def wait() -> None:
             waiting.set()

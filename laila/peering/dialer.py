@@ -71,7 +71,8 @@ class Dialer:
         first: Future | None,
         until: float = 0.0,
     ) -> None:
-        self.host, self.port = host, port
+        self.host = host
+        self.port = port
         self.address = format_address(host, port)
         self.state = DialerState.CONNECTING
         self.closed = False
@@ -84,7 +85,8 @@ class Dialer:
         self.link: Link | None = None
         self._communication = communication
         self.context = context
-        self._first, self._until = first, until
+        self._first = first
+        self._until = until
         self._drops = 0
         self._addresses: list[tuple[socket.AddressFamily, tuple[object, ...]]] = []
         self._backoff = communication.limits.reconnect_min
@@ -97,7 +99,8 @@ class Dialer:
 
     def close(self) -> None:
         """Stop dialing. An established link stays open."""
-        self.closed, self.state = True, DialerState.CLOSED
+        self.closed = True
+        self.state = DialerState.CLOSED
         link = self.link
         if link is not None and link.state is not LinkState.OPEN:
             link.refuse(Closed(f"{self.address}: dialing was cancelled"))
@@ -188,7 +191,8 @@ class Dialer:
             return
         self.state = DialerState.UP
         assert link.peer is not None
-        self.peer_id, self._advertised = link.peer_id, link.peer.listen
+        self.peer_id = link.peer_id
+        self._advertised = link.peer.listen
         self.last_error = None
         self._up_at = time.monotonic()
         self._addresses = []
@@ -222,7 +226,8 @@ class Dialer:
     def _failed(self, error: LailaError) -> None:
         if self.closed:
             return
-        self.last_error, self._failed_at = error, time.monotonic()
+        self._failed_at = time.monotonic()
+        self.last_error = error
         first, self._first = self._first, None
         if first is not None:  # the caller of add_tcpip_peer gets the error and decides
             self._communication.forget_dialer(self)

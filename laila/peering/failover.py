@@ -89,7 +89,8 @@ class Failover:
         else:
             repeatable = isinstance(error, Closed) and _is_long_poll(future)
         if isinstance(error, QuorumLost) and (sent := self._sent.get(future)) is not None:
-            repeatable, sent.lacked_quorum = repeatable and not sent.lacked_quorum, True
+            repeatable = repeatable and not sent.lacked_quorum
+            sent.lacked_quorum = True
             if sent.link is not None and not sent.link.retired_as:
                 sent.link.retire("closing", "this client tries another node, because that one has no quorum")
                 sent.link.end_long_polls()
@@ -115,7 +116,8 @@ class Failover:
 
     def cancel(self, future: Future) -> None:
         with self._changed:
-            held, sent = self._held.pop(future, None), self._sent.get(future)
+            held = self._held.pop(future, None)
+            sent = self._sent.get(future)
         if held is not None:
             future.reject(DeadlineExceeded(f"{future.what}: its caller no longer waits; it has not run"))
         elif sent is not None and sent.link is not None:
@@ -132,7 +134,9 @@ class Failover:
 
     def leave_to_parent(self) -> None:
         """Fail the held calls in a forked child, which has no thread that would send them."""
-        self._changed, self._closed, self._sender = threading.Condition(), True, None
+        self._changed = threading.Condition()
+        self._closed = True
+        self._sender = None
         for future in list(self._held):
             future.reject(PeerLost(f"{future.what}: this process was forked; the call stays with the parent"))
 
@@ -154,7 +158,8 @@ class Failover:
             return False
         if link is not call.link and _is_long_poll(call.future):
             call.deadline = None  # one wait may outlast several nodes of a rollout
-        self._link = call.link = link
+        self._link = link
+        call.link = link
         self._sent[call.future] = call
         return True
 
@@ -214,7 +219,8 @@ class Failover:
                 call.future.reject(error)
 
     def _expire(self) -> None:
-        now, timeout = time.monotonic(), self._limits.request_timeout
+        now = time.monotonic()
+        timeout = self._limits.request_timeout
         with self._changed:
             expired = [call for call in self._held.values() if self._closed or (call.deadline or now) < now]
             for call in expired:

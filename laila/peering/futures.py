@@ -356,7 +356,8 @@ class FutureGroup(Sequence[Future], Waitable):
     def _end(self) -> Future:
         joined = self._joined
         if joined is None:
-            joined, rest = Future(), iter(self._futures)
+            joined = Future()
+            rest = iter(self._futures)
 
             def advance(_: object) -> None:
                 for future in rest:
@@ -460,4 +461,5 @@ class Guarantee:
 
 
 _PENDING: Any = object()
-guarantee = guarantee_async = Guarantee()
+guarantee = Guarantee()
+guarantee_async = guarantee

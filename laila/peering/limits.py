@@ -21,9 +21,11 @@ def memory() -> int:
     for line in _lines("/proc/self/cgroup"):
         number, controllers, path = line.split(":", 2)
         if number == "0":
-            root, file = Path("/sys/fs/cgroup"), "memory.max"
+            root = Path("/sys/fs/cgroup")
+            file = "memory.max"
         elif "memory" in controllers.split(","):
-            root, file = Path("/sys/fs/cgroup/memory"), "memory.limit_in_bytes"
+            root = Path("/sys/fs/cgroup/memory")
+            file = "memory.limit_in_bytes"
         else:
             continue
         group = root / path.lstrip("/")  # in a container, the group's directory may be mounted as the root

@@ -200,7 +200,8 @@ class RemoteMemory(MemoryApi):
             except PeerLost as error:
                 # This link may have been retired in the meantime because it was one of two. Then the other link is
                 # used.
-                before, (link, route) = link, self._route()
+                before = link
+                link, route = self._route()
                 if link is before or error.executed != "no":
                     raise
             else:
@@ -495,15 +496,18 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
             raise SelfPeer(f"{link.address} is this node itself; remove it from the list of peers")
         with self._lock:
             peer = self._get_or_add(hello)
-            old, stale = peer.link, None
+            old = peer.link
+            stale = None
             if old is not None and old.state is LinkState.OPEN and peer.instance not in ("", hello.instance):
                 if time.monotonic() - old.last_contact < silent_after:
                     raise ProtocolError(
                         f"two nodes use the identity {hello.node_id} ({old.address} and {link.address}): "
                         "give each its own state directory"
                     )
-                peer.link, stale = None, old
-            peer.name, peer.instance = hello.name, hello.instance
+                peer.link = None
+                stale = old
+            peer.name = hello.name
+            peer.instance = hello.instance
         return stale
 
     def attach(self, link: Link) -> tuple[Peer, Link | None]:
@@ -512,12 +516,14 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
         assert hello is not None
         with self._lock:
             peer = self._get_or_add(hello)
-            peer.name, peer.instance = hello.name, hello.instance
+            peer.name = hello.name
+            peer.instance = hello.instance
             old = peer.link if peer.link is not None and peer.link.state is LinkState.OPEN else None
             if old is not None and not self._supersedes(link, old):
                 return peer, link
             peer.replaced = old
-            peer.link = peer.last_link = link
+            peer.link = link
+            peer.last_link = link
             peer.address = link.address
             peer.lost_at = None
             return peer, old
@@ -525,7 +531,8 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
     def _get_or_add(self, hello: Hello) -> Peer:
         peer = self._peers.get(hello.node_id)
         if peer is None:
-            peer = self._peers[hello.node_id] = self._make(hello.node_id)
+            peer = self._make(hello.node_id)
+            self._peers[hello.node_id] = peer
         return peer
 
     def _supersedes(self, new: Link, old: Link) -> bool:

@@ -140,7 +140,8 @@ def _in_asyncio(end: DoneCallbacks, shown: Waitable) -> Awaitable[None]:
 
 async def _in_trio(end: DoneCallbacks, shown: Waitable) -> None:
     trio = sys.modules["trio"]
-    token, woken = trio.lowlevel.current_trio_token(), trio.Event()
+    token = trio.lowlevel.current_trio_token()
+    woken = trio.Event()
 
     def wake(_: object) -> None:
         with contextlib.suppress(trio.RunFinishedError):  # no task waits

@@ -317,7 +317,8 @@ def before_change() -> Iterator[None]:
     try:
         yield
     except StorageError as error:
-        error.executed, error.message = "no", error.message.removesuffix(f"; {MAYBE_CHANGED}")
+        error.executed = "no"
+        error.message = error.message.removesuffix(f"; {MAYBE_CHANGED}")
         raise
 
 

@@ -716,7 +716,8 @@ def with_origin(record: Encoded, origin: Origin) -> Encoded:
     kind, current = _PACKED_KINDS.get(old, (None, None))
     if kind is None or current is origin:
         return record
-    head, new = memoryview(record.head), msgpack.packb(kind.value + origin.value)
+    head = memoryview(record.head)
+    new = msgpack.packb(kind.value + origin.value)
     return Encoded(b"".join((head[:1], new, head[1 + len(old) :])), record.buffers)
 
 
@@ -726,10 +727,8 @@ def _content(record: Encoded) -> Encoded:
     fields, end = _header_fields(record.head)
     if len(fields) != 4 or type(fields[3]) is not float:
         return with_deadline(record, MAX_TIME)
-    head, start = (
-        memoryview(record.head),
-        end - 9,
-    )  # msgpack's float has 9 bytes, and 0x94 begins a list of four
+    head = memoryview(record.head)
+    start = end - 9  # msgpack's float has 9 bytes, and 0x94 begins a list of four
     return Encoded(b"".join((b"\x94", head[1:start], head[end:])), record.buffers)
 
 

@@ -90,8 +90,10 @@ class Expiry:
         self._thread: threading.Thread | None = None
         self._queue: list[tuple[float, str]] = []
         self._scheduled: dict[str, float] = {}
-        self._scan_at = self._check_at = math.inf
-        self._last_scan = self._no_scan_before = -math.inf
+        self._scan_at = math.inf
+        self._check_at = math.inf
+        self._last_scan = -math.inf
+        self._no_scan_before = -math.inf
 
     # -- the time --
 
@@ -174,7 +176,8 @@ class Expiry:
                 self._schedule(key, deadline)
 
     def _renew_notice(self) -> None:
-        now, valid_until = self.now(), self._notice()
+        now = self.now()
+        valid_until = self._notice()
         if valid_until is None or abs(valid_until - now) > 2 * SCAN_INTERVAL or valid_until <= now:
             self._pool.put(NOTICE_KEY, Encoded(msgpack.packb(["constant", None, 0, now + SCAN_INTERVAL])))
             if valid_until is not None:
@@ -193,7 +196,8 @@ class Expiry:
 
     def scan(self) -> int:
         """Remove all expired records, schedule the other expiring ones, and return how many were removed."""
-        began, removed = self.now(), 0
+        began = self.now()
+        removed = 0
         for key, deadline in deadlines(self._backend, self._backend.keys()):
             if deadline and deadline > began:
                 self._schedule(key, deadline)
@@ -293,7 +297,8 @@ class Expiry:
         if self._check_at <= now:
             self._check_notice(now)
         elif max(self._scan_at, self._no_scan_before) <= now:
-            self._scan_at, began = math.inf, time.monotonic()
+            self._scan_at = math.inf
+            began = time.monotonic()
             self.scan()
             self._no_scan_before = self.clock.wall() + PAUSE_FACTOR * (time.monotonic() - began)
         elif (key := self._next_key()) is not None:

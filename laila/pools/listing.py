@@ -22,7 +22,8 @@ from laila.system.buffers import counted, counting, foreseen
 from laila.system.display import formatting
 from laila.system.display.prompt import Facts, HtmlRepr
 
-_BATCH, _BATCH_BYTES = 200, 4 << 20
+_BATCH = 200
+_BATCH_BYTES = 4 << 20
 _SUMMARY_BYTES = 100
 
 
@@ -53,8 +54,10 @@ class EntryKey(str):
     @classmethod
     def _of(cls, global_id: str, summary: EntrySummary) -> Self:
         key = cls(global_id)
-        key.nickname, key.size = summary.nickname, summary.size
-        key.created, key.expires = _datetime(summary.created), _datetime(summary.expires)
+        key.nickname = summary.nickname
+        key.size = summary.size
+        key.created = _datetime(summary.created)
+        key.expires = _datetime(summary.expires)
         return key
 
     def _facts(self) -> Facts:
@@ -149,13 +152,15 @@ def each_record(backend: Backend, keys: Sequence[str]) -> Iterator[tuple[str, En
 
 def record_batches(backend: Backend, keys: Sequence[str]) -> Iterator[dict[str, Encoded]]:
     """Yield the undamaged records under these keys, in batches of a few megabytes."""
-    batch, size = [], 0
+    batch = []
+    size = 0
     for key, peek in _peeks(backend, keys):
         batch.append(key)
         size += peek[1]
         if size >= _BATCH_BYTES or len(batch) == _BATCH:
             yield dict(_undamaged(backend, batch))
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield dict(_undamaged(backend, batch))
 

@@ -180,7 +180,8 @@ def remove(pool: Pool, keys: Sequence[str], manifests: Mapping[str, list[str]], 
     if not by_id and not manifests:
         return _delete_asked(pool, keys)
     with _locked(pool) as renew:
-        lists, names = _lists(pool), set(map(_name, manifests))
+        lists = _lists(pool)
+        names = set(map(_name, manifests))
         own = {key for key in lists if _name(key) in names and not lists[key].isdisjoint(manifests)}
         stored = dict(each_record(pool.backend, list(names)))
         replaced = _replaced(stored, manifests, lists, own)
@@ -582,7 +583,8 @@ def _delete_batches(pool: Pool, items: Iterable[str], goes: _Goes, renew: Callab
 
 def _delete_entries(pool: Pool, items: set[str], goes: _Goes, renew: Callable[[], None]) -> int:
     """Remove the entries whose records pass the test and are still stored, and damaged ones."""
-    unread, count = set(map(_key_of, items)), 0
+    unread = set(map(_key_of, items))
+    count = 0
     if isinstance(
         pool.backend, Transaction
     ):  # it guards its reads itself, and would keep every value in memory
@@ -703,12 +705,14 @@ def _locked(pool: Pool) -> Iterator[Callable[[], None]]:
 
 def _await_unlocked(pool: Pool, deadline: float | None = None) -> None:
     """Wait until no other program holds the lock. Raises Busy."""
-    seen, since = None, time.monotonic()
+    seen = None
+    since = time.monotonic()
     deadline = deadline or since + MAX_WAIT
     while pool.capabilities.shared and (lock := pool.backend.read([LOCK_KEY])[0]) is not None:
         now = time.monotonic()
         if not same(lock, seen):
-            seen, since = lock, now
+            seen = lock
+            since = now
         elif now - since >= LEASE:
             pool.delete(LOCK_KEY)
         if now >= deadline:

@@ -60,7 +60,8 @@ class PoolRegistry(HtmlRepr):
 
     def find(self, name: str | None) -> tuple[str, Pool]:
         """Return a nickname and the pool for a nickname or a pool's id. Raises UnknownPool."""
-        pools, nickname = self._pools, name or ALPHA
+        pools = self._pools
+        nickname = name or ALPHA
         if nickname in pools:
             return nickname, pools[nickname]
         for nickname, pool in pools.items():

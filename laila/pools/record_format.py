@@ -31,7 +31,8 @@ from laila.system.files.extents import Extent, pieces_of
 
 MAX_STEM = 128
 """Longest encoded file name; for longer keys the name is a hash."""
-RECORD_SUFFIX, HASHED_SUFFIX = ".rec", ".long"
+RECORD_SUFFIX = ".rec"
+HASHED_SUFFIX = ".long"
 
 _MAGIC = b"LAILAREC"
 _FORMAT = 1
@@ -110,7 +111,8 @@ def unpack(data: Buffer | Extent, key: bytes, path: Path | str, *, crc: bool = T
         view = data
         front = memoryview(bytes(data[: _FIXED.size]))
     else:
-        view = front = memoryview(data)
+        view = memoryview(data)
+        front = view
         buffers.count_small(len(view))
     if len(view) < _FIXED.size:
         raise Corrupt(f"{path} is damaged: {len(view)} bytes are too few for an entry")

@@ -22,13 +22,16 @@ class ServerClock(Clock):
     __slots__ = ("_ask", "_offset", "_read_at", "resolution")
 
     def __init__(self, ask: Callable[[], float], resolution: float) -> None:
-        self._ask, self.resolution = ask, resolution
-        self._offset, self._read_at = 0.0, -math.inf
+        self._ask = ask
+        self.resolution = resolution
+        self._offset = 0.0
+        self._read_at = -math.inf
 
     @classmethod
     def of(cls, method: Callable[[], float], resolution: float = 0.0) -> ServerClock:
         """Return the clock for a method of a backend, which the clock does not keep alive."""
-        backend, name = weakref.proxy(method.__self__), method.__name__  # type: ignore[attr-defined]
+        backend = weakref.proxy(method.__self__)  # type: ignore[attr-defined]
+        name = method.__name__
         return cls(lambda: float(getattr(backend, name)()), resolution)
 
     def wall(self) -> float:

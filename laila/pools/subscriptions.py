@@ -24,8 +24,10 @@ the view."""
 FEED_TURN = 0.1
 _LINGER = 5.0
 """Seconds for which a feed stays open without subscribers: a watcher has none while it handles a version."""
-_FIRST_PAUSE, _MAX_PAUSE = 0.5, 30.0
-"""Seconds before a failed feed is opened again."""
+_FIRST_PAUSE = 0.5
+"""Seconds before a failed feed is first opened again."""
+_MAX_PAUSE = 30.0
+"""The longest pause between attempts to open a feed, in seconds."""
 _CLOSE_TIMEOUT = 2.0
 
 

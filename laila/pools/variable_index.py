@@ -93,7 +93,8 @@ class VariableIndex:
     """
 
     def __init__(self, pool: RecordStore) -> None:
-        self._pool, self._backend = pool, pool.backend
+        self._pool = pool
+        self._backend = pool.backend
         self._budget = MAX_PER_CALL
 
     def candidates(self, global_id: str) -> list[str]:
@@ -292,7 +293,8 @@ class VariableIndex:
         surplus = []
         for global_id, by_number in self._numbers(keys).items():
             versions = self._read(global_id)[1]
-            listed, kept = versions.listed, _merged([*versions.kept, *versions.pending])
+            listed = versions.listed
+            kept = _merged([*versions.kept, *versions.pending])
             surplus += [
                 key
                 for evolution, key in by_number.items()
@@ -448,7 +450,8 @@ def _discarded(numbers: list[int], versions: Versions) -> Versions:
 def _included(numbers: list[int], versions: Versions) -> Versions:
     kept = _merged(versions.kept)
     added = _merged([number, number] for number in numbers if not _has(kept, number))
-    surplus, pending = _without(versions.surplus, numbers), _without(versions.pending, numbers)
+    surplus = _without(versions.surplus, numbers)
+    pending = _without(versions.pending, numbers)
     return Versions(_merged(versions.listed + added), added + versions.kept, surplus, versions.bound, pending)
 
 
@@ -475,7 +478,8 @@ def _joined(ranges: Ranges) -> Ranges:
 
 def _split(ranges: Ranges, count: int) -> tuple[Ranges, Ranges]:
     """Return the first `count` numbers, and the others."""
-    front, back = [], []
+    front = []
+    back = []
     for first, last in ranges:
         cut = min(first + max(count, 0), last + 1)
         count -= cut - first
@@ -492,7 +496,8 @@ def _has(merged: Ranges, number: int) -> bool:
 
 
 def _without(ranges: Ranges, numbers: list[int]) -> Ranges:
-    gone, kept = sorted(numbers), []
+    gone = sorted(numbers)
+    kept = []
     for first, last in ranges:
         inside = gone[bisect_left(gone, first) : bisect_right(gone, last)]
         if not inside:

@@ -67,7 +67,8 @@ class Admin:
     """
 
     def __init__(self, client: Client) -> None:
-        self._client, self._transport = client, client.transport
+        self._client = client
+        self._transport = client.transport
 
     def members(self) -> Membership:
         """Return the members, each with its `id`, its `address`, and whether it is a `voter`. Raises QuorumLost."""
@@ -130,7 +131,8 @@ class Admin:
             MixedReplicas: A replica belongs to another store.
             BadConfig: A location is invalid, or is listed twice.
         """
-        addresses, report = addresses_of(locations), progress or (lambda step: None)
+        addresses = addresses_of(locations)
+        report = progress or (lambda step: None)
         addresses_of([*addresses, *set(self._transport.listed).difference(addresses)])
         if len(addresses) > MAX_MEMBERS:
             raise BadConfig(f"a store has at most {MAX_MEMBERS} members")
@@ -149,7 +151,8 @@ class Admin:
                 [member.address for member in current if not member.voter], GetStatus(ANY), timeouts.ANSWER
             )
             if (reached := (leader["membership_index"], *_catch_up(learners))) > best:
-                best, deadline = reached, time.monotonic() + self._client.timeout
+                best = reached
+                deadline = time.monotonic() + self._client.timeout
             elif time.monotonic() > deadline:
                 reasons = {
                     where: learner["reason"] if isinstance(learner, dict) else str(learner)
@@ -272,8 +275,10 @@ class Admin:
             QuorumLost: A member does not answer, and is not in `lost`. It is safe to repeat the call.
             NotFound: No replica has any data.
         """
-        gone, report = set(map(address_of, lost)), progress or (lambda step: None)
-        statuses, deadline = self._survey(timeouts.ANSWER), time.monotonic() + timeouts.ANSWER
+        gone = set(map(address_of, lost))
+        report = progress or (lambda step: None)
+        statuses = self._survey(timeouts.ANSWER)
+        deadline = time.monotonic() + timeouts.ANSWER
         while _may_elect(statuses) and time.monotonic() < deadline:
             time.sleep(timeouts.TICK)
             statuses = self._survey(timeouts.ANSWER)
@@ -286,18 +291,7 @@ class Admin:
             if isinstance(status, dict)
         }
         holders = [pair for pair in answered.values() if pair[1]["last_index"]]
-        silent = {
-            member_address: str(error)
-            for member_address, error in statuses.items()
-            if isinstance(error, LailaError) and member_address not in gone
-        }
-        if silent:
-            raise QuorumLost(
-                f"nothing was changed: {', '.join(silent)} did not answer, and may have later writes. Start them, with "
-                "their disks or empty ones, and try again: a new address can take half a minute to reach all DNS "
-                "caches. If they will never return, name each with --lost",
-                reasons=silent,
-            )
+        _require_answers(statuses, gone)
         if not holders:
             doubts = "".join(
                 f"; {where}: {one['refusal']}" for where, one in answered.values() if one["refusal"]
@@ -415,11 +409,13 @@ class Admin:
 
     def _survey(self, timeout: float) -> Statuses:
         """Ask the listed replicas, and the members that they name. If all have lost their data, ask the former ones."""
-        statuses, unknown = dict[str, Any](), self._transport.listed
+        statuses = dict[str, Any]()
+        unknown = self._transport.listed
         while unknown:
             statuses |= self._ask_all(unknown, GetStatus(ANY), timeout)
             answered = [status for status in statuses.values() if isinstance(status, dict)]
-            ids, latest = {status["id"] for status in answered}, self._latest(statuses)
+            ids = {status["id"] for status in answered}
+            latest = self._latest(statuses)
             if latest is not None and latest["members"]:
                 named = [address for id, address, _ in latest["members"] if id not in ids]
             else:
@@ -502,7 +498,9 @@ class Admin:
         def ask(request: Request) -> Any:
             return self._transport.to_member(address, request, timeouts.SCRUB)
 
-        store, began, after = self._transport.store, time.monotonic(), b""
+        store = self._transport.store
+        began = time.monotonic()
+        after = b""
         try:
             if self._verify_table(address):  # the member replaces its table at once, if its rows are intact
                 if self._verify_table(address) or not ask(GetStatus(store))["last_index"]:
@@ -510,7 +508,8 @@ class Admin:
                 totals["repaired"].append("(the table)")
             while after is not None:
                 after, rows, size, suspect = ask(protocol.Scrub(store, after))
-                totals["rows"], totals["bytes"] = totals["rows"] + rows, totals["bytes"] + size
+                totals["rows"] += rows
+                totals["bytes"] += size
                 for key in suspect:
                     try:
                         if ask(protocol.Repair(store, key)):
@@ -529,6 +528,22 @@ class Admin:
 
 def _leads(status: Any) -> bool:
     return isinstance(status, dict) and status["leader"] == status["id"]
+
+
+def _require_answers(statuses: Statuses, gone: set[str]) -> None:
+    """Raise QuorumLost if a member has not answered, and is not among the addresses that are `gone`."""
+    silent = {
+        member_address: str(error)
+        for member_address, error in statuses.items()
+        if isinstance(error, LailaError) and member_address not in gone
+    }
+    if silent:
+        raise QuorumLost(
+            f"nothing was changed: {', '.join(silent)} did not answer, and may have later writes. Start them, with "
+            "their disks or empty ones, and try again: a new address can take half a minute to reach all DNS "
+            "caches. If they will never return, name each with --lost",
+            reasons=silent,
+        )
 
 
 def _has_quorum(statuses: Statuses) -> bool:
@@ -612,13 +627,18 @@ def _row(member: MemberInfo, status: Any, latest: dict[str, Any]) -> dict[str, A
     row |= {
         name: status[name] for name in ("revision", "rows", "bytes", "room", "quarantined", "cannot_reach")
     }
-    state, error, lag = status["state"], status["reason"], seen_by_leader.get("lag", status["lag"])
+    state = status["state"]
+    error = status["reason"]
+    lag = seen_by_leader.get("lag", status["lag"])
     if status["id"] != member.id:
-        state, error = BLANK if state == BLANK else REBUILDING, _LOST
+        state = BLANK if state == BLANK else REBUILDING
+        error = _LOST
     elif not member.voter:
-        state, error = REBUILDING, error or "it is catching up"
+        state = REBUILDING
+        error = error or "it is catching up"
     elif state == OK and seen_by_leader.get("problem"):
-        state, error = BEHIND, f"the leader reports: {seen_by_leader['problem']}"
+        state = BEHIND
+        error = f"the leader reports: {seen_by_leader['problem']}"
     elif state == OK and status["missing"]:
         error = f"it lacks {status['missing']:,} large values that no other member offers; see `laila replicas scrub`"
     return row | {"state": state, "error": error, "lag": lag, "leader": status is latest and _leads(status)}

@@ -200,7 +200,8 @@ def transaction_in(data: bytes) -> Transaction | None:
 
 def check_transaction(transaction: Transaction, values: LargeValues) -> None:
     """Check what the types cannot express, except for the content of parts. Raises BadValue."""
-    sizes, parts = dict(values), transaction.parts
+    sizes = dict(values)
+    parts = transaction.parts
     if parts and (transaction.operations or len(sizes.keys() & set(parts)) < len(parts)):
         raise BadValue(
             "a transaction with parts lists each once as a large value, and has no other operations"
@@ -229,7 +230,9 @@ def check_operations(operations: Iterable[Operation], values: Mapping[bytes, int
 
 def _problem_of(put: Put, values: Mapping[bytes, int]) -> str:
     try:
-        key, _ = put.key.decode(), put.label and put.label.decode()
+        key = put.key.decode()
+        if put.label:
+            put.label.decode()
     except UnicodeDecodeError:
         return "or its label is not UTF-8"
     if put.key.startswith(FILE) and not (key.endswith(FILE_SUFFIX) and is_name(key[1 : -len(FILE_SUFFIX)])):

@@ -61,11 +61,15 @@ _forking: list[LocalTransport] = []
 class _Host:
     """The `Host` of one directory. Messages and jobs wait in the transport's queue."""
 
-    node = advertised = ""
+    node = ""
+    advertised = ""
 
     def __init__(self, transport: LocalTransport, root: str) -> None:
-        self._transport, self.place = transport, os.path.realpath(root)
-        self.now, self.wall, self.randint = time.monotonic, time.time, _random.randint
+        self._transport = transport
+        self.place = os.path.realpath(root)
+        self.now = time.monotonic
+        self.wall = time.time
+        self.randint = _random.randint
 
     def send(self, address: str, request: Request, done: Reply) -> None:
         queue = self._transport.queue
@@ -92,15 +96,21 @@ class LocalTransport:
     """The `Transport` to directories. With `create`, missing ones are created unless any of them has a store."""
 
     def __init__(self, listed: list[str], timeout: float, *, create: bool) -> None:
-        self.listed, self.store, self._timeout = listed, "", timeout
+        self.listed = listed
+        self.store = ""
+        self._timeout = timeout
         self.queue: deque[Callable[[], object]] = deque()
-        self._mutex, self._depth = threading.RLock(), 0
+        self._mutex = threading.RLock()
+        self._depth = 0
         self._replicas: dict[str, Replica] = {}
         self._open: set[str] = set()
-        self._owner, self._changes = os.urandom(_TOKEN), b""
+        self._owner = os.urandom(_TOKEN)
+        self._changes = b""
         self._left: dict[str, object] | None = None
         """The `_stamps` at the end of this process's last turn."""
-        self._ticked_at, self._last_change, self._closed = 0.0, 0, False
+        self._ticked_at = 0.0
+        self._last_change = 0
+        self._closed = False
         self._checkpoint_due = math.inf
         self._find_store(create)
         for address in listed:
@@ -250,7 +260,8 @@ class LocalTransport:
             for replica in self._locked().values():
                 replica.commit()
             if last_change > self._last_change:
-                self._last_change, self._changes = last_change, os.urandom(_TOKEN)
+                self._changes = os.urandom(_TOKEN)
+                self._last_change = last_change
                 for replica in self._locked().values():
                     with contextlib.suppress(OSError):
                         os.pwrite(replica.directory.lock_file, self._changes, _TOKEN)
@@ -305,7 +316,8 @@ class LocalTransport:
                     self._changes = os.pread(replica.directory.lock_file, _TOKEN, _TOKEN)
                 replica.open()
             except LailaError as error:
-                replica.error, replica.failed_at = error, time.monotonic()
+                replica.failed_at = time.monotonic()
+                replica.error = error
         self._pump()
         self._last_change = max((member.machine.last_change for _, member in self._members()), default=0)
         logs = {member.raft.id: member.raft.log.last for _, member in self._members()}
@@ -382,7 +394,8 @@ class LocalTransport:
         return address
 
     def _record_moves(self, leader: Member) -> None:
-        log, places = leader.raft.log, {member.raft.id: address for address, member in self._members()}
+        log = leader.raft.log
+        places = {member.raft.id: address for address, member in self._members()}
         moved = [
             member._replace(address=places[member.id])
             if member.id in places and not Path(member.address).exists()
@@ -399,7 +412,8 @@ class LocalTransport:
         leader = self._replicas[address].member if address else None
         if leader is None:
             return True
-        log, open_members = leader.raft.log, {member.raft.id: member for _, member in self._members()}
+        log = leader.raft.log
+        open_members = {member.raft.id: member for _, member in self._members()}
         return not leader.exchange.strangers and all(
             member.voter and open_members[member.id].machine.table.header.applied.position == log.last
             for member in log.membership
@@ -408,7 +422,8 @@ class LocalTransport:
 
     def _await_change(self, revision: int) -> None:
         """Wait a little for a change without taking a turn, which would make other processes open everything again."""
-        known, deadline = self._changes, time.monotonic() + timeouts.LONG_POLL
+        known = self._changes
+        deadline = time.monotonic() + timeouts.LONG_POLL
         while self._last_change <= revision and not self._closed and time.monotonic() < deadline:
             time.sleep(timeouts.TICK / 2)
             # A follower may not know yet that a keeper holds an expired row.
@@ -428,7 +443,8 @@ class LocalTransport:
 
     def _find_store(self, create: bool) -> None:
         """Check the listed directories before any of them is changed."""
-        stores, unknown_format = {}, None
+        stores = {}
+        unknown_format = None
         for address in self.listed:
             directory = Directory(Path(address))
             try:
@@ -526,7 +542,8 @@ def _before_fork() -> None:
 def _after_fork(*, child: bool) -> None:
     for transport in _forking:
         if child:
-            transport._mutex, transport._owner = threading.RLock(), os.urandom(_TOKEN)
+            transport._mutex = threading.RLock()
+            transport._owner = os.urandom(_TOKEN)
         else:
             transport._mutex.release()
     _forking.clear()

@@ -42,7 +42,8 @@ def open_client(
 
 def await_store(client: Client, *, create: bool, restoring: bool = False) -> None:
     """Wait until the store has a leader. With `create`, `Admin.create` gets blank replicas. Raises QuorumLost."""
-    transport, deadline = client.transport, time.monotonic() + client.timeout
+    transport = client.transport
+    deadline = time.monotonic() + client.timeout
     with transport.exclusive():
         pass  # this opens directories, and finds out whether the creation of their store was interrupted
     while not transport.store:
@@ -84,9 +85,11 @@ class ForkSafeClient:
         timeout: float | None,
     ) -> None:
         self._lock = unlocked_in_child(threading.Lock())
-        self.closed, self._owned = False, not isinstance(replicas, Client)
+        self.closed = False
+        self._owned = not isinstance(replicas, Client)
         if isinstance(replicas, Client):
-            self._client, self._pid = replicas, os.getpid()
+            self._client = replicas
+            self._pid = os.getpid()
         else:
             self._arguments = addresses_of(replicas), secret, timeout
             self._open(policy, create=True)
@@ -118,4 +121,5 @@ class ForkSafeClient:
         except BaseException:
             client.transport.close()
             raise
-        self._client, self._pid = client, os.getpid()
+        self._client = client
+        self._pid = os.getpid()

@@ -374,6 +374,7 @@ def answer_decoder(request: Request) -> Callable[[Buffer], Any]:
 
 
 def _check_members(members: Membership) -> None:
-    ids, addresses = {member.id for member in members}, {member.address for member in members}
+    ids = {member.id for member in members}
+    addresses = {member.address for member in members}
     if not len(ids - {""}) == len(addresses) == len(members) or not any(member.voter for member in members):
         raise BadValue(f"a store needs 1 to {MAX_MEMBERS} members, each with its own directory and address")

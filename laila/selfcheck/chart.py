@@ -44,5 +44,6 @@ def image_values(image: str) -> dict[str, str]:
     name, _, digest = image.partition("@")
     repository, colon, tag = name.rpartition(":")
     if not colon or "/" in tag:  # that colon belongs to a registry's port
-        repository, tag = name, "latest"
+        repository = name
+        tag = "latest"
     return {"repository": repository, "tag": tag, "digest": digest}

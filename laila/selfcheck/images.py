@@ -48,7 +48,9 @@ def pip_secrets(directory: Path) -> list[str]:
 
     They are build secrets, so no layer holds them. One of them is written to `directory`.
     """
-    settings, lines, options = _pip_configuration(), ["[global]"], []
+    settings = _pip_configuration()
+    lines = ["[global]"]
+    options = []
     for key in _PIP_SETTINGS:
         # Local paths mean nothing in a container.
         if values := [word for word in settings.get(key, "").split() if not word.startswith(("file:", "/"))]:

@@ -80,7 +80,8 @@ class LinkMonitor:
             self._stop.wait(POLL_INTERVAL)
 
     def _update(self, client: RemoteClient, peers: list[dict[str, Any]]) -> None:
-        now, node = time.monotonic(), client.node
+        now = time.monotonic()
+        node = client.node
         links = {str(item.get("peer_name")): item for item in peers if item.get("state") == "up"}
         links = {peer: link for peer, link in links.items() if peer in self._nodes}
         with self._lock:
@@ -88,7 +89,8 @@ class LinkMonitor:
                 return  # its node was killed while it answered
             changes = []
             for peer in {*links, *(p for n, p in self._observations if n == node)}:
-                before, up = self._observations.get((node, peer)), peer in links
+                before = self._observations.get((node, peer))
+                up = peer in links
                 since = float(links[peer].get("since") or 0.0) if up else 0.0
                 renewed = before is not None and up and abs(before.since - since) > SAME_LINK_TOLERANCE
                 if before is None or before.up != up or renewed:
@@ -96,9 +98,12 @@ class LinkMonitor:
                     changes.append((peer, before, up))
         for peer, before, up in changes:
             if not up:
-                what, text = "lost", f"{node} sees that {peer} is gone"
+                what = "lost"
+                text = f"{node} sees that {peer} is gone"
             elif before is None:
-                what, text = "link", f"{node} sees {peer}"
+                what = "link"
+                text = f"{node} sees {peer}"
             else:
-                what, text = "healed", f"{node} sees {peer} again"
+                what = "healed"
+                text = f"{node} sees {peer} again"
             self._history.event(what, text, node=node, peer=peer, at=now)

@@ -48,8 +48,11 @@ class LailaSession(SystemSession):
         self.context = context
         self.names = context.names
         self.history = context.history
-        self.rng, self.set_status, self.each = context.rng, context.set_status, context.each
-        self.fail, self.fail_on = context.fail, context.fail_on
+        self.rng = context.rng
+        self.set_status = context.set_status
+        self.each = context.each
+        self.fail = context.fail
+        self.fail_on = context.fail_on
         self.links = LinkMonitor(context.history, context.topology.all_names)
         self.clients: dict[str, ProgramClient] = {}
         """The client of each node's memory."""
@@ -168,7 +171,8 @@ class LailaSession(SystemSession):
 
     def mark_volume_unsafe(self) -> None:
         """Record that locks on the volume do not exclude each other. The trial shows that without any fault."""
-        self._volume_is_unsafe = self.skip_faults = True
+        self._volume_is_unsafe = True
+        self.skip_faults = True
 
     def require_safe_volume(self) -> None:
         """Raise SkipStep if the volume is known to be UNSAFE."""
@@ -212,7 +216,8 @@ class LailaSession(SystemSession):
                 f"the nodes' access rules deny `{op}` to the lab's clients; check a copy without `access`"
             )
         if not outcome.ok:
-            name, at = client if isinstance(client, str) else client.name, fields.get("at")
+            name = client if isinstance(client, str) else client.name
+            at = fields.get("at")
             self.fail(f"{op} by {name}{f' on {at}' if at else ''} failed: {outcome}")
         return outcome.result
 
@@ -221,7 +226,8 @@ class LailaSession(SystemSession):
 
         Raises LabError with the node's last log line.
         """
-        timeout, runs = self.thresholds.ready_within, self.context.is_running
+        timeout = self.thresholds.ready_within
+        runs = self.context.is_running
         try:
             argv = command("node", wait=f"{timeout:g}", **common_options(self.topology))
             client = RemoteClient(self.driver.open(name, argv), name)
@@ -230,7 +236,8 @@ class LailaSession(SystemSession):
             what = f"{error}; {name} says" if runs(name) else f"{name} exited right after it started"
             lines = self.driver.logs(name).decode("utf-8", "replace").strip().splitlines()
             raise LabError(f"{what}: {lines[-1] if lines else 'nothing'}") from error
-        former, self.clients[name] = self.clients.get(name), ProgramClient(client, name=name)
+        former = self.clients.get(name)
+        self.clients[name] = ProgramClient(client, name=name)
         if former is not None:  # the client of the node's previous run
             former.client.close(0.1)
         self.links.follow(client)

@@ -36,7 +36,8 @@ def _storage_tiles(findings: Findings) -> Iterator[Tile]:
     if (damage := findings.get("replica_damage")) is not None:
         yield _repair_tile(damage)
     if (verdict := findings.get("volume")) is not None:
-        mount, answer = verdict["mount"].get("fstype", "unknown"), verdict["answer"]
+        mount = verdict["mount"].get("fstype", "unknown")
+        answer = verdict["answer"]
         where = f"{mount}, one kernel" if verdict["one_kernel"] else mount
         yield Tile(answer, f"locks on the volume ({where})", answer == "UNSAFE")
     if (bad_files := findings.get("damage")) is not None:
@@ -76,6 +77,7 @@ def _crash_tiles(findings: Findings) -> Iterator[Tile]:
         yield Tile(f"{slowest:.2f} s", f"until all saw {crash['victim']} die")
         yield Tile(f"{crash['healed']:.1f} s", "from its restart until all links healed")
     if "acknowledged" in findings:
-        known, lost = findings["acknowledged"], findings.get("lost", 0)
+        known = findings["acknowledged"]
+        lost = findings.get("lost", 0)
         text = f"of {known:,} acknowledged writes lost" if lost else "acknowledged writes, none lost"
         yield Tile(f"{lost or known:,}", text, bool(lost))

@@ -50,8 +50,10 @@ UID = 10001
 PACKAGE = PackageSpec("laila", "laila.cli.main", ("version",), VERSION, f"laila-kit=={VERSION}")
 STRANGER = "stranger"
 """The name of the extra node that has the wrong secret, and of that secret."""
-SMALL, READ_ONLY = "check-small", "check-read-only"
-"""The volumes that a check adds: one to be filled, and a read-only mount of the shared volume."""
+SMALL = "check-small"
+"""The volume that a check adds in order to fill it."""
+READ_ONLY = "check-read-only"
+"""The read-only mount of the shared volume that a check adds."""
 SMALL_MIB = 8
 DETECTION_MARGIN = 1.0
 """Seconds that a node may take beyond `dead_after` to report that a peer is gone."""
@@ -208,7 +210,8 @@ class LailaSystem(System):
         return steps.READY[:2]
 
     def steps(self, topology: Topology) -> Sequence[Step]:
-        chosen, shared = steps.READY[2:], topology.common_volume
+        chosen = steps.READY[2:]
+        shared = topology.common_volume
         if shared is not None:
             chosen += steps.VOLUME_STEPS
         if shared is not None and not shared.networked:

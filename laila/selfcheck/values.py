@@ -121,7 +121,8 @@ def make(description: Mapping[str, Any]) -> Any:
     """Build a value from its description: `{"kind": "typed", "name": …}`, `{"kind": "small", "seed": …}`, or
     `{"kind": "array" | "bytes", "seed": …, "nbytes": …}`. Raises BadValue for anything else.
     """
-    kind, seed = description.get("kind"), description.get("seed", 0)
+    kind = description.get("kind")
+    seed = description.get("seed", 0)
     if kind == "typed":
         maker = _MAKERS.get(description.get("name", ""))
         if maker is None:

@@ -111,7 +111,8 @@ def foreseen(items: Iterable[T], size: Callable[[T], int]) -> Iterator[T]:
     if not counting():
         yield from items
         return
-    total = reported = 0
+    total = 0
+    reported = 0
     for item in items:
         total += size(item) + NAME_OVERHEAD
         if total - reported > _LISTING_STEP:
@@ -155,7 +156,9 @@ def chunks(pieces: Iterable[Buffer], size: int) -> Iterator[bytes | memoryview]:
         rest = memoryview(piece).cast("B")
         while rest.nbytes >= room:
             yield b"".join([*pending, rest[:room]]) if pending else rest[:room]
-            rest, pending, room = rest[room:], [], size
+            rest = rest[room:]
+            pending = []
+            room = size
         pending.append(rest)
         room -= rest.nbytes
     yield pending[0] if len(pending) == 1 else b"".join(pending)
@@ -173,7 +176,8 @@ def same(one: Encoded | None, other: Encoded | None) -> bool:
 
 
 def _same(one: Buffer, other: Buffer) -> bool:
-    a, b = view_of(one), view_of(other)
+    a = view_of(one)
+    b = view_of(other)
     return a.nbytes == b.nbytes and all(
         bytes(a[at : at + BLOCK]) == bytes(b[at : at + BLOCK]) for at in range(0, a.nbytes, BLOCK)
     )

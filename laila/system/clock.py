@@ -45,7 +45,8 @@ class Pace:
 
     def pause(self, taken: float) -> float:
         """Return the seconds to wait after a run of `taken` seconds."""
-        usual, self._last = min(taken, self._last), taken
+        usual = min(taken, self._last)
+        self._last = taken
         return PAUSE_FACTOR * usual if usual > NEGLIGIBLE else 0.0
 
 

@@ -10,7 +10,8 @@ from laila.errors import BadConfig
 
 def threads_are_green() -> bool:
     """Return whether gevent or eventlet has patched the `threading` module."""
-    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    gevent = sys.modules.get("gevent.monkey")
+    eventlet = sys.modules.get("eventlet.patcher")
     return bool(
         (gevent is not None and gevent.is_module_patched("threading"))
         or (eventlet is not None and eventlet.is_monkey_patched("thread"))

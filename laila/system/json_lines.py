@@ -50,7 +50,10 @@ class LineServer:
         submit: Callable[[Callable[[Any], None], Any], object] = lambda reply, request: reply(request),
         max_line: int = 1 << 20,
     ) -> None:
-        self._execute, self._describe, self._send, self._submit = execute, describe, send, submit
+        self._execute = execute
+        self._describe = describe
+        self._send = send
+        self._submit = submit
         self._max_line = max_line
         self._pending = bytearray()
         self._sending = threading.Lock()

@@ -98,8 +98,9 @@ class ReloadingKeyring(Keyring):
     def __init__(self, sources: Sequence[str | Path]) -> None:
         self._sources = tuple(source.absolute() if isinstance(source, Path) else source for source in sources)
         self.files = tuple(source for source in self._sources if isinstance(source, Path))
-        self.versions = self._seen = file_versions(self.files)
+        self.versions = file_versions(self.files)
         """The versions of the files from which the secrets were loaded."""
+        self._seen = self.versions
         self.error: str | None = None
         self._lock = unlocked_in_child(threading.Lock())
         self._read_at = time.monotonic()
@@ -146,7 +147,8 @@ class ReloadingKeyring(Keyring):
             return
         if file_versions(self.files) == self._seen:
             self.replace(secrets)
-            self.versions, self.error = self._seen, None
+            self.versions = self._seen
+            self.error = None
 
     def _require_complete(self, file: Path) -> None:
         """Raise BadConfig if the file's last line has no end, and looks like the beginning of a secret."""

@@ -26,7 +26,8 @@ from laila.system.macos import IS_MACOS
 
 MAX_LINE = 1 << 20
 """The longest line, in bytes, that a program on a node may print."""
-STDOUT, STDERR = 1, 2
+STDOUT = 1
+STDERR = 2
 POLL_INTERVAL = 0.2
 """Seconds between two checks of a silent program."""
 _STDERR_TAIL_BYTES = 65536
@@ -127,13 +128,16 @@ class LocalProgram(Program):
         outputs = ((STDOUT, self.process.stdout), (STDERR, self.process.stderr))
         self._outputs = {output.fileno(): (stream, output) for stream, output in outputs}
         self._open = set(self._outputs)
-        self._ending, self._unblocked = threading.Event(), threading.Event()
-        self._stderr, self._held = self.process.stderr.fileno(), b""
+        self._ending = threading.Event()
+        self._unblocked = threading.Event()
+        self._stderr = self.process.stderr.fileno()
+        self._held = b""
         os.set_blocking(self._stdin.fileno(), False)
         os.set_blocking(self._stderr, False)
 
     def send(self, data: bytes) -> None:
-        rest, deadline = memoryview(data), time.monotonic() + self.write_timeout
+        rest = memoryview(data)
+        deadline = time.monotonic() + self.write_timeout
         while rest:
             if self._ending.is_set():
                 raise BrokenPipeError
@@ -300,7 +304,8 @@ class JsonLineClient:
 
     def __init__(self, channel: LineChannel, node: str, parse: Callable[[bytes], Any] = json.loads) -> None:
         self.node = node
-        self._channel, self._parse = channel, parse
+        self._channel = channel
+        self._parse = parse
         self._numbers = itertools.count(1)
         self._lock = threading.Lock()
         self._waiting: dict[int, Future[dict[str, Any]]] = {}
@@ -314,7 +319,8 @@ class JsonLineClient:
 
     def exchange(self, request: Mapping[str, Any], timeout: float) -> dict[str, Any]:
         """Send a request and return its answer. Raises TimeoutError, PeerLost, ProtocolError."""
-        number, future = next(self._numbers), Future[dict[str, Any]]()
+        number = next(self._numbers)
+        future = Future[dict[str, Any]]()
         unsent = None
         with self._lock:
             if self._failure is not None:
@@ -322,7 +328,8 @@ class JsonLineClient:
             try:
                 self._channel.send(json.dumps({"id": number, **request}, separators=(",", ":")).encode())
             except LabError as error:
-                self._failure = unsent = PeerLost(str(error))
+                unsent = PeerLost(str(error))
+                self._failure = unsent
             else:
                 self._waiting[number] = future
         if unsent is not None:

@@ -15,7 +15,8 @@ IS_MACOS = os.uname().sysname == "Darwin"
 _STATFS = struct.Struct("72x 16s 1024s 1024s 32x")
 """`struct statfs` with 64-bit inodes: only f_fstypename, f_mntonname and f_mntfromname."""
 _PATH = 1024
-_DEFAULT_FILES, _MAX_FILES = 256, 10240
+_DEFAULT_FILES = 256
+_MAX_FILES = 10240
 
 
 def file_system(place: str | os.PathLike[str] | int) -> tuple[str, str, str]:

@@ -13,7 +13,9 @@ import sys
 _DEFAULT_THRESHOLDS = gc.get_threshold()
 _STARTUP_THRESHOLD = 100_000
 """New objects between two collections. The imports of `laila replicas` create 52,000."""
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
+_M_ARENA_MAX = -8
 _LARGE_BLOCK = 5 << 20
 """Above the pieces that replicas exchange, which would be slower in newly mapped memory."""
 

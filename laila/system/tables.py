@@ -36,7 +36,8 @@ def build(kind: type[T], table: object, source: str, *, others: bool = False, de
     """
     if not isinstance(table, Mapping):
         raise BadValue(f"{source}: {kind.__name__} is a table, not {table!r:.200}")
-    types, known = _types(kind), dataclasses.fields(kind)  # type: ignore[arg-type]  # called with dataclasses
+    types = _types(kind)  # type: ignore[arg-type]  # a class is hashable
+    known = dataclasses.fields(kind)  # type: ignore[arg-type]  # called with dataclasses
     if unknown := sorted(map(str, set(table) - {field.name for field in known})) if not others else []:
         has = ", ".join(sorted(field.name for field in known))
         raise BadValue(f"{source}: unknown key {', '.join(unknown)}; {kind.__name__} has {has}")
@@ -52,7 +53,8 @@ def build(kind: type[T], table: object, source: str, *, others: bool = False, de
 
 def _value(wanted: Any, value: Any, where: str, others: bool, defaults: bool) -> Any:
     """Return the value as this type. A list becomes a tuple, a table a dataclass."""
-    origin, inner = get_origin(wanted), get_args(wanted)
+    origin = get_origin(wanted)
+    inner = get_args(wanted)
     if origin is UnionType:  # `X | None`
         return None if value is None else _value(inner[0], value, where, others, defaults)
     if origin is tuple and isinstance(value, list | tuple):

@@ -50,8 +50,10 @@ def await_free(table: Table, key: str, timeout: float | None) -> str | None:
 
     Raises LockTimeout if one holder keeps it for `timeout` seconds.
     """
-    hold = version = None
-    held_since = renewed_at = 0.0
+    hold = None
+    version = None
+    held_since = 0.0
+    renewed_at = 0.0
     while (row := table.get([key])[0]) is not None:
         record = _Record.of(row)
         now = time.monotonic()

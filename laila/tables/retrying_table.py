@@ -136,7 +136,8 @@ class RetryingTable(Table):
         """Note a failure, and return the seconds for which this call, or all calls, have been failing."""
         if call_began - self._last_failure > MAX_OUTAGE:
             self._first_failure = call_began
-        now = self._last_failure = time.monotonic()
+        now = time.monotonic()
+        self._last_failure = now
         return now - min(self._first_failure, call_began)
 
     def _once(self, call: Callable[[], T]) -> T:

@@ -107,7 +107,8 @@ class Lab:
         if for_campaign:
             topology = prepare_for_campaign(topology)
         with cls._starting(topology, RunOptions(seed, out, driver=driver)) as lab:
-            lab.roles, lab.hooks = dict(roles or {}), dict(hooks or {})
+            lab.roles = dict(roles or {})
+            lab.hooks = dict(hooks or {})
             lab.controller.validate(
                 replace(plan, roles=lab._by_name(lab.roles), hooks=lab._by_name(lab.hooks))
             )
@@ -213,7 +214,8 @@ class Lab:
             LabError: The fault is not supported here, had no effect (FaultHadNoEffect) or did not heal.
         """
         context = self.manual.context
-        context.roles, context.hooks = self._by_name(self.roles), self._by_name(self.hooks)
+        context.roles = self._by_name(self.roles)
+        context.hooks = self._by_name(self.hooks)
         return self.manual.fault(spec)
 
     def run(
@@ -424,7 +426,8 @@ class Lab:
         """Prepare for another test, with this name, command to reproduce it, defaults of `run`, and campaign."""
         self._campaign_options = campaign
         self.controller.reset(name, command)
-        self.runs, self._defaults = [], defaults or Plan()
+        self.runs = []
+        self._defaults = defaults or Plan()
         self.manual.prepare(self._defaults.schedule() or ())
 
     def report_failure(self, message: str) -> Path | None:

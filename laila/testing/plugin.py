@@ -120,7 +120,8 @@ def pytest_configure(config: pytest.Config) -> None:
 def _show_image_builds(config: pytest.Config) -> None:
     """Send the progress of image builds to the real stderr, which pytest does not capture at this point."""
     stderr = os.fdopen(os.dup(2), "w", encoding="utf-8")
-    logger, handler = logging.getLogger("laila.lab.images"), logging.StreamHandler(stderr)
+    logger = logging.getLogger("laila.lab.images")
+    handler = logging.StreamHandler(stderr)
     logger.setLevel(logging.INFO)
     logger.addHandler(handler)
     config.add_cleanup(stderr.close)
@@ -150,7 +151,8 @@ class Labs:
         """Return the running lab if it has this key; otherwise replace it with a new one."""
         if self.lab is None or self.key != key:
             self.close()
-            self.lab, self.key = start(), key
+            self.lab = start()
+            self.key = key
         return self.lab
 
     def close(self) -> None:
@@ -263,7 +265,8 @@ def _write_job_summary(labs: Labs, worker_output: dict[str, Any] | None) -> None
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any) -> None:
     """Collect the summary lines of a pytest-xdist worker that has finished. One that crashed has none."""
-    labs, output = node.config.stash[_LABS], getattr(node, "workeroutput", None) or {}
+    labs = node.config.stash[_LABS]
+    output = getattr(node, "workeroutput", None) or {}
     labs.messages.extend(output.get(_WORKER_OUTPUT, ()))
     # After an interrupt, pytest-xdist calls this hook twice for one worker.
     labs.sections.extend(output.pop(_WORKER_SECTIONS, ()))
@@ -291,7 +294,8 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     labs = config.stash[_LABS]
     out = config.invocation_params.dir / local_path(config.getoption("--lab-out"), "--lab-out")
     topology, options = _lab_marker(request)
-    seconds, shard = config.getoption("--lab-campaign"), config.getoption("--lab-shard")
+    seconds = config.getoption("--lab-campaign")
+    shard = config.getoption("--lab-shard")
     if seconds:
         options["for_campaign"] = True
     request.node.stash[_FAILED] = ""
@@ -313,7 +317,8 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     name = re.sub(r"[^\w.-]+", "-", f"{request.node.name}-{running.controller.run_id}")
     command = f"pytest '{request.node.nodeid}' --lab-seed {running.seed}"
     running.begin_test(name, command + (f" --lab-campaign {seconds:g}" if seconds else ""), plan, campaign)
-    running.roles, running.hooks = functions["roles"], functions["hooks"]
+    running.roles = functions["roles"]
+    running.hooks = functions["hooks"]
     yield running
     if labs.lab is running:  # otherwise the session ended in the middle of the test
         _finish_test(request.node, running, out)
@@ -349,7 +354,8 @@ def _finish_test(item: pytest.Item, lab: Lab, out: Path) -> None:
     """After a failure, report it and give up the lab. Otherwise remove the reports and restore the lab for reuse."""
     from laila.errors import LailaError
 
-    labs, directories = item.config.stash[_LABS], [result.folder for result in lab.runs]
+    labs = item.config.stash[_LABS]
+    directories = [result.folder for result in lab.runs]
     if failure := item.stash[_FAILED]:
         if directory := lab.report_failure(failure):
             directories.append(directory)
@@ -411,7 +417,8 @@ def _faults_marker(request: pytest.FixtureRequest) -> tuple[Plan, dict[str, Any]
     if not marker.args or not all(isinstance(arg, str) for arg in marker.args):
         _fail_setup(f"the faults marker takes strings, such as 'kill,partition+latency', not {marker.args!r}")
     try:
-        seconds, duration = float(given.get("time", 0.0)), float(given.get("duration", 0.0))
+        seconds = float(given.get("time", 0.0))
+        duration = float(given.get("duration", 0.0))
         clients = None if given.get("clients") is None else int(given["clients"])
         settle = None if given.get("settle") is None else float(given["settle"])
     except (TypeError, ValueError):
@@ -461,7 +468,8 @@ def _remove_attempts(item: pytest.Item, out: Path) -> None:
     from laila.lab.drivers import run_registry
     from laila.lab.run import persistent_labs
 
-    messages, attempts = item.config.stash[_LABS].messages, item.stash.get(_ATTEMPTS, [])
+    messages = item.config.stash[_LABS].messages
+    attempts = item.stash.get(_ATTEMPTS, [])
     while attempts:
         attempt = attempts.pop(0)
         for run in run_registry.runs():

@@ -6,7 +6,7 @@ import ast
 import inspect
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from laila.pools.backend import Backend
@@ -15,10 +15,19 @@ ROOT = Path(__file__).parents[2]
 PRIVATE = re.compile(r"(^|\.)_[A-Za-z]")
 
 
-def nodes_of(pattern: str) -> Iterator[tuple[str, ast.AST]]:
+def statements_in(node: ast.AST) -> Iterator[ast.AST]:
+    for block in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for statement in getattr(node, block, ()):
+            yield statement
+            yield from statements_in(statement)
+
+
+def nodes_of(
+    pattern: str, walk: Callable[[ast.AST], Iterator[ast.AST]] = ast.walk
+) -> Iterator[tuple[str, ast.AST]]:
     for path in sorted(ROOT.glob(pattern)):
         name = str(path.relative_to(ROOT))
-        for node in ast.walk(ast.parse(path.read_bytes())):
+        for node in walk(ast.parse(path.read_bytes())):
             yield f"{name}:{getattr(node, 'lineno', 0)}", node
 
 
@@ -54,6 +63,22 @@ def test_the_integration_suite_uses_only_what_users_have() -> None:
 def test_a_backend_has_at_most_ten_methods() -> None:
     methods = [name for name, value in vars(Backend).items() if inspect.isfunction(value) and name[0] != "_"]
     assert len(methods) <= 10
+
+
+def joins_assignments(node: ast.AST) -> bool:
+    """Whether a statement is `a = b = x` or `a, b = x, y`, but no exchange such as `old, self.x = self.x, None`."""
+    match node:
+        case ast.Assign(targets=[ast.Tuple([_, replaced])], value=ast.Tuple([taken, _])):
+            return ast.unparse(replaced) != ast.unparse(taken)
+        case ast.Assign(targets=[ast.Tuple()], value=ast.Tuple()) | ast.Assign(targets=[_, _, *_]):
+            return True
+    return False
+
+
+def test_each_assignment_has_its_own_line() -> None:
+    joined = [place for place, node in nodes_of("laila/**/*.py", statements_in) if joins_assignments(node)]
+    joined = [p for p in joined if not re.search("finder/|lab/(camp|races|comm|data|eff|rep|check.py)", p)]
+    assert joined == []
 
 
 def test_tests_import_no_other_tests_and_patch_no_private_names() -> None:

@@ -135,7 +135,8 @@ def _reapplying_faults(driver: Driver, exclude: Collection[str] = ()) -> Iterato
         for entry in fault_journal.open_entries(driver.run):
             if entry.starts and entry.id not in exclude:
                 fault = faults.make(_context(driver, entry.seed, entry.until), FaultSpec.parse(entry.spec))
-                fault.id, fault.facts = entry.fault_id, entry.facts
+                fault.id = entry.fault_id
+                fault.facts = entry.facts
                 watch.add(follower := Follower(fault, entry.starts))
                 stack.callback(_hand_over_again, follower, entry)
         with watch.watching():
@@ -249,7 +250,8 @@ def list_faults(options: argparse.Namespace) -> None:
                     "restarted": restarted(entry.starts, starts),
                 }
             )
-    kinds, rows = [], []
+    kinds = []
+    rows = []
     for name, fault in faults.KINDS.items():
         known = {
             key: f"{option.text} (default {option.default}{option.unit})"

@@ -272,7 +272,9 @@ class KubernetesSecret(SecretCopy):
     KEYS = ("secret", "also-accept")
 
     def __init__(self, kubectl: KubectlCommand, name: str, store_command: str | None) -> None:
-        self._kubectl, self._name, self._store_command = kubectl, name, store_command
+        self._kubectl = kubectl
+        self._name = name
+        self._store_command = store_command
         self._version = ""
         self._owners: list[str] = []
 
@@ -318,7 +320,9 @@ class KubernetesDeployment(DeployedNodes):
     advice = "A kubelet may need 90 s to refresh a mounted Secret, and a secret store longer"
 
     def __init__(self, kubectl: KubectlCommand, name: str, store_command: str | None) -> None:
-        self._kubectl, self._name, self._store_command = kubectl, name, store_command
+        self._kubectl = kubectl
+        self._name = name
+        self._store_command = store_command
         self._secrets: dict[str, KubernetesSecret] = {}
 
     def nodes(self) -> Sequence[str]:

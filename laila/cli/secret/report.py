@@ -32,7 +32,8 @@ def node_report(address: ListenAddress, timeout: float) -> SecretReport:
     report = response.json() if response.status == 200 else None
     if not isinstance(report, dict) or "versions" not in report:
         raise ProtocolError(f"the status port {address} answered {response.status}, and no report; try again")
-    files, versions = list(map(Path, report["files"])), report.pop("versions")
+    files = list(map(Path, report["files"]))
+    versions = report.pop("versions")
     report["fingerprints"] = None
     if None in versions:
         return report | {"error": "it read its secret from a pipe; give it a file"}

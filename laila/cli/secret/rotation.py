@@ -65,7 +65,8 @@ def _tagged(random: str, old: str) -> str:
 
 def _stages(old: str, new: str, role: Role = Role.NODE) -> list[tuple[str, ...]]:
     """What a role holds before the rotation, and after each round."""
-    old, new = credential(old, role), credential(new, role)
+    old = credential(old, role)
+    new = credential(new, role)
     return [(old,), (old, new), (new, old), (new,)]
 
 
@@ -289,7 +290,9 @@ class SecretRotation:
 
         `saved` is where the old secret was written; None before the first round.
         """
-        started, shown, warned = time.monotonic(), "", False
+        started = time.monotonic()
+        shown = ""
+        warned = False
         last = len(secrets) == 1
         hasten_at = started
         while True:
@@ -302,7 +305,8 @@ class SecretRotation:
             leave_out = self.force and overdue and saved is not None and saved.is_file()
             required, optional = self._pending(secrets, leave_out=leave_out)
             optional = [candidate for candidate in optional if candidate not in skipped]
-            waited, pending = time.monotonic() - started, "; ".join(required or optional)
+            waited = time.monotonic() - started
+            pending = "; ".join(required or optional)
             may_skip = self.force and not required
             if may_skip and self._uncertified and saved:
                 may_skip = saved.is_file()  # nothing could repair the volumes without the old secret

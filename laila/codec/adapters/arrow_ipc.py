@@ -16,8 +16,11 @@ from laila.codec.adapter import require
 from laila.errors import UnsupportedType
 
 _VERSION_5 = 4
-_SCHEMA, _DICTIONARY, _BATCH = 1, 2, 3
-_TIMESTAMP, _UNION = 10, 14
+_SCHEMA = 1
+_DICTIONARY = 2
+_BATCH = 3
+_TIMESTAMP = 10
+_UNION = 14
 _PAIR = struct.Struct("<QQ")
 EXTENSION_NAME = b"ARROW:extension:name"
 OF_PANDAS = (b"pandas.period", b"pandas.interval")  # their parameters are JSON
@@ -74,7 +77,8 @@ def count_items(metadata: bytes, body_bytes: int) -> int:
     """
     message = _Table(metadata, 0)
     require(message.byte(0) == _VERSION_5, "a message has a version other than 5")
-    kind, header = message.byte(1), message.table(2)
+    kind = message.byte(1)
+    header = message.table(2)
     require(not message.vector(4), "a message has metadata of its own")
     if kind == _SCHEMA:
         # pyarrow would swap the bytes of arrays that are not validated yet.

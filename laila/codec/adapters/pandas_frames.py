@@ -50,7 +50,8 @@ def _own(values: Any, ndim: int = 1) -> Any:
 
 def _split_frame(frame: Any) -> tuple[Any, ...]:
     """Adjacent columns of the same numpy dtype share an array, so that a wide frame has few buffers."""
-    runs, start = [], 0
+    runs = []
+    start = 0
     for name, dtypes in itertools.groupby(
         frame.dtypes, lambda dtype: isinstance(dtype, np.dtype) and dtype.str
     ):
@@ -74,7 +75,8 @@ def _join_frame(runs: list[Any], columns: Any, index: Any, attrs: Any, duplicate
     )
     frames = [pd.DataFrame(run, dtype=run.dtype, copy=False) for run in runs]
     frame = pd.concat(frames, axis=1, ignore_index=True) if runs else pd.DataFrame(index=range(len(index)))
-    frame.index, frame.columns = index, columns
+    frame.index = index
+    frame.columns = columns
     return _finish(frame, attrs, duplicates)
 
 
@@ -88,7 +90,8 @@ def _join_series(values: Any, index: Any, name: Any, attrs: Any, duplicates: boo
 
 
 def _finish(value: Any, attrs: Any, duplicates: bool) -> Any:
-    value.attrs, value.flags.allows_duplicate_labels = attrs, duplicates
+    value.attrs = attrs
+    value.flags.allows_duplicate_labels = duplicates
     return value
 
 

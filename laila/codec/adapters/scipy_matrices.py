@@ -35,7 +35,8 @@ def _split(value: Any) -> tuple[Any, ...]:
         indices = list(stored.coords)
     elif stored.format == "dia":
         inside = _inside(stored.offsets, stored.shape)
-        data, indices = data[inside], [stored.offsets[inside]]
+        data = data[inside]
+        indices = [stored.offsets[inside]]
     else:
         indices = [stored.indices, stored.indptr]
     return type(value).__name__, [int(length) for length in value.shape], data, indices
@@ -47,7 +48,8 @@ def _inside(offsets: Any, shape: Any) -> Any:
 
 def _join(name: str, lengths: list[Any], data: Any, indices: list[Any]) -> Any:
     require(name in _CLASSES, "its format is unknown")
-    form, shape = _STORED_AS[name[:3]], check_shape(lengths)
+    form = _STORED_AS[name[:3]]
+    shape = check_shape(lengths)
     build = _CLASSES[form + name[3:]]
     data = writable(data, {"bsr": 3, "dia": 2}.get(form, 1), "biufc")
     indices = [writable(index, 1, "i") for index in indices]

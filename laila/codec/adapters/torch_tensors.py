@@ -81,11 +81,14 @@ def _split(tensor: Any) -> tuple[Any, ...]:
         return *_split_dense(tensor), None, *flags
     layout = _name(tensor.layout)
     if tensor.is_sparse:
-        values, indices = tensor._values(), [tensor._indices()]  # values() refuses one that is not coalesced
+        values = tensor._values()  # values() refuses one that is not coalesced
+        indices = [tensor._indices()]
     elif layout in _BY_ROWS:
-        values, indices = tensor.values(), [tensor.crow_indices(), tensor.col_indices()]
+        values = tensor.values()
+        indices = [tensor.crow_indices(), tensor.col_indices()]
     else:
-        values, indices = tensor.values(), [tensor.ccol_indices(), tensor.row_indices()]
+        values = tensor.values()
+        indices = [tensor.ccol_indices(), tensor.row_indices()]
     sparse = [layout, list(tensor.shape), tensor.is_sparse and tensor.is_coalesced()]
     sparse += [np.from_dlpack(index.cpu()) for index in indices]
     try:  # torch creates sparse tensors without this check, and the reader would refuse them

@@ -77,7 +77,8 @@ def _join_coordinates(coordinates: dict[Any, Any], indexes: list[Any]) -> Any:
         for name, variable in index.create_variables().items():
             require(name in dtypes and name not in owners, "its indexes do not fit its coordinates")
             _, variable.attrs, variable.encoding = coordinates[name]
-            coordinates[name], owners[name] = variable, index
+            coordinates[name] = variable
+            owners[name] = index
     _require_variables({name: coordinate for name, coordinate in coordinates.items() if name not in owners})
     return xr.Coordinates(coordinates, owners)
 

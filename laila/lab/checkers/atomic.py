@@ -29,7 +29,8 @@ from laila.lab.checkers.operations import FAIL, OK, Op, describe, hashable, shor
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, judge_each
 
 CHECK = "linearizable register"
-READ, WRITE = "read", "write"
+READ = "read"
+WRITE = "write"
 PHANTOM = "a value that no client wrote"
 REFUSED = "a value whose write was refused"
 EARLY = "a value read before its write began"
@@ -102,7 +103,8 @@ class _Zones:
     """
 
     def __init__(self, writes: Sequence[Op], reads: Sequence[Op]) -> None:
-        self.ops, self.count = [*writes, *reads], len(writes)
+        self.ops = [*writes, *reads]
+        self.count = len(writes)
         self.values: list[Hashable] = [
             value if type(value := op.value) is str else hashable(value) for op in writes
         ]
@@ -135,7 +137,9 @@ class _Zones:
         The cluster is None for a read that no write can have caused.
         """
         reads, clusters = self._reads()
-        starts, ended, begun = self.starts, self.ended, self.begun
+        starts = self.starts
+        ended = self.ended
+        begun = self.begun
         order = sorted(range(self.count + 1), key=ended.__getitem__)
         reached = [0] * len(order)
         """For each cluster, the place in `order` up to which its zone reaches."""
@@ -160,14 +164,17 @@ class _Zones:
                 else:
                     if place > reached[own]:  # these clusters ended within its zone, so they come before it
                         follower.update(dict.fromkeys(order[reached[own] : place], own))
-                    begun[own], reached[own] = start, place
+                    begun[own] = start
+                    reached[own] = place
 
     def _reads(self) -> tuple[list[int], list[int | None]]:
         """Return the reads in the order of their ends, and their clusters; and complete `ended`.
 
         A read has no cluster if its value has no write, or if it ended before that write began.
         """
-        ends, ended, written = self.ends, self.ended, self.begun
+        ends = self.ends
+        ended = self.ended
+        written = self.begun
         reads = sorted(range(self.count, len(ends)), key=ends.__getitem__)
         clusters = [self.cluster.get(self.values[read]) for read in reads]
         for place, (read, own) in enumerate(zip(reads, clusters, strict=True)):
@@ -184,12 +191,16 @@ class _Zones:
         `older`, of its value, ended before `begun`, of a newer value, began. `seen`, of that newer value, ended before
         the read began. Usually `begun` and `seen` are the same operation.
         """
-        ops, starts, ends, offender = self.ops, self.starts, self.ends, self.ops[read]
+        ops = self.ops
+        starts = self.starts
+        ends = self.ends
+        offender = self.ops[read]
         own = self.cluster[self.values[read]]
         between = (n for n, end in enumerate(ends) if end < offender.start and starts[n] > self.ended[own])
         others = (n for n in between if self.cluster.get(self.values[n], own) != own)
         if (both := next(others, None)) is not None:
-            begun = seen = ops[both]
+            begun = ops[both]
+            seen = begun
         else:
             begun = next(op for op in self._members(newer) if op.start == self.begun[newer])
             seen = next(op for op in self._members(newer) if op.outcome == OK and op.end < offender.start)

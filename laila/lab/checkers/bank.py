@@ -48,18 +48,22 @@ def judge(
         return conclude(CHECK, key, len(ops), reason=reason)
     reads = sorted((op for op in ops if op.op == "balances" and op.ok), key=attrgetter("end"))
     opened: dict[str, float] = {}
-    violations, last_correct = [], None
+    violations = []
+    last_correct = None
     for op in reads:
         if op.result:
             opened.setdefault(op.node, op.end)
         elif op.start <= opened.get(op.node, math.inf):
             continue
         if len(op.result) != len(accounts):
-            kind, detail = ACCOUNTS, f"has {len(op.result)} accounts, not {len(accounts)}"
+            kind = ACCOUNTS
+            detail = f"has {len(op.result)} accounts, not {len(accounts)}"
         elif sum(op.result) != total:
-            kind, detail = TOTAL, f"has a total of {sum(op.result)}, not {total}"
+            kind = TOTAL
+            detail = f"has a total of {sum(op.result)}, not {total}"
         elif (lowest := min(op.result)) < 0 and not negative_balances:
-            kind, detail = NEGATIVE, f"has {lowest} in account {accounts[op.result.index(lowest)]}"
+            kind = NEGATIVE
+            detail = f"has {lowest} in account {accounts[op.result.index(lowest)]}"
         else:
             last_correct = op
             continue

@@ -22,7 +22,8 @@ def judge(ops: Iterable[Op], within: float) -> Judgement:
     """Judge the digests of all nodes; `within` is in seconds. Every node that was asked must have answered."""
     polls = [op for op in ops if op.op == "digest"]
     responses = sorted((op for op in polls if op.outcome == OK), key=lambda op: op.start)
-    nodes, name = sorted({op.node for op in polls}), "all keys"
+    nodes = sorted({op.node for op in polls})
+    name = "all keys"
 
     def unknown(reason: str) -> Judgement:
         return conclude(CHECK, name, len(responses), reason=reason)

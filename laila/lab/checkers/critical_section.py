@@ -61,7 +61,8 @@ def _overtaken(ops: Sequence[Op], tokens: Mapping[int, Any]) -> list[Explanation
     """Return a violation for each read of a write with unknown outcome, after one with a greater token had taken
     effect.
     """
-    explanations, writes = [], [op for op in ops if op.op == atomic.WRITE and tokens.get(id(op)) is not None]
+    explanations = []
+    writes = [op for op in ops if op.op == atomic.WRITE and tokens.get(id(op)) is not None]
     unknown = {hashable(op.value): op for op in writes if op.outcome == UNKNOWN}
     reads = (op for op in ops if op.op == atomic.READ and op.outcome == OK)
     seen = [(read, write) for read in reads if (write := unknown.get(hashable(read.result))) is not None]
@@ -82,7 +83,9 @@ def _overtaken(ops: Sequence[Op], tokens: Mapping[int, Any]) -> list[Explanation
 
 def _replaced_twice(ops: Sequence[Op]) -> list[Explanation]:
     """Return a violation for each acknowledged write whose client had read a value that was already replaced."""
-    explanations, last, replaced = [], dict[str, Op](), dict[Hashable, Op]()
+    explanations = []
+    last = dict[str, Op]()
+    replaced = dict[Hashable, Op]()
     for op in ops:
         read = last.pop(op.client, None)
         if op.op == atomic.READ:

@@ -50,11 +50,13 @@ def short_cycle(graph: Graph, component: Sequence[int]) -> list[int]:
 
     The shortest cycle would take quadratic time, so the search ends after VISITS_PER_NODE visits per node.
     """
-    inside, visits = set(component), VISITS_PER_NODE * len(component)
+    inside = set(component)
+    visits = VISITS_PER_NODE * len(component)
     best: list[int] = []
     for start in sorted(component):
         cycle, visited = _through(graph, inside, start, len(best) - 1 if best else len(component))
-        best, visits = cycle or best, visits - visited
+        best = cycle or best
+        visits -= visited
         if len(best) == 2 or visits < 0:
             break
     return best
@@ -64,7 +66,8 @@ def _through(graph: Graph, inside: Collection[int], start: int, max_length: int)
     """Search breadth first for a cycle through `start` of at most `max_length` nodes. Returns it and the number of
     visits.
     """
-    parents, level = {start: start}, [start]
+    parents = {start: start}
+    level = [start]
     while level and max_length:
         following = []
         for node in level:
@@ -77,5 +80,6 @@ def _through(graph: Graph, inside: Collection[int], start: int, max_length: int)
                 if successor in inside and successor not in parents:
                     parents[successor] = node
                     following.append(successor)
-        level, max_length = following, max_length - 1
+        level = following
+        max_length -= 1
     return [], len(parents)

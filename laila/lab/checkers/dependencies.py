@@ -45,8 +45,12 @@ _BECAUSE = (
 )
 _FORBIDDEN = ((G0,), (G1C,), (G_SINGLE, G_NONADJACENT), (G2,))
 """The cycles that each search finds. A search allows more dependencies than the one before it."""
-_COMMITS, _SNAPSHOTS, _SERIAL = 1, 2, 3
-"""The searches that take no anti-dependencies, no two in a row, and any."""
+_COMMITS = 1
+"""The search for cycles without anti-dependencies."""
+_SNAPSHOTS = 2
+"""The search for cycles without two anti-dependencies in a row."""
+_SERIAL = 3
+"""The search for all cycles."""
 MAX_LISTED = 6
 """The maximum number of dependencies in an explanation."""
 VISITS = 200_000
@@ -90,7 +94,8 @@ class Dependencies:
     """What the lists show about `ops`, which are in the order of their ends. A transaction's number is its index."""
 
     def __init__(self, ops: Sequence[Op], committed: Collection[int]) -> None:
-        self.ops, self.committed = ops, committed
+        self.ops = ops
+        self.committed = committed
         self.edges: Edges = {number: {} for number in range(len(ops))}
 
     def add(self, first: int, second: int, kind: int, key: Any = None, element: Any = None) -> None:
@@ -131,7 +136,9 @@ class LevelCheck:
     """The search for what one level forbids. It leaves the graph unchanged, so that all levels can share it."""
 
     def __init__(self, graph: Dependencies, level: Level) -> None:
-        self.graph, self.level, self.ops = graph, level, graph.ops
+        self.graph = graph
+        self.level = level
+        self.ops = graph.ops
         self.undecided = ""
         """Why `conflicts` gave up."""
 
@@ -222,7 +229,8 @@ class LevelCheck:
                     and pair not in decided
                 ):
                     branches.append(decided | {pair: True})
-                    decided, conflict = decided | {pair: False}, conflict or pair
+                    decided = decided | {pair: False}
+                    conflict = conflict or pair
             if not branches:
                 return conflict
         self.undecided = (
@@ -286,7 +294,8 @@ def _simple(doubled: Sequence[int]) -> list[int]:
     Where a cycle has both nodes of a transaction, the part from 2n + 1 to 2n is a forbidden cycle too. The shortest
     such part has no other one in it.
     """
-    places, size = {node: at for at, node in enumerate(doubled)}, len(doubled)
+    places = {node: at for at, node in enumerate(doubled)}
+    size = len(doubled)
     parts = [((places[n - 1] - at) % size, at) for n, at in places.items() if n % 2 and n - 1 in places]
     length, begin = min(parts, default=(size, 0))
     return [doubled[(begin + step) % size] // 2 for step in range(length)]

@@ -162,14 +162,17 @@ def ordered_by_token(lock: LockHistory, *, leased: bool) -> bool:
     holds = [interval for interval in lock.holds if not interval.shared]
     tokens = [interval.token for interval in holds]
     ranks: Sequence[Any] = [interval.got for interval in holds] if None in tokens else tokens
-    free, last = -math.inf, -math.inf
+    free = -math.inf
+    last = -math.inf
     for number in sorted(range(len(holds)), key=ranks.__getitem__):
-        hold, token = holds[number], tokens[number]
+        hold = holds[number]
+        token = tokens[number]
         since, until = _release(hold, leased)
         free = max(free, hold.acquired.start)
         if free > hold.acquired.end or free > until or since > until or (token is not None and token <= last):
             return False
-        free, last = max(free, since), last if token is None else token
+        free = max(free, since)
+        last = last if token is None else token
     return not lock.indeterminate
 
 
@@ -238,7 +241,8 @@ def _explain(units: Sequence[Unit], blocked: ModelCall) -> Explanation:
 def count_waits(lock: LockHistory) -> int:
     """Return how many times a client acquired the lock after waiting for another client."""
     certain = sorted((hold for hold in lock.holds if hold.got <= hold.until), key=lambda hold: hold.got)
-    starts, waited = [hold.got for hold in certain], 0
+    starts = [hold.got for hold in certain]
+    waited = 0
     for interval in lock.holds:
         index = bisect.bisect_left(starts, interval.got) - 1
         waited += (
@@ -267,7 +271,8 @@ def _why_vacuous(lock: LockHistory, waits: int) -> str:
 # after that, before the response arrived, and the lock may have been taken back. A leased lock is held at most for the
 # lease, counted from the request.
 
-ACQUIRE, RELEASE = "acquire", "release"
+ACQUIRE = "acquire"
+RELEASE = "release"
 SHARED = "shared"
 """The value of an `acquire` that asks for a shared hold."""
 
@@ -292,7 +297,9 @@ class LockInterval:
 
     def __post_init__(self) -> None:
         acquired = self.acquired
-        self.got, self.shared, self.lasted = acquired.end, acquired.value == SHARED, acquired.end < self.until
+        self.got = acquired.end
+        self.shared = acquired.value == SHARED
+        self.lasted = acquired.end < self.until
         self.token = acquired.result if isinstance(acquired.result, int) else None
 
     @property

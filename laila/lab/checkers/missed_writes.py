@@ -34,7 +34,8 @@ def lost_or_stale(why: Explanation, ops: Sequence[Op]) -> Explanation:
 
     `ops` are all reads, writes and swaps of the register.
     """
-    offender, old = why.offender, _found(why.offender)
+    offender = why.offender
+    old = _found(why.offender)
     changes = [(op, value) for op in ops if (value := _stored(op)) is not _NOTHING]
     sources = [op.start for op, value in changes if value == old and op.start <= offender.end]
     if old is not None and not sources:
@@ -74,7 +75,8 @@ def later_loss(
         return None
     reads = sorted((op for op in ops if op.op == "read" and op.ok), key=lambda op: op.end)
     last = {(op.node, hashable(op.result)): op for op in reads}
-    nodes, tried = {node for node, _ in last}, set[Hashable]()
+    nodes = {node for node, _ in last}
+    tried = set[Hashable]()
     written = max((op.end for op in ops if op.op == "write" and op.ok), default=-math.inf)
     for at, (read, newer) in enumerate(wrong):
         old = hashable(read.result)
@@ -99,7 +101,8 @@ def lost_writes(why: Explanation, ops: Sequence[Op]) -> list[Op]:
     """
     if why.anomaly != LOST_WRITE:
         return []
-    offender, old = why.offender, _found(why.offender)
+    offender = why.offender
+    old = _found(why.offender)
     changes = [op for op in ops if op.ok and _stored(op) is not _NOTHING]
     written = _written_by([op for op in ops if op.start <= offender.end])[old]
     rollbacks = sorted([(written, offender.start), *_rollbacks(changes, ops)])

@@ -21,7 +21,9 @@ from operator import attrgetter
 from sys import intern
 from typing import Any
 
-OK, FAIL, UNKNOWN = "ok", "fail", "unknown"
+OK = "ok"
+FAIL = "fail"
+UNKNOWN = "unknown"
 OUTCOMES = (OK, FAIL, UNKNOWN)
 INVOKED = "invoke"
 """The `what` of an operation's line in a history."""
@@ -104,8 +106,11 @@ class Op:
             KeyError: A field is missing.
             ValueError: A field has an invalid value.
         """
-        op, get = _new(cls), record.get
-        start, end, outcome = record["start"], record["end"], record["outcome"]
+        op = _new(cls)
+        get = record.get
+        start = record["start"]
+        end = record["end"]
+        outcome = record["outcome"]
         if outcome == UNKNOWN or end is None:
             end = math.inf
         try:
@@ -177,7 +182,8 @@ def describe(op: Op) -> str:
         return f"the read by {op.client} that returned {tail(op.result, 10)} {when}"
     if op.op == "list":
         return f"the list of {len(op.result)} read by {op.client} {when}"
-    what, detail = short(op.value), ", refused" if op.outcome == FAIL else ""
+    what = short(op.value)
+    detail = ", refused" if op.outcome == FAIL else ""
     if op.op == "cas":
         what = " for ".join(map(short, op.value))
         detail = ", which found another value" if op.outcome == OK and op.result is not True else detail

@@ -18,8 +18,10 @@ CHECK = "symmetric peering"
 CHECK_END = "all links up"
 ONE_SIDED = "one node lists another that does not list it"
 DOWN = "a link that is down at the end"
-DURING, CLOSING = "during", "closing"
-"""Keys of the operations."""
+DURING = "during"
+"""The key of a poll during the run."""
+CLOSING = "closing"
+"""The key of a final poll."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +49,8 @@ def _during(polls: Sequence[Op], nodes: Sequence[str], grace: float) -> Judgemen
     responses = {node: [op for op in by_node[node] if op.outcome == OK] for node in nodes}
     explanations: list[Explanation] = []
     shared = dict.fromkeys(itertools.combinations(nodes, 2), 0.0)
-    hidden, unproven = 0, []
+    hidden = 0
+    unproven = []
     for one, other in shared:
         ends = [*_stable_spans(by_node[one], other, grace)], [*_stable_spans(by_node[other], one, grace)]
         for here, there, since, until in _overlaps(*ends):
@@ -105,10 +108,12 @@ def _overlaps(
     one: list[StableSpan], other: list[StableSpan]
 ) -> Iterator[tuple[StableSpan, StableSpan, float, float]]:
     """Return the pairs of spans of the two ends that overlap in time, each with the start and end of the overlap."""
-    here = there = 0
+    here = 0
+    there = 0
     while here < len(one) and there < len(other):
         pair = one[here], other[there]
-        since, until = max(span.first.end for span in pair), min(span.last.start for span in pair)
+        since = max(span.first.end for span in pair)
+        until = min(span.last.start for span in pair)
         if since < until:
             yield *pair, since, until
         if one[here].last.start == until:
@@ -119,7 +124,8 @@ def _overlaps(
 
 def _one_sided(here: StableSpan, there: StableSpan, since: float, until: float, grace: float) -> Explanation:
     up, down = (here, there) if here.up else (there, here)
-    one, other = up.first.node, down.first.node
+    one = up.first.node
+    other = down.first.node
     text = (
         f"{one} listed {other} from {since:.2f} to {until:.2f} s, and {other} did not list {one}: "
         f"{until - since:.1f} s, where {grace:g} s are allowed"

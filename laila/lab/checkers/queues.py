@@ -58,7 +58,8 @@ def judge(ops: Sequence[Op], key: str, redelivery: bool = False, within: float =
         return conclude(CHECK, key, len(ops), reason=reason)
     deliveries = [op for op in dequeues if op.ok and op.result is not None]
     violations = list(_invalid_deliveries(deliveries, sent, redelivery))
-    count, delivered = len(violations), {hashable(op.result) for op in deliveries}
+    count = len(violations)
+    delivered = {hashable(op.result) for op in deliveries}
     missing = [op for message, op in sent.items() if op.ok and message not in delivered]
     # the dequeues of one Jepsen drain share their times, and the empty one is the last of them
     last = max((op for op in dequeues if op.ok), key=lambda op: (op.start, op.result is None), default=None)
@@ -148,7 +149,8 @@ def _invalid_deliveries(
     first: dict[Hashable, Op] = {}
     for op in deliveries:
         message = hashable(op.result)
-        enqueue, earlier = sent.get(message), first.setdefault(message, op)
+        enqueue = sent.get(message)
+        earlier = first.setdefault(message, op)
         if enqueue is None:
             yield Explanation.of(PHANTOM, f"{describe(op)} has a message that no client enqueued", (op,), op)
         elif enqueue.outcome == FAIL:

@@ -20,7 +20,9 @@ from laila.lab.checkers.operations import FAIL, Op, hashable, short, times
 from laila.lab.checkers.verdict import SOMETIMES, Explanation, Judgement, Verdict, conclude
 from laila.lab.checkers.wing_gong import IMPOSSIBLE, ModelCall, search
 
-ALWAYS, EVENTUALLY, AT_END = "always", "eventually", "at the end"
+ALWAYS = "always"
+EVENTUALLY = "eventually"
+AT_END = "at the end"
 RULE_KINDS = (ALWAYS, EVENTUALLY, AT_END, SOMETIMES)
 WITHOUT_LOAD = {"load": "none"}
 """The value of an evaluation for which the clients have paused. Those at the end of a trial have none."""
@@ -55,7 +57,8 @@ def judge_rule(name: str, kind: str, within: float, ops: Sequence[Op]) -> Judgem
         attempts = [op for op in attempts if op.value != WITHOUT_LOAD]
     held = [op for op in attempts if op.ok and op.result is True]
     broken = [op for op in attempts if op.ok and op.result is not True]
-    count, title = len(attempts), f"{name} is violated"
+    count = len(attempts)
+    title = f"{name} is violated"
     if held and kind in (SOMETIMES, EVENTUALLY):
         return conclude(kind, name, count)
     if broken and kind == SOMETIMES:
@@ -83,10 +86,8 @@ def _overdue(name: str, within: float, attempts: Sequence[Op], ops: Sequence[Op]
         held = next(
             (op for op in attempts if op.ok and op.result is True and op.start > broken[0].start), None
         )
-        title, waited = (
-            f"{name} does not hold within {within:g} s",
-            (held or broken[-1]).start - series[0].start,
-        )
+        title = f"{name} does not hold within {within:g} s"
+        waited = (held or broken[-1]).start - series[0].start
         if held is not None:
             title = f"{name} is late: it holds after {waited:.0f} s instead of {within:g} s"
             if held.value != value:
@@ -225,7 +226,8 @@ def _judge_partition(model: Model, name: str, ops: Sequence[Op]) -> Judgement:
     calls = {call.what: _call(call.op) for call in searched}
 
     def step(state: Any, what: tuple[Any, ...]) -> Any:
-        call, has_result = calls[what], what[0]
+        call = calls[what]
+        has_result = what[0]
         returned: Any = model.step(state, call)
         if not isinstance(returned, tuple) or len(returned) != 2:
             raise TypeError(f"step must return (state, result) for {call.name}, not {short(returned)}")

@@ -131,7 +131,8 @@ class _WriteOrder:
 
     def _cycle(self, until: float) -> list[int]:
         """Return a cycle among the reads that ended by then; empty if there is none."""
-        starts, after_all = [op.start for op in self.writes], 2 * len(self.writes)
+        starts = [op.start for op in self.writes]
+        after_all = 2 * len(self.writes)
         graph: dict[int, set[int]] = {node: set() for node in range(after_all + 1)}
         for n, write in enumerate(self.writes):
             graph[2 * n] = {2 * n + 1, 2 * n + 2}

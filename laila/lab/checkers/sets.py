@@ -82,7 +82,9 @@ class _Listings:
     def __init__(
         self, added: dict[Hashable, Op], removals: Sequence[Op], lists: Sequence[Op], noun: str
     ) -> None:
-        self.added, self.lists, self.noun = added, lists, noun
+        self.added = added
+        self.lists = lists
+        self.noun = noun
         self.contents = [dict.fromkeys(hashable(item) for item in op.result) for op in lists]
         self.wrong: set[Hashable] = set()
         """The elements that a list wrongly contains or lacks."""
@@ -203,7 +205,8 @@ class _Listings:
             element for element in lacking if self.added[element].ok and self.added[element].end < op.start
         ]
         element = (acknowledged or lacking)[0]
-        add, known = self.added[element], bool(acknowledged)
+        add = self.added[element]
+        known = bool(acknowledged)
         before, was = (
             (add, "was acknowledged") if known else (self.first[element], "had ended, which contains it")
         )
@@ -220,11 +223,14 @@ class _Listings:
             if element not in self.removed and not any(element in contents for contents in final)
         ]
         if element in lost:
-            anomaly, evidence = LOST_WRITE, "no node has it at the end"
+            anomaly = LOST_WRITE
+            evidence = "no node has it at the end"
         elif any(element in contents for contents in final):
-            anomaly, evidence = STALE_READ, "a node has it at the end"
+            anomaly = STALE_READ
+            evidence = "a node has it at the end"
         else:
-            anomaly, evidence = STALE_READ, "it may also be lost: a client removed it later"
+            anomaly = STALE_READ
+            evidence = "it may also be lost: a client removed it later"
         if len(missed) > 1:
             evidence += f"; of {len(missed):,} {self.noun}s that lists lacked, {len(lost):,} are lost"
         return replace(why, anomaly=anomaly, evidence=evidence), lost

@@ -138,7 +138,8 @@ def decide(calls: Sequence[ModelCall], bounds: Bounds = DEFAULT_BOUNDS) -> Searc
 
 def step(state: Any, what: tuple[Any, ...]) -> Any:
     """The model of a register with compare-and-set: return the next state, or IMPOSSIBLE."""
-    kind, value = what[0], what[1]
+    kind = what[0]
+    value = what[1]
     if kind == READ:
         return state if state == value else IMPOSSIBLE
     if kind == WRITE:
@@ -157,7 +158,8 @@ def simplified(calls: Sequence[ModelCall]) -> list[ModelCall]:
     there = {None, *(call.what[-1] for call in calls if call.what[0] in (WRITE, SWAP))}
     kept = []
     for call in calls:
-        kind, new = call.what[0], call.what[-1]
+        kind = call.what[0]
+        new = call.what[-1]
         if kind == SWAP and call.open and call.what[1] not in there:
             continue
         if kind in (WRITE, SWAP) and new not in asked:
@@ -256,7 +258,8 @@ def _describe_conflict(
 
 def _explain_alone(call: ModelCall, calls: Sequence[ModelCall], ops: Sequence[Op]) -> Explanation:
     """Explain a call that found a value which cannot have existed at that time."""
-    op, value = call.op, call.what[1]
+    op = call.op
+    value = call.what[1]
     if any(other.what[0] in (WRITE, SWAP) and other.what[-1] == value for other in calls):
         kind = READ_WRONG if op.op == "read" else SWAP_WRONG
         return Explanation(

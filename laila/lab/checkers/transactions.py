@@ -39,8 +39,10 @@ from laila.lab.checkers.operations import (
 )
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, excused, nothing
 
-DURING, CLOSING = "lists", "final"
-"""The `key` of a transaction's operation. Final reads have CLOSING: they wait for all acknowledged appends."""
+DURING = "lists"
+"""The key of a transaction's operation during the run."""
+CLOSING = "final"
+"""The key of a final read, which waits for all acknowledged appends."""
 G1A = "G1a (aborted read)"
 G1B = "G1b (intermediate read)"
 LOST_UPDATE = "lost update (two appends to the version that both had read)"
@@ -94,7 +96,8 @@ class _Analysis:
         self.violations = [why for explanations in violations for why in explanations]
         committed = {number for number, op in enumerate(txns) if op.ok}
         committed.update(history.writers[element] for history in lists for element in history.places)
-        self.lists, self.graph = lists, Dependencies(txns, committed)
+        self.lists = lists
+        self.graph = Dependencies(txns, committed)
         for key_list, explanations in zip(lists, violations, strict=True):
             # a list with a violation has no order, and would give cycles that never happened
             if not explanations:
@@ -204,7 +207,8 @@ class _List:
                 if why := self._invalid_element(reader, seen, at):
                     return why
                 self.places[seen[at]] = at
-                longest, witness = seen, reader
+                longest = seen
+                witness = reader
             if mine := self.appends.get(reader):
                 before = len(seen) - own
                 if seen[before:] != mine[:own] or self.places.get(mine[0], before) < before:
@@ -217,7 +221,8 @@ class _List:
         writer = self.writers.get(element := seen[at])
         if writer is None:
             return self._violation(PHANTOM, reader, seen, "which no client appended", at=at)
-        op, earlier = self.ops[writer], self.appends[writer][self.positions[element] - 1]
+        op = self.ops[writer]
+        earlier = self.appends[writer][self.positions[element] - 1]
         if op.outcome == FAIL:
             return self._violation(G1A, reader, seen, f"which {describe(op)} appended", writer, at)
         if self.places.get(element, at) < at:
@@ -247,7 +252,8 @@ class _List:
         final = [(reader, seen) for reader, seen, _ in self.reads if self.ops[reader].key == CLOSING]
         if not final:
             return None
-        there, (reader, seen) = {element for _, seen in final for element in seen}, final[-1]
+        there = {element for _, seen in final for element in seen}
+        reader, seen = final[-1]
         missing = [
             (element, writer)
             for element, writer in self.writers.items()
@@ -271,7 +277,8 @@ class _List:
         """Count the acknowledged appends that another transaction read, and those that only later reads lack."""
         length = max((len(seen) - own for _, seen, own in self.reads), default=0)
         latest = max((self.ops[reader].start for reader, _, _ in self.reads), default=-math.inf)
-        seen = missed = 0
+        seen = 0
+        missed = 0
         for element, writer in self.writers.items():
             if (op := self.ops[writer]).ok:
                 if self.places.get(element, length) < length:
@@ -317,14 +324,16 @@ def _lists(ops: Sequence[Op]) -> list[_List]:
     for number, op in enumerate(ops):
         for what, key, value in op.result if op.ok else op.value:
             if (key_list := lists.get(name := hashable(key))) is None:
-                key_list = lists[name] = _List(key, ops)
+                key_list = _List(key, ops)
+                lists[name] = key_list
             if what == "append":
                 if (element := hashable(value)) in key_list.writers:
                     key_list.ambiguous = (
                         f"{short(value)} was appended to {key} twice, so its reads are ambiguous"
                     )
                 mine = key_list.appends.setdefault(number, [])
-                key_list.writers[element], key_list.positions[element] = number, len(mine)
+                key_list.writers[element] = number
+                key_list.positions[element] = len(mine)
                 mine.append(element)
             elif op.ok:
                 key_list.reads.append(

@@ -13,7 +13,8 @@ from typing import Any
 
 from laila.lab.checkers.operations import Op, by_key, gc_paused
 
-LOST_WRITE, STALE_READ = "lost write", "stale read"
+LOST_WRITE = "lost write"
+STALE_READ = "stale read"
 SOMETIMES = "sometimes"
 """The check of a condition that must hold at least once. Until it has, its verdict is unknown."""
 

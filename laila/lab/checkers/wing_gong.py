@@ -131,20 +131,25 @@ class _Search:
         ordered = sorted(calls, key=attrgetter("start"))
         self.closed = [call for call in ordered if call.end < math.inf]
         self.opened = [call for call in ordered if call.end == math.inf]
-        self.initial, self.step, self.bounds = initial, step, bounds
+        self.initial = initial
+        self.step = step
+        self.bounds = bounds
         self.starts = [call.start for call in self.closed]
         self.ends = [call.end for call in self.closed]
         self.actions = [call.what for call in self.closed]
         self.read_only = [call.read_only for call in self.closed]
         self.previous_twin = _previous_twins(self.opened)
-        self.farthest, self.blocked, self.ordered = -math.inf, -1, 0
+        self.farthest = -math.inf
+        self.blocked = -1
+        self.ordered = 0
 
     def run(self) -> SearchResult:
         began = time.thread_time()
         seen: dict[tuple[int, int, Any], list[int]] = {}
         stack: list[_Point] = []
         point: _Point | None = _Point(0, 0, 0, 0, self.initial)
-        points = kept = 0
+        points = 0
+        kept = 0
         while point is not None:
             if not self._settle(point):
                 return SearchResult(Verdict.OK, points)
@@ -170,14 +175,15 @@ class _Search:
 
     def _settle(self, point: _Point) -> bool:
         """Order the calls that change nothing, and find the branches; False when all closed calls are ordered."""
-        starts, ends, actions, read_only, step = (
-            self.starts,
-            self.ends,
-            self.actions,
-            self.read_only,
-            self.step,
-        )
-        base, mask, state, count = point.base, point.mask, point.state, len(starts)
+        starts = self.starts
+        ends = self.ends
+        actions = self.actions
+        read_only = self.read_only
+        step = self.step
+        base = point.base
+        mask = point.mask
+        state = point.state
+        count = len(starts)
         again = True
         while again:
             again = False
@@ -187,12 +193,14 @@ class _Search:
             if base == count:
                 return False
             branches = []
-            first_end, first = math.inf, -1
+            first_end = math.inf
+            first = -1
             number = base
             while number < count and starts[number] <= first_end:
                 if not mask >> (number - base) & 1:
                     if ends[number] < first_end:
-                        first_end, first = ends[number], number
+                        first_end = ends[number]
+                        first = number
                     after = step(state, actions[number])
                     if after is not IMPOSSIBLE:
                         if read_only[number]:
@@ -201,13 +209,16 @@ class _Search:
                         else:
                             branches.append((number, after))
                 number += 1
-        point.base, point.mask = base, mask
+        point.base = base
+        point.mask = mask
         if first_end > self.farthest:
-            self.farthest, self.blocked = first_end, first
+            self.farthest = first_end
+            self.blocked = first
             self.ordered = base + mask.bit_count()
         if len(branches) > 1:
             branches.sort(key=lambda branch: ends[branch[0]], reverse=True)
-        point.branches, point.until = branches, first_end
+        point.branches = branches
+        point.until = first_end
         return True
 
     def _has_open(self, point: _Point) -> bool:
@@ -219,7 +230,9 @@ class _Search:
 
     def _open_branches(self, point: _Point) -> list[tuple[int, Any]]:
         """Return the open calls that are worth trying, the earliest last."""
-        step, state, opened = self.step, point.state, self.opened
+        step = self.step
+        state = point.state
+        opened = self.opened
         possible: list[tuple[int, Any]] = []
         impossible: list[tuple[Any, ...]] = []
         for number in range(point.first, len(opened)):
@@ -256,7 +269,8 @@ class _Search:
 
     def _next(self, point: _Point) -> _Point:
         number, after = point.branches.pop()
-        mask, used = point.mask, point.used
+        mask = point.mask
+        used = point.used
         if number < 0:
             used |= 1 << (-1 - number - point.first)
         else:
@@ -348,7 +362,8 @@ def smallest(
         smaller = _without(kept, size, illegal)
         if size == 1 and len(smaller) == len(kept):
             break
-        kept, size = smaller, max(1, min(size, len(smaller)) // 2)
+        kept = smaller
+        size = max(1, min(size, len(smaller)) // 2)
     return kept
 
 

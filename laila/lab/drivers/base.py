@@ -311,7 +311,8 @@ def starting_node(driver: Driver) -> Iterator[None]:
 
 def topology_storage(driver: Driver, names: Collection[str]) -> list[DataDirectory]:
     """Implement `Disks.storage` for a driver whose nodes mount exactly what the topology lists."""
-    topology, files = driver.topology, driver.files
+    topology = driver.topology
+    files = driver.files
     storage = [DataDirectory(name, files.state_path(name), name) for name in names]
     for volume in topology.volumes:
         users = [name for name in topology.names if volume.mounted_by(name)]

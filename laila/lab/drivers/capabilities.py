@@ -216,8 +216,12 @@ class Packets(Capability):
 
 Pair = tuple[str, str]
 """A directed link: the names of the sending and the receiving node."""
-CONNECTED, REFUSED, RESET, TIMED_OUT = "connected", "refused", "reset", "timed out"
-"""The outcomes of a connection attempt, spelled as the fault agent reports them."""
+
+# The outcomes of a connection attempt, spelled as the fault agent reports them.
+CONNECTED = "connected"
+REFUSED = "refused"
+RESET = "reset"
+TIMED_OUT = "timed out"
 
 
 @dataclass(frozen=True, slots=True)

@@ -63,7 +63,9 @@ class RemoteClient(JsonLineClient):
             late = f"no answer to {op} within {timeout + MARGIN:g} s (its timeout was {timeout:g} s)"
             return OperationResult(started, time.monotonic(), error="NoAnswer", message=late)
         ended = time.monotonic()
-        done, result, error = answer.get("ok", False), answer.get("result") or {}, answer.get("error") or {}
+        done = answer.get("ok", False)
+        result = answer.get("result") or {}
+        error = answer.get("error") or {}
         if not isinstance(done, bool) or not isinstance(result, dict) or not isinstance(error, dict):
             details = json.dumps(answer)[:200]
             return OperationResult(

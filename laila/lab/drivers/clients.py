@@ -49,7 +49,8 @@ class ProgramClients(Clients):
                 f"the topology {driver.topology.name!r} has no [client], which says how to talk to its nodes"
             )
         require_state(driver, name, NodeState.RUNNING, "start a client of")
-        port, files = spec.port or driver.topology.node(name).port, read_files(spec)
+        port = spec.port or driver.topology.node(name).port
+        files = read_files(spec)
         if spec.where == HERE:
             address = driver.client_address(name, port)
             argv, environment = client_command(spec, name, number, address, spec.directory)

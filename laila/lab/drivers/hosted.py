@@ -143,12 +143,15 @@ class HostedDriver(Driver):
 
     def _actual_port(self, name: str, port: int) -> int:
         """The number that was assigned to a declared port. Other numbers are returned as they are."""
-        declared, assigned = self.topology.node(name).ports, self._ports(name)
+        declared = self.topology.node(name).ports
+        assigned = self._ports(name)
         return next((assigned[key] for key, number in declared.items() if number == port), port)
 
     def _node_files(self) -> dict[str, dict[str, tuple[str, int]]]:
         """The files of each node and of its client, as `Supervisor.make` takes them."""
-        contents, client, by_path = launch.RunFiles(), self.topology.client, {}
+        contents = launch.RunFiles()
+        client = self.topology.client
+        by_path = {}
         of_client = read_files(client) if client is not None and client.where == BESIDE else {}
         for node in self.topology.all_nodes:
             files = {f"files/{name}": file for name, file in contents.of(node).items()}

@@ -127,7 +127,8 @@ class Interception:
 
         Returns the number of connections that had to be reset because they were already open.
         """
-        driver, nodes = self._driver, list(nodes)
+        driver = self._driver
+        nodes = list(nodes)
         with self._lock:
             self._wanted.update(nodes)
             if self._has_link_proxy:
@@ -168,11 +169,13 @@ class Interception:
             self._known.pop(node, None)
             self.call(node, "number_from", first=next(self._first_numbers))
             self._configure(node)
-        relays, for_command = self._driver.require(Relays), self._driver.topology.preparation.for_command
+        relays = self._driver.require(Relays)
+        for_command = self._driver.topology.preparation.for_command
         loopback = relays.loopback or node in self.hosts
         if self._known.get(node) == names and not loopback:
             return 0
-        test, interfaces = self._driver.topology.test_name, packets.interfaces(node)
+        test = self._driver.topology.test_name
+        interfaces = packets.interfaces(node)
         of_test = {str(interface.gateway) for interface in interfaces}
         with suppress(Unsupported):  # the test is beyond the gateway
             own = map(ip_address, packets.test_ips(node))
@@ -211,7 +214,8 @@ class Interception:
 
         Common calls are left out after a while, unless it is to record `everything`.
         """
-        self._records_everything, recorded = everything, Samples()
+        self._records_everything = everything
+        recorded = Samples()
         self._recorded = recorded
         try:
             for node in self._known.copy():
@@ -236,7 +240,8 @@ class Interception:
         with self._lock:
             recorded = self._collect_all()
             taken = Samples(recorded.calls, recorded.gaps)
-            recorded.calls, recorded.gaps = {}, {}
+            recorded.calls = {}
+            recorded.gaps = {}
             return taken
 
     def _collect_all(self) -> Samples:
@@ -322,7 +327,8 @@ class Interception:
         arguments |= {"command": command, "target": node}
         if self._has_link_proxy:
             return self._driver.require(Links).requests(**arguments)
-        agent, timeout = self._agents.get(node), _COMMAND_TIMEOUT + arguments.get("seconds", 0)
+        agent = self._agents.get(node)
+        timeout = _COMMAND_TIMEOUT + arguments.get("seconds", 0)
         return {} if agent is None else agent.must("relay", timeout=timeout, message=json.dumps(arguments))
 
     def close(self) -> None:

@@ -92,7 +92,8 @@ def _expand(text: str, topology: Topology, name: str, layout: Layout) -> str:
     }
 
     def value(match: re.Match[str]) -> str:
-        kind, key = match[1], match[2]
+        kind = match[1]
+        key = match[2]
         if kind == "address":
             if not topology.node(key or name).ports:
                 raise BadConfig(f"node {name!r} uses {match[0]}, but {key or name} has no `ports`")

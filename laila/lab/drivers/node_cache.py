@@ -37,7 +37,8 @@ class NodeCache(Generic[T]):
     """
 
     def __init__(self, *, max_age: float = math.inf, remote_age: float | None = None) -> None:
-        self._max_age, self._remote_age = max_age, remote_age
+        self._max_age = max_age
+        self._remote_age = remote_age
         self._nodes: dict[str, dict[Hashable, _Cached[T]]] = {}
 
     def get(self, node: str, key: Hashable, look_up: Callable[[], tuple[int, T]]) -> T:
@@ -50,7 +51,8 @@ class NodeCache(Generic[T]):
         if (cached := values.get(key)) is None or not self._is_valid(cached):
             at = time.monotonic()
             pid, value = look_up()
-            cached = values[key] = _Cached(value, at, pid, start_time(pid) if pid else "")
+            cached = _Cached(value, at, pid, start_time(pid) if pid else "")
+            values[key] = cached
         return cached.value
 
     def drop(self, node: str) -> None:

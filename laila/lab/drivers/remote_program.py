@@ -35,7 +35,9 @@ def _sources(name: str) -> dict[str, bytes]:
         raise LabError(f"the package {name} is missing; install 'laila-kit[lab]'")
     origin = Path(spec.origin)
     if spec.submodule_search_locations is None:
-        files, root = [origin], origin.parents[name.count(".")]
+        files = [origin]
+        root = origin.parents[name.count(".")]
     else:
-        files, root = sorted(origin.parent.rglob("*.py")), origin.parents[name.count(".") + 1]
+        files = sorted(origin.parent.rglob("*.py"))
+        root = origin.parents[name.count(".") + 1]
     return {str(file.relative_to(root)): file.read_bytes() for file in files}

@@ -99,7 +99,8 @@ class SupervisorClient:
                 why = str(error)
             self._disconnect()
             raise SupervisorGone(why)
-        self._client, self._hello = client, hello.result
+        self._hello = hello.result
+        self._client = client
         self._disconnected = threading.Event()
         threading.Thread(
             target=_renew, args=(client, self._disconnected), name=f"lease of {self.where}", daemon=True
@@ -108,7 +109,8 @@ class SupervisorClient:
 
     def _disconnect(self) -> None:
         self._disconnected.set()
-        program, self._program, self._client = self._program, None, None
+        program, self._program = self._program, None
+        self._client = None
         if program is not None:
             program.unblock()
             program.close()

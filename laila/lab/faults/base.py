@@ -283,7 +283,8 @@ class Fault(abc.ABC):
         cls.options = {**cls.options, **own}
         if kind:
             text = " ".join((cls.__doc__ or "").partition("\n\n")[0].split())
-            cls.kind, cls.summary = kind, text[:1].lower() + text[1:].rstrip(".")
+            cls.kind = kind
+            cls.summary = text[:1].lower() + text[1:].rstrip(".")
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         """Choose the nodes. Raises BadConfig for invalid nodes, groups or options."""

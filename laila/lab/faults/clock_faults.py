@@ -66,9 +66,11 @@ class ClockReading:
 
     def gained(self, before: ClockReading) -> tuple[float, float, float]:
         """Return the wall clock's gain since `before`, the elapsed seconds, and the maximum error of both."""
-        passed, error = self.midpoint - before.midpoint, self.half_duration + before.half_duration
+        passed = self.midpoint - before.midpoint
+        error = self.half_duration + before.half_duration
         if self.monotonic is not None and before.monotonic is not None:
-            passed, error = self.monotonic - before.monotonic, 0.0
+            passed = self.monotonic - before.monotonic
+            error = 0.0
         return self.wall - before.wall - passed, passed, error + self.error + before.error
 
 
@@ -128,11 +130,10 @@ class ClockSkew(NodeFault, kind="clock"):
 
     def _prove_node_healed(self, name: str) -> str:
         """Check that the clock is where it was before."""
-        now, before = ClockReading.of(self.driver, name), self._baseline.get(name)
-        off, error = (
-            now.wall - time.time() + time.monotonic() - now.midpoint,
-            now.half_duration + now.error + _UNMEASURED_OFFSET,
-        )
+        now = ClockReading.of(self.driver, name)
+        before = self._baseline.get(name)
+        off = now.wall - time.time() + time.monotonic() - now.midpoint
+        error = now.half_duration + now.error + _UNMEASURED_OFFSET
         if before is not None:
             off, _, error = now.gained(before)
         if abs(off) > error + _MAX_DRIFT:

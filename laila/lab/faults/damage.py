@@ -170,7 +170,10 @@ class FileEdit(NamedTuple):
 
 _MAX_WATCHED = 64
 """Maximum number of files of a node that are copied: the last changed ones, which will soon change again."""
-_DAMAGED, _INTACT, _CHANGED, _REMOVED = "damaged", "intact", "changed", "removed"
+_DAMAGED = "damaged"
+_INTACT = "intact"
+_CHANGED = "changed"
+_REMOVED = "removed"
 
 
 class Damage(NodeFault):
@@ -272,7 +275,8 @@ class Damage(NodeFault):
 
     def _states(self, name: str) -> list[tuple[FileEdit, str]]:
         """Each damaged region of a node, and its state now."""
-        edits, states = self._edits[name], []
+        edits = self._edits[name]
+        states = []
         args = [word for edit in edits for word in (edit.path, edit.offset, edit.span, edit.length)]
         for edit, line in zip(edits, _run_script(self.driver, name, _INSPECT, *args), strict=True):
             region, same_length = line.split()
@@ -354,7 +358,8 @@ class Rollback(Damage, kind="rollback"):
         if not self._baseline[name]:
             raise FaultHadNoEffect(f"{self.spec}: {name} has no file matching {self._pattern} to roll back")
         watched = sorted(_run_script(self.driver, name, _NEWEST, self._pattern, str(_MAX_WATCHED)))
-        old, edits = f"{KEPT}/{self.id}/old", self._edits[name]
+        old = f"{KEPT}/{self.id}/old"
+        edits = self._edits[name]
         began = time.monotonic()
         old_digests = _run_script(self.driver, name, _COPIES, old, *watched)
         time.sleep(self.after)

@@ -42,7 +42,8 @@ _PROBE_KIB = 64
 """How much a proof writes."""
 _PROBE_SECONDS = 2.0
 """Seconds that the write of a proof takes on the slow disk."""
-_SLOW, _QUICK = 0.6 * _PROBE_SECONDS, 0.5 * _PROBE_SECONDS
+_SLOW = 0.6 * _PROBE_SECONDS
+_QUICK = 0.5 * _PROBE_SECONDS
 _REFUSE_WRITES = ("pids", "disk-full", "read-only", "volume-gone")
 """The kinds of faults during which the write of a proof fails."""
 _VOLUME_HELP = "the volume to affect instead of the nodes' own disks"
@@ -93,7 +94,8 @@ class DiskFull(NodeFault, kind="disk-full"):
             named = [name for name in self.nodes if name in mounting]
             if not mounting or (spec.groups and not named):
                 driver.files.volume(self.nodes[0], self.volume)  # raises, and lists the volumes of the node
-            self._fillers, self.nodes = (*named, *mounting)[:1], mounting
+            self._fillers = (*named, *mounting)[:1]
+            self.nodes = mounting
         self._size = _volume_mib(driver, self._fillers[0], self.volume) if self.volume else _disk_mib(driver)
         if not disks.pending(driver.run, driver.topology):  # unknown until the run has created its disks
             self._require_lab_disk()
@@ -154,7 +156,8 @@ class DiskFull(NodeFault, kind="disk-full"):
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
         """Remove the ballast on the node. If it is down, use its disk, or another node that mounts the volume."""
         for name, path in facts.get("ballast", {}).items():
-            volume, state = facts["volume"], driver.state
+            volume = facts["volume"]
+            state = driver.state
             running = [
                 user
                 for user in (name, *(facts["nodes"] if volume else ()))
@@ -203,7 +206,8 @@ class DiskFull(NodeFault, kind="disk-full"):
 
 def _disk_mib(driver: Driver) -> int:
     """MiB of each node's own disk; 0 without one, or when it is in memory and over half of the node's limit."""
-    size, limit = driver.topology.state_mib, driver.topology.resources.memory_mib
+    size = driver.topology.state_mib
+    limit = driver.topology.resources.memory_mib
     if not disks.limited(driver.run):
         return 0
     in_memory = bool(unsupported_reason(driver, StateDisks)) and NO_RESOURCE_LIMITS not in driver.limitations
@@ -284,7 +288,8 @@ class _MountFault(NodeFault):
         was = self._baseline.get(name, "not measured")
 
         def covered() -> str:
-            refused, now = self._directory.write(name), self._snapshot(name)
+            refused = self._directory.write(name)
+            now = self._snapshot(name)
             empty = now.startswith("0 entries") and now != was
             return now if refused == "EROFS" and (empty or self.agent_op != "cover") else ""
 
@@ -316,7 +321,8 @@ class _MountFault(NodeFault):
 
     def _snapshot(self, name: str) -> str:
         """Return what programs on the node see there: the number of entries, and the file system's device."""
-        directory, script = self._directory.path(name), 'stat -c %d "$1" && ls -A "$1" | wc -l'
+        directory = self._directory.path(name)
+        script = 'stat -c %d "$1" && ls -A "$1" | wc -l'
         device, names = run_script(self.driver, name, f"inspect {directory}", script, directory)
         return f"{int(names)} entries on device {int(device)}"
 

@@ -71,7 +71,10 @@ class JournalEntry:
 
     def hand_over(self, fault_id: str, seed: int, starts: dict[str, str]) -> None:
         """Detach the fault from the process that injected it, so that it outlives that process."""
-        self.by, self.fault_id, self.seed, self.starts = "", fault_id, seed, starts
+        self.by = ""
+        self.fault_id = fault_id
+        self.seed = seed
+        self.starts = starts
         self.save()
 
     def save(self) -> None:
@@ -149,7 +152,8 @@ def open_entries(run: Run) -> list[JournalEntry]:
     entries = []
     for path in run.path.glob(f"{_DIRECTORY}/*.json"):
         with suppress(FileNotFoundError):
-            written, fields = path.stat().st_mtime, json.loads(path.read_text(encoding="utf-8"))
+            written = path.stat().st_mtime
+            fields = json.loads(path.read_text(encoding="utf-8"))
             fields["nodes"] = tuple(fields["nodes"])
             entries.append((written, path, JournalEntry(path, **fields)))
     return [entry for _, _, entry in sorted(entries, key=lambda item: item[:2])]

@@ -35,7 +35,10 @@ while read -r signal pid; do
     read -r line 2>/dev/null <"/proc/$pid/stat" && echo "$line" || echo gone
 done
 """
-_STAT, _STOP, _CONTINUE, _KILL = "STAT", "STOP", "CONT", "KILL"
+_STAT = "STAT"
+_STOP = "STOP"
+_CONTINUE = "CONT"
+_KILL = "KILL"
 _STOPPED_STATES = ("T", "t")
 _STOP_TIMEOUT = 2.0
 _SAME_CLIENT_FOR = 1.0
@@ -141,7 +144,8 @@ class KillClient(Fault, kind="kill-client"):
         if victim != self._recorded:
             self.save_facts(name=name, node=node, pid=pid, started=str(process.started))
             self.driver.on_loss(node, self.kind, ["sh", "-c", f"kill -CONT {pid}"])
-            self._recorded, self._recorded_at = victim, time.monotonic()
+            self._recorded_at = time.monotonic()
+            self._recorded = victim
         if not self._stop(node, pid) or self._targets().get(name) != (node, pid):
             send(_CONTINUE, pid)
             return None
@@ -150,14 +154,16 @@ class KillClient(Fault, kind="kill-client"):
 
     def _stop(self, node: str, pid: int) -> bool:
         """Stop the process. Returns whether it is stopped."""
-        send, end = self._shell(node).send, time.monotonic() + _STOP_TIMEOUT
+        send = self._shell(node).send
+        end = time.monotonic() + _STOP_TIMEOUT
         process = send(_STOP, pid)
         while process and process.state not in _STOPPED_STATES and time.monotonic() < end:
             process = send(_STAT, pid)
         return process is not None and process.state in _STOPPED_STATES
 
     def _kill(self, victim: Victim) -> None:
-        send, pid = self._shell(victim.node).send, victim.process.pid
+        send = self._shell(victim.node).send
+        pid = victim.process.pid
         send(_KILL, pid)
         self.wait_for(
             lambda: send(_STAT, pid) != victim.process, FaultHadNoEffect, f"{victim.name} to be gone"

@@ -151,7 +151,8 @@ class OutOfMemory(NodeFault, kind="oom"):
     def _prove_node_healed(self, name: str) -> str:
         """Check that the node runs, and that the lowered memory limit is gone."""
         self.wait_until_running(name)
-        now, was = self.driver.require(ResourceLimits).usage(name), self._baseline.get(name)
+        now = self.driver.require(ResourceLimits).usage(name)
+        was = self._baseline.get(name)
         if was is not None and 0 < now.memory_limit <= was.memory + self.mib * _MIB:
             raise LabError(f"{self.spec}: {name} is still limited to {now.memory_limit / _MIB:.0f} MiB")
         most = f"{now.memory_limit / _MIB:.0f} MiB" if now.memory_limit else "all memory"
@@ -321,7 +322,8 @@ class NoFiles(NodeFault, kind="nofile"):
                 return (
                     f"{end}: it had {len(self._baseline[name][0].numbers)} files open and could not open more"
                 )
-            port, message = self._processes.ports.get(name), "its port cannot be probed from here"
+            port = self._processes.ports.get(name)
+            message = "its port cannot be probed from here"
             if port is not None:
                 if not (now := port.silence()):
                     self._inject_into(name)  # a file was closed, and its descriptor is free again

@@ -168,7 +168,8 @@ class NetworkFault(Fault):
         observed = self._observe()
         if not (count := self.control.hits()):
             raise FaultHadNoEffect(f"{self.spec}: none of the {self.control.unit} was affected")
-        others, own = self._check_others(), sum(self.traffic().values())
+        others = self._check_others()
+        own = sum(self.traffic().values())
         affected = f"{count} {self.control.unit} affected, {own} of the system's own so far"
         return f"{observed}, {affected}; others: {others}"
 
@@ -312,7 +313,8 @@ class NetworkFault(Fault):
 
     def _ping_all(self, wanted: str, error: type[LabError] = FaultHadNoEffect) -> str:
         """Wait until each kept connection does what is wanted: ANSWERED or RESET."""
-        routes, ping = self._kept_routes(), partial(self.control.ping, timeout=2.0)
+        routes = self._kept_routes()
+        ping = partial(self.control.ping, timeout=2.0)
         results = self._until_all(
             routes, ping, lambda message: message == wanted, f"open connections to be {wanted}", error
         )

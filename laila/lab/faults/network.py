@@ -185,7 +185,8 @@ class PacketControl:
 
     def _forwarded(self, node: str, routes: Sequence[Route], effect: Impairment) -> list[Match]:
         """Match the test's connections through the node's forwarded ports."""
-        agent, ports = self._context.agent(node), self._packets.forwarded_ports(node)
+        agent = self._context.agent(node)
+        ports = self._packets.forwarded_ports(node)
         if effect.once:
             return [
                 match
@@ -203,7 +204,8 @@ class PacketControl:
         A node that is down gets all previously used addresses that are now free, because an engine reuses them. So the
         rules usually match its very first packet after a restart.
         """
-        names, driver = self._context.names, self._context.driver
+        names = self._context.names
+        driver = self._context.driver
         running = {name: Addresses.of(driver, name) for name in {*ends, *self._alive(names)}}
         taken = {ip for addresses in running.values() for ip in addresses.ips}
         self._last_addresses |= running
@@ -256,13 +258,17 @@ class PacketControl:
 
     def arrived(self, route: Route, count: int) -> float:
         """Send `count` messages in one direction. Returns the fraction that arrived, 0 to 1."""
-        tag, host = secrets.token_hex(4), self._sink_host(route)
+        tag = secrets.token_hex(4)
+        host = self._sink_host(route)
         self._probe_sink(route, "burst", count / 1000, tag=tag, count=count)
-        far, seen, changed = self._agent_at(route[1], route), -1, time.monotonic()
+        far = self._agent_at(route[1], route)
+        seen = -1
+        changed = time.monotonic()
         while time.monotonic() - changed < 0.3:  # until nothing has arrived for 0.3 s
             now = int(far.must("sink", tag=tag, host=host)["arrived"])
             if now != seen:
-                seen, changed = now, time.monotonic()
+                seen = now
+                changed = time.monotonic()
             if seen >= count:
                 break
             time.sleep(0.02)
@@ -444,9 +450,8 @@ class ProxyControl:
 
     def ping(self, route: Route, timeout: float) -> str:
         try:
-            pipe = self._pipes[route] = self._pipes.get(route) or self._links.pipe(
-                *route, time.monotonic() + 2.0
-            )
+            pipe = self._pipes.get(route) or self._links.pipe(*route, time.monotonic() + 2.0)
+            self._pipes[route] = pipe
         except OSError:
             return "not connected"
         try:

@@ -27,7 +27,8 @@ from laila.lab.faults.probes import SOURCE_PORTS
 from laila.lab.remote.fault_agent.probes import PROBE_PORTS
 from laila.lab.remote.fault_agent.tables import EXEMPT
 
-IN, OUT = "in", "out"
+IN = "in"
+OUT = "out"
 TEST_LOOPBACK = "127.76.65.1"
 """The loopback address to which a node sends its probes for the test, if the test only has forwarded ports."""
 _PROBES = f"{PROBE_PORTS[0]}:{PROBE_PORTS[-1]}"

@@ -44,7 +44,9 @@ class PowerLoss(NodeFault, kind="power-loss"):
     Healing restarts them with whatever is on their disks.
     """
 
-    kills_clients = abrupt = may_stop_nodes = True
+    kills_clients = True
+    abrupt = True
+    may_stop_nodes = True
     capability = Disks
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
@@ -54,8 +56,10 @@ class PowerLoss(NodeFault, kind="power-loss"):
         self._processes = NodeProcesses(self)
         self._disks: dict[str, DataDirectory] = {}
         self._unaffected: list[str] = []
-        self._fsynced, self._unsynced = os.urandom(_SIZE), os.urandom(_SIZE)
-        """The data of the test files. `kept` gets the first, `new` the second, and `over` one after the other."""
+        self._fsynced = os.urandom(_SIZE)
+        """The data that is written with fsync to the test files `kept` and `over`."""
+        self._unsynced = os.urandom(_SIZE)
+        """The data that is written later, without fsync, to the test files `new` and `over`."""
 
     def inject(self) -> None:
         """Freeze the nodes, stop their disks, then kill the nodes."""
@@ -117,7 +121,8 @@ class PowerLoss(NodeFault, kind="power-loss"):
             with self.driver.require(Disks).devices.opened(name) as place:
                 if wrong := self._difference(place):
                     raise FaultHadNoEffect(f"{self.spec}: on the disk of {name}, {wrong}")
-        names, kib = ", ".join(self._disks), f"{_SIZE >> 10} KiB"
+        names = ", ".join(self._disks)
+        kib = f"{_SIZE >> 10} KiB"
         return (
             f"on {len(self._disks)} disks ({names}), read after their journals were replayed: {kib} written with "
             f"fsync are intact, {kib} written without it are gone, and {kib} overwritten without it are unchanged"

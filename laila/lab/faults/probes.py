@@ -168,7 +168,8 @@ def connect_probe(host: str, port: int, timeout: float, sources: Sources = ()) -
     error. A frozen program's port still accepts connections, because the kernel does that, but no byte comes back.
     This function and `connect_from` also run standalone on a node, so they use only `errno`, `socket` and `time`.
     """
-    began, why = time.monotonic(), ""
+    began = time.monotonic()
+    why = ""
     try:
         with connect_from(sources, host, port, timeout) as connection:
             connection.settimeout(max(0.01, timeout - (time.monotonic() - began)))

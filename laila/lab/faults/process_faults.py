@@ -131,7 +131,8 @@ class NodeProcesses:
     def prove_replaced(self, name: str) -> str:
         """Check that a new process is running and answers."""
         self._fault.wait_until_running(name)
-        process, was = incarnation(self._driver, name), self.previous.get(name, "")
+        process = incarnation(self._driver, name)
+        was = self.previous.get(name, "")
         text = self._prove_answering(name, process)
         if was and process == was:
             raise LabError(f"{self._fault.spec}: {name} still runs as {was}, as before")
@@ -149,7 +150,9 @@ class Kill(NodeFault, kind="kill"):
     """Nodes are killed with SIGKILL; healing restarts them."""
 
     capability: ClassVar[type[Capability]] = Killing
-    kills_clients = abrupt = may_stop_nodes = True
+    kills_clients = True
+    abrupt = True
+    may_stop_nodes = True
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
@@ -203,10 +206,8 @@ class NewAddress(Kill, kind="new-address"):
 
     def _prove_node_healed(self, name: str) -> str:
         proof = super()._prove_node_healed(name)
-        before, now = (
-            set(self._before[name].values()),
-            set(self.driver.require(AddressChanges).addresses(name).values()),
-        )
+        before = set(self._before[name].values())
+        now = set(self.driver.require(AddressChanges).addresses(name).values())
         if before & now:
             raise FaultHadNoEffect(f"{self.spec}: {name} still has the address {min(before & now)}")
         return f"{proof}; it has moved from {', '.join(sorted(before))} to {', '.join(sorted(now))}"
@@ -215,7 +216,8 @@ class NewAddress(Kill, kind="new-address"):
 class Pause(NodeFault, kind="pause"):
     """Nodes are frozen; healing resumes them."""
 
-    freezes_clients = may_stop_nodes = True
+    freezes_clients = True
+    may_stop_nodes = True
     capability = Pausing
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
@@ -272,7 +274,8 @@ class Restart(NodeFault, kind="restart"):
 
     grace = Option(30.0, "the time a node may take to shut down", " s", 0.1, 600)
     capability = Killing
-    kills_clients = may_stop_nodes = True
+    kills_clients = True
+    may_stop_nodes = True
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
@@ -303,7 +306,8 @@ class Restart(NodeFault, kind="restart"):
                 f"time with restart:grace=SECONDS, or use kill",
                 Miss.IGNORED_SIGTERM,
             )
-        was, now = self._processes.previous[name], incarnation(self.driver, name)
+        was = self._processes.previous[name]
+        now = incarnation(self.driver, name)
         if was and was == now:
             raise FaultHadNoEffect(f"{self.spec}: {name} still runs as {was}")
         new = f"it ran as {was} and runs as {now}" if was and now else "it was restarted"

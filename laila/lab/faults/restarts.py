@@ -72,7 +72,9 @@ class Follower:
                 self.error = error
                 return
             self.gaps += [(name, time.monotonic() - self.checked) for name in applied]
-        self.starts, self.checked, self.error = starts, read_at, None
+        self.starts = starts
+        self.checked = read_at
+        self.error = None
 
     def summary(self) -> str:
         """Describe the restarts after which the fault was reapplied, for its proof. Empty if there were none."""
@@ -122,7 +124,8 @@ class RestartWatch:
         """Reapply the faults to nodes that have restarted. Raises LabError if the nodes cannot be queried."""
         with self._lock:
             if self._followers:
-                read_at, starts = time.monotonic(), start_ids(self._driver, self._names)
+                read_at = time.monotonic()
+                starts = start_ids(self._driver, self._names)
                 # A pause comes last, because other faults run programs on the node.
                 for follower in sorted(
                     self._followers, key=lambda candidate: candidate.fault.freezes_clients

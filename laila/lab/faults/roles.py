@@ -63,7 +63,8 @@ class Roles:
     def holders(self, role: str) -> list[str]:
         """The running nodes that have the role, in a seeded random order. Raises LabError for a missing command."""
         if role not in self._holders:
-            self._answers[role] = answers = in_parallel(partial(self.query, role), self._context.names)
+            answers = in_parallel(partial(self.query, role), self._context.names)
+            self._answers[role] = answers
             holders = [node for node, why in answers.items() if not why]
             self._holders[role] = self._context.rng.sample(holders, len(holders)) if holders[1:] else holders
         return self._holders[role]
@@ -119,7 +120,8 @@ class Roles:
 
         Raises BadConfig for unknown events, and for roles that clash with node names.
         """
-        names, timing = self._context.names, spec.timing
+        names = self._context.names
+        timing = spec.timing
         self._context.driver.topology.check_roles(self._context.roles)
         for event in (timing.until, "" if timing.when == HEALED else timing.when):
             if event and event.removeprefix(NEW) not in self._context.role_names:

@@ -101,7 +101,8 @@ class FaultSpec:
     def parse(cls, text: str) -> FaultSpec:
         """Parse a fault. Raises BadConfig with the correct form."""
         head, at, tail = text.strip().partition("@")
-        (kind, *args), (where, *more) = head.split(":"), tail.split(":")
+        kind, *args = head.split(":")
+        where, *more = tail.split(":")
         if kind == HOOK and args and "=" not in args[0]:
             args[0] = f"name={args[0]}"
         options = dict(part.partition("=")[::2] for part in (*args, *more))

@@ -67,7 +67,8 @@ class ScheduledFault(FaultRecord):
             if self.healing:  # another thread has just proven and healed it
                 return
             why = str(error).removeprefix(f"{self.fault.spec}: ")
-            self.lost, self.last_proof = True, f"NOT PROVEN at its end: {why}"
+            self.lost = True
+            self.last_proof = f"NOT PROVEN at its end: {why}"
             self.miss = error.miss if isinstance(error, FaultHadNoEffect) else None
             raise FaultHadNoEffect(
                 f"{self.spec} could not be proven again at its end: {why}", self.miss
@@ -86,7 +87,8 @@ class ScheduledFault(FaultRecord):
 
     def despite_restarts(self, prove: Callable[[], str]) -> str:
         """Return a proof. It measures from the nodes, so it is tried again if one exits or restarts meanwhile."""
-        driver, names = self.fault.driver, self.fault.context.names
+        driver = self.fault.driver
+        names = self.fault.context.names
         for _ in range(_PROOF_ATTEMPTS - 1):
             starts = start_ids(driver, names)
             try:
@@ -228,7 +230,8 @@ class _Turn:
     def _poll_events(self) -> None:
         """Start the delays of waits whose event has occurred. Raises Unrecovered if an event takes too long."""
         self.roles.forget()
-        asked, waiting = time.monotonic(), [wait for wait in self._waits if wait.event]
+        asked = time.monotonic()
+        waiting = [wait for wait in self._waits if wait.event]
         holders = [frozenset(self.roles.holders(wait.event.removeprefix(NEW))) for wait in waiting]
         now = time.monotonic()
         for wait, nodes in zip(waiting, holders, strict=True):
@@ -238,7 +241,8 @@ class _Turn:
                 self.context.progress(f"{wait.spec}: {text}")
                 if wait.record is not None:
                     wait.record.proof += f"; {text}"
-                wait.event, wait.since = "", now
+                wait.event = ""
+                wait.since = now
             elif asked > wait.since + (timeout := timeout_of(self.context, wait.spec)):
                 nobody = "no other node" if wait.known else "no node"
                 raise Unrecovered(
@@ -279,7 +283,8 @@ class _Turn:
         for end, record in zip(ends, self.records[len(self.records) - len(ends) :], strict=True):
             record.proof = record.despite_restarts(record.fault.prove)
             self.context.progress(f"{record.spec}: {record.proof}")
-            end.since, timing = since, end.spec.timing
+            end.since = since
+            timing = end.spec.timing
             if record.fault.momentary:
                 end.seconds = timing.lasts
             if timing.lasts or timing.until or timing.repeat > 1 or end.spec.kind == HOOK:
@@ -287,14 +292,16 @@ class _Turn:
         return since
 
     def _until(self, before: _Wait) -> _Wait:
-        spec, timing = before.spec, before.spec.timing
+        spec = before.spec
+        timing = before.spec.timing
         seconds = timing.lasts or (0.0 if spec.kind == HOOK else self.duration)
         return _Wait(spec, before.times - 1, seconds, timing.until, self._known(spec, timing.until))
 
     def _before_kill(self, following: Sequence[FaultSpec], paused: list[str], node: str) -> None:
         """Time a node's death so that it has the files that a fault right after the kill will damage."""
         for spec in following:
-            kind, named = fault_class(spec), any({node, ALL} & set(group) for group in spec.groups)
+            kind = fault_class(spec)
+            named = any({node, ALL} & set(group) for group in spec.groups)
             if issubclass(kind, Damage) and named and self.context.driver.state(node) is NodeState.RUNNING:
                 paused.append(node)
                 kind(self.context, spec).pause_with_files(node)
@@ -321,7 +328,8 @@ class _Turn:
             record.entry = fault_journal.inject(fault)
             self.watch.add(follower)
         finally:  # some faults choose their nodes only then
-            record.nodes, record.proof = fault.nodes, fault.partial_proof
+            record.nodes = fault.nodes
+            record.proof = fault.partial_proof
             record.idle = fault.idle
             if spec.kind != HOOK:
                 self.context.last_injected |= dict.fromkeys(fault.nodes, record.injecting)

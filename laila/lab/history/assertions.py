@@ -19,7 +19,9 @@ WORKLOAD = "sdk-assertions"
 """The `workload` of the judgements."""
 ASSERTION = "assertion"
 """The `what` of the records in a history."""
-ALWAYS, UNREACHABLE, READABLE = "always", "unreachable", "readable assertions"
+ALWAYS = "always"
+UNREACHABLE = "unreachable"
+READABLE = "readable assertions"
 MAX_DETAILS = 1000
 """The characters of an assertion's details that an explanation shows. The history has all of them."""
 _FIELDS = {"message": str, "assert_type": str, "hit": bool, "must_hit": bool, "condition": bool}
@@ -69,7 +71,8 @@ class Assertion:
     @property
     def place(self) -> str:
         """The service and the location in its source: `in api at shop.py:17 (charge)`."""
-        text, location = f"in {self.service}", self.fields.get("location")
+        text = f"in {self.service}"
+        location = self.fields.get("location")
         if isinstance(location, dict) and location.get("file"):
             text += f" at {location['file']}:{location.get('begin_line', '?')}"
             if function := location.get("function"):
@@ -161,7 +164,8 @@ def _explain(assertion: Assertion) -> Explanation:
     if details := assertion.fields.get("details"):
         shown = _printable(json.dumps(details, ensure_ascii=False))
         text += f", with the details {shown[:MAX_DETAILS]}{'…' if len(shown) > MAX_DETAILS else ''}"
-    start, end = max(0.0, assertion.start), max(0.0, assertion.end)
+    start = max(0.0, assertion.start)
+    end = max(0.0, assertion.end)
     op = Op(
         assertion.service, assertion.service, "assert", assertion.check, assertion.message, False, start, end
     )

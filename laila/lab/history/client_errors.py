@@ -49,7 +49,8 @@ class ErrorCounts:
             text = f"{text[: _MAX_LENGTH - 61]}…{text[-60:]}"
         key = _VARYING.sub("0", text)
         if key not in self._groups and len(self._groups) >= MAX_GROUPS and not in_code(text):
-            key = text = "other errors"
+            key = "other errors"
+            text = "other errors"
         group = self._groups.get(key) or self._groups.setdefault(key, _Group(text))
         group.count += 1
         group.ops.add(op.op)

@@ -50,7 +50,8 @@ def values(text: str, *, unwrap: bool = False) -> Iterator[tuple[int, Any]]:
     With `unwrap`, yield the items of an outermost list or vector instead, each as soon as it is read.
     """
     outer: list[tuple[str, list[Any], int]] = []
-    opened, discards = "", 0
+    opened = ""
+    discards = 0
     items: list[Any] = []
     for match in _TOKEN.finditer(text):
         if (kind := match.lastindex) is None:
@@ -63,7 +64,9 @@ def values(text: str, *, unwrap: bool = False) -> Iterator[tuple[int, Any]]:
                 if len(outer) == MAX_DEPTH:
                     raise ValueError(f"collections are nested more than {MAX_DEPTH} deep")
                 outer.append((opened, items, discards))
-                opened, items, discards = token, [], 0
+                opened = token
+                items = []
+                discards = 0
                 continue
             elif kind == _CLOSE and token == _CLOSES.get(opened):
                 wrapper = opened in "[("

@@ -123,7 +123,9 @@ def _pairs(events: Iterable[Event], fields: frozenset[str], history: JepsenHisto
             raise edn.EdnError(f":index {given} follows {index}; sort the events by their :index", position)
         index = given if type(given) is int and index < given < 2**53 else index + 1
         # Elle's histories may leave out the function
-        process, kind, function = str(event["process"]), str(event["type"]), str(event.get("f", "txn"))
+        process = str(event["process"])
+        kind = str(event["type"])
+        function = str(event.get("f", "txn"))
         value = [event["key"], event.get("value")] if "key" in event else event.get("value")
         if process == "nemesis":
             history.nemesis.append((index, function))
@@ -143,7 +145,9 @@ def _pairs(events: Iterable[Event], fields: frozenset[str], history: JepsenHisto
                 f"process {shortened(process)} completes an operation that it did not invoke", position
             )
         else:
-            pair.position, pair.outcome, pair.result = position, _OUTCOMES[kind], value
+            pair.position = position
+            pair.outcome = _OUTCOMES[kind]
+            pair.result = value
             pair.end = math.inf if kind == "info" else index
             pair.error = "" if event.get("error") is None else short(event["error"])
     history.pending = len(running)
@@ -177,9 +181,13 @@ def _operation(pair: _Pair, functions: Mapping[str, str], keys: dict[str, Any] |
         raise ValueError(
             f"this model supports {known}, but not :{short(pair.function)}; choose another with --as"
         )
-    key, value, result = "", pair.value, pair.result if pair.outcome == OK else None
+    key = ""
+    value = pair.value
+    result = pair.result if pair.outcome == OK else None
     if keys is not None:
-        key, value, result = _key(pair, keys), value[1], result and result[1]
+        key = _key(pair, keys)
+        value = value[1]
+        result = result and result[1]
     outcome = pair.outcome
     if outcome == OK:
         _check_completion(pair.function, value, result)

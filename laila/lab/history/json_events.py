@@ -22,7 +22,8 @@ def is_json(text: str) -> bool:
 def values(text: str) -> Iterator[tuple[int, Any]]:
     """Yield each event with its end position. Raises EdnError, as the other readers do."""
     decoder = json.JSONDecoder(object_pairs_hook=_object)
-    start, stop = _skip(text, 0), len(text.rstrip())
+    start = _skip(text, 0)
+    stop = len(text.rstrip())
     in_array = text.startswith("[", start)
     end = start + in_array
     while (start := _skip(text, end)) < stop:
@@ -57,7 +58,8 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _depth(value: Any) -> int:
-    depth, level = 0, [value]
+    depth = 0
+    level = [value]
     while collections := [value for value in level if type(value) in (list, dict)]:
         level = [
             item

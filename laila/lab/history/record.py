@@ -67,7 +67,8 @@ FLUSH_INTERVAL = 0.05
 WORKLOAD = "workload"
 END = "end"
 STEP = "op"
-ROLE, ROLE_END = "role", "role-end"
+ROLE = "role"
+ROLE_END = "role-end"
 READS = frozenset({"remember", "exists", "load", "read"})
 """Operations of steps that change nothing: a failed one certainly had no effect."""
 PLOTTED = READS | {"memorize", "forget", "create", "write"}
@@ -83,7 +84,10 @@ Invoked = tuple[str, Op]
 
 def _of_step(record: Mapping[str, Any]) -> Invoked:
     """The operation of a step's client. A refusal that the step expects counts as ok."""
-    phase, error, outcome, result = record["phase"], record["outcome"], OK, None
+    phase = record["phase"]
+    error = record["outcome"]
+    outcome = OK
+    result = None
     if phase in EXPECT_REFUSALS or (phase == "memory" and error == "EntryNotFound"):
         result = None if error == OK else f"refused as expected: {error}"
     elif error != OK:

@@ -38,7 +38,9 @@ class RequestCopy:
     def __init__(
         self, original: OpenCall, record: Callable[[OpenCall], CallLog | None], *, is_encrypted: bool
     ) -> None:
-        self.original, self._record, self._is_encrypted = original, record, is_encrypted
+        self.original = original
+        self._record = record
+        self._is_encrypted = is_encrypted
         self.call: OpenCall | None = None
         self.reply: list[bytes] = []
         """Its parts, of which an empty one ends the connection."""
@@ -59,7 +61,8 @@ class RequestCopy:
         context = None
         if self._is_encrypted:  # the relay has this server's own key
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE
             context.set_alpn_protocols(["http/1.1" if self.is_http1 else "h2"])
         self._stream, self._writer = await asyncio.open_connection(
             sock=await onward.open(), ssl=context, server_hostname="" if context else None
@@ -101,7 +104,8 @@ class RequestCopy:
             self._writer.close()
 
     def began(self, call: OpenCall) -> None:
-        self.call, self._recording = call, self._record(call)
+        self.call = call
+        self._recording = self._record(call)
         call.body = bytearray()
 
     def forward(self, side: str, data: bytes, call: OpenCall | None) -> None:
@@ -133,11 +137,9 @@ class Duplicate(Interference):
 
     def selected(self) -> None:
         self._replies: list[bytes | None] = []
-        self._is_sent, self._is_answered, self._may_go_on = (
-            asyncio.Event(),
-            asyncio.Event(),
-            asyncio.Semaphore(0),
-        )
+        self._is_sent = asyncio.Event()
+        self._is_answered = asyncio.Event()
+        self._may_go_on = asyncio.Semaphore(0)
         self.call.body = bytearray()  # an error in it decides which reply the client gets
         if self.call.copy is None:
             self.call.copy = bytearray()
@@ -176,7 +178,8 @@ class Duplicate(Interference):
         self.end()
 
     async def _send_both(self) -> None:
-        copy, order = self.copy, self.action.order
+        copy = self.copy
+        order = self.action.order
         if order == BEFORE or self.action.in_steps:
             # A server with one worker, as gunicorn has by default, would wait for the original and not see the copy.
             self._hang_up()
@@ -223,7 +226,8 @@ class Duplicate(Interference):
             self._reply_timer.cancel()
         self.copy.close()
         self._let_go()
-        replies, copy = self._replies, self.copy
+        replies = self._replies
+        copy = self.copy
         if copy.original is self.call and copy.is_http1 and copy.call and _rank(copy.call) < _rank(self.call):
             replies = [*filter(None, copy.reply), *(end for end in (*copy.reply, *replies) if not end)]
         for data in replies:

@@ -34,8 +34,10 @@ PORT_PROBE = b"GET / HTTP/1.0\r\nUser-Agent: laila-lab\r\n\r\n"
 """What `faults.probes.connect_probe` sends. It is not the user's traffic."""
 _MATCH_WINDOW = 4096
 """How many earlier bytes of a request a pattern can span."""
-TICKET_WAIT, _TICKET_GAP = 0.1, 0.02
-"""Seconds to wait for the first session ticket of a TLS 1.3 server, and then for the others."""
+TICKET_WAIT = 0.1
+"""Seconds to wait for the first session ticket of a TLS 1.3 server."""
+_TICKET_GAP = 0.02
+"""Seconds to wait for further session tickets after the first."""
 
 
 @dataclass
@@ -128,7 +130,8 @@ class RequestRules:
         """For each target whose TLS is read, its certificate and key."""
         self.gates: dict[str, TimedGate] = defaultdict(TimedGate)
         self.kept = KeptRequests()
-        self.call_numbers, self.connection_numbers = itertools.count(1), itertools.count(1)
+        self.call_numbers = itertools.count(1)
+        self.connection_numbers = itertools.count(1)
 
     def execute(self, command: str, **arguments: Any) -> dict[str, Any]:
         return getattr(self, f"op_{command}")(**arguments) or {}
@@ -174,7 +177,8 @@ class RequestRules:
         self.recordings.pop(target, None)
 
     def op_number_from(self, target: str, first: int) -> None:
-        self.call_numbers, self.connection_numbers = itertools.count(first), itertools.count(first)
+        self.call_numbers = itertools.count(first)
+        self.connection_numbers = itertools.count(first)
 
     def op_keep_requests(self, target: str, source: str | None) -> None:
         self.kept.source = source
@@ -197,7 +201,8 @@ class RequestRules:
 
     def record_copy(self, source: str, target: str, port: int, call: OpenCall) -> CallLog | None:
         """Note a call that the relay sends itself, and return the recording that has it."""
-        call.number, connection = next(self.call_numbers), next(self.connection_numbers)
+        call.number = next(self.call_numbers)
+        connection = next(self.connection_numbers)
         if recording := self.recordings.get(target):
             recording.began(call, source, port, is_selected=True, position=1, connection=connection)
             recording.hit(call, "copy", REQUEST)
@@ -218,8 +223,11 @@ class Exchanges:
         target: str,
         port: int,
     ) -> None:
-        self.source, self.target, self.port = source, target, port
-        self._rules, self._connection = rules, connection
+        self.source = source
+        self.target = target
+        self.port = port
+        self._rules = rules
+        self._connection = connection
         self._ends = dict(zip((REQUEST, REPLY), connection.ends, strict=True))
         self._finished: set[str] = set()
         self._bridge: TlsBridge | None = None
@@ -235,7 +243,8 @@ class Exchanges:
         self._to_keep: set[OpenCall] = set()
         self._sent_ahead = b""
         """The first bytes of a client, which were too few to choose a reader. Holding them could stall it."""
-        connection.receive, connection.on_close = self._receive, self._closed
+        connection.receive = self._receive
+        connection.on_close = self._closed
 
     # -- bytes that arrive
 
@@ -293,7 +302,8 @@ class Exchanges:
             if self._reader is not None:
                 data = self._sent_ahead + data
         elif data and self._reader is None:
-            self._reader, self._sent_ahead = protocols.reader_for_greeting(data, self), b""
+            self._reader = protocols.reader_for_greeting(data, self)
+            self._sent_ahead = b""
         if (reader := self._reader) is None:
             self.forward(side, data, None)
         elif not data:
@@ -311,7 +321,8 @@ class Exchanges:
         if protocols.is_undecided(opening):
             self._sent_ahead = opening
         elif protocols.is_preamble(opening):
-            self._sent_ahead, self._protocol = b"", Protocol.POSTGRES
+            self._sent_ahead = b""
+            self._protocol = Protocol.POSTGRES
         elif opening != PORT_PROBE and _KUBELET_PROBE not in opening[:512]:
             return protocols.reader_for(opening, self)
         return None
@@ -364,7 +375,8 @@ class Exchanges:
             self._match(call)
         for rule in rules:
             if call.copyable and rule.action.copy_of and is_named(call.name, rule.action.copy_of):
-                rule.earlier, call.copy = call, bytearray()
+                rule.earlier = call
+                call.copy = bytearray()
 
     def forward(self, side: str, data: bytes | None, call: OpenCall | None) -> None:
         if data and call is not None:
@@ -377,7 +389,9 @@ class Exchanges:
                     request.window = request.window[-_MATCH_WINDOW:] + data.lower()
                 self._match(call)
         if data and side == REQUEST and self._sent_ahead and self._reader is not None:
-            data, self._sent_ahead = data[len(self._sent_ahead) :], self._sent_ahead[len(data) :]
+            repeated = min(len(data), len(self._sent_ahead))
+            data = data[repeated:]
+            self._sent_ahead = self._sent_ahead[repeated:]
             if not data:
                 return
         if self._interference is not None:
@@ -464,9 +478,8 @@ class Exchanges:
         else:
             link = f"{'TLS ' if self._opaque else ''}connection from {source} to port {self.port} of {self.target}"
             subject = f"request {request.position} ({request.size} bytes) of a {link}"
-        interference = self._interference = kind(
-            rule.action, self._connection, call, subject, self._send, claim, ended
-        )
+        interference = kind(rule.action, self._connection, call, subject, self._send, claim, ended)
+        self._interference = interference
         if isinstance(interference, Duplicate):
             interference.copy = RequestCopy(
                 rule.earlier or call, self._copy_recorder(), is_encrypted=bool(self._bridge)
@@ -492,13 +505,16 @@ class _OpaqueTls:
         transmit: Callable[[str, bytes | None], None],
         is_watched: Callable[[], bool],
     ) -> None:
-        self._read, self._transmit, self._is_watched = read, transmit, is_watched
+        self._read = read
+        self._transmit = transmit
+        self._is_watched = is_watched
         self._handshake = TlsHandshake()
         self._ticket_timer: asyncio.TimerHandle | None = None
         self._postponed: list[bytes | None] = []
 
     def receive(self, side: str, data: bytes | None) -> None:
-        timer, handshake = self._ticket_timer, self._handshake
+        timer = self._ticket_timer
+        handshake = self._handshake
         if side == REPLY:
             if data and timer is not None and timer.when() > time.monotonic() + _TICKET_GAP:
                 self._wait_for_tickets(_TICKET_GAP)
@@ -522,6 +538,7 @@ class _OpaqueTls:
         self._ticket_timer = asyncio.get_running_loop().call_later(seconds, self._resume)
 
     def _resume(self) -> None:
-        postponed, self._postponed, self._ticket_timer = self._postponed, [], None
+        postponed, self._postponed = self._postponed, []
+        self._ticket_timer = None
         for data in postponed:
             self._read(REQUEST, data)

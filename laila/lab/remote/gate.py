@@ -48,14 +48,17 @@ class Gatekeeper:
         self._stop: GateStop | None = None
         self._written: set[str] | None = None
         """None if the subjects are unknown."""
-        self._follows_schema_call = self._schema_changed = self._is_stop_due = False
+        self._follows_schema_call = False
+        self._schema_changed = False
+        self._is_stop_due = False
         self._in_transaction: set[int] = set()
         self._migrating: set[int] = set()
         """The connections whose open transaction has changed the schema."""
 
     def set_mode(self, mode: Gate) -> None:
         if self.mode is Gate.OPEN:  # it has not seen the calls in between
-            self._written, self._follows_schema_call = None, False
+            self._written = None
+            self._follows_schema_call = False
         self.mode = mode
         if mode is Gate.OPEN:
             self.admit()
@@ -97,13 +100,16 @@ class Gatekeeper:
             self._note_schema_change()
 
     def _note_schema_change(self) -> None:
-        self._written, self._schema_changed, self._is_stop_due = None, True, True
+        self._written = None
+        self._schema_changed = True
+        self._is_stop_due = True
 
     def report(self) -> GateStop | None:
         """Return the current stop, if a call waits. Whatever ends from now on belongs to the next stop."""
         if self._waiting and self._stop is None:
             self._stop = GateStop(tuple(sorted(self._written or ())), self._schema_changed)
-            self._written, self._schema_changed = set(), False
+            self._written = set()
+            self._schema_changed = False
         return self._stop
 
     def admit(self) -> None:
@@ -111,7 +117,8 @@ class Gatekeeper:
             return
         # A change after the report needs another stop. If the lab has not even asked, more stops would only stall.
         self._is_stop_due = self._schema_changed and self._stop is not None
-        waiting, self._waiting, self._stop = self._waiting, [], None
+        waiting, self._waiting = self._waiting, []
+        self._stop = None
         self._on_change(False)
         for resume in waiting:
             resume()

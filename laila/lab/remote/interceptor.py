@@ -30,8 +30,11 @@ _LOOPBACK = "127.0.0.1"
 _FIRST_MARK = 0x4C410000
 _SO_ORIGINAL_DST = 80
 _NETLINK_HEADER = struct.Struct("=IHHII")
-_NETLINK_SOCK_DIAG, _REQUEST_AND_ACK = 4, 5
-_NLMSG_ERROR, _SOCK_DIAG_BY_FAMILY, _SOCK_DESTROY = 2, 20, 21
+_NETLINK_SOCK_DIAG = 4
+_REQUEST_AND_ACK = 5
+_NLMSG_ERROR = 2
+_SOCK_DIAG_BY_FAMILY = 20
+_SOCK_DESTROY = 21
 _TCP_LISTEN = 10
 _ACCEPT_RETRY_DELAY = 0.1
 
@@ -49,9 +52,11 @@ class Interceptor:
         install: Callable[[str, str, list[str], list[str]], None],
         sockets: Callable[[bool], list[list[Any]]],
     ) -> None:
-        self._install, self._sockets = install, sockets
+        self._install = install
+        self._sockets = sockets
         self._rules = RequestRules(lambda port: any(listener[1] == port for listener in sockets(True)))
-        self._target = self._outside = ""
+        self._target = ""
+        self._outside = ""
         self._names: Mapping[str, str] = {}
         self._subnets: list[Any] = []
         self._addresses: set[str] = set()
@@ -109,20 +114,23 @@ class Interceptor:
         With `own_addresses`, so are those that the node makes to its own addresses, and they count as from `outside`:
         that is how published ports arrive with rootless podman.
         """
-        self._target, self._names, self._outside = target, names, outside
+        self._target = target
+        self._names = names
+        self._outside = outside
         self._subnets = [ipaddress.ip_network(subnet) for subnet in subnets]
-        own_port, (low, high) = self._listener.getsockname()[1], probe_ports
+        own_port = self._listener.getsockname()[1]
+        low, high = probe_ports
         addresses = {address for address, name in names.items() if name == target} - self._addresses
         if not (addresses or loopback or own_addresses):
             return {"reset": 0}
         ports = {port for port in self._listening_ports() if not low <= port <= high}
         loopback_ports = ports - self._loopback_ports if loopback else set()
-        self._addresses, self._loopback_ports = (
-            self._addresses | addresses,
-            self._loopback_ports | loopback_ports,
-        )
-        adds_own, self._has_own = own_addresses and not self._has_own, self._has_own or own_addresses
-        not_a_probe, redirect = f"-m multiport ! --ports {low}:{high}", f"-j REDIRECT --to-ports {own_port}"
+        self._addresses = self._addresses | addresses
+        self._loopback_ports = self._loopback_ports | loopback_ports
+        adds_own = own_addresses and not self._has_own
+        self._has_own = self._has_own or own_addresses
+        not_a_probe = f"-m multiport ! --ports {low}:{high}"
+        redirect = f"-j REDIRECT --to-ports {own_port}"
         if addresses:
             self._add_sources(list(names))
             rules = [
@@ -217,7 +225,9 @@ def _destroy(address: str, port: int, peer: str, peer_port: int) -> bool:
     ends = struct.pack(
         ">HH16s16s", port, peer_port, *(socket.inet_pton(family, ip) for ip in (address, peer))
     )
-    any_state, any_interface, no_cookie = 0xFFFFFFFF, bytes(4), b"\xff" * 8
+    any_state = 0xFFFFFFFF
+    any_interface = bytes(4)
+    no_cookie = b"\xff" * 8
     query = struct.pack("=BBxxI", family, socket.IPPROTO_TCP, any_state) + ends + any_interface
     try:
         # If the connection has just ended, the kernel finds the server's listener instead. A cookie names one socket.

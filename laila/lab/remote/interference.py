@@ -17,10 +17,17 @@ from .protocols.base import REPLY, REQUEST, OpenCall
 if TYPE_CHECKING:  # faults import this module, and short commands must not load asyncio
     from .relay import RelayedConnection
 
-OVERLAP, BEFORE, AFTER = ORDERS = "overlap", "before", "after"
+OVERLAP = "overlap"
+BEFORE = "before"
+AFTER = "after"
+ORDERS = (OVERLAP, BEFORE, AFTER)
 """When the copy of a request is sent."""
-READY, COPY_ANSWERED, ORIGINAL_ANSWERED = "ready", "the copy is answered", "the original is answered"
-"""The stages of a duplicate that the lab waits for, if it holds one of the server's own calls in between."""
+
+# The stages of a duplicate that the lab waits for, if it holds one of the server's own calls in between.
+READY = "ready"
+COPY_ANSWERED = "the copy is answered"
+ORIGINAL_ANSWERED = "the original is answered"
+
 LONGEST_WAIT = 5.0
 """Seconds after which a delay that waits for the client to give up ends anyway."""
 _RETRY_HEAD_START = 0.3
@@ -70,12 +77,18 @@ class Interference(abc.ABC):
         claim: Callable[[], bool],
         ended: Callable[[], None],
     ) -> None:
-        self.action, self.connection, self.call, self.subject = action, connection, call, subject
+        self.action = action
+        self.connection = connection
+        self.call = call
+        self.subject = subject
         self.sender = connection.ends[action.side == REPLY]
-        self.hit_at = self.ended_at = 0.0
+        self.hit_at = 0.0
+        self.ended_at = 0.0
         self.affected = 0
         """The number of bytes that the sender has sent since the hit."""
-        self._send, self._claim, self._ended = send, claim, ended
+        self._send = send
+        self._claim = claim
+        self._ended = ended
 
     @classmethod
     def is_possible(cls, action: Action, call: OpenCall, *, has_begun: bool) -> bool:
@@ -296,7 +309,8 @@ class _Fail(Interference):
         return not self.call.done
 
     def _begin(self) -> None:
-        self.call.fails_at, self.call.error_status = self.action.side, self.action.status
+        self.call.fails_at = self.action.side
+        self.call.error_status = self.action.status
 
     def _release(self) -> None:
         """The reader finishes the call."""

@@ -59,7 +59,8 @@ class KeptRequests:
         copy.send()
         assert copy.call is not None
         new_number = copy.call.number
-        task = self._in_flight[new_number] = asyncio.create_task(_deliver(copy, request.onward))
+        task = asyncio.create_task(_deliver(copy, request.onward))
+        self._in_flight[new_number] = task
         task.add_done_callback(lambda _: self._in_flight.pop(new_number))
         return new_number
 

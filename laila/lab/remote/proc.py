@@ -31,7 +31,8 @@ class ProcessInfo:
         """Parse a line of /proc/PID/stat. Return None for a dead process or an invalid line."""
         pid, _, rest = stat.partition(b" ")
         name, _, rest = rest.rpartition(b")")  # the name, in parentheses, may hold anything
-        fields, program = rest.split(), name[1:].partition(b" ")[0].decode(errors="replace").rstrip(":")
+        fields = rest.split()
+        program = name[1:].partition(b" ")[0].decode(errors="replace").rstrip(":")
         if len(fields) < 22 or fields[0] in (b"Z", b"X"):
             return None
         parent, threads, started, resident_pages = (int(fields[position]) for position in (1, 17, 19, 21))

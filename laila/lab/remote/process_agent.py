@@ -36,7 +36,9 @@ from laila.lab.remote.program import FAULT_AGENT, FILE, command
 DIRECTORY = FILE.parent
 """A holder locks a file here. It exits when that file is removed, or when the file `stop` appears."""
 TIMEOUT = 20.0
-_PTRACE_CONT, _PTRACE_SEIZE, _PTRACE_INTERRUPT = 7, 0x4206, 0x4207
+_PTRACE_CONT = 7
+_PTRACE_SEIZE = 0x4206
+_PTRACE_INTERRUPT = 0x4207
 _INVISIBLE = "its machine shows no process of it: it has exited, or it runs in a sandbox such as gVisor"
 _POLL_INTERVAL = 0.02
 
@@ -52,7 +54,8 @@ def _read(pid: int, file: str) -> str:
 def processes(owner: str) -> list[int]:
     """Return the processes of a container or a pod, oldest first. Their control group is named after its id."""
     # systemd writes the hyphens of a uid as underscores. CRI-O's monitor has a group with the container's id too.
-    pattern, pids = re.compile(owner.replace("-", "[-_]")), []
+    pattern = re.compile(owner.replace("-", "[-_]"))
+    pids = []
     for pid in (int(path.name) for path in PROC.glob("[0-9]*")):
         groups = _read(pid, "cgroup")
         if pattern.search(groups) and "conmon" not in groups and (process := process_info(pid)):
@@ -150,7 +153,8 @@ def release(container: str) -> None:
 
 def _hold(action: str, container: str, grace: float, report: Callable[[object], None]) -> None:
     """Pause or stop a container, report its exit code, and stay its tracer until it is released."""
-    main, path = _first_process(container), DIRECTORY / container
+    main = _first_process(container)
+    path = DIRECTORY / container
     if action == "stop" and path.exists():
         os.kill(main, signal.SIGSTOP)  # a paused container must not run between two holders
     release(container)

@@ -9,8 +9,12 @@ ARCHIVE = "laila-lab.pyz"
 """The name of this package as a zip file, on a machine that does not have laila."""
 OPTIONS = "-BIS"
 """Python's options for it: no bytecode files, nothing of the environment, and no site packages."""
-SUPERVISOR, FAULT_AGENT, PROCESS_AGENT = "supervisor", "fault-agent", "process-agent"
-"""The entry points. The first argument names one."""
+
+# The entry points. The first argument names one.
+SUPERVISOR = "supervisor"
+FAULT_AGENT = "fault-agent"
+PROCESS_AGENT = "process-agent"
+
 
 _archive = getattr(__spec__.loader, "archive", "")
 FILE = Path(_archive or __file__).absolute()

@@ -19,14 +19,19 @@ from weakref import WeakKeyDictionary
 
 from .protocols.base import REQUEST, OpenCall, template
 
-_PER_LINK, _AFTER_HIT, _PER_NAME = 400, 200, 5
-"""Under a load, a link's first calls are recorded, then those that follow a hit, and a few of every other name."""
+_PER_LINK = 400
+"""How many of a link's first calls are recorded under a load."""
+_AFTER_HIT = 200
+"""How many more calls of a link are recorded after a fault has hit one."""
+_PER_NAME = 5
+"""How many calls of each name are recorded even beyond `_PER_LINK`."""
 _MAX_UNFETCHED = 200_000
 _PAGE = 200_000
 """The bytes after which an answer takes no further call. That is far below the longest line that a channel takes."""
 _MAX_FIELDS = 300
 _ID = re.compile(rb"(?<![\w-])(?=[\w-]*\d)[\w-]{8,80}(?![\w-])")
-_SEARCHED, _MAX_IDS = 4096, 12
+_SEARCHED = 4096
+_MAX_IDS = 12
 
 
 def ids_in(text: bytes) -> list[int]:
@@ -159,7 +164,8 @@ class CallLog:
 
     def fetch(self) -> list[dict[str, Any]]:
         """Return a page of the calls that have begun or changed since they were last fetched. Each has its `number`."""
-        page, size = [], 0
+        page = []
+        size = 0
         while self._changed and size < _PAGE:
             page.append(self._changed.pop(next(iter(self._changed))).copy())
             size += len(json.dumps(page[-1]))
@@ -171,7 +177,8 @@ class CallLog:
             self._changed[sample["number"]] = sample
 
     def began(self, call: OpenCall, source: str, port: int, *, is_selected: bool, **fields: Any) -> None:
-        link, kind = (source, port), (source, port, call.name or call.text[:4])
+        link = (source, port)
+        kind = (source, port, call.name or call.text[:4])
         is_rare = self._counts[kind] < _PER_NAME
         if not (self._everything or is_selected or is_rare or self._counts[link] < _PER_LINK):
             return
@@ -179,7 +186,7 @@ class CallLog:
             self.is_complete = False
             return
         self._counts.update((link, kind))
-        sample = self._open[call] = {
+        sample = {
             "number": call.number,
             "source": source,
             "port": port,
@@ -201,6 +208,7 @@ class CallLog:
             "ids": ids_in(call.text),
             "reply_ids": [],
         }
+        self._open[call] = sample
         self._update(sample, **_outcome(call), **fields)
         call.is_inspected = self._everything
         if call.protocol.is_web:

@@ -82,13 +82,19 @@ class End(asyncio.Protocol):
     other: End
 
     def __init__(self, connection: RelayedConnection, direction: Direction, reverse: Direction) -> None:
-        self.connection, self.direction, self.reverse = connection, direction, reverse
+        self.connection = connection
+        self.direction = direction
+        self.reverse = reverse
         self.transport: asyncio.Transport | None = None
-        self.eof_sent = self.write_paused = self.has_ended = False
+        self.eof_sent = False
+        self.write_paused = False
+        self.has_ended = False
         self._queue: deque[tuple[float, bytes | None]] = deque()
         """Data, and the time at which it may be sent. Empty data is the end of the source, None a reset."""
-        self.queued = self._received = 0
-        self._timer_at = self._send_at = float("inf")
+        self.queued = 0
+        self._received = 0
+        self._timer_at = float("inf")
+        self._send_at = float("inf")
         self._unacked_since: float | None = None
         self.on_hold = False
         """Whether data stays in the queue. Reading continues, so that the end of the stream is noticed."""
@@ -207,7 +213,8 @@ class End(asyncio.Protocol):
 
     def _send(self, now: float) -> bool:
         """Send the next data if it is due. Returns whether more may follow at once."""
-        (due, data), sink = self._queue[0], self.other
+        due, data = self._queue[0]
+        sink = self.other
         part = self.direction.part(data or b"")
         if self.slicing:
             part = part[: self.slicing[0]]
@@ -278,8 +285,10 @@ class RelayedConnection:
         self.on_close: Callable[[], None] = lambda: None
         self.onward = Onward(target, mark)
         self._ended = ended
-        near, far = self.ends = (End(self, *directions), End(self, *directions[::-1]))
-        near.other, far.other = far, near
+        self.ends = (End(self, *directions), End(self, *directions[::-1]))
+        near, far = self.ends
+        near.other = far
+        far.other = near
         self._accepting = self.loop.create_task(self.loop.connect_accepted_socket(lambda: near, client))
         self._dialing: asyncio.Task[None] | None = None
 

@@ -40,8 +40,13 @@ from laila.lab.remote.program import ARCHIVE, FAULT_AGENT, FILE, SUPERVISOR, com
 from laila.system.json_lines import LineServer, describe_error, write_stdout
 
 T = TypeVar("T")
-RUN, NODE, TOKEN, HELPER = "LAILA_LAB_RUN", "LAILA_LAB_NODE", "LAILA_LAB_TOKEN", "LAILA_LAB_HELPER"
-"""Environment variables that mark processes. HELPER is 1 for this program, `agent` for a fault agent."""
+
+# Environment variables that mark processes. HELPER is 1 for this program, `agent` for a fault agent.
+RUN = "LAILA_LAB_RUN"
+NODE = "LAILA_LAB_NODE"
+TOKEN = "LAILA_LAB_TOKEN"  # noqa: S105  # the name of a variable
+HELPER = "LAILA_LAB_HELPER"
+
 FOLDER = "laila-lab"
 IDLE_TIMEOUT = 900
 """Seconds without a request after which `serve` exits, assuming that its connection was silently lost."""
@@ -106,7 +111,8 @@ def missing_capabilities(status: str) -> list[str]:
 
 def marked(*marks: tuple[str, str]) -> list[int]:
     """Return the pids of other live processes whose environment has all of these marks. Empty except on Linux."""
-    wanted, pids = [f"\0{name}={value}\0".encode() for name, value in marks], []
+    wanted = [f"\0{name}={value}\0".encode() for name, value in marks]
+    pids = []
     names = os.listdir(PROC) if PROC.exists() else ()  # noqa: PTH208  hundreds of names, and no paths are needed
     for pid in {int(name) for name in names if name.isdigit()} - {os.getpid()}:
         with contextlib.suppress(OSError):  # it ended, or belongs to another user
@@ -234,7 +240,8 @@ def mounted(below: Path, device: str = "", process: str = "self") -> list[Path]:
         lines = (PROC / process / "mounts").read_text(encoding="utf-8", errors="surrogateescape").splitlines()
     except OSError:
         return []  # no /proc here, and nothing of ours is mounted; or the process ended
-    below, entries = below.resolve(), [line.split()[:2] for line in lines]
+    below = below.resolve()
+    entries = [line.split()[:2] for line in lines]
     # In this list a space is \040.
     points = [
         re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), place)
@@ -368,7 +375,8 @@ class Supervisor:
 
     def op_start(self, node: str, argv: list[str], environment: dict[str, str]) -> None:
         """Start a node through its keeper."""
-        directory, state = self.node(node), self.state(node)
+        directory = self.node(node)
+        state = self.state(node)
         if state not in ("absent", "exited"):
             raise SupervisorError(f"cannot start {node}: it is {state}")
         written = directory / "exit"
@@ -679,7 +687,8 @@ def make_volume(spec: dict[str, Any]) -> str:
 
     Returns why the volume differs from its description, or an empty string if it does not.
     """
-    path, limited = Path(spec["path"]), bool(spec["size_mib"])
+    path = Path(spec["path"])
+    limited = bool(spec["size_mib"])
     if not limited and not spec["read_only_of"] and not Path(spec["at"]).is_dir():
         raise SupervisorError(
             f"there is no directory {spec['at']}: mount the volume {spec['name']!r} there first"

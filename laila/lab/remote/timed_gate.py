@@ -42,7 +42,10 @@ class Lane:
     def __init__(
         self, keeper: Gatekeeper, client: End, connection: int, admitted: Callable[[OpenCall], None]
     ) -> None:
-        self._keeper, self._client, self._connection, self._admitted = keeper, client, connection, admitted
+        self._keeper = keeper
+        self._client = client
+        self._connection = connection
+        self._admitted = admitted
         self._passed: set[OpenCall] = set()
 
     def began(self, call: OpenCall) -> None:

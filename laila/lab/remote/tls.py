@@ -10,20 +10,25 @@ from collections.abc import Callable
 
 from .protocols.base import REPLY, REQUEST
 
-_SERVER_NAME, _ALPN = 0, 16
+_SERVER_NAME = 0
+_ALPN = 16
 _BLOCK = 1 << 20
 
 
 class TlsHandshake:
     """Finds the end of the client's side of a TLS handshake from the record headers (RFC 5246, 6.2; RFC 8446, 5)."""
 
-    CHANGE_CIPHER_SPEC, HANDSHAKE, ENCRYPTED = 20, 22, 23
+    CHANGE_CIPHER_SPEC = 20
+    HANDSHAKE = 22
+    ENCRYPTED = 23
     FINISHED_SIZES = (53, 69)
     """The sizes of a TLS 1.3 record that holds only a Finished message, with SHA-256 and with SHA-384."""
 
     def __init__(self) -> None:
-        self.done = self.expects_tickets = False
-        self._previous = self._left = 0
+        self.done = False
+        self.expects_tickets = False
+        self._previous = 0
+        self._left = 0
         self._header = b""
         self._in_last_record = False
 
@@ -38,20 +43,25 @@ class TlsHandshake:
         while at < len(data) and not self.done:
             if self._left:
                 taken = min(self._left, len(data) - at)
-                self._left, at = self._left - taken, at + taken
+                self._left -= taken
+                at += taken
                 # A client with a certificate sends several encrypted records, all at once.
                 ends_flight = self.expects_tickets and at == len(data)
                 self.done = not self._left and (self._in_last_record or ends_flight)
             else:
-                self._header, at = self._header + data[at : at + 1], at + 1
+                self._header = self._header + data[at : at + 1]
+                at += 1
                 if len(self._header) == 5:
                     self._begin_record()
         return at
 
     def _begin_record(self) -> None:
-        kind, self._left, self._header = self._header[0], int.from_bytes(self._header[3:], "big"), b""
+        kind = self._header[0]
+        self._left = int.from_bytes(self._header[3:], "big")
+        self._header = b""
         if kind == self.ENCRYPTED:
-            self.expects_tickets, self._in_last_record = True, self._left in self.FINISHED_SIZES
+            self.expects_tickets = True
+            self._in_last_record = self._left in self.FINISHED_SIZES
         elif (self._previous, kind) == (self.CHANGE_CIPHER_SPEC, self.HANDSHAKE):
             self._in_last_record = self._left <= 96  # TLS 1.2's Finished, not a second ClientHello
         self._previous = kind
@@ -62,15 +72,18 @@ def _extensions(hello: bytes) -> dict[int, bytes]:
     at = 5 + 4 + 2 + 32
     for width in (1, 2, 1):  # the session, the cipher suites, the compression methods
         at += width + int.from_bytes(hello[at : at + width], "big")
-    extensions, at = {}, at + 2
+    extensions = {}
+    at += 2
     while at + 4 <= len(hello):
         end = at + 4 + int.from_bytes(hello[at + 2 : at + 4], "big")
-        extensions[int.from_bytes(hello[at : at + 2], "big")], at = hello[at + 4 : end], end
+        extensions[int.from_bytes(hello[at : at + 2], "big")] = hello[at + 4 : end]
+        at = end
     return extensions
 
 
 def _protocols(extension: bytes) -> tuple[str, ...]:
-    names, at = [], 2
+    names = []
+    at = 2
     while at < len(extension):
         names.append(extension[at + 1 : at + 1 + extension[at]].decode("ascii", "replace"))
         at += 1 + extension[at]
@@ -82,7 +95,8 @@ def context_for(identity: str, protocols: tuple[str, ...] = (), *, serves: bool 
     """Return a context that presents a certificate and its key, both in PEM. Raises ssl.SSLError."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if serves else ssl.PROTOCOL_TLS_CLIENT)
     # The relay dials the very address that the client has dialed, and the client checks this certificate.
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     with tempfile.NamedTemporaryFile("w") as file:
         file.write(identity.replace("\0", "\n"))  # the files that MySQL generates end with a NUL
         file.flush()
@@ -109,7 +123,9 @@ class TlsBridge:
         decrypted: Callable[[str, bytes | None], None],
         transmit: Callable[[str, bytes | None], None],
     ) -> None:
-        self._identity, self._decrypted, self._transmit = identity, decrypted, transmit
+        self._identity = identity
+        self._decrypted = decrypted
+        self._transmit = transmit
         self._incoming = {REQUEST: ssl.MemoryBIO(), REPLY: ssl.MemoryBIO()}
         self._outgoing = {REQUEST: ssl.MemoryBIO(), REPLY: ssl.MemoryBIO()}
         self._writers: dict[str, ssl.SSLObject] = {}
@@ -169,7 +185,8 @@ class TlsBridge:
         self._established = True
 
     def _read(self, side: str, session: ssl.SSLObject) -> None:
-        parts, ended = [], False
+        parts = []
+        ended = False
         try:
             while part := session.read(_BLOCK):
                 parts.append(part)

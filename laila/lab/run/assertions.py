@@ -73,7 +73,8 @@ class _OutputFile:
                     "if several of its processes use the SDK, they may overwrite each other's lines"
                 )
         self._add(unfinished)  # the process may have been killed just before the newline
-        self.parsed, self.read_at = data.removesuffix(unfinished), began
+        self.parsed = data.removesuffix(unfinished)
+        self.read_at = began
 
     def _add(self, line: bytes) -> str:
         """Add the assertions of a line. Returns what is wrong with the line, if anything."""
@@ -162,7 +163,8 @@ class AssertionCollector:
 
 
 def _judge(records: Sequence[AssertionRecord], context: StepContext) -> str:
-    history, judgements = context.history, assertions.judge(records)
+    history = context.history
+    judgements = assertions.judge(records)
     for record in records:
         history.assertion(record)
     for why in filter(None, (judgement.why for judgement in judgements)):

@@ -208,8 +208,11 @@ class ObjectClient(Client):
         self._call: tuple[str, float, float] | None = None
         """The running operation, its timeout, and its start time."""
         self._lock = threading.Lock()
-        self._hangs = self._closed = False
-        self._keeps_connections = self._connected = self._holds_lock = False
+        self._hangs = False
+        self._closed = False
+        self._keeps_connections = False
+        self._connected = False
+        self._holds_lock = False
         self._thread = threading.Thread(target=self._work, name="python-client", daemon=True)
         self._thread.start()
 
@@ -414,7 +417,8 @@ class ClientProcess:
 
         Returns False if they did not within `within` seconds. Raises LabError if the client has a defect.
         """
-        deadline, turn = time.monotonic() + within, 0
+        deadline = time.monotonic() + within
+        turn = 0
         while time.monotonic() < deadline:
             client_id = replace(self.client_id, name=f"{self.client_id.name}:{name}{turn or ''}")
             if (client := self._client()) and client.serve(
@@ -453,7 +457,8 @@ class ClientProcess:
         In the setup and the final reads (no `rng`), a refused operation is retried until the deadline.
         """
         try:
-            invocation, refused = next(script), False
+            invocation = next(script)
+            refused = False
             held = ""
             while rng is None or not self.over.is_set():
                 self.pause_before(invocation.pause, refused)
@@ -541,7 +546,8 @@ class ClientProcess:
         return op
 
     def _record_failure(self, began: float, text: str) -> None:
-        ended, text = time.monotonic(), f"{self.client_id.name}: {text}"
+        ended = time.monotonic()
+        text = f"{self.client_id.name}: {text}"
         self.failures.append(ClientFailure(self.client_id.node, began, ended, text, self._worked))
         if self.alive(self.client_id.node):  # otherwise the node's outage explains it
             self.defects.failed((self.client_id.name, ""), text)

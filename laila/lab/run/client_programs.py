@@ -70,7 +70,8 @@ class Programs:
     def _start(self, key: ProgramKey, timeout: float) -> ProgramClient:
         client = self.launch(key)
         hello = client.handshake(f"the client on {key.node}", timeout, optional=True)
-        pid, ops = hello.get("pid"), hello.get("ops")
+        pid = hello.get("pid")
+        ops = hello.get("ops")
         offers = tuple(str(op) for op in ops) if isinstance(ops, list) else ()
         name = f"{key.node}/{key.variant or key.kind}/{key.number}"
         return ProgramClient(client, pid if isinstance(pid, int) else 0, offers, name)

@@ -107,7 +107,8 @@ class ExitWatch:
                 before = ""
                 continue
             try:
-                exited, started = self.driver.state(node) is NodeState.EXITED, _started_at(self.driver, node)
+                exited = self.driver.state(node) is NodeState.EXITED
+                started = _started_at(self.driver, node)
             except LabError:
                 continue
             if self.stopped_by_fault(node):  # checked again: a fault may have begun during the calls above

@@ -91,7 +91,9 @@ class LabController:
             topology, driver if isinstance(driver, str) else driver.name
         )
         self._choice = drivers.choose(driver, topology) if isinstance(driver, str) else driver
-        self._prepared = self._started = self._closed = False
+        self._prepared = False
+        self._started = False
+        self._closed = False
         self._run_count = 0
         self._environment: dict[str, Any] = {}
         self._left_behind: Sequence[str] = ()
@@ -319,7 +321,9 @@ class LabController:
         with ThreadPoolExecutor(1, "laila-close") as thread:
             thread.submit(self.close).result()
         self._register(topology, self.driver.run.mode)
-        self._prepared = self._started = self._closed = False
+        self._prepared = False
+        self._started = False
+        self._closed = False
         self.start(progress)
         self.reset(self.options.name, self.options.command)
 
@@ -483,7 +487,8 @@ class LabController:
         report_if: Callable[[RunResult], bool] | None = None,
     ) -> RunResult:
         """Write result.json, junit.xml and report.html, and return the result. See `run` for `report_if`."""
-        history, trial = context.history, context.trial
+        history = context.history
+        trial = context.trial
         self.judgements = tuple(trial.judgements)
         result = replace(
             self.result_of(history, steps),

@@ -137,7 +137,8 @@ class ManualActions:
                 yield [record.proof for record in records]
         except LailaError as error:
             if not begun:
-                requested, message = "+".join(map(str, turns[0])), str(error)
+                requested = "+".join(map(str, turns[0]))
+                message = str(error)
                 self.note("note", message if message.startswith(requested) else f"{requested}: {message}")
             raise
         finally:
@@ -209,7 +210,8 @@ class ManualActions:
         yield
         with self._resuming(name, proof):  # a paused node can be killed
             record = FaultRecord(f"{kind}@{name}", kind, (name,), began, time.monotonic(), idle=(name,))
-        record.proof, self._stopped[name] = proof, record
+        record.proof = proof
+        self._stopped[name] = record
         if trial := self._trial:
             trial.fault_injected(record)
 
@@ -218,4 +220,6 @@ class ManualActions:
         began = time.monotonic()
         yield
         if record := self._stopped.pop(name, None):
-            record.healing, record.healed, record.proof_of_healing = began, time.monotonic(), proof
+            record.healing = began
+            record.healed = time.monotonic()
+            record.proof_of_healing = proof

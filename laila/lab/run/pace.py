@@ -21,7 +21,8 @@ class Pace:
     """
 
     def __init__(self, *, slows_down: bool = False, longest: float = 0.6) -> None:
-        self._slows_down, self._longest = slows_down, longest
+        self._slows_down = slows_down
+        self._longest = longest
         self._event_at = math.inf
         self._changed = threading.Condition()
 
@@ -35,7 +36,8 @@ class Pace:
     def end(self) -> None:
         """Leave the clients at their own pace from now on."""
         with self._changed:
-            self._slows_down, self._event_at = False, math.inf
+            self._slows_down = False
+            self._event_at = math.inf
             self._changed.notify_all()
 
     def wait(self, now: float) -> None:

@@ -60,7 +60,8 @@ class ProgressDisplay:
 
     def begin(self, key: str) -> None:
         self._running = self.rows[key]
-        self._running.state, self._running.began = "working", time.monotonic()
+        self._running.began = time.monotonic()
+        self._running.state = "working"
 
     def set_status(self, detail: str) -> None:
         """Set the status of the running step."""
@@ -68,7 +69,8 @@ class ProgressDisplay:
 
     def end(self, key: str, state: str, detail: str) -> None:
         row = self.rows[key]
-        row.state, row.detail = state, detail
+        row.state = state
+        row.detail = detail
         row.seconds = time.monotonic() - row.began if row.began else 0.0
 
     def print(self, text: str) -> None:
@@ -84,7 +86,8 @@ class LineProgress(ProgressDisplay):
     def __init__(self, stream: IO[str]) -> None:
         super().__init__()
         self._stream = stream
-        self._printed, self._closed = time.monotonic(), threading.Event()
+        self._printed = time.monotonic()
+        self._closed = threading.Event()
         threading.Thread(target=self._break_silences, name="laila-progress", daemon=True).start()
 
     def print(self, text: str) -> None:

@@ -27,7 +27,8 @@ class RoleWatch:
     """
 
     def __init__(self, context: FaultContext, history: History) -> None:
-        self._context, self._history = context, history
+        self._context = context
+        self._history = history
         self._held: set[tuple[str, str]] = set()
         self._asked: dict[tuple[str, str], float] = {}
         """By role and node: when the latest query with an answer began."""
@@ -55,7 +56,8 @@ class RoleWatch:
                 self._history.event(ROLE_END, f"{node} had the role {role} to the end", node=node, role=role)
 
     def _poll(self, role: str, node: str) -> None:
-        roles, reported = Roles(self._context), False
+        roles = Roles(self._context)
+        reported = False
         while not self._over.is_set():
             try:
                 roles.query(role, node)

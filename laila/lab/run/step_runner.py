@@ -121,7 +121,8 @@ class StepRunner:
         self._record(_result(step, "skipped", reason), self._context.history.now())
 
     def _record(self, result: StepResult, began: float) -> None:
-        history, progress = self._context.history, self._context.progress
+        history = self._context.history
+        progress = self._context.progress
         self.results.append(replace(result, began=began, seconds=history.now() - began))
         progress.end(result.key, result.state, result.detail)
         if result.state in ("failed", "error"):

@@ -102,7 +102,8 @@ class StepContext:
     ) -> None:
         self.driver = driver
         self.history = history
-        self.progress, self.set_status = progress, progress.set_status
+        self.progress = progress
+        self.set_status = progress.set_status
         self.thresholds = thresholds
         self.rng = random.Random(seed)  # noqa: S311  repeatable on purpose
         self.step = ""

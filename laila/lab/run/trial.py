@@ -278,7 +278,8 @@ class Trial:
         self.context.progress("final reads")
         for workload in self.workloads:
             workload.faults_active = bool(self.active_faults)
-        clients, best_effort = self._reachable_clients(), bool(self._aborted or self.active_faults)
+        clients = self._reachable_clients()
+        best_effort = bool(self._aborted or self.active_faults)
         within = self.short_final_reads if best_effort else self.progress_timeout
         pool = ThreadPoolExecutor(len(clients) or 1)
         try:
@@ -310,7 +311,8 @@ class Trial:
                 self._recover("the manual actions", ())
             while self.turns and (done < len(self.turns) or time.monotonic() - began < self.plan.seconds):
                 self.exits.settle(self.progress_timeout)
-                turn, done = self.turns[done % len(self.turns)], done + 1
+                turn = self.turns[done % len(self.turns)]
+                done += 1
                 self._turn(
                     turn,
                     self.plan.duration or rng.uniform(*self.context.driver.topology.durations),
@@ -444,10 +446,12 @@ class Trial:
             first_refusal = math.inf
             while client.served < since and not self.active_faults:
                 self._defects.check()
-                now, timeout = time.monotonic(), self.progress_timeout
+                now = time.monotonic()
+                timeout = self.progress_timeout
                 late = now > began + timeout
                 if self.records and client.refusal and not client.waits_for_lock:
-                    first_refusal, timeout = min(first_refusal, now), min(timeout, self.refusal_timeout)
+                    first_refusal = min(first_refusal, now)
+                    timeout = min(timeout, self.refusal_timeout)
                     late = late or now > first_refusal + timeout
                 if late or any(map(self.exits.down, self.context.names)):
                     self._raise_if_refused([client], timeout)

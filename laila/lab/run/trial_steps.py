@@ -127,7 +127,8 @@ def _run_trial(plan: Plan, observer: Observer, key_suffix: str, context: StepCon
         with observer(trial), roles.watching(polls=system_of(context.topology).polls_roles):
             trial.run()
     except (LailaError, CheckFailed) as error:
-        message, exits = str(error), trial.exits.summary()
+        message = str(error)
+        exits = trial.exits.summary()
         if exits and not any(exit_.text in message for exit_ in trial.exits.exits):
             message += f"; {exits}"  # an exit is often the cause
         if isinstance(error, Unrecovered | CheckFailed):
@@ -135,8 +136,10 @@ def _run_trial(plan: Plan, observer: Observer, key_suffix: str, context: StepCon
         raise LabError(message) from error
     finally:
         record = context.trial
-        record.judgements, record.faults = trial.judgements, trial.proven_faults()
-        record.unaffected_volumes, record.exits = trial.context.unaffected_volumes, trial.exits.summary()
+        record.judgements = trial.judgements
+        record.faults = trial.proven_faults()
+        record.unaffected_volumes = trial.context.unaffected_volumes
+        record.exits = trial.exits.summary()
         record.operations = {name: dict(Counter(op.outcome for op in ops)) for name, ops in trial.ops.items()}
         trial.context.close_agents()
     skipped = ", ".join(context.trial.skipped_faults)
@@ -144,7 +147,9 @@ def _run_trial(plan: Plan, observer: Observer, key_suffix: str, context: StepCon
 
 
 def _make_trial(context: StepContext, plan: Plan, key_suffix: str) -> Trial:
-    topology, session, thresholds = context.topology, context.session, context.thresholds
+    topology = context.topology
+    session = context.session
+    thresholds = context.thresholds
     kinds = {
         name: kind for name, kind in client_kinds(topology, plan).items() if not session.skip_reason(kind)
     }
@@ -178,8 +183,10 @@ def _make_trial(context: StepContext, plan: Plan, key_suffix: str) -> Trial:
         settled=session.wait_settled,
         alive=partial(_can_run_clients, context),
     )
-    fault_context.holders, fault_context.writers = trial.holders, trial.writers
-    fault_context.idle, fault_context.set_full_speed = trial.idle, trial.set_full_speed
+    fault_context.holders = trial.holders
+    fault_context.writers = trial.writers
+    fault_context.idle = trial.idle
+    fault_context.set_full_speed = trial.set_full_speed
     fault_context.keep_pace = trial.pace.restart
     return trial
 

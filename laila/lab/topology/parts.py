@@ -22,7 +22,9 @@ NETWORK_KINDS = ("glusterfs", "glusterfs-default", "sshfs", "s3fs")
 VOLUME_KINDS = (PLAIN, *NETWORK_KINDS)
 MAX_NODES = 128
 """With more nodes than this on one machine, a run would measure the machine."""
-BESIDE, HERE, POD = "beside", "here", "pod"
+BESIDE = "beside"
+HERE = "here"
+POD = "pod"
 TEST = "test"
 
 

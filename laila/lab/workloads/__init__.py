@@ -63,7 +63,8 @@ def make(name: str, /, **options: Any) -> Workload:
     """
     if name not in WORKLOADS:
         raise BadConfig(f"unknown workload {name!r}; choose from {', '.join(WORKLOADS)}")
-    kind, known = WORKLOADS[name], defaults(name)
+    kind = WORKLOADS[name]
+    known = defaults(name)
     if unknown := sorted(set(options) - set(known)):
         raise BadConfig(f"{name} has no option {', '.join(unknown)}; its options are {', '.join(known)}")
     return kind(**{option: _convert(name, option, value, known[option]) for option, value in options.items()})

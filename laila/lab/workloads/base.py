@@ -98,7 +98,8 @@ class Workload(abc.ABC):
 
     def client_ids(self, nodes: Sequence[str], placement: Sequence[str], count: int | None) -> list[ClientId]:
         """Return the clients: `count` on each node of `placement`, by default one on each of all `nodes`."""
-        placement, count = tuple(placement or nodes), count or 1
+        placement = tuple(placement or nodes)
+        count = count or 1
         return [
             ClientId(f"{node}/{self.name}/{number}", node, number, len(placement) * count, placement)
             for node in placement

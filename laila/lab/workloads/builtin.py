@@ -111,9 +111,12 @@ class Register(RegisterWorkload):
         return integrity.with_checksum(f"{text}:")
 
     def script(self, client_id: ClientId, rng: random.Random) -> Script:
-        key_names, sequence, succeeded = self.key_names, 0, False
+        key_names = self.key_names
+        sequence = 0
+        succeeded = False
         while True:
-            key, pause = rng.choice(key_names), rng.uniform(0, self.pause)
+            key = rng.choice(key_names)
+            pause = rng.uniform(0, self.pause)
             if rng.random() < self.ratio or (self.full_speed and succeeded):
                 sequence += 1
                 value = integrity.with_checksum(
@@ -130,7 +133,8 @@ class Register(RegisterWorkload):
 
     def _watch(self, write: Op) -> Script:
         """Read for as long as a slow write took. Otherwise all clients would soon be waiting on writes."""
-        last, until = write, write.end + (write.end - write.start) - FAST_WRITE
+        last = write
+        until = write.end + (write.end - write.start) - FAST_WRITE
         for key in itertools.islice(itertools.cycle(self.key_names), self.watch):
             if last.end >= until or self.full_speed:
                 return
@@ -173,9 +177,11 @@ class Swap(RegisterWorkload):
 
     def script(self, client_id: ClientId, rng: random.Random) -> Script:
         known: dict[str, Any] = {}
-        key_names, sequence = self.key_names, 0
+        key_names = self.key_names
+        sequence = 0
         while True:
-            key, roll = rng.choice(key_names), rng.random()
+            key = rng.choice(key_names)
+            roll = rng.random()
             pause = rng.uniform(0, self.pause)
             sequence += 1
             if roll < self.writes:
@@ -248,7 +254,8 @@ class LockWorkload(Limited, Keyed):
             key = f"{self.prefix}lock-{rng.randrange(self.keys)}"
             kind = SHARED if rng.random() < self.shared else None
             fields = {"wait": self.wait, **({SHARED: True} if kind else {})}
-            pause, hold = rng.uniform(0, self.pause), rng.uniform(0, self.hold)
+            pause = rng.uniform(0, self.pause)
+            hold = rng.uniform(0, self.hold)
             # 5 s more than the wait, so that the response arrives in time
             got = yield Invocation("acquire", key, kind, self.wait + 5.0, fields, pause)
             if got.ok:
@@ -313,7 +320,9 @@ class GrowSet(Limited, Keyed):
     noun: ClassVar[str] = "element"
 
     def script(self, client_id: ClientId, rng: random.Random) -> Script:
-        added, size, key = 0, 0, self.prefix + self.what
+        added = 0
+        size = 0
+        key = self.prefix + self.what
         mine: list[str] = []
         while True:
             pause = rng.uniform(0, max(self.pause, (size / 6000) ** 2))  # up to 1 s with 6,000 elements
@@ -388,7 +397,8 @@ class Sessions(Limited, Keyed):
 
 def _poll_until(request: Invocation, done: Callable[[Op], bool], every: float, within: float) -> Script:
     """Repeat the request every `every` seconds until `done`, for at most `within` seconds."""
-    response = first = yield request
+    response = yield request
+    first = response
     while not done(response) and response.start - first.start < within:
         response = yield replace(request, pause=every)
 

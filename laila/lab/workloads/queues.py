@@ -50,9 +50,11 @@ class MessageQueue(Limited, Keyed):
             self._acknowledged.add(message)  # the setup continues only after a success
 
     def script(self, client_id: ClientId, rng: random.Random) -> Script:
-        key, sequence = self.prefix + self.name, 0
+        key = self.prefix + self.name
+        sequence = 0
         while True:
-            pause, sequence = rng.uniform(0, self.pause), sequence + 1
+            pause = rng.uniform(0, self.pause)
+            sequence += 1
             if rng.random() < self.ratio:
                 done = yield Invocation("enqueue", key, unique(client_id, sequence), pause=pause)
                 if done.ok:
@@ -63,7 +65,8 @@ class MessageQueue(Limited, Keyed):
 
     def finish(self, client_id: ClientId) -> Script:
         """Dequeue until the queue is empty and nothing is missing, or nothing missing arrives for `within` seconds."""
-        done = progress = yield Invocation("dequeue", self.prefix + self.name)
+        done = yield Invocation("dequeue", self.prefix + self.name)
+        progress = done
         while True:
             message = hashable(done.result)
             if message in self._acknowledged and message not in self._delivered:

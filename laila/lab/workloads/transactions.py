@@ -83,9 +83,11 @@ class Transactions(Limited, Keyed):
                 yield from self._unanswered.get((key, hashable(element)), ())
 
     def _step(self, rng: random.Random) -> list[Any]:
-        place, appends = rng.randrange(self.keys), rng.random() < self.ratio
+        place = rng.randrange(self.keys)
+        appends = rng.random() < self.ratio
         with self._lock:
-            count = self._appends[place] = self._appends.get(place, 0) + appends
+            count = self._appends.get(place, 0) + appends
+            self._appends[place] = count
             full, element = divmod(max(count - 1, 0), self.length)
             key = f"{self.prefix}list-{full * self.keys + place}"
             self._due.setdefault(key, set())
@@ -93,7 +95,9 @@ class Transactions(Limited, Keyed):
 
     def finish(self, client_id: ClientId) -> Script:
         """Read all lists through each node. Reread those that lack an append, since most levels allow stale reads."""
-        keys, pause, since = [] if client_id.number else list(self._due), 0.0, None
+        keys = [] if client_id.number else list(self._due)
+        pause = 0.0
+        since = None
         while keys:
             for at in range(0, len(keys), _LISTS_PER_READ):
                 steps = [["r", key, None] for key in keys[at : at + _LISTS_PER_READ]]
@@ -101,10 +105,8 @@ class Transactions(Limited, Keyed):
                 for _, key, elements in done.result:
                     self._due[key].difference_update([hashable(element) for element in elements or ()])
             since = done.start if since is None else since
-            keys, pause = (
-                [key for key in keys if self._due[key] and done.start - since < self.within],
-                _RETRY_INTERVAL,
-            )
+            keys = [key for key in keys if self._due[key] and done.start - since < self.within]
+            pause = _RETRY_INTERVAL
 
     def judge(self, ops: Sequence[Op]) -> list[Judgement]:
         return transactions.judge(ops, self.isolation)

@@ -44,7 +44,8 @@ from laila.system.files.volume_verdict import (
     shows_stale,
 )
 
-MIN_SECONDS, MAX_SECONDS = 1.0, 600.0
+MIN_SECONDS = 1.0
+MAX_SECONDS = 600.0
 _UNKNOWN_MOUNT = Mount("unknown", "", (), "")
 _LOCKS = {*exclusion_checks(FLOCK), *exclusion_checks(FCNTL), "O_EXCL", "link"}
 """Checks whose failure means that locks do not exclude."""
@@ -153,19 +154,25 @@ def _judge(group: Participants, evidence: list[Evidence]) -> VolumeVerdict:
     bad = [line for line in evidence if line.outcome == BAD]
     unknown = [line for line in evidence if line.outcome == "unknown"]
     if bad:
-        answer, reason = UNSAFE, _unsafe_reason(bad, mounts)
+        answer = UNSAFE
+        reason = _unsafe_reason(bad, mounts)
     elif unknown:
-        answer, reason = UNKNOWN, f"the check did not finish: {unknown[0].text}"
+        answer = UNKNOWN
+        reason = f"the check did not finish: {unknown[0].text}"
     elif len(mounts) < 2:
-        answer, reason = UNKNOWN, "one node alone proves nothing about others; add more with --with NODE"
+        answer = UNKNOWN
+        reason = "one node alone proves nothing about others; add more with --with NODE"
     elif one_kernel:
-        answer, reason = SAFE, f"{len(mounts)} processes excluded each other on {first.fstype}: {ONE_KERNEL}"
+        answer = SAFE
+        reason = f"{len(mounts)} processes excluded each other on {first.fstype}: {ONE_KERNEL}"
     elif group.clients < 2:
         remedy = "name nodes that mount the volume themselves"
-        answer, reason = UNKNOWN, f"all nodes use one mount ({first}) of one kernel; {remedy}"
+        answer = UNKNOWN
+        reason = f"all nodes use one mount ({first}) of one kernel; {remedy}"
     else:
         nodes = f"{len(mounts)} nodes ({group.clients} mounts on {quantity(group.kernels, 'kernel')}, {first.fstype})"
-        answer, reason = SAFE, f"locks excluded and every read by laila was fresh between {nodes}"
+        answer = SAFE
+        reason = f"locks excluded and every read by laila was fresh between {nodes}"
     return VolumeVerdict(answer, reason, tuple(evidence), first, names, time.time(), one_kernel, mounts)
 
 

@@ -18,9 +18,11 @@ import os
 import signal
 import sys
 
-FLOCK, FCNTL = "flock", "fcntl"
+FLOCK = "flock"
+FCNTL = "fcntl"
 METHODS = (FLOCK, FCNTL)
-EXCLUSIVE, SHARED = "exclusive", "shared"
+EXCLUSIVE = "exclusive"
+SHARED = "shared"
 MODES = (EXCLUSIVE, SHARED)
 _WOULD_BLOCK = (errno.EAGAIN, errno.EACCES)
 MAX_HOLD_TIME = 60

@@ -84,7 +84,8 @@ class AgentNode(NodeLink):
     def __init__(
         self, argv: Sequence[str] = LOCAL, *, name: str = "", path: str | None = None, host: str = ""
     ) -> None:
-        self.name, self.path = name or argv[0], path
+        self.name = name or argv[0]
+        self.path = path
         try:
             self._program = ssh.start(host, shlex.join(argv)) if host else LocalProgram(argv, os.environ)
         except LabError as error:
@@ -137,7 +138,8 @@ class PeerNode(NodeLink):
     """A laila node that offers the service "volume"; `peer` needs the method `ask`, as proxies of peers have."""
 
     def __init__(self, peer: Peer, *, name: str = "", path: str | None = None) -> None:
-        self.name, self.path = name or peer.name, path
+        self.name = name or peer.name
+        self.path = path
         self._peer = peer
 
     def ask(self, step: dict[str, Any], timeout: float) -> dict[str, Any]:

@@ -128,7 +128,8 @@ class Participants:
                 )
         begun = self._send(link, {"do": "begin", "path": path, "probe": self._probe}, self._grace)
         mount = build(Mount, begun["mount"], "its answer", others=True, defaults=False)
-        host, device = str(hello["host"]), int(begun["device"])
+        host = str(hello["host"])
+        device = int(begun["device"])
         # the short name for evidence: a whole command would make the text hard to read
         short = link.name if len(link.name) <= _MAX_NAME_LENGTH else host
         name = unique_name(short, [member.name for member in self.members])
@@ -144,8 +145,10 @@ class Participants:
             samples.append(((after - before) / 2, remote - (before + after) / 2))
         uncertainty, offset = min(samples)
         if member.process[0] == boot_id() and abs(offset) <= uncertainty:
-            offset = uncertainty = 0.0
-        member.offset, member.uncertainty = offset, uncertainty
+            offset = 0.0
+            uncertainty = 0.0
+        member.offset = offset
+        member.uncertainty = uncertainty
 
     def clean_up(self) -> list[str]:
         """Release the locks on all nodes, then remove the directory. Return a message for each failure."""

@@ -125,7 +125,8 @@ class VolumeService:
                 del self._checks[key]
             if len(self._checks) >= MAX_CHECKS:
                 raise Busy(f"{MAX_CHECKS} volume checks are already in progress here; try again later")
-            check = self._checks[peer] = _Check(ProbeRunner(roots=self._roots), now)
+            check = _Check(ProbeRunner(roots=self._roots), now)
+            self._checks[peer] = check
         for abandoned in stale.values():
             _end(abandoned)
         return check

@@ -228,7 +228,8 @@ class ProbeRunner:
         try:
             held = _lock_until(descriptor, how, mode, started + wait)
         except OSError as problem:
-            held, error = False, errno_name(problem)
+            held = False
+            error = errno_name(problem)
         if held:
             # the only descriptor of the file in this process, so closing it releases both kinds of lock
             self._held[file] = functools.partial(os.close, descriptor)
@@ -326,7 +327,8 @@ class ProbeRunner:
         (how often another process held the lock) and `corrupt` (how often the counter was not a number).
         """
         holds: list[tuple[float, float, int]] = []
-        refused = corrupt = 0
+        refused = 0
+        corrupt = 0
         with closing(self.files.open(lock, os.O_RDWR | os.O_CREAT)) as descriptor:
             end = _await_start(start) + seconds
             while time.monotonic() < end and len(holds) < MAX_ROUNDS:
@@ -350,7 +352,8 @@ class ProbeRunner:
 
         The result has `written` (the numbers), and `error` if an increment failed.
         """
-        path, written = self.files.path_of(file), list[int]()
+        path = self.files.path_of(file)
+        written = list[int]()
         for name in (f"{file}.lock", f".{file}.gate", f".{file}.ceiling"):  # nodes may run as different users
             os.close(self.files.open_for_all(name, os.O_RDWR))
         with UnguardedFlockService(self.files.location, create=False) as service:
@@ -384,7 +387,8 @@ class ProbeRunner:
         """
         files = self.files
         won: list[int] = []
-        refused = tried = 0
+        refused = 0
+        tried = 0
         errors: Counter[str] = Counter()
         source = f"{file}.{secrets.token_hex(4)}"
         begun = _await_start(start)
@@ -413,7 +417,8 @@ class ProbeRunner:
 
         The result has `last` (the last version), `count` (the number of versions) and `error`.
         """
-        end, count = _await_start(start) + seconds, 0
+        end = _await_start(start) + seconds
+        count = 0
         while True:
             try:
                 self.files.publish(file, version_bytes(version + count))
@@ -436,13 +441,17 @@ class ProbeRunner:
         and `back` count the reads that found a partial version, no file, or an older version after a newer one.
         `longest_gone` is the longest time for which the file was missing, in seconds.
         """
-        files, begun = self.files, _await_start(start)
-        count, versions = Counter(reads=0, torn=0, gone=0, back=0), set[int]()
+        files = self.files
+        begun = _await_start(start)
+        count = Counter(reads=0, torn=0, gone=0, back=0)
+        versions = set[int]()
         first: int | None = None
         missing: float | None = None  # since when
-        newest, longest_gone = -1, 0.0
+        newest = -1
+        longest_gone = 0.0
         while True:
-            seen, count["reads"] = None, count["reads"] + 1
+            seen = None
+            count["reads"] += 1
             try:
                 seen = version_of(files.read(file))
                 count["torn"] += seen is None

@@ -41,7 +41,8 @@ MIN_RACE_ROUNDS = 10
 """Minimum rounds of a race in which all nodes took part; with fewer the result is unknown."""
 MIN_VERSIONS = 3
 """Minimum versions that each node must see while a file is replaced without pause."""
-MIN_ROUNDS, MAX_ROUNDS = 3, 40
+MIN_ROUNDS = 3
+MAX_ROUNDS = 40
 ROUND_INTERVAL = 0.004
 """Seconds between two rounds of a race."""
 MAX_RACE_TIME = MAX_WAIT - 0.5
@@ -51,7 +52,8 @@ EXTRA_RACES = (1.0, 2.0, MAX_RACE_TIME, MAX_RACE_TIME, MAX_RACE_TIME)
 nine holds in five races of at most a second.
 """
 ONE_VOLUME = "one volume"
-GRACE_PERIOD, LOCKED_UPDATES = "grace period", "locked updates"
+GRACE_PERIOD = "grace period"
+LOCKED_UPDATES = "locked updates"
 RENAME = "atomic rename"
 VERSIONED = "versioned"
 _UNSUPPORTED = {"EPERM", "ENOTSUP", "EOPNOTSUPP", "ENOSYS", "EMLINK"}
@@ -185,7 +187,9 @@ def _check_shared(lock: _Lock) -> Evidence:
 def killed_holder_trial(group: Participants, how: str, seconds: float) -> Iterator[Evidence]:
     """Kill a process that holds the lock with SIGKILL: another node must get the lock."""
     group.progress(f"{how}: a holder is killed")
-    name, file, slowest = f"{how} holder killed", f"{how}.killed", 0.0
+    name = f"{how} holder killed"
+    file = f"{how}.killed"
+    slowest = 0.0
     for holder, other in group.pairs:
         lock = _Lock(group, how, file, name, {})
         answer = group.ask(holder, "hold", file=file, how=how)
@@ -312,7 +316,8 @@ def judge_holds(
         "slack": round(max((hold.uncertainty for hold in holds), default=0.0), 6),
     }
     if overlapping:
-        (longest, one, other), outcome = max(overlapping), BAD
+        longest, one, other = max(overlapping)
+        outcome = BAD
         text = (
             f"two nodes held one {how} lock at the same time, {len(overlapping)} times in {rounds}: "
             f"{one.node} and {other.node} for {longest * 1000:.1f} ms"
@@ -321,29 +326,28 @@ def judge_holds(
         outcome = "unknown"
         text = f"too few holds to be conclusive ({share}); a slow volume needs a longer --time"
     elif not refused:
-        outcome, text = (
-            BAD,
-            f"{rounds} and no node was ever refused: contention was expected, but there was none",
-        )
+        outcome = BAD
+        text = f"{rounds} and no node was ever refused: contention was expected, but there was none"
     else:
-        outcome, text = OK, f"{rounds}, {refused} attempts refused, no two holds overlap"
+        outcome = OK
+        text = f"{rounds}, {refused} attempts refused, no two holds overlap"
     yield Evidence(f"{how} hammer", outcome, text, numbers)
     if lost_count or corrupt:
         why = "" if overlapping else ": the lock excludes, but nodes read stale bytes under it"
         unread = f" and {corrupt} found no number" if corrupt else ""
-        outcome, text = (
-            BAD,
-            f"{lost_count} of {len(holds)} counts under the {how} lock were lost{unread}{why}",
-        )
+        outcome = BAD
+        text = f"{lost_count} of {len(holds)} counts under the {how} lock were lost{unread}{why}"
     else:
-        outcome, text = OK, f"all {len(holds)} counts under the {how} lock were kept"
+        outcome = OK
+        text = f"all {len(holds)} counts under the {how} lock were kept"
     yield Evidence(f"{how} counter", outcome, text, numbers)
 
 
 def read_after_write_trial(group: Participants, how: str, seconds: float) -> Iterator[Evidence]:
     """Check that data written in place under the lock is read by the other nodes under the lock."""
     group.progress(f"{how}: reads under the lock show earlier writes under it")
-    rounds = stale = 0
+    rounds = 0
+    stale = 0
     until = time.monotonic() + seconds
     while rounds < MIN_ROUNDS or (rounds < MAX_ROUNDS and time.monotonic() < until):
         writer = group.members[rounds % len(group.members)]
@@ -396,7 +400,8 @@ def visibility_trial(group: Participants, kind: str, seconds: float) -> Iterator
     group.progress("every node reads the writes of the others")
     slowest = 0.0
     for number, member in enumerate(group.members):
-        arguments, others = {"file": f"mark-{number}", "text": secrets.token_hex(8)}, group.others(member)
+        arguments = {"file": f"mark-{number}", "text": secrets.token_hex(8)}
+        others = group.others(member)
         group.ask(member, "write", **arguments)
         answers = group.ask_all(
             [(other, "read", {**arguments, "wait": VISIBILITY_TIMEOUT}) for other in others]
@@ -477,7 +482,8 @@ def creation_race_trial(group: Participants, name: str, seconds: float) -> Itera
     group.progress(f"{name}: all nodes create the same names for {seconds:.1f} s")
     kind = "link" if name == "link" else "create"
     numbers = {"rounds": 0, "doubles": 0, "nobody": 0}
-    won, errors = Counter[str](), Counter[str]()
+    won = Counter[str]()
+    errors = Counter[str]()
     for serial, length in enumerate(_race_durations(seconds, lambda: numbers["rounds"] >= MIN_RACE_ROUNDS)):
         arguments = {"kind": kind, "file": f"{kind}-{serial}", "gap": ROUND_INTERVAL}
         answers = group.ask_all([(member, "race", arguments) for member in group.members], length)
@@ -516,7 +522,10 @@ def rename_trial(group: Participants, kind: str, seconds: float) -> Iterator[Evi
     The nodes first take turns, and then one replaces the file continuously while the others read.
     """
     group.progress("rename: new versions are seen by the next open")
-    version, stale, slowest, gone = 0, 0, 0.0, 0
+    version = 0
+    stale = 0
+    slowest = 0.0
+    gone = 0
     until = time.monotonic() + seconds / 2
     while version < MIN_ROUNDS or (version < MAX_ROUNDS and time.monotonic() < until):
         writer = group.members[version % len(group.members)]
@@ -552,7 +561,8 @@ def _replace_continuously(group: Participants, version: int, seconds: float) -> 
     """Let all other nodes read while one replaces the file without pause."""
     group.progress(f"rename: a file is replaced without pause and read for {seconds:.1f} s")
     writer, *readers = group.members
-    total, longest = Counter(replaced=0, answers=0, torn=0, back=0, gone=0, versions=0), 0.0
+    total = Counter(replaced=0, answers=0, torn=0, back=0, gone=0, versions=0)
+    longest = 0.0
     for length in _race_durations(seconds, lambda: total["versions"] >= MIN_VERSIONS):
         steps: list[Request] = [(writer, "publish", {"file": VERSIONED, "version": version + 1})]
         steps += [(reader, "observe", {"file": VERSIONED}) for reader in readers]
@@ -567,16 +577,21 @@ def _replace_continuously(group: Participants, version: int, seconds: float) -> 
         total["versions"] += min(int(answer["versions"]) for answer in answers)
     did = f"{total['replaced']} replacements, {total['reads']} opens"
     if total["torn"]:
-        outcome, text = BAD, f"{total['torn']} reads were torn ({did})"
+        outcome = BAD
+        text = f"{total['torn']} reads were torn ({did})"
     elif total["back"]:
-        outcome, text = BAD, f"an older version came after a newer one {total['back']} times ({did})"
+        outcome = BAD
+        text = f"an older version came after a newer one {total['back']} times ({did})"
     elif longest > VISIBILITY_TIMEOUT:
-        outcome, text = BAD, f"a file that was replaced was missing for {longest:.1f} s ({did})"
+        outcome = BAD
+        text = f"a file that was replaced was missing for {longest:.1f} s ({did})"
     elif total["versions"] < MIN_VERSIONS:
-        outcome, text = "unknown", f"too few versions were seen to be conclusive ({did})"
+        outcome = "unknown"
+        text = f"too few versions were seen to be conclusive ({did})"
     else:
         away = f"; {total['gone']} of them found no file, for up to {longest * 1000:.1f} ms"
-        outcome, text = OK, f"no read was torn or went back ({did}{away if total['gone'] else ''})"
+        outcome = OK
+        text = f"no read was torn or went back ({did}{away if total['gone'] else ''})"
     numbers = {**total, "longest_gone": round(longest, 4)}
     return Evidence("replace", outcome, text, numbers)
 

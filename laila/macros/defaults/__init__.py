@@ -14,9 +14,10 @@ from laila.peering.policy import Policy as DefaultPolicy
 from laila.peering.transport.tcp import Listener as DefaultTCPIPProtocol
 from laila.pools.backends.memory import MemoryPool as DefaultPool
 
-DefaultTCPProtocol = DefaultTLSProtocol = DefaultWebSocketProtocol = DefaultLoopbackProtocol = (
-    DefaultTCPIPProtocol
-)
+DefaultTCPProtocol = DefaultTCPIPProtocol
+DefaultTLSProtocol = DefaultTCPIPProtocol
+DefaultWebSocketProtocol = DefaultTCPIPProtocol
+DefaultLoopbackProtocol = DefaultTCPIPProtocol
 
 __all__ = [
     "DefaultLoopbackProtocol",

@@ -63,7 +63,8 @@ class LinkCredentials:
         return self._proved(secret, 1) if self.received else issued_under(self.certificate, secret, self.role)
 
     def _proved(self, secret: str, count: int) -> bool:
-        proofs, message = self.received[: count * PROOF_SIZE], self._message(not self.dialed)
+        proofs = self.received[: count * PROOF_SIZE]
+        message = self._message(not self.dialed)
         offsets = range(0, len(proofs), PROOF_SIZE)
         return any(signed_by(secret, self.role, proofs[at : at + PROOF_SIZE], message) for at in offsets)
 

@@ -112,7 +112,8 @@ class Link(Multiplexer):
 
     def on_authenticated(self, certificate: bytes | None, binding: bytes) -> None:
         self.peer_id = peer_identity(certificate)
-        self.credentials.certificate, self.credentials.binding = certificate or b"", binding
+        self.credentials.certificate = certificate or b""
+        self.credentials.binding = binding
         self.state = LinkState.HELLO
         self._owner.authenticated(self)
 
@@ -192,7 +193,8 @@ class Link(Multiplexer):
     def _on_goodbye(self, event: wire.Goodbye) -> None:
         error = goodbye_error(event, self.where())
         if self.state is not LinkState.HELLO and event.code in {"closing", "duplicate", Closed.__name__}:
-            self.retired_as, self.retired_at = event.code, time.monotonic()
+            self.retired_at = time.monotonic()
+            self.retired_as = event.code
             self.error = error
             self.close_when_idle()
         else:
@@ -243,11 +245,13 @@ class Link(Multiplexer):
         Ticks are counted as well as seconds. After a process was stopped for a while, it must first read the bytes that
         came in the meantime; seconds alone would make all its peers look dead.
         """
-        limits, silence = self._limits, now - self.last_contact
+        limits = self._limits
+        silence = now - self.last_contact
         if silence < limits.ping_interval:
             self._pinged_at = None
         elif self._pinged_at is None or self.last_contact > self._pinged_at:
-            self._pinged_at, self._ticks = now, 0
+            self._pinged_at = now
+            self._ticks = 0
             self.ping(now)
         else:
             self._ticks += 1
@@ -281,7 +285,8 @@ class Link(Multiplexer):
         with self.lock:
             if self.state is not LinkState.OPEN:
                 return
-            self.retired_as, self.retired_at = code, time.monotonic()
+            self.retired_at = time.monotonic()
+            self.retired_as = code
             self.session.goodbye(code, text)
             self.flush_locked()
 
@@ -294,7 +299,8 @@ class Link(Multiplexer):
             if self.state is not LinkState.OPEN or self.session.said_goodbye:
                 return True
             if not self.retired_as:
-                self.retired_as, self.retired_at = "duplicate", time.monotonic()
+                self.retired_at = time.monotonic()
+                self.retired_as = "duplicate"
             if self.calling:
                 return False
             self.session.goodbye("duplicate", "the two nodes have another link")
@@ -322,7 +328,8 @@ class Link(Multiplexer):
             if self.state is LinkState.CLOSED:
                 return
             self.state = LinkState.CLOSED
-            self.error, self.reason = error, reason
+            self.error = error
+            self.reason = reason
             sent_up_to = self.session.sent_up_to
             pending, self.pending = self.pending, {}
             self.close_locked()

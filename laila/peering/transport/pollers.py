@@ -24,7 +24,10 @@ from laila.system.mutex import new_mutex
 FORCE = "LAILA_PORTABLE_LINKS"
 
 # The bits of masks are those of epoll, so that they go to Linux unchanged.
-READABLE, WRITE, _HANG_UP, _ONCE = 0x1, 0x4, 0x2000, 1 << 30
+READABLE = 0x1
+WRITE = 0x4
+_HANG_UP = 0x2000
+_ONCE = 1 << 30
 READ = READABLE | _HANG_UP
 END = _HANG_UP | _ONCE
 """Watches only for the end of the connection, and reports it once. With selectors it watches nothing."""
@@ -68,14 +71,17 @@ class EpollPoller:
     """
 
     def __init__(self) -> None:
-        self._epoll = epoll = select.epoll()
+        epoll = select.epoll()
+        self._epoll = epoll
         self.wake_descriptor = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._wake_target: _OpenDescriptor | None = _OpenDescriptor(
             self.wake_descriptor, partial(os.close, self.wake_descriptor)
         )
         epoll.register(self.wake_descriptor, READABLE)
         # The methods of epoll itself, so that this class adds no call.
-        self.register, self.modify, self.unregister = epoll.register, epoll.modify, epoll.unregister
+        self.register = epoll.register
+        self.modify = epoll.modify
+        self.unregister = epoll.unregister
         self.poll = epoll.poll
 
     def wake(self) -> None:

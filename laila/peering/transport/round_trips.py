@@ -35,7 +35,8 @@ class RoundTrips:
         if self.sent_at is not None and sent_at >= self.sent_at:
             self.sent_at = None
         if self.last >= self._remembered(now):
-            self._longest, self._longest_at = self.last, now
+            self._longest = self.last
+            self._longest_at = now
 
     def delay(self, now: float, last_contact: float) -> float:
         """Return the seconds that a request and its answer may spend in transit.

@@ -49,7 +49,8 @@ class ContextCache:
             or not 0 <= now - self._created_at < _RENEW_AFTER
         ):
             self._context = make_context(self.identity, secrets[0], secrets[1:], server=self.server)
-            self._created_at, self._secrets = now, secrets
+            self._created_at = now
+            self._secrets = secrets
         return self._context
 
 

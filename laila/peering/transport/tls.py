@@ -271,7 +271,8 @@ class TlsStream:
 
         A record holds at most 16 KiB, and handling each one separately took a tenth of the receiver's user-mode time.
         """
-        read, size = self._records.read, len(room)
+        read = self._records.read
+        size = len(room)
         try:
             while count < size and (more := read(size - count, room[count:])):
                 count += more
@@ -283,7 +284,8 @@ class TlsStream:
         """Write pending TLS and session output to the socket. Return False if some remains. Raises OSError."""
         rounds = _SEND_ROUNDS
         while rounds:
-            data = left = self._unsent
+            data = self._unsent
+            left = data
             if not left:
                 if session is not None and self.established:
                     for piece in session.output():

@@ -153,8 +153,9 @@ class CallFuture(LinkFuture):
     def __init__(self, op: Opcode, ids: Sequence[str], plural: bool, persist: bool = False) -> None:
         Future.__init__(self, "", len(ids) if plural else 1)
         self.op = op
-        self.ids = self.named = ids
-        """`named` has the caller's names for the entries: nicknames; for memorize, the ids without the versions."""
+        self.ids = ids
+        self.named = ids
+        """The caller's names for the entries: nicknames; for memorize, the ids without the versions."""
         self.entries: list[Entry] | None = None
         """The remembered entries, which own the answer's memory; empty if they will be asked for."""
         self.plural = plural

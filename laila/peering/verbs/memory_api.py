@@ -131,13 +131,12 @@ class MemoryApi(HtmlRepr, ABC):
             future = self._start_versioned(
                 request, None, self._resolve_target(pool, policy, pool_nickname, others)
             )
-            future.named, future.plural, future.count = (
-                list(request.conditions),
-                plural,
-                len(request.conditions),
-            )
+            future.named = list(request.conditions)
+            future.plural = plural
+            future.count = len(request.conditions)
             return future
-        node, store = self, pool_nickname
+        node = self
+        store = pool_nickname
         if pool is not None or policy is not None or others:
             if others and (source := self._source(others)):
                 wanted = _ids(args, entries, None, None, "memorize", whole=True)
@@ -147,7 +146,8 @@ class MemoryApi(HtmlRepr, ABC):
             future = CallFuture(MEMORIZE, [entry.global_id], False)  # the most frequent case
             return node._start(future, store, (future.ids, [entry.record]))
         given, plural = _one_or_many(args, entries, "memorize takes an entry, or a list of entries")
-        ids, records = [], []
+        ids = []
+        records = []
         for entry in given:
             if not isinstance(entry, Entry):
                 raise _not_an_entry(entry, args[0] if args else entries, given)
@@ -156,7 +156,8 @@ class MemoryApi(HtmlRepr, ABC):
                 records.append(record)
         future = CallFuture(MEMORIZE, ids, plural)
         if len(ids) != len(given):
-            future.named, future.count = [entry.global_id for entry in given], len(given)
+            future.named = [entry.global_id for entry in given]
+            future.count = len(given)
         return node._start(future, store, (ids, records))
 
     def remember(
@@ -206,7 +207,8 @@ class MemoryApi(HtmlRepr, ABC):
             place = self._resolve_target(pool, policy, pool_nickname, others)
             name = nickname if isinstance(nickname, str) else None
             return self._start_versioned(VersionedRequest(READ, ids[0]), name, place)
-        node, store = self, pool_nickname
+        node = self
+        store = pool_nickname
         if pool is not None or policy is not None or others:
             if others and (source := self._source(others)):
                 wanted = _ids(args, entry_ids, nickname, evolution, "remember", whole=True)
@@ -523,7 +525,8 @@ class MemoryApi(HtmlRepr, ABC):
 
     def _source(self, others: Any) -> Location | None:
         """The source of a copy; None if the arguments name none."""
-        pool, policy = others.pop("src_pool", None), others.pop("src_policy", None)
+        pool = others.pop("src_pool", None)
+        policy = others.pop("src_policy", None)
         return None if pool is policy is None else self._resolve_target(pool, policy, None, None)
 
     def _start(self, future: CallFuture, pool: Any, arguments: Any) -> CallFuture:

@@ -45,8 +45,10 @@ from laila.pools.ids import resolve_global_id, without_scope
 from laila.pools.operations import outcome_unknown
 from laila.system.timers import call_later
 
-_MIN_BACKOFF, _MAX_BACKOFF = 0.001, 0.5
-"""The bounds of the longest pause after a conflict, in seconds."""
+# The bounds of the longest pause after a conflict, in seconds.
+_MIN_BACKOFF = 0.001
+_MAX_BACKOFF = 0.5
+
 _MAX_TURN_WAIT = 0.5
 """The seconds for which a pool may hold the read of an update while others are updating the entry."""
 
@@ -106,11 +108,10 @@ class VersionedFuture(CallFuture):
     def _accept(self, answer: VersionedAnswer) -> Any:
         if answer.key != self.request.key and answer.key != resolve_global_id(self.request.key):
             raise ProtocolError("the other side answered with another entry than was requested")
-        self.ids, self._version = [answer.key], answer.version
-        self._outcome, self.request = (
-            (answer.record is not None, answer.removed),
-            self.request._replace(items=()),
-        )
+        self.ids = [answer.key]
+        self._version = answer.version
+        self._outcome = (answer.record is not None, answer.removed)
+        self.request = self.request._replace(items=())
         return [answer.record]
 
     def reject(self, error: BaseException, callbacks: bool = True) -> None:
@@ -217,7 +218,8 @@ def updating(
             "update takes an id or a nickname, and then a function from the old value to the new one"
         )
     key = named.global_id if isinstance(named, Entry) else named
-    deadline, backoff = deadline_of(timeout), _MIN_BACKOFF
+    deadline = deadline_of(timeout)
+    backoff = _MIN_BACKOFF
     while True:
         started = time.monotonic()
         patience = min(max(0.0, deadline - started), _MAX_TURN_WAIT)
@@ -248,9 +250,11 @@ def updating(
 def _first(named: str | Entry, data: Any) -> Entry:
     """Return a new variable that `remember` finds by this id, nickname or entry."""
     if isinstance(named, Entry):
-        global_id, nickname = named.global_id, named.nickname
+        global_id = named.global_id
+        nickname = named.nickname
     else:
-        global_id, name = resolve_global_id(named), without_scope(named)
+        global_id = resolve_global_id(named)
+        name = without_scope(named)
         nickname = None if name == global_id else name
     return variable(data, nickname=nickname, global_id=global_id, history=False)
 

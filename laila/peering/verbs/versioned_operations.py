@@ -36,8 +36,11 @@ if TYPE_CHECKING:
     from laila.pools.base import Pool
 
 SERVICE = "laila/versions"
-READ, WRITE, WAIT, NEXT = "read", "write", "wait", "next"
-"""`NEXT` waits like `WAIT`, but for the very next change if the pool keeps them all."""
+READ = "read"
+WRITE = "write"
+WAIT = "wait"
+NEXT = "next"
+"""Waits like `WAIT`, but for the very next change if the pool keeps them all."""
 WAITS = (WAIT, NEXT)
 MAX_VERSION_LENGTH = 1024
 _IDLE_FACTOR = 20
@@ -167,7 +170,8 @@ class VersionedOperation(LongPoll):
         reading: Callable[[Callable[[], Any]], tuple[Any, Lease | None]] = lambda read: (read(), None),
     ) -> None:
         super().__init__(request.seconds)
-        self._request, self._nickname = request, nickname
+        self._request = request
+        self._nickname = nickname
         self._executor = executor() if may_block(pool) else None
         self._reading = reading
         self.writing: Callable[[Callable[[], VersionedAnswer]], VersionedAnswer] = operator.call
@@ -177,7 +181,8 @@ class VersionedOperation(LongPoll):
         self._after = request.version
         self._deadline = time.monotonic() + request.seconds
         self._lock = new_mutex()
-        self._running, self._woken = True, False
+        self._running = True
+        self._woken = False
         self._cancel_timer: Callable[[], None] = lambda: None
         if request.do in WAITS:  # before the first read, so that no write falls between the two
             for watched in self._pools:
@@ -257,7 +262,8 @@ class VersionedOperation(LongPoll):
     def _wake(self) -> None:
         """Read again, but never twice at once."""
         with self._lock:
-            was_running, self._running, self._woken = self._running, True, True
+            was_running, self._running = self._running, True
+            self._woken = True
         if not was_running:
             self._submit()
 
@@ -282,7 +288,8 @@ def _write(pool: Pool, nickname: str, request: VersionedRequest) -> VersionedAns
             f"pool {nickname!r} reads through to another pool, and no condition holds for both at once; "
             "make the conditional write in the last pool of the chain"
         )
-    key, conditions = request.key, request.conditions
+    key = request.key
+    conditions = request.conditions
     version = store_if(pool, conditions, request.items)
     if version is None:
         subject = f"the entry {key}" if len(conditions) == 1 else f"one of the {len(conditions)} entries"

@@ -20,7 +20,8 @@ _GROUP = 128
 """The number of values that are packed together."""
 _PIECE = 256 * 1024
 """The largest size of heads that are packed together. Larger ones are sent from where they are."""
-_PAIR, _BIN32 = b"\x92", b"\xc6"
+_PAIR = b"\x92"
+_BIN32 = b"\xc6"
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +50,8 @@ def preview(envelope: Envelope) -> bytes:
 
 def of_records(heads: Sequence[bytes], counts: Sequence[int] | None) -> Streamed:
     """Return the envelope `[heads, counts]`."""
-    first, last = _PAIR + _array_header(len(heads)), pack(counts)
+    first = _PAIR + _array_header(len(heads))
+    last = pack(counts)
 
     def pieces() -> Iterator[Buffer]:
         yield first

@@ -206,7 +206,8 @@ class OutgoingBody:
         limit = min(limit, self.credit)
         while not self._rest.nbytes:
             self._rest = self._pieces.popleft() if self.source else memoryview(next(self.buffers)).cast("B")
-        piece, self._rest = self._rest[:limit], self._rest[limit:]
+        piece = self._rest[:limit]
+        self._rest = self._rest[limit:]
         self.left -= piece.nbytes
         self.credit -= piece.nbytes
         self.has_moved = True
@@ -323,7 +324,9 @@ class IncomingBody:
             self.envelope
         ):  # the preview has earned the sink
             raise ProtocolError("a message's envelope does not agree with its preview")
-        self.sizes, self.envelope, self.tabled = sizes, envelope, False
+        self.sizes = sizes
+        self.envelope = envelope
+        self.tabled = False
         self.accept()
 
 

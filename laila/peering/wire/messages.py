@@ -19,8 +19,10 @@ from laila.codec import Buffer, Encoded
 from laila.codec.msgpack_head import prove
 from laila.errors import BadValue, LailaError, ProtocolError, RemoteError
 
-VERSION_FIRST = VERSION_LAST = 3
-"""The protocol versions that this build speaks. Two nodes connect only if their ranges overlap."""
+# The range of protocol versions that this build speaks. Two nodes connect only if their ranges overlap.
+VERSION_FIRST = 3
+VERSION_LAST = 3
+
 MAX_BATCH_ITEMS = 4096
 MAX_BATCH_POOL = 255
 """The maximum length of the pool's nickname in a batch: an error for each item may repeat it."""
@@ -47,8 +49,14 @@ class Opcode(IntEnum):
 
 
 # Every request is compared with these, and looking up a member of an enum takes as long as a call.
-MEMORIZE, REMEMBER, FORGET, EXISTS = Opcode.MEMORIZE, Opcode.REMEMBER, Opcode.FORGET, Opcode.EXISTS
-KEYS, POOLS, PEERS, INVOKE = Opcode.KEYS, Opcode.POOLS, Opcode.PEERS, Opcode.INVOKE
+MEMORIZE = Opcode.MEMORIZE
+REMEMBER = Opcode.REMEMBER
+FORGET = Opcode.FORGET
+EXISTS = Opcode.EXISTS
+KEYS = Opcode.KEYS
+POOLS = Opcode.POOLS
+PEERS = Opcode.PEERS
+INVOKE = Opcode.INVOKE
 WRITES = frozenset({Opcode.MEMORIZE, Opcode.FORGET, Opcode.INVOKE})
 _STR_ONLY = frozenset({str})
 new_tuple = tuple.__new__

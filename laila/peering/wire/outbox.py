@@ -50,8 +50,10 @@ from laila.peering.wire.messages import (
 from laila.system.files.extents import has_extents
 
 # These are needed for every message, and looking up members of an enum is slow.
-_REQUEST, _REPLY = int(FrameKind.REQUEST), int(FrameKind.REPLY)
-_BATCH, _BATCH_REPLY = int(FrameKind.BATCH), int(FrameKind.BATCH_REPLY)
+_REQUEST = int(FrameKind.REQUEST)
+_REPLY = int(FrameKind.REPLY)
+_BATCH = int(FrameKind.BATCH)
+_BATCH_REPLY = int(FrameKind.BATCH_REPLY)
 _LAST_BATCH = MAX_REQUEST_ID - MAX_BATCH_ITEMS
 _ITEM = MAX_INLINE // MAX_BATCH_ITEMS
 """Bytes that count for each item besides its id and head: more than msgpack needs, so that no batch has too many."""
@@ -109,10 +111,13 @@ class Outbox:
             if items:
                 self._close_batch()
                 items = self._items
-            self._op, self._pool, self._first = op, pool, self.newest + 1
+            self._op = op
+            self._pool = pool
+            self._first = self.newest + 1
         self.out_bytes += size + _ITEM
         # The id follows from the position, so a signal between two lines cannot give a call the answer of another.
-        self.newest = request_id = self._first + len(items)
+        request_id = self._first + len(items)
+        self.newest = request_id
         items.append(item)
         return request_id
 
@@ -213,7 +218,8 @@ class Outbox:
 
     def _first_frames(self) -> bytes:
         """Take about one chunk of the small frames. TLS keeps a buffer as large as the most that it was ever given."""
-        frames, size = [], 0
+        frames = []
+        size = 0
         while self._out and size < MAX_CHUNK:
             frames.append(self._out.popleft())
             size += len(frames[-1])
@@ -248,11 +254,13 @@ class Outbox:
                 got=len(buffers),
             )
         sizes = list(map(nbytes_of, buffers))
-        start, total = table_start(envelope, sizes), sum(sizes)
+        start = table_start(envelope, sizes)
+        total = sum(sizes)
         pieces, items = (
             (envelope.pieces, envelope.items) if isinstance(envelope, Streamed) else ([envelope], 0)
         )
-        table, table_size = chain([start], pieces), len(start) + size
+        table = chain([start], pieces)
+        table_size = len(start) + size
         if table_size + total <= MAX_INLINE and not has_extents(buffers):
             self._queue(frame(kind, request_id, b"".join([*table, *buffers]), Flag.BODY | Flag.INLINE))
             return

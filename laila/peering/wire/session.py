@@ -62,8 +62,10 @@ from laila.peering.wire.outbox import Outbox
 
 SCRATCH = 128 * 1024
 # These are needed for every message, and looking up members of an enum is slow.
-_REQUEST, _REPLY = int(FrameKind.REQUEST), int(FrameKind.REPLY)
-_BATCH, _BATCH_REPLY = int(FrameKind.BATCH), int(FrameKind.BATCH_REPLY)
+_REQUEST = int(FrameKind.REQUEST)
+_REPLY = int(FrameKind.REPLY)
+_BATCH = int(FrameKind.BATCH)
+_BATCH_REPLY = int(FrameKind.BATCH_REPLY)
 _BODIES = (int(FrameKind.REQUEST_BODY), int(FrameKind.REPLY_BODY))
 _CANCELLED = pack_error(DeadlineExceeded("the request was cancelled by its caller"))
 
@@ -198,12 +200,14 @@ class Session(Outbox):
             self._scratch = bytearray(SCRATCH)
             self._view = memoryview(self._scratch)
         if self._start == self._end:
-            self._start = self._end = 0
+            self._start = 0
+            self._end = 0
             return self._view
         if self._start and SCRATCH - self._end < MAX_FRAME:
             count = self._end - self._start
             self._scratch[:count] = self._scratch[self._start : self._end]
-            self._start, self._end = 0, count
+            self._start = 0
+            self._end = count
         return self._view[self._end :]
 
     def received(self, count: int) -> list[Event]:
@@ -216,7 +220,8 @@ class Session(Outbox):
             self._chunk_received(count, events)
             return events
         start = self._start
-        end = self._end = self._end + count
+        end = self._end + count
+        self._end = end
         try:
             while end - start >= HEADER_SIZE:
                 length, kind, flags, zero, request_id = HEADER.unpack_from(self._scratch, start)
@@ -252,7 +257,8 @@ class Session(Outbox):
 
     def _enter(self, phase: Phase) -> None:
         """Set the phase, and with it the kinds of frames that are allowed and the longest payload."""
-        self.phase, self._allowed = phase, ALLOWED[phase]
+        self.phase = phase
+        self._allowed = ALLOWED[phase]
         self._max_length = MAX_HELLO if phase is Phase.HELLO else MAX_FRAME
 
     def _refuse_header(self, length: int, kind: int, zero: int) -> None:
@@ -275,7 +281,9 @@ class Session(Outbox):
             raise ProtocolError("the other side sent a body that was not granted")
         if not 0 < length <= min(MAX_CHUNK, body.due):
             raise ProtocolError(f"the other side sent a chunk of {length} bytes where {body.due} were due")
-        self._sink, self._sink_kind, self._chunk_left = body, kind, length
+        self._sink = body
+        self._sink_kind = kind
+        self._chunk_left = length
         count = min(length, end - start)
         if count:
             body.fill(self._view[start : start + count])

@@ -97,7 +97,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 _Reader = Callable[[Path], tuple[Buffer | Extent, int]]
 
-_SWAP, _STAGING = ".swap", ".staging"
+_SWAP = ".swap"
+_STAGING = ".staging"
 _CTIME_RESOLUTION = (
     10_000_000  # nanoseconds by which a file's time may be behind the clock: at most one tick of Linux
 )
@@ -153,7 +154,8 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
     writes_in_order = False
 
     def __init__(self, path: Path) -> None:
-        self.path, self.where = path, str(path)
+        self.path = path
+        self.where = str(path)
         self._opening = unlocked_in_child(threading.Lock())
         self._thread = threading.local()
         self._writer_file: BinaryIO | None = None
@@ -185,7 +187,8 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
         """Time of the last fsync of each directory, by its name, in nanoseconds since the epoch."""
         self._written: dict[str, int] = {}
         """ctime of the files that this process wrote last, by name; it has made them durable itself."""
-        self._identity, self._disk = identity(self.path), Disk(self.path)
+        self._identity = identity(self.path)
+        self._disk = Disk(self.path)
         self._is_local = self._disk.fstype in ONE_KERNEL
         self.commits_groups = syncfs.is_safe(self._disk.fstype)
         if not self._is_local:
@@ -225,7 +228,8 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
         return self._current(path, key_of) if path.suffix == HASHED_SUFFIX else key_of(path)
 
     def measure(self, *, sizes: bool) -> Usage:
-        files, total = list(self._files()), 0
+        files = list(self._files())
+        total = 0
         with reported(f"list {self.path}"):
             for entry in files if sizes else ():
                 with contextlib.suppress(FileNotFoundError):  # deleted meanwhile
@@ -631,7 +635,8 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
                 if writer_file is None or self._process != os.getpid() or not Path(writer_file.name).exists():
                     self.close()
                     self._format.write()
-                    writer_file = self._writer_file = announce(self.path / TEMPORARY)
+                    writer_file = announce(self.path / TEMPORARY)
+                    self._writer_file = writer_file
                     self._process = os.getpid()
         return f"{writer_file.name}.{secrets.token_hex(8)}"
 

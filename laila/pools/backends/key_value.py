@@ -133,7 +133,8 @@ class _KeyValueBackend(Backend):
     def __init__(self, pool: KeyValuePool, lock: AbstractContextManager[object]) -> None:
         self._lock = lock
         self._pool: KeyValuePool = weakref.proxy(pool)
-        self._kind = kind = type(pool)
+        kind = type(pool)
+        self._kind = kind
         if kind._server_time is not KeyValuePool._server_time:
             self.clock = ServerClock.of(self._server_time)
         if kind._swap is KeyValuePool._swap:

@@ -24,8 +24,10 @@ from laila.system.forks import unlocked_in_child
 from laila.system.mutex import new_mutex
 
 _SHORT_KEY = 256  # characters; an ASCII key up to this length cannot exceed MAX_KEY_BYTES
-_RECORD_OVERHEAD, _BUFFER_OVERHEAD = 400, 450
-"""Bytes of Python objects, measured with CPython 3.11. A record takes 190, or 470 with a name, a version and a ttl."""
+_RECORD_OVERHEAD = 400
+"""Bytes of Python objects for each record. CPython 3.11 takes 190, or 470 with a name, a version and a ttl."""
+_BUFFER_OVERHEAD = 450
+"""Bytes of Python objects for each buffer of a record, measured with CPython 3.11."""
 MAX_UNINDEXED = 1000
 """New records are indexed in groups of this size, which is faster than one by one, and before a listing."""
 
@@ -82,7 +84,8 @@ class MemoryBackend(Backend, Searchable, Versioned):
     recheck_interval = math.inf
 
     def __init__(self, max_entries: int | None, max_bytes: int | None) -> None:
-        self.max_entries, self.max_bytes = max_entries, max_bytes
+        self.max_entries = max_entries
+        self.max_bytes = max_bytes
         self._records: dict[str, Encoded] = {}
         self._versions: dict[str, str] = {}
         """A record gets a random version when one is first asked for. A digest would keep the I/O thread busy."""
@@ -169,7 +172,8 @@ class MemoryBackend(Backend, Searchable, Versioned):
             if not holds:
                 return None
             self._place({key: record})
-            version = self._versions[key] = random_id()
+            version = random_id()
+            self._versions[key] = version
         return version
 
     # The caller of each method below has the lock.
@@ -236,7 +240,8 @@ class MemoryBackend(Backend, Searchable, Versioned):
     def _check_room(self, entries: int, grown: int) -> None:
         """Raise if `entries` more records, or `grown` more bytes, exceed a limit."""
         require_open(self)
-        count, nbytes = len(self._records) + entries, self._nbytes + grown
+        count = len(self._records) + entries
+        nbytes = self._nbytes + grown
         if self.max_entries is not None and entries > 0 and count > self.max_entries:
             raise LimitExceeded(
                 f"{self.owner} is full: {count} entries would exceed max_entries={self.max_entries}",

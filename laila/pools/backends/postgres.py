@@ -129,16 +129,20 @@ class PostgresPool(Pool):
         timeout: float | None = None,
     ) -> None:
         if url is None and nickname is not None:
-            url, pool = os.environ.get("POSTGRES_URL") or "postgresql://", pool or nickname
+            url = os.environ.get("POSTGRES_URL") or "postgresql://"
+            pool = pool or nickname
         client_library("a postgres pool", "psycopg", "postgres")
         super().__init__(PostgresBackend(ServerOptions.parse(url, login, pool, timeout)), nickname)
         self.opener = partial(PostgresPool, url, login=login, pool=pool, timeout=timeout)
-        self.name, self.timeout, self.server = self.backend.name, self.backend.timeout, self.backend.server
+        self.name = self.backend.name
+        self.timeout = self.backend.timeout
+        self.server = self.backend.server
 
 
 class PostgresBackend(Backend, BatchRemoving, Searchable, Shared, Tagged):
     def __init__(self, options: ServerOptions) -> None:
-        self.name, self.timeout = options.name, options.timeout
+        self.name = options.name
+        self.timeout = options.timeout
         self._sessions = PostgresSessions(
             options.url, timeout=self.timeout, silence=self.timeout, prepare=partial(_configure, self.timeout)
         )
@@ -320,7 +324,8 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Shared, Tagged):
 
     def _read_chunked(self, session: PostgresSession, key: bytes) -> Encoded | None:
         """Return an entry of several rows, from the transaction's snapshot; None when it was deleted meanwhile."""
-        pool, id_ = self.name, _id(key)
+        pool = self.name
+        id_ = _id(key)
         rows = session.read(sql.FIRST_CHUNK, pool, id_, cached=True)
         if not rows:
             return None
@@ -330,13 +335,15 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Shared, Tagged):
             raise damaged
         whole = buffers.allocate(size)
         whole[: len(content)] = content
-        at, number = len(content), 1
+        at = len(content)
+        number = 1
         while at < size:
             rows = session.read(sql.NEXT_CHUNK, pool, id_, number, cached=True)
             if not rows or at + len(rows[0][0]) > size:
                 raise damaged
             whole[at : at + len(rows[0][0])] = rows[0][0]
-            at, number = at + len(rows[0][0]), number + 1
+            at += len(rows[0][0])
+            number += 1
         return unpack(whole, key, self._namespace.describe_entry(key))
 
     # -- waiting for writes ------------------------------------------------------------------------------
@@ -355,7 +362,8 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Shared, Tagged):
             _configure(self.timeout, session)
             session.execute(f"LISTEN {self._channel}")
             yield keys
-            locked, next_try = False, 0.0
+            locked = False
+            next_try = 0.0
             while True:
                 if not locked and time.monotonic() >= next_try:  # a writer or another listener may have it
                     next_try = time.monotonic() + _LOCK_RETRY
@@ -544,7 +552,8 @@ def _create_tables(session: PostgresSession) -> None:
 
 def _reason(failed: Failed) -> str:
     """Return an errno name for the failure. A failed connection has only a message, no SQLSTATE."""
-    state, text = failed.sqlstate, str(failed.error)
+    state = failed.sqlstate
+    text = str(failed.error)
     if state:
         return _REASONS.get(state) or _CLASSES.get(state[:2]) or f"SQLSTATE {state}"
     for name in _CONNECTION_ERRNOS:

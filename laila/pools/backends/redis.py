@@ -129,18 +129,22 @@ class RedisPool(Pool):
         timeout: float | None = None,
     ) -> None:
         if url is None and nickname is not None:
-            url, pool = os.environ.get("REDIS_URL") or "redis://127.0.0.1:6379", pool or nickname
+            url = os.environ.get("REDIS_URL") or "redis://127.0.0.1:6379"
+            pool = pool or nickname
         client_library("a redis pool", "redis", "redis")
         super().__init__(RedisBackend(ServerOptions.parse(url, login, pool, timeout)), nickname)
         self.opener = partial(RedisPool, url, login=login, pool=pool, timeout=timeout)
-        self.name, self.timeout, self.server = self.backend.name, self.backend.timeout, self.backend.server
+        self.name = self.backend.name
+        self.timeout = self.backend.timeout
+        self.server = self.backend.server
 
 
 class RedisBackend(Backend, Searchable, Shared):
     durability = "depends on the server"
 
     def __init__(self, options: ServerOptions) -> None:
-        self.name, self.timeout = options.name, options.timeout
+        self.name = options.name
+        self.timeout = options.timeout
         self._hash = f"laila/pool/{self.name}"
         self._client = RedisClient(options.url, self.timeout)
         self._eviction_checked = False
@@ -375,7 +379,8 @@ def _parts(values: dict[bytes, bytes]) -> Iterator[dict[bytes, bytes]]:
     for key, value in values.items():
         if part and size + len(value) > MAX_COMMAND_BYTES:
             yield part
-            part, size = {}, 0
+            part = {}
+            size = 0
         part[key] = value
         size += len(value)
     if part:

@@ -196,7 +196,9 @@ class S3Pool(Pool):
         client_library("an s3 pool", "boto3", "s3")
         super().__init__(S3Backend(ServerOptions.parse(url, login, pool, timeout, OPTIONS)), nickname)
         self.opener = functools.partial(S3Pool, url, login=login, pool=pool, timeout=timeout)
-        self.name, self.timeout, self.server = self.backend.name, self.backend.timeout, self.backend.server
+        self.name = self.backend.name
+        self.timeout = self.backend.timeout
+        self.server = self.backend.server
         self.bucket = self.backend.bucket
 
 
@@ -206,7 +208,9 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared, Tagged):
     writes_in_order = False
 
     def __init__(self, options: ServerOptions) -> None:
-        self.name, self.timeout, self._options = options.name, options.timeout, options.extra
+        self.name = options.name
+        self.timeout = options.timeout
+        self._options = options.extra
         self._login, self.bucket, path = parse_address(options.url)
         prefix = path.rstrip("/")
         if len(prefix.encode()) > 128:
@@ -417,7 +421,8 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared, Tagged):
         """Return an object's record and tag; read it again when the connection ended in the middle."""
         from botocore.exceptions import BotoCoreError, HTTPClientError
 
-        name, whole = self._locate(key), memoryview(b"")
+        name = self._locate(key)
+        whole = memoryview(b"")
         with self._translate_errors("read", absent_is_none=True):
             for again in range(TRIES - 1, -1, -1):
                 response = self._client().get_object(Bucket=self.bucket, Key=name)
@@ -632,7 +637,8 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared, Tagged):
             answer = self._client().list_objects_v2(Bucket=self.bucket, Prefix=self._prefix, MaxKeys=1)
         date = parsedate_tz(answer["ResponseMetadata"]["HTTPHeaders"].get("date"))
         if date is None:
-            problem, advice = "its answer has no Date header", "store entries with a ttl in another server"
+            problem = "its answer has no Date header"
+            advice = "store entries with a ttl in another server"
             raise self._namespace.error("read the time for", problem, "EPROTO", advice)
         return mktime_tz(date)
 
@@ -701,7 +707,8 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared, Tagged):
             code = str(error.response.get("Error", {}).get("Code", ""))
             if (absent_is_none and code in _ABSENT) or (changed_is_none and code in _CHANGED + _ABSENT):
                 return
-            reason, advice = _REASONS.get(code) or code or "EIO", _ACCESS_ADVICE
+            reason = _REASONS.get(code) or code or "EIO"
+            advice = _ACCESS_ADVICE
             status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 500)
             refused = status < 500 or code in _TEMPORARY_REFUSALS
             failure = self._namespace.error(doing, error, reason, advice, unknown=once and not refused)
@@ -726,7 +733,8 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared, Tagged):
 
     def _locate(self, key: bytes) -> str:
         """Return the name of the entry's object: a long one if such an object exists, else that for a new object."""
-        name, long_name = self._name(key), file_name(key, MAX_STORED_NAME)
+        name = self._name(key)
+        long_name = file_name(key, MAX_STORED_NAME)
         # A listing works on every server, whereas MinIO answers a GET of a long name with an error.
         if name != self._prefix + long_name:
             for listed in self._list(long_name[: MAX_NAME + 1], tombstones=True):
@@ -743,7 +751,8 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared, Tagged):
     def leave_to_parent(self) -> None:
         """Set aside the parent's connections in a forked child."""
         forks.inherited.extend(self._clients.values())
-        self._client_lock, self._probing = threading.Lock(), threading.Lock()
+        self._client_lock = threading.Lock()
+        self._probing = threading.Lock()
         self._clients = {}
 
 

@@ -144,7 +144,9 @@ class _Upload:
 
 class _Download(io.RawIOBase):
     def __init__(self, read_range: Callable[[int, int], bytes], size: int) -> None:
-        self._read_range, self._size, self._at = read_range, size, 0
+        self._read_range = read_range
+        self._size = size
+        self._at = 0
 
     def readable(self) -> bool:
         return True

@@ -101,7 +101,8 @@ class SqliteBackend(Backend, BatchRemoving, Searchable, Shared):
     recheck_interval = 0.1  # SQLite tells no other process about a commit
 
     def __init__(self, path: Path) -> None:
-        self.path, self.where = path, str(path)
+        self.path = path
+        self.where = str(path)
         self._database = Database(path)
 
     def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:

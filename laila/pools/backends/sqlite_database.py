@@ -49,8 +49,10 @@ PAGE = 8192
 """Bytes of a page: reads 64 MiB 1.5 to 2 times as fast as SQLite's default of 4096, and 100 bytes equally fast."""
 MARGIN = 256 << 10
 """Bytes that are reserved for the log of one deletion from a small file. The reserve changes in steps of this size."""
-_LOG_RATIO, _MAX_MARGIN = 128, 32 << 20
-"""Deleting a value logs the pages that list its pages and chunks: up to this part of it. An entry has at most 4 GiB."""
+_LOG_RATIO = 128
+"""Deleting a value logs the pages that list its pages and chunks: at most its size divided by this ratio."""
+_MAX_MARGIN = 32 << 20
+"""Bytes that are logged when the largest possible entry, of 4 GiB, is deleted."""
 _SHRINK_WAIT_MS = 500  # for readers, which keep the log from being emptied
 _LOW_SPACE = 32 << 20  # bytes; with less free space, deletions shrink the file
 TIME_STEP = 0.02
@@ -138,7 +140,8 @@ class Database:
         self._writing = threading.Lock()
         self._idle: list[_PoolDatabase] = []
         self._opened_as = (0, 0, False)
-        self._covered_pages = self._reserved_growth = 0
+        self._covered_pages = 0
+        self._reserved_growth = 0
         self._refusal = ""
         self._closed = False
         with reported(f"open {path}"):
@@ -236,10 +239,12 @@ class Database:
         """Reserve the space that the file needs to grow to this many pages, and the margin. Raises OSError."""
         growth = max(0, pages * PAGE - self.path.stat().st_size)
         margin = _margin_for(pages * PAGE)
-        needed, reserved = margin + math.ceil(growth / MARGIN) * MARGIN, self._reserve.size()
+        needed = margin + math.ceil(growth / MARGIN) * MARGIN
+        reserved = self._reserve.size()
         if not needed <= reserved <= max(needed, margin + _LOW_SPACE):
             self._reserve.resize(reserved := needed)
-        self._covered_pages, self._reserved_growth = pages, reserved - margin
+        self._covered_pages = pages
+        self._reserved_growth = reserved - margin
 
     def _margin(self) -> int:
         try:

@@ -29,7 +29,9 @@ class Agreement:
 
     def record(self, applied: int, hash: int) -> None:
         """Note the hash after the next entry."""
-        self._hashes[applied % _HASHES], self.applied, self.hash = hash, applied, hash
+        self._hashes[applied % _HASHES] = hash
+        self.applied = applied
+        self.hash = hash
 
     def hash_at(self, index: int) -> int | None:
         known = max(self._first, self.applied - _HASHES + 1) <= index <= self.applied

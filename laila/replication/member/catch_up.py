@@ -29,8 +29,10 @@ from laila.replication.storage.directory import Directory
 from laila.replication.storage.snapshots import Page, SnapshotWriter
 from laila.replication.storage.table import Header, Table, TableDamaged, disk_errors
 
-_LOG, _SNAPSHOT, _REPAIR = "log", "snapshot", "repair"
-"""The kinds of task."""
+# The kinds of task.
+_LOG = "log"
+_SNAPSHOT = "snapshot"
+_REPAIR = "repair"
 
 
 class CatchUp:
@@ -51,10 +53,14 @@ class CatchUp:
         sources: Callable[[], list[str]],
         install: Callable[[SnapshotWriter], None],
     ) -> None:
-        self._raft, self._directory, self._table = raft, directory, table
+        self._raft = raft
+        self._directory = directory
+        self._table = table
         self._retention, self._transfers, self._tasks, self._host = parts
-        self._sources, self._install = sources, install
-        self.problem, self.stuck = "", False
+        self._sources = sources
+        self._install = install
+        self.problem = ""
+        self.stuck = False
         self.unobtainable: set[bytes] = set()
         self._running: set[str] = set()
         self._due = dict.fromkeys((_LOG, _SNAPSHOT, _REPAIR), -math.inf)
@@ -68,7 +74,8 @@ class CatchUp:
 
     def admit(self, request: AppendRequest) -> AppendRequest:
         """Cut off an append before the first entry whose values are not all verified, and fetch those."""
-        log, first = self._raft.log, request.previous_index + 1
+        log = self._raft.log
+        first = request.previous_index + 1
         if request.term < self._raft.term or log.term(request.previous_index) != request.previous_term:
             return request  # Raft refuses it
         admitted = len(request.entries)
@@ -81,7 +88,8 @@ class CatchUp:
                 if not arriving:
                     wanted |= lacking
         if admitted == len(request.entries):
-            self.problem, self.stuck = "", False
+            self.problem = ""
+            self.stuck = False
             if self._fetched_ahead and _LOG not in self._running:  # the log names the values from now on
                 self._retention.end(OWN, _LOG)
                 self._fetched_ahead = False
@@ -105,7 +113,8 @@ class CatchUp:
     def tick(self) -> None:
         if self._copying and self._host.now() - self._renewed_at > timeouts.ANSWER / 2:
             # Verifying the values that are here already takes long, and sends no request.
-            (source, snapshot), self._renewed_at = self._copying, self._host.now()
+            source, snapshot = self._copying
+            self._renewed_at = self._host.now()
             self._host.send(
                 source, protocol.Pull(self._directory.identity.store, (), snapshot), lambda _: None
             )
@@ -123,7 +132,8 @@ class CatchUp:
         """Return the values that an entry waits for, and whether its writer's lease is fetching them already."""
         transaction = transaction_in(entry.data)
         parts, token = (transaction.parts, transaction.lease) if transaction else ((), b"")
-        writer, own = self._retention.renew(WRITE, token), self._retention.renew(OWN, _LOG)
+        writer = self._retention.renew(WRITE, token)
+        own = self._retention.renew(OWN, _LOG)
         lacking = {
             digest: size
             for digest, size in entry.values
@@ -180,10 +190,12 @@ class CatchUp:
 
     async def _receive_snapshot(self) -> SnapshotWriter | None:
         """Copy a snapshot of the leader with its large values, unless that has nothing new."""
-        sources, store = self._sources(), self._directory.identity.store
+        sources = self._sources()
+        store = self._directory.identity.store
         self._raft.needs_snapshot = False
         id, packed, sessions = await self._tasks.ask(sources[0], protocol.OpenSnapshot(store, 0, True))
-        header, lease = Header.unpack(packed), self._retention.lease(OWN, id)
+        header = Header.unpack(packed)
+        lease = self._retention.lease(OWN, id)
         self._copying = sources[0], id
         try:
             if header.applied.position <= self._raft.log.commit:
@@ -202,7 +214,9 @@ class CatchUp:
     async def _copy(
         self, header: Header, sessions: Any, lease: Lease, sources: list[str], id: bytes
     ) -> SnapshotWriter:
-        store, after, self._transfers.received = self._directory.identity.store, b"", 0
+        store = self._directory.identity.store
+        after = b""
+        self._transfers.received = 0
         with disk_errors():
             writer = SnapshotWriter(self._directory.values.temporary(), header, sessions)
         try:
@@ -210,7 +224,8 @@ class CatchUp:
                 size = sum(len(fields[0]) + len(fields[8] or b"") for fields in page)
                 self._transfers.require_room(size)
                 await self._tasks.run(partial(writer.add, await self._completed(page, lease, sources, id)))
-                after, self._transfers.received = page[-1][0], self._transfers.received + size
+                after = page[-1][0]
+                self._transfers.received += size
             await self._tasks.run(writer.finish)
             await self._tasks.between_transactions()
         except BaseException:

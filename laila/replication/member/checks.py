@@ -40,7 +40,8 @@ async def repair(member: Member, key: bytes) -> str:
     row, damage = await check(member, key)
     if row is None or not damage:
         return ""
-    table, value = member.machine.table, row.value
+    table = member.machine.table
+    value = row.value
     if value is None:
         shortfall = await _fetch(member, row.digest, row.size)
         if shortfall.values:
@@ -71,7 +72,9 @@ async def repair_replaced(member: Member, digest: bytes) -> None:
 async def scrub(member: Member, after: bytes) -> tuple[bytes | None, int, int, list[bytes]]:
     """Verify the rows after a key. Return the last key or None, the rows, their bytes, and the suspect keys."""
     await member.tasks.between_transactions()
-    table, rows, size = member.machine.table, list[Row](), 0
+    table = member.machine.table
+    rows = list[Row]()
+    size = 0
     for listed in islice(table.scan(after + b"\0", b"\xff"), _SCRUB_ROWS):
         rows.append(table.get(listed.key) or listed)
         if (size := size + listed.size) >= _SCRUB_BYTES:

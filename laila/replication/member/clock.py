@@ -25,13 +25,15 @@ def bounded(seconds: float) -> float:
 
 def time_bounds(exchange: Exchange, host: Host, header: Header) -> tuple[float, float]:
     """Return the earliest and the latest Unix time that it can be."""
-    own, now = host.wall(), host.now()
+    own = host.wall()
+    now = host.now()
     answers, needed = exchange.answers()
     if not needed:  # the only voter compares its clock with what the others said last
         earliest, latest = sorted((own, own - header.clock_error))
         return earliest, latest
     # Another member has read its clock after it was asked, and before its answer arrived.
-    lower, upper = [own], [own]
+    lower = [own]
+    upper = [own]
     for answer in answers:
         lower.append(answer.sender.time + now - answer.answered_at)
         upper.append(answer.sender.time + now - answer.asked_at)

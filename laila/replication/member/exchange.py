@@ -86,16 +86,22 @@ class Exchange:
         agreement: Agreement,
         admit: Callable[[AppendRequest], AppendRequest],
     ) -> None:
-        self._raft, self._directory, self._host = raft, directory, host
-        self._agreement, self._admit = agreement, admit
+        self._raft = raft
+        self._directory = directory
+        self._host = host
+        self._agreement = agreement
+        self._admit = admit
         self.contacts: dict[str, Sender] = {}
         self.from_leader = -math.inf, 0, 0
         self.problems: dict[str, str] = {}
         self.strangers: dict[str, Sender] = {}
         self.claimants: dict[str, float] = {}
         self.routes: dict[str, str] = {}
-        self.excluded, self.superseded = "", False
-        self.room, self.behind, self.stuck = 0, True, False
+        self.excluded = ""
+        self.superseded = False
+        self.room = 0
+        self.behind = True
+        self.stuck = False
         self._answers: dict[str, Answer] = {}
         self._unanswered: list[tuple[str, Reply]] = []
         self._responses: dict[str, list[Message]] = {}
@@ -108,7 +114,9 @@ class Exchange:
 
     def receive(self, reply: Reply, request: Deliver) -> None:
         """Handle a request with messages. `answer` replies, once their effects are durable. Raises Superseded."""
-        sender, to, identity = request.sender, request.to, self._directory.identity
+        sender = request.sender
+        to = request.to
+        identity = self._directory.identity
         if not identity.store and to == identity.member:
             self._directory.join(sender.store, sender.epoch)
         elif not identity.store:
@@ -131,23 +139,23 @@ class Exchange:
                 requests.setdefault(to, []).append(message)
         if not requests:
             return
-        sender, now = self._sender(), self._host.now()
+        sender = self._sender()
+        now = self._host.now()
         for member in self._raft.log.membership:
             if batch := requests.get(member.id):
                 appends = AppendRequest in map(type, batch)
                 if appends:
                     self._appending.add(member.id)
-                address, request = (
-                    self.routes.get(member.id, member.address),
-                    Deliver(ANY, sender, member.id, batch),
-                )
+                address = self.routes.get(member.id, member.address)
+                request = Deliver(ANY, sender, member.id, batch)
                 self._host.send(address, request, partial(self._answered, member, appends, now))
 
     def answer(self) -> None:
         """Reply to the requests that have been received."""
         if not (self._unanswered or self._responses):
             return
-        unanswered, self._unanswered, log = self._unanswered, [], self._raft.log
+        unanswered, self._unanswered = self._unanswered, []
+        log = self._raft.log
         for id, reply in unanswered:
             outside = log.membership_index <= log.commit and id not in self._members().ids
             reply(
@@ -162,7 +170,8 @@ class Exchange:
         """
         others = self._members().other_voters
         answers = sorted(filter(None, map(self._answers.get, others)), key=_ASKED_AT, reverse=True)
-        needed, oldest = (len(others) + 1) // 2, self._host.now() - timeouts.LAG
+        needed = (len(others) + 1) // 2
+        oldest = self._host.now() - timeouts.LAG
         while len(answers) > needed and answers[-1].asked_at < oldest:
             answers.pop()
         return answers, needed
@@ -173,7 +182,8 @@ class Exchange:
         return int(min((self.room, *map(_ROOM, self._answers.values()))))
 
     def _members(self) -> _Roster:
-        membership, own = self._raft.log.membership, self._raft.id
+        membership = self._raft.log.membership
+        own = self._raft.id
         if membership is not self._roster.membership:
             addresses = {member.id: member.address for member in membership}
             others = tuple(member.id for member in membership if member.voter and member.id != own)
@@ -181,7 +191,9 @@ class Exchange:
         return self._roster
 
     def _sender(self) -> Sender:
-        identity, host, log = self._directory.identity, self._host, self._raft.log
+        identity = self._directory.identity
+        host = self._host
+        log = self._raft.log
         address = self._members().own_address
         return Sender(
             identity.store, identity.epoch, identity.member, address, host.advertised, host.node, self.room,
@@ -198,7 +210,8 @@ class Exchange:
             return False
         for message in messages:
             if isinstance(message, _FROM_LEADER) and message.term >= self._raft.term:
-                self.excluded, self.from_leader = "", (self._host.now(), message.term, sender.last)
+                self.excluded = ""
+                self.from_leader = (self._host.now(), message.term, sender.last)
             self._raft.step(sender.id, self._admit(message) if type(message) is AppendRequest else message)
         return True
 
@@ -228,7 +241,8 @@ class Exchange:
         if sender.store not in ("", identity.store):
             return f"it belongs to another store ({sender.store[:8]}, not {identity.store[:8]})"
         if sender.epoch > identity.epoch:
-            self.excluded, self.superseded = "its store was recovered without it", True
+            self.excluded = "its store was recovered without it"
+            self.superseded = True
             return "it has been recovered"
         listed = any(sender.id == other.id for other in self._raft.log.membership)
         if listed or (sender.advertised != member.address and is_usable(sender.advertised, member.address)):

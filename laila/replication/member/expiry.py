@@ -44,7 +44,8 @@ def scope_of_range(table: Reader, start: bytes, end: bytes) -> Iterator[Sequence
 def scope_of_labels(table: Reader, start: bytes, end: bytes, after: bytes = b"") -> Iterator[Sequence[bytes]]:
     while rows := list(itertools.islice(table.labelled(start, end, after), STEP_ROWS)):
         yield [row.key for row in rows if row.expires is not None]
-        start, after = rows[-1].label or b"", rows[-1].key
+        start = rows[-1].label or b""
+        after = rows[-1].key
 
 
 @dataclass(slots=True)
@@ -106,7 +107,9 @@ class Expiry:
     """
 
     def __init__(self, machine: StateMachine, tasks: Tasks, *, in_background: bool) -> None:
-        self._machine, self._tasks, self._in_background = machine, tasks, in_background
+        self._machine = machine
+        self._tasks = tasks
+        self._in_background = in_background
         self._demands: list[_Demand] = []
         self._served: list[_Demand] = []
         """The demands in the current step."""
@@ -117,7 +120,8 @@ class Expiry:
         """The Unix time up to which rows are removed although no request waits for them."""
         self._debt = 0
         """The expiring rows that were written while others were due. Steps grow by as many, to keep up."""
-        self._lacks_room = self._ended = False
+        self._lacks_room = False
+        self._ended = False
 
     @property
     def needs_step(self) -> bool:
@@ -138,7 +142,8 @@ class Expiry:
 
     async def before_write(self, accesses: Accesses, time: float, first_index: int) -> None:
         """Like `before_read`, but may begin at any moment. Entries before `first_index` may have rows that are due."""
-        table, number = self._machine.table, next(self._numbers)
+        table = self._machine.table
+        number = next(self._numbers)
         await self._until(lambda: table.header.applied.position >= first_index)
         if accesses.deadline <= time:  # a stream of such puts would keep earlier requests waiting for ever
             await self._until(lambda: next(iter(self._waiting), number) >= number)
@@ -166,7 +171,8 @@ class Expiry:
     def end_step(self) -> None:
         """Resume the requests whose step has been applied."""
         if self._machine.next_due > self._time:
-            self._time, self._debt = -math.inf, 0
+            self._time = -math.inf
+            self._debt = 0
         elif not (self._in_background or self._debt or self._lacks_room):
             self._time = -math.inf
         served, self._served = self._served, []
@@ -175,8 +181,10 @@ class Expiry:
 
     def end(self) -> None:
         """Fail all waiting requests."""
-        demands, self._ended = self._served + self._demands, True
-        self._served, self._demands = [], []
+        demands = self._served + self._demands
+        self._ended = True
+        self._served = []
+        self._demands = []
         for demand in demands:
             demand.resume(NotLeader("this member no longer leads"))
 

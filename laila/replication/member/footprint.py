@@ -63,8 +63,11 @@ class Removals(NamedTuple):
 
 def removals_within(room: int, keys: Iterable[bytes], table: Table) -> Removals:
     """Return as many of the keys as can be removed in this room and by one command, but at least one."""
-    footprint, table_size = Footprint(), functools.cache(table.size)
-    taken, needed, size = list[bytes](), 0, 0
+    footprint = Footprint()
+    table_size = functools.cache(table.size)
+    taken = list[bytes]()
+    needed = 0
+    size = 0
     for key in keys:
         footprint.add(Delete(key))
         size = footprint.size(table_size)

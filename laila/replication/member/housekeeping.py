@@ -42,18 +42,27 @@ class Housekeeping:
         exchange: Exchange,
         host: Host,
     ) -> None:
-        self._directory, self._wal, self._raft, self._host = directory, wal, raft, host
-        self._machine, self._table = machine, machine.table
-        self._retention, self._exchange = values, exchange
-        self._checkpointed, self._checkpointed_at = self._table.header.applied.position, host.now()
+        self._directory = directory
+        self._wal = wal
+        self._raft = raft
+        self._host = host
+        self._machine = machine
+        self._table = machine.table
+        self._retention = values
+        self._exchange = exchange
+        self._checkpointed = self._table.header.applied.position
+        self._checkpointed_at = host.now()
         self._pending = self._unapplied_footprint()
         """The footprint of the entries since the last checkpoint."""
         self._claimed = 0
         """The same for those of them that are applied."""
         self._unmerged = self._table.journal_size()
         """The size of SQLite's log after the last checkpoint. Merging that into the table may take as much again."""
-        self._may_shrink = self._syncing_files = self._was_read = False
-        self._free = self._total = 0
+        self._may_shrink = False
+        self._syncing_files = False
+        self._was_read = False
+        self._free = 0
+        self._total = 0
         self._measure()
         directory.keep_reserve(self._free > 0)
         machine.changed_files = {key: revision == FOREIGN for key, revision in self.unsynced_files()}
@@ -95,7 +104,8 @@ class Housekeeping:
 
     def publish(self) -> None:
         """Bring the published files up to date."""
-        files, changed = self._directory.files, self._machine.changed_files
+        files = self._directory.files
+        changed = self._machine.changed_files
         for key, was_absent in changed.items():
             if row := self._table.get(key):
                 files.write(row, foreign=was_absent)
@@ -147,7 +157,9 @@ class Housekeeping:
 
     def checkpoint(self, state: HardState) -> None:
         """Make the table durable, and then drop the entries and values that are no longer needed."""
-        table, log, values = self._table, self._raft.log, self._retention
+        table = self._table
+        log = self._raft.log
+        values = self._retention
         applied = table.header.applied.position
         rows = rows_within(self.spare, table)
         values.release(table.history.trim(table.header.revision, self._host.wall(), rows))
@@ -155,10 +167,13 @@ class Housekeeping:
         self._machine.sessions.save()
         self._was_read = bool(values.snapshots)
         self._may_shrink = table.checkpoint(is_read=self._was_read, shrink=self._pages_to_give_back())
-        self._checkpointed, self._checkpointed_at = applied, self._host.now()
+        self._checkpointed = applied
+        self._checkpointed_at = self._host.now()
         log.compact(self._compactable(applied))
         self._wal.compact(log.base, state, log.stable)
-        self._pending, self._claimed, self._unmerged = self._unapplied_footprint(), 0, table.journal_size()
+        self._pending = self._unapplied_footprint()
+        self._claimed = 0
+        self._unmerged = table.journal_size()
         values.collect()
         self._sync_files()
         self._measure()
@@ -190,15 +205,19 @@ class Housekeeping:
 
     def _compactable(self, applied: int) -> int:
         """Return the index up to which the log is not kept for other members, who get a snapshot if they need it."""
-        log, leader, contacts = self._raft.log, self._raft.leader, self._exchange.contacts
+        log = self._raft.log
+        leader = self._raft.leader
+        contacts = self._exchange.contacts
         followers = {} if leader is None else leader.followers
         moving = [one.match for id, one in followers.items() if one.active and not contacts[id].stuck]
-        needed, allowance = min(moving, default=applied), retention.allowance(self._table, moving=True)
+        needed = min(moving, default=applied)
+        allowance = retention.allowance(self._table, moving=True)
         # Even a full disk keeps a few entries, because a snapshot needs room for a second table.
         stalled_bytes = retention.STALLED_BYTES
         if self._is_tight:
             stalled_bytes = min(stalled_bytes, self._directory.reserve // 8)
-        in_memory = replaced = 0
+        in_memory = 0
+        replaced = 0
         for index in range(applied, max(log.base, min(self._replicated(), applied)), -1):
             entry = log.entry(index)
             in_memory += entry.size + _ENTRY_OVERHEAD
@@ -222,7 +241,8 @@ class Housekeeping:
         """Until the published files are durable, the table lists them, and they are written again at each start."""
 
         def synced(outcome: Any) -> None:
-            self._syncing_files, self._may_shrink = False, True
+            self._syncing_files = False
+            self._may_shrink = True
             if outcome is None:
                 query = "DELETE FROM unsynced_files WHERE key = ? AND revision = ?"
                 self._table.database.executemany(query, files)

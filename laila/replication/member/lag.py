@@ -13,7 +13,8 @@ class Lag:
     """
 
     def __init__(self) -> None:
-        self.heard_at = self._current_at = -math.inf
+        self.heard_at = -math.inf
+        self._current_at = -math.inf
         self._goal: tuple[float, int, int] | None = None
 
     @property
@@ -31,4 +32,5 @@ class Lag:
             self._current_at = max(self._current_at, goal[0])
         self._goal = news
         if applied >= news[2]:
-            self._current_at, self._goal = max(self._current_at, news[0]), None
+            self._current_at = max(self._current_at, news[0])
+            self._goal = None

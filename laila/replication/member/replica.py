@@ -34,7 +34,8 @@ class _GuardedHost:
     """The host of one member. Its callbacks are dropped once that member is closed."""
 
     def __init__(self, host: Host, guard: Callable[[Callable[[], object]], object]) -> None:
-        self._host, self._guard = host, guard
+        self._host = host
+        self._guard = guard
         self.open = True
 
     def __getattr__(self, name: str) -> Any:
@@ -62,7 +63,8 @@ class Replica:
     """
 
     def __init__(self, root: Path, host: Host) -> None:
-        self.directory, self._host = Directory(root), host
+        self.directory = Directory(root)
+        self._host = host
         self.member: Member | None = None
         self.error: LailaError = StorageError(f"{root} is not open")
         self._requests: Requests | None = None
@@ -113,7 +115,8 @@ class Replica:
 
     def close(self, *, clean: bool) -> None:
         """Close the member. Raises StorageError if a `clean` close fails; the log has everything then."""
-        member, self.member, self._requests = self.member, None, None
+        member, self.member = self.member, None
+        self._requests = None
         try:
             if member is not None and self._guarded is not None:
                 self._guarded.open = False
@@ -169,7 +172,8 @@ class Replica:
             try:
                 expected = self._prepare_reopening(error)
             except OSError as failure:
-                error, expected = failure, False
+                error = failure
+                expected = False
             if expected and attempts:
                 self._guard(self._open, attempts - 1)
             else:
@@ -194,7 +198,8 @@ class Replica:
         return True
 
     def _fail(self, error: Exception) -> None:
-        before, self.error, self.failed_at = self.error, self._translated(error), self._host.now()
+        self.failed_at = self._host.now()
+        before, self.error = self.error, self._translated(error)
         if _is_full(self.error):
             self.directory.keep_reserve(False)
         if str(before) != str(self.error):

@@ -51,9 +51,14 @@ class Requests:
     """Dispatches requests to one member. A handler answers through `reply`, or returns a task whose result does."""
 
     def __init__(self, member: Member, host: Host) -> None:
-        self._member, self._host, self._raft = member, host, member.raft
-        self._machine, self._table = member.machine, member.machine.table
-        self._tasks, self._retention, self._transfers = member.tasks, member.retention, member.transfers
+        self._member = member
+        self._host = host
+        self._raft = member.raft
+        self._machine = member.machine
+        self._table = member.machine.table
+        self._tasks = member.tasks
+        self._retention = member.retention
+        self._transfers = member.transfers
         self._turns = Turns(self._table, self._tasks, host)
         self._handlers = {kind: getattr(self, f"_{kind.__struct_config__.tag}") for kind in protocol.REQUESTS}
         self._role = Role.NODE
@@ -65,7 +70,8 @@ class Requests:
 
     def handle(self, request: protocol.Request, reply: Reply, role: Role) -> None:
         """Answer a request now or later. Raises a LailaError to refuse it."""
-        own, self._role = self._member.directory.identity.store, role
+        own = self._member.directory.identity.store
+        self._role = role
         if request.store and request.store != own:
             raise MixedReplicas(f"it belongs to another store ({own[:8]})" if own else "it is blank")
         task = self._handlers[type(request)](reply, request)
@@ -74,9 +80,12 @@ class Requests:
 
     def flush(self) -> None:
         """Answer the requests for the view whose time has come."""
-        version, before = self._view_version(), self._version
+        version = self._view_version()
+        before = self._version
         if self._views and (version != before or self._views[0][1] <= self._host.now()):
-            now, view, views = self._host.now(), view_of(self._member, self._host, version), self._views
+            now = self._host.now()
+            view = view_of(self._member, self._host, version)
+            views = self._views
             self._views = [] if version != before else [poll for poll in views if poll[1] > now]
             for reply, _ in views[: len(views) - len(self._views)]:
                 reply(view)
@@ -95,7 +104,8 @@ class Requests:
         self._tasks.start(task, ended)
 
     def _view_version(self) -> tuple[Any, ...]:
-        identity, raft = self._member.directory.identity, self._raft
+        identity = self._member.directory.identity
+        raft = self._raft
         return (
             identity.member,
             identity.store,
@@ -149,12 +159,14 @@ class Requests:
                 raise shortfall.error()
             return True
 
-        lease, values = self._retention.lease(WRITE, request.lease), dict(request.values)
+        lease = self._retention.lease(WRITE, request.lease)
+        values = dict(request.values)
         await self._in_background(lease, fetch)
         return values.keys() <= lease.verified.keys() or lease.progress
 
     def _value(self, reply: Reply, request: protocol.GetValue) -> None:
-        key, digest = request.key, request.digest
+        key = request.key
+        digest = request.digest
         row = self._table.get(key)
         value = (
             row.value if row is not None and row.digest == digest else self._table.history.value(key, digest)
@@ -218,7 +230,8 @@ class Requests:
             self._retention.end(*idlest.key)
         self._member.housekeeping.commit()
         lease = self._retention.lease(SNAPSHOT, id := os.urandom(16))
-        lease.snapshot, lease.owner = Snapshot(self._table.path), role
+        lease.snapshot = Snapshot(self._table.path)
+        lease.owner = role
         self._retention.snapshots.append(lease)
         sessions = lease.snapshot.read(Reader.sessions) if request.with_sessions else ()
         return id, lease.snapshot.header.pack(), sessions
@@ -268,7 +281,8 @@ class Requests:
         return None
 
     async def _write_parts(self, request: protocol.Write) -> Any:
-        footprint, accesses = Footprint(), Accesses()
+        footprint = Footprint()
+        accesses = Accesses()
         damaged = await self._tasks.run(
             partial(_check_parts, self._member.directory.values, request, footprint, accesses)
         )
@@ -286,7 +300,8 @@ class Requests:
     async def _spread(self, reply: Reply, request: protocol.Spread) -> Any:
         """Return the digests that the leader lacks, or else what `Leadership.spread` answers."""
         self._member.lead()
-        lease, values = self._retention.lease(WRITE, request.lease), dict(request.values)
+        lease = self._retention.lease(WRITE, request.lease)
+        values = dict(request.values)
         if lacking := await self._transfers.verify(lease, values):
             if not lease.verified.keys().isdisjoint(lacking):
                 raise BadValue("a large value has another size than the one that was given")
@@ -317,7 +332,9 @@ class Requests:
         return self._read(request.snapshot, scope, lambda table: table.scan(request.start, request.end))
 
     def _labelled(self, reply: Reply, request: protocol.Labelled) -> Task[Any]:
-        start, end, after = request.start, request.end, request.after_key
+        start = request.start
+        end = request.end
+        after = request.after_key
         scope = scope_of_labels(self._table, start, end, after)
         return self._read(request.snapshot, scope, lambda table: table.labelled(start, end, after))
 
@@ -354,7 +371,9 @@ class Requests:
         self._member.lead().read(reply, scope_of_keys(request.keys), read)
 
     async def _changes(self, reply: Reply, request: protocol.Changes) -> tuple[int, list[bytes] | None]:
-        leadership, machine, since = self._member.lead(), self._machine, request.revision
+        leadership = self._member.lead()
+        machine = self._machine
+        since = request.revision
         await self._tasks.until(
             lambda: machine.last_change > since or self._member.leadership is not leadership,
             timeouts.LONG_POLL if request.wait else 0.0,
@@ -389,8 +408,11 @@ class Requests:
 
     def _found(self, reply: Reply, request: protocol.Found) -> None:
         """Make this member's log the store's, with these members, which must all have empty logs."""
-        directory, identity = self._member.directory, self._member.directory.identity
-        store, epoch, membership = request.founded, request.epoch, request.members
+        directory = self._member.directory
+        identity = self._member.directory.identity
+        store = request.founded
+        epoch = request.epoch
+        membership = request.members
         self._check_addresses(member.address for member in membership)
         creates = (
             not self._raft.log.last and not identity.epoch and store == store_id(one.id for one in membership)
@@ -403,7 +425,8 @@ class Requests:
         if creates and (refusal := creation_refusal(self._member, self._host)[0]):
             raise MixedReplicas(f"no new store is created here, because {refusal}")
         directory.join(store, epoch)
-        self._member.exchange.excluded, self._member.exchange.superseded = "", False
+        self._member.exchange.excluded = ""
+        self._member.exchange.superseded = False
         error = 0.0 if request.time is None else self._host.wall() - request.time
         self._raft.found(membership, pack(Adjust(request.revision, bounded(error))))
         reply(None)
@@ -428,7 +451,8 @@ def _check_parts(
     values: Values, request: protocol.Write, footprint: Footprint, accesses: Accesses
 ) -> bytes | None:
     """In a job: check and measure a transaction's parts. Return the digest of a damaged one. Raises BadValue."""
-    sizes, damaged = dict(request.values), list[bytes]()
+    sizes = dict(request.values)
+    damaged = list[bytes]()
 
     def operations() -> Iterator[Operation]:
         for digest in request.transaction.parts:
@@ -452,7 +476,8 @@ def _check_parts(
 
 def _page(rows: Iterable[Row | None]) -> tuple[list[Row | None], bool]:
     """Return as many rows as fit into an answer, and whether there may be more."""
-    page, size = [], 0
+    page = []
+    size = 0
     for row in rows:
         page.append(row)
         size += ROW_OVERHEAD if row is None else size_of(row)

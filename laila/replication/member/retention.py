@@ -40,8 +40,11 @@ _FULL_BYTES = 1 << 20
 MAX_WRITES = 10_000
 """The most leases of writers. Those of downloads are at most as many as the files."""
 
-WRITE, DOWNLOAD, SNAPSHOT, OWN = "write", "download", "snapshot", "own"
-"""The kinds of lease. `OWN` ones are the member's."""
+# The kinds of lease. The member itself holds those of the kind `OWN`.
+WRITE = "write"
+DOWNLOAD = "download"
+SNAPSHOT = "snapshot"
+OWN = "own"
 
 
 def allowance(table: Table, *, moving: bool) -> int:
@@ -88,7 +91,10 @@ class Retention:
     """
 
     def __init__(self, values: Values, table: Table, log: RaftLog, host: Host) -> None:
-        self._values, self._table, self._log, self._host = values, table, log, host
+        self._values = values
+        self._table = table
+        self._log = log
+        self._host = host
         self._leases: dict[tuple[str, Hashable], Lease] = {}
         self._writes = 0
         self._log_version: tuple[int, ...] = ()
@@ -109,7 +115,8 @@ class Retention:
                 if self._writes >= MAX_WRITES:
                     raise Busy(f"{MAX_WRITES:,} uploads are using this member already; try again later")
                 self._writes += 1
-            lease = self._leases[kind, holder] = Lease((kind, holder), self._host.now())
+            lease = Lease((kind, holder), self._host.now())
+            self._leases[kind, holder] = lease
         return lease
 
     def renew(self, kind: str, holder: Hashable) -> Lease | None:
@@ -126,7 +133,8 @@ class Retention:
         try:
             yield
         finally:
-            lease.workers, lease.renewed = lease.workers - 1, self._host.now()
+            lease.workers -= 1
+            lease.renewed = self._host.now()
             if self._leases.get(lease.key) is not lease:
                 self._release(lease)
 
@@ -184,7 +192,9 @@ class Retention:
     def limit_readers(self, room: int) -> None:
         """End the oldest reads until the others keep no more than their allowance. Call it before a checkpoint."""
         readers = [lease for lease in self._leases.values() if lease.key[0] in (DOWNLOAD, SNAPSHOT)]
-        kept, kept_bytes, now = set[bytes](), 0, self._host.now()
+        kept = set[bytes]()
+        kept_bytes = 0
+        now = self._host.now()
         journal = self._table.journal_size() if self.snapshots else 0  # it cannot be emptied meanwhile
         for lease in reversed(readers):
             replaced = [digest for digest in lease.values.keys() - kept if not self._table.uses(digest)]
@@ -205,7 +215,8 @@ class Retention:
         """Remove the files without a name. Call it when the table and the compacted log are durable."""
         if not self._candidates and not self.missing:
             return
-        in_log, unapplied = self._in_log(), self._unapplied()
+        in_log = self._in_log()
+        unapplied = self._unapplied()
         uses = self._table.uses
         for digest in self.missing.keys() - unapplied.keys():
             if not uses(digest, history=False):
@@ -219,7 +230,8 @@ class Retention:
     def _in_log(self) -> dict[bytes, int]:
         log = self._log
         if self._log_version != (version := (log.base, log.last, log.last_term)):
-            self._log_version, self._log_values = version, self._named_after(log.base)
+            self._log_version = version
+            self._log_values = self._named_after(log.base)
         return self._log_values
 
     def _unapplied(self) -> dict[bytes, int]:

@@ -79,10 +79,12 @@ class Sessions:
         return None
 
     def record(self, transaction: Transaction, result: Result) -> None:
-        header, id = self._table.header, transaction.session
+        header = self._table.header
+        id = transaction.session
         session = self._sessions.pop(id, None) or _Session(header.session_floor)
         self._sessions[id] = session
-        session.used, session.finished = result.revision, max(session.finished, transaction.finished)
+        session.used = result.revision
+        session.finished = max(session.finished, transaction.finished)
         results = session.results
         while results and (oldest := next(iter(results))) < session.finished:
             del results[oldest]
@@ -117,10 +119,14 @@ class StateMachine:
     """
 
     def __init__(self, table: Table, values: Values, retention: Retention, wall: Callable[[], float]) -> None:
-        self.table, self._values, self._retention, self._wall = table, values, retention, wall
+        self.table = table
+        self._values = values
+        self._retention = retention
+        self._wall = wall
         self.sessions = Sessions(table)
         self.changed_files: dict[bytes, bool] = {}
-        self.last_change = self._recent_floor = table.header.revision
+        self.last_change = table.header.revision
+        self._recent_floor = self.last_change
         self._recent: deque[tuple[int, bytes]] = deque()
         self._recent_bytes = 0
         self._released = OrderedDict.fromkeys(table.keepers())
@@ -133,7 +139,8 @@ class StateMachine:
 
         `decided` may get the result before the last row is written, so that a client need not wait for that.
         """
-        header, result = self.table.header, None
+        header = self.table.header
+        result = None
         if entry.data:
             command = decode_command(entry.data)
             if isinstance(command, Commit):

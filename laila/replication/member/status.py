@@ -14,7 +14,8 @@ from laila.replication.storage import former_members
 
 def view_of(member: Member, host: Host, version: tuple[Any, ...] = ()) -> dict[str, Any]:
     """Return who the member is, and whom it takes for the leader and the other members."""
-    identity, raft = member.directory.identity, member.raft
+    identity = member.directory.identity
+    raft = member.raft
     leader = member.exchange.contacts.get(raft.leader_id)
     return {
         "version": version,
@@ -33,7 +34,9 @@ def view_of(member: Member, host: Host, version: tuple[Any, ...] = ()) -> dict[s
 
 
 def status_of(member: Member, host: Host) -> dict[str, Any]:
-    raft, exchange, header = member.raft, member.exchange, member.machine.table.header
+    raft = member.raft
+    exchange = member.exchange
+    header = member.machine.table.header
     others = [other for other in raft.log.membership if other.id != raft.id]
     unreachable = {other.address: host.problem(exchange.address_of(other.id)) for other in others}
     state, reason = state_of(member, host)
@@ -75,7 +78,8 @@ def status_of(member: Member, host: Host) -> dict[str, Any]:
 
 def state_of(member: Member, host: Host) -> tuple[str, str]:
     """Return the member's state, and unless that is OK the reason. While it is OK, another member may stop."""
-    raft, problem = member.raft, member.catch_up.problem
+    raft = member.raft
+    problem = member.catch_up.problem
     own = next((peer for peer in raft.log.membership if peer.id == raft.id), None)
     behind = member.is_behind()
     led = host.now() - member.lag.heard_at < timeouts.ANSWER
@@ -123,7 +127,8 @@ def _is_full_alone(member: Member) -> bool:
 
 def creation_refusal(member: Member, host: Host) -> tuple[str, list[str]]:
     """Return why no store may be created on a member without a log, or "", and who may have its former store."""
-    directory, since = member.directory, host.now() - timeouts.NO_PROGRESS
+    directory = member.directory
+    since = host.now() - timeouts.NO_PROGRESS
     claimants = [address for address, time in member.exchange.claimants.items() if address and time > since]
     refusal, known = host.survey()
     if claimants and not refusal:

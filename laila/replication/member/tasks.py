@@ -92,7 +92,9 @@ class Tasks:
         """Resume the tasks whose time has come, and return whether there were any. Only between transactions."""
         if not self._conditions:
             return False
-        now, waiting, self._conditions, resumed = self._host.now(), self._conditions, [], False
+        now = self._host.now()
+        waiting, self._conditions = self._conditions, []
+        resumed = False
         for position, wait in enumerate(waiting):
             condition, deadline, resume = wait
             if (holds := condition()) or now >= deadline:

@@ -82,8 +82,12 @@ class Transfers:
     def __init__(
         self, directory: Directory, retention: Retention, tasks: Tasks, host: Host, spare: Callable[[], int]
     ) -> None:
-        self._directory, self._values, self._retention = directory, directory.values, retention
-        self._tasks, self._host, self._spare = tasks, host, spare
+        self._directory = directory
+        self._values = directory.values
+        self._retention = retention
+        self._tasks = tasks
+        self._host = host
+        self._spare = spare
         self.received = 0
         self._writing_behind: bytes | None = None
         """The lease whose piece is being written after its answer. Only one, because no link counts that memory."""
@@ -97,7 +101,8 @@ class Transfers:
         """
         if self._writing_behind == request.lease:
             await self._tasks.until(lambda: self._writing_behind != request.lease, timeouts.ANSWER)
-        lease, digest = self._retention.lease(WRITE, request.lease), request.digest
+        lease = self._retention.lease(WRITE, request.lease)
+        digest = request.digest
         if lease.workers:  # as when the client has repeated a request
             raise Busy("the previous piece is still being written")
         incoming = lease.upload
@@ -107,7 +112,8 @@ class Transfers:
             if incoming is not None:
                 incoming.discard()
             lease.upload_error = None
-            incoming = lease.upload = IncomingValue(self._values.temporary(), digest, request.size)
+            incoming = IncomingValue(self._values.temporary(), digest, request.size)
+            lease.upload = incoming
         elif (error := lease.upload_error) is not None:
             lease.upload_error = None
             raise error
@@ -186,7 +192,8 @@ class Transfers:
 
         with self._retention.working_for(lease, {digest: values[digest] for digest in present}):
             while present:
-                batch, total = [], 0
+                batch = []
+                total = 0
                 while present and total < _VERIFY_BYTES:
                     batch.append(present.popleft())
                     total += values[batch[-1]]
@@ -280,7 +287,8 @@ class Transfers:
     ) -> None:
         """Pull what one source has, many small values at once. Add those that it has lost to `lost`."""
         queue = deque(IncomingValue(self._values.temporary(), *value) for value in values.items())
-        batch, piece_size = list[tuple[IncomingValue, int]](), 4 * MIN_PIECE
+        batch = list[tuple[IncomingValue, int]]()
+        piece_size = 4 * MIN_PIECE
         try:
             while queue:
                 batch = _next_batch(queue, piece_size)

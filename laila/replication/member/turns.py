@@ -37,7 +37,9 @@ class Turns:
     """The queues of the rows that were most recently read for an update."""
 
     def __init__(self, table: Table, tasks: Tasks, host: Host) -> None:
-        self._table, self._tasks, self._host = table, tasks, host
+        self._table = table
+        self._tasks = tasks
+        self._host = host
         self._queues = OrderedDict[int, _Queue]()
         """By the hash of the key, which may be long. A collision can only cause a conflict or a short wait."""
 
@@ -53,7 +55,9 @@ class Turns:
             await self._wait(queue, key, seconds)
             revision = self._revision(key)
         if queue.revision != revision:
-            queue.revision, queue.client, queue.ends = revision, client, self._host.now() + _TURN
+            queue.revision = revision
+            queue.client = client
+            queue.ends = self._host.now() + _TURN
 
     async def _wait(self, queue: _Queue, key: bytes, seconds: float) -> None:
         def is_next() -> bool:

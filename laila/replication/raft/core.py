@@ -65,7 +65,9 @@ class Raft:
     """
 
     def __init__(self, id: str, state: HardState, log: RaftLog, randint: Callable[[int, int], int]) -> None:
-        self.id, self.log, self._randint = id, log, randint
+        self.id = id
+        self.log = log
+        self._randint = randint
         self._saved = state
         self.term, self._vote = state if state.term >= log.last_term else (log.last_term, "")
         self.leader_id = ""
@@ -77,7 +79,8 @@ class Raft:
         self._blocks_election = False
         self._backoff = 1
         self._outbox: list[tuple[str, Message]] = []
-        self._elapsed, self._timeout = 0, randint(1, _PROMPT_TICKS)
+        self._elapsed = 0
+        self._timeout = randint(1, _PROMPT_TICKS)
 
     def tick(self) -> None:
         if self.leader is not None:
@@ -164,7 +167,8 @@ class Raft:
 
     def _on_leader_message(self, sender: str, message: AppendRequest | Heartbeat | TimeoutNow) -> None:
         if message.term > self.term or self.leader_id != sender:
-            self._backoff, self._blocks_election = 1, False
+            self._backoff = 1
+            self._blocks_election = False
             self._follow(message.term)
             self.leader_id = sender
         self._elapsed = 0
@@ -173,13 +177,15 @@ class Raft:
         elif isinstance(message, Heartbeat):
             if message.commit > self.log.last:
                 raise LogRolledBack
-            self.log.commit, self.replicated = max(self.log.commit, message.commit), message.replicated
+            self.log.commit = max(self.log.commit, message.commit)
+            self.replicated = message.replicated
             self._send(sender, HeartbeatResponse(self.term, message.round))
         else:
             self.campaign(transfer=True)
 
     def _on_append(self, message: AppendRequest) -> AppendResponse:
-        log, index = self.log, message.previous_index
+        log = self.log
+        index = message.previous_index
         if index < log.commit:
             return AppendResponse(self.term, True, log.commit)
         if log.term(index) != message.previous_term:
@@ -199,8 +205,11 @@ class Raft:
 
     def _follow(self, term: int) -> None:
         if term > self.term:
-            self.term, self._vote = term, ""
-        self.leader, self.leader_id, self._votes = None, "", None
+            self.term = term
+            self._vote = ""
+        self.leader = None
+        self.leader_id = ""
+        self._votes = None
         self._restart_timer()
 
     def _restart_timer(self) -> None:
@@ -213,12 +222,14 @@ class Raft:
         if not pre_vote:
             self._follow(self.term + 1)
             self._vote = self.id
-        self._votes, self._pre_vote = set(), pre_vote
+        self._votes = set()
+        self._pre_vote = pre_vote
         self._ask_voters(transfer=transfer)
         self._count_vote(self.id)
 
     def _ask_voters(self, *, transfer: bool = False) -> None:
-        pre_vote, log = self._pre_vote, self.log
+        pre_vote = self._pre_vote
+        log = self.log
         for id in self._voters():
             if id != self.id and id not in (self._votes or ()):
                 self._send(id, VoteRequest(self.term + pre_vote, log.last, log.last_term, pre_vote, transfer))
@@ -279,7 +290,9 @@ class Raft:
         if self._pre_vote:
             self._request_votes(pre_vote=False)
         else:
-            self._votes, self._backoff, self.leader_id = None, 1, self.id
+            self._votes = None
+            self._backoff = 1
+            self.leader_id = self.id
             self.leader = Leader(self.id, self.term, self.log, self._send)
 
     def _voters(self) -> list[str]:

@@ -29,10 +29,15 @@ class RaftLog:
     def __init__(self, applied: Applied, base: int | None = None, entries: Sequence[LogEntry] = ()) -> None:
         """`entries` follow the index `base`, and reach at least up to the applied one."""
         if base is None or base == applied.position:
-            self.base, self._base_term, self._entries = applied.position, applied.term, list(entries)
+            self.base = applied.position
+            self._base_term = applied.term
+            self._entries = list(entries)
         else:  # the term of `base` is unknown
-            self.base, self._base_term, self._entries = base + 1, entries[0].term, list(entries[1:])
-        self.last = self.stable = self.base + len(self._entries)
+            self.base = base + 1
+            self._base_term = entries[0].term
+            self._entries = list(entries[1:])
+        self.last = self.base + len(self._entries)
+        self.stable = self.last
         self.commit = applied.position
         self._memberships = [(applied.membership_index, applied.membership)]
         self._note_memberships(applied.position + 1, self.slice(applied.position + 1))
@@ -55,7 +60,8 @@ class RaftLog:
         start = first - self.base - 1
         if max_bytes is None:
             return self._entries[start:]
-        end, limit = start, min(len(self._entries), start + MAX_APPEND_ENTRIES)
+        end = start
+        limit = min(len(self._entries), start + MAX_APPEND_ENTRIES)
         while end < limit and max_bytes > 0:
             max_bytes -= self._entries[end].size
             end += 1

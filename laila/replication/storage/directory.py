@@ -101,8 +101,10 @@ class Directory:
     """A member's directory. Methods that change its content need the lock. All raise OSError."""
 
     def __init__(self, root: Path) -> None:
-        self.root, self._metadata = root, root / ".laila"
-        self.quarantine, self._incoming = self._metadata / "quarantine", self._metadata / "incoming"
+        self.root = root
+        self._metadata = root / ".laila"
+        self.quarantine = self._metadata / "quarantine"
+        self._incoming = self._metadata / "incoming"
         self.values = Values(self._metadata / "values", self._incoming, self.quarantine)
         self.files = PublishedFiles(root, self.values, self.quarantine)
         self._format = FormatFile(root, self._metadata / "format", REPLICA, adopts=(SHARED,))
@@ -253,7 +255,8 @@ class Directory:
         """A host that has lost its lock on a network volume could still write to the log. So only one ever has it."""
         if mounts.mount_of(self.root).fstype not in mounts.NETWORK:
             return
-        path, host = self._metadata / "host", socket.gethostname()
+        path = self._metadata / "host"
+        host = socket.gethostname()
         with contextlib.suppress(FileExistsError):
             path.symlink_to(host)
         if (owner := os.readlink(path)) != host:  # noqa: PTH115  # it is no path
@@ -264,7 +267,8 @@ class Directory:
 
     def _set_identity(self, **changes: object) -> None:
         identity = replace(self.identity, **changes)  # type: ignore[arg-type]
-        path, data = self._metadata / "member.json", 2 * _encoded(identity)
+        path = self._metadata / "member.json"
+        data = 2 * _encoded(identity)
         if not path.exists() or path.read_bytes() != data:
             replace_durably(path, data, None, directory=self._incoming)
         self.identity = identity
@@ -286,7 +290,8 @@ class Directory:
         with contextlib.suppress(OSError):  # it is only evidence
             os.link(self._metadata / "table", self._new_quarantine() / "table")
         self.install(copy)
-        self.unreadable, self.repairs = "", self.repairs + 1
+        self.unreadable = ""
+        self.repairs += 1
 
     def _load(self) -> Storage:
         if not self.identity.initialized:
@@ -303,7 +308,8 @@ class Directory:
         return Storage(wal, opened, stored.state, raft_log)
 
     def _recover_log(self, wal: WriteAheadLog, header: Header) -> StoredLog:
-        stored, applied = wal.read(), header.applied
+        stored = wal.read()
+        applied = header.applied
         if stored.base > applied.position:
             raise TableDamaged("it lacks entries that the log no longer has")
         if stored.damage:

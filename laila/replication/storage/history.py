@@ -60,7 +60,8 @@ class History:
         newest = self._execute("SELECT id + size, keys FROM history ORDER BY id DESC LIMIT 1").fetchone()
         self._end = max(newest[0] if newest else 0, self._emptied)
         self._keys: int = newest[1] if newest else 0
-        self._max_bytes, self._max_key_bytes = MAX_BYTES, MAX_KEY_BYTES
+        self._max_bytes = MAX_BYTES
+        self._max_key_bytes = MAX_KEY_BYTES
         self._copied = 0
         """The bytes of values that were copied here since the last `trim`."""
         self._has_excess = False
@@ -73,7 +74,8 @@ class History:
         return self._max_bytes < before
 
     def add(self, row: Row, ended: int, time: float, *, removed: bool) -> None:
-        id, self._end = self._end + 1, self._end + 1 + row.size
+        id = self._end + 1
+        self._end += 1 + row.size
         self._keys += len(row.key)
         self._copied += len(row.value or b"")
         digest, value = (row.digest, row.value) if self._copied < self._max_bytes else (None, None)
@@ -85,7 +87,8 @@ class History:
 
         `rows` has the current row of each key. They are the keys that one name may stand for, so at most one exists.
         """
-        changes, traced = [], after >= self._floor
+        changes = []
+        traced = after >= self._floor
         for key, current in rows.items():
             versions = self._execute(_NEXT + " LIMIT 2", (key, after)).fetchall()
             oldest = versions[0][0] if versions else current.revision if current else None
@@ -129,7 +132,8 @@ class History:
 
     def trim(self, revision: int, now: float, rows: int) -> list[bytes]:
         """Drop what is beyond the limits, in up to this many rows. Return the digests of the released large values."""
-        self._copied, rows = 0, min(rows, _TRIM_ROWS)
+        self._copied = 0
+        rows = min(rows, _TRIM_ROWS)
         last, floor, dropped = self._last_to_drop(revision, now, rows)
         emptied = max(self._emptied, last, self._end - self._max_bytes)
         query = "SELECT id FROM history WHERE id > ? AND id <= ? AND digest IS NOT NULL LIMIT 1 OFFSET ?"
@@ -139,24 +143,30 @@ class History:
         self._has_excess = dropped == rows or left_over is not None
         if emptied == self._emptied and not dropped:
             return []
-        span, with_value = (self._emptied, emptied), "id > ? AND id <= ? AND digest IS NOT NULL"
+        span = (self._emptied, emptied)
+        with_value = "id > ? AND id <= ? AND digest IS NOT NULL"
         query = f"SELECT digest FROM history WHERE {with_value} AND value IS NULL"  # noqa: S608
         released = [digest for (digest,) in self._execute(query, span)]
         self._execute("DELETE FROM history WHERE id <= ?", (last,))
         self._execute(f"UPDATE history SET digest = NULL, value = NULL WHERE {with_value}", span)  # noqa: S608
-        self._floor, self._emptied = floor, emptied
+        self._floor = floor
+        self._emptied = emptied
         self._execute("UPDATE history_state SET floor = ?, emptied = ?", (floor, emptied))
         return released
 
     def _last_to_drop(self, revision: int, now: float, rows: int) -> tuple[int, int, int]:
         """Return the id of the newest version to drop, the revision at which it ended, and the number to drop."""
-        last, floor, count = 0, self._floor, 0
+        last = 0
+        floor = self._floor
+        count = 0
         oldest = self._execute("SELECT id, ended, time, keys FROM history ORDER BY id LIMIT ?", (rows,))
         for id, ended, time, keys in oldest:
             fits = ended > revision - MAX_REVISIONS and self._keys - keys < self._max_key_bytes
             if fits and _is_recent(time, now):
                 break
-            last, floor, count = id, ended, count + 1
+            last = id
+            floor = ended
+            count += 1
         oldest.close()
         return last, floor, count
 

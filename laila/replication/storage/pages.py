@@ -52,7 +52,8 @@ class _File(apsw.VFSFile):
         data = bytes(super().xRead(amount, offset))
         if amount <= _FILE_HEADER:
             return data
-        content, start = data[:-_CHECKSUM], amount - PAGE
+        content = data[:-_CHECKSUM]
+        start = amount - PAGE
         if start in (0, _FRAME - PAGE) and _checksum(content[start:], offset + start) == data[-_CHECKSUM:]:
             return content + _BLANK
         # Whole frames are read after a crash, and a torn one must end the log. SQLite's own checksum does that.
@@ -68,7 +69,8 @@ class _File(apsw.VFSFile):
 class _Vfs(apsw.VFS):
     def __init__(self, name: str, *, verifies: bool) -> None:
         super().__init__(name, base="")
-        self.name, self._verifies = name, verifies
+        self.name = name
+        self._verifies = verifies
 
     def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> apsw.VFSFile:
         if not flags[0] & (apsw.SQLITE_OPEN_MAIN_DB | apsw.SQLITE_OPEN_WAL):
@@ -78,7 +80,8 @@ class _Vfs(apsw.VFS):
         return file
 
 
-_VERIFYING, _TRUSTING = _Vfs("laila-verifying", verifies=True), _Vfs("laila-trusting", verifies=False)
+_VERIFYING = _Vfs("laila-verifying", verifies=True)
+_TRUSTING = _Vfs("laila-trusting", verifies=False)
 
 
 class _TableDatabase(apsw.Connection):
@@ -104,7 +107,8 @@ def private_index(path: Path, close: Callable[[], None]) -> Iterator[None]:
     That index has no checksums, and a flipped bit in it hides a page. The later connections of this process share it in
     memory. So do the earlier ones, whose index is stale if another process has written meanwhile: they are closed.
     """
-    index, file = Path(f"{path}-shm"), path.stat()
+    index = Path(f"{path}-shm")
+    file = path.stat()
     for database in apsw.connections():
         if isinstance(database, _TableDatabase) and database.file and os.path.samestat(database.file, file):
             database.close(True)

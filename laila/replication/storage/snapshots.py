@@ -43,9 +43,11 @@ class Snapshot:
     """The committed state of a table. Thread-safe. Its methods raise like those of `Reader`, and NotFound."""
 
     def __init__(self, path: Path) -> None:
-        self._reader, self._lock = Reader(path), threading.Lock()
+        self._reader = Reader(path)
+        self._lock = threading.Lock()
         self.header = self._reader.header
-        self._read_up_to, self._hash = b"", 0
+        self._read_up_to = b""
+        self._hash = 0
 
     def read(self, query: Callable[[Reader], T]) -> T:
         with self._lock:
@@ -75,7 +77,9 @@ class Snapshot:
             self._reader.database.close()
 
     def _page(self, reader: Reader, after: bytes) -> Page:
-        rows, size, hash = [], 0, 0
+        rows = []
+        size = 0
+        hash = 0
         query = f"SELECT {COLUMNS} FROM rows WHERE key > ? ORDER BY key"  # noqa: S608
         for fields in reader.database.execute(query, (after,)):
             size += table.size_of(table.verified(fields))
@@ -84,7 +88,8 @@ class Snapshot:
             if size >= PAGE_BYTES:
                 break
         if after == self._read_up_to and rows:
-            self._read_up_to, self._hash = rows[-1][0], self._hash ^ hash
+            self._read_up_to = rows[-1][0]
+            self._hash ^= hash
         elif after == self._read_up_to and self._hash != self.header.hash:
             raise TableDamaged("its rows do not match its hash")
         return rows
@@ -94,8 +99,10 @@ class SnapshotWriter:
     """Builds a new table at `path` from pages of rows. Thread-safe."""
 
     def __init__(self, path: Path, header: Header, sessions: Iterable[Sequence[bytes]]) -> None:
-        self.path, self.header = path, header
-        self._database, self._lock = table.create(path), threading.Lock()
+        self.path = path
+        self.header = header
+        self._database = table.create(path)
+        self._lock = threading.Lock()
         table.put_sessions(self._database, sessions)
         self._hash = 0
 

@@ -37,7 +37,9 @@ class IncomingValue:
     """A value that arrives in order, piece by piece. One job at a time may use it. Its methods raise OSError."""
 
     def __init__(self, path: Path, digest: bytes, size: int) -> None:
-        self.path, self.digest, self.size = path, digest, size
+        self.path = path
+        self.digest = digest
+        self.size = size
         self.received = 0
         self._discarded = False
 
@@ -79,7 +81,9 @@ class Values:
     """The directory of one member's large values, which `member.retention` manages. Its methods raise OSError."""
 
     def __init__(self, directory: Path, incoming: Path, quarantine: Path) -> None:
-        self.directory, self._incoming, self._quarantine = directory, incoming, quarantine
+        self.directory = directory
+        self._incoming = incoming
+        self._quarantine = quarantine
 
     def path(self, digest: bytes) -> Path:
         return self.directory / digest.hex()
@@ -159,7 +163,9 @@ class PublishedFiles:
     """
 
     def __init__(self, root: Path, values: Values, quarantine: Path) -> None:
-        self._root, self._values, self._quarantine = root, values, quarantine
+        self._root = root
+        self._values = values
+        self._quarantine = quarantine
 
     def path(self, key: bytes) -> Path:
         return self._root / key.removeprefix(FILE).decode()

@@ -71,7 +71,8 @@ class WriteAheadLog:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._segments: list[_Segment] = []
-        self._file, self._file_size = -1, 0
+        self._file = -1
+        self._file_size = 0
         self._mark = open_shared(directory / "synced", _FLAGS)
 
     def read(self) -> StoredLog:
@@ -116,7 +117,8 @@ class WriteAheadLog:
         self, state: HardState, commit: int, first: int, entries: Sequence[LogEntry], *, new_log: bool = False
     ) -> None:
         """Durably replace the hard state, and the entries from the index `first` on."""
-        segment, payload = self._segments[-1], pack((state, commit, first, entries, new_log))
+        segment = self._segments[-1]
+        payload = pack((state, commit, first, entries, new_log))
         record = _HEADER.pack(segment.salt, len(payload), zlib.crc32(payload)) + payload
         data = record + PADDING if entries and segment.size + len(record) > self._file_size else record
         try:
@@ -148,7 +150,8 @@ class WriteAheadLog:
             if descriptor >= 0:
                 with contextlib.suppress(OSError):
                     os.close(descriptor)
-        self._file = self._mark = -1
+        self._file = -1
+        self._mark = -1
 
     def _begin_segment(
         self, state: HardState, commit: int, first: int, entries: Sequence[LogEntry], *, new_log: bool
@@ -184,7 +187,8 @@ class WriteAheadLog:
     def _synced(self) -> tuple[int, ...]:
         """Return the segment and the offset up to which the log was complete at some time."""
         data = os.pread(self._mark, _MARK.size + 4, 0)
-        mark, checksum = data[: _MARK.size], data[_MARK.size :]
+        mark = data[: _MARK.size]
+        checksum = data[_MARK.size :]
         return _MARK.unpack(mark) if mark and zlib.crc32(mark).to_bytes(4) == checksum else (0, 0)
 
 
@@ -194,13 +198,16 @@ def _replay(log: StoredLog, segment: _Segment, data: bytes, *, continues: bool) 
         state, commit, first, entries, new_log = _decode(payload)
         opens = not segment.size
         if new_log or (opens and not continues):
-            log.base, log.entries = first - 1, []
+            log.base = first - 1
+            log.entries = []
         elif first > log.last + 1 or (opens and first != log.last + 1):
             return f"entries before {segment.name} are missing"
         elif first <= log.base:
-            log.base, log.entries = first - 1, []
+            log.base = first - 1
+            log.entries = []
         log.entries[first - log.base - 1 :] = entries
-        log.state, log.commit = state, commit
+        log.state = state
+        log.commit = commit
         segment.size += _HEADER.size + len(payload)
         segment.highest = max(segment.highest, log.last if entries else 0)
     return ""

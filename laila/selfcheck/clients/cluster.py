@@ -32,7 +32,8 @@ class ClusterClient(NodeClient):
         if file := os.environ.get(LOCKS_FILE):
             address = Path(file).read_text(encoding="utf-8").strip()
             locks = self.resources.enter_context(LocksClient({"service": f"{address}&ttl={LOCK_TTL}"}))
-            self._locks, self.release = locks, locks.release
+            self._locks = locks
+            self.release = locks.release
             self.ops += locks.ops
 
     def acquire(self, request: Request, timeout: float) -> dict[str, Any]:
@@ -46,7 +47,8 @@ class ClusterClient(NodeClient):
 
     def write(self, request: Request, timeout: float) -> dict[str, Any]:
         """Write a value. None forgets the entry."""
-        key, value = string_field(request, "key"), request.get("value")
+        key = string_field(request, "key")
+        value = request.get("value")
         if value is None:
             self.node(None).forget(nickname=key, pool=POOL, missing_ok=True).wait(timeout)
         else:

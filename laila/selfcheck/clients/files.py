@@ -69,7 +69,8 @@ class FilesClient(ClientBase):
 
     def copy(self, request: Request, timeout: float) -> dict[str, Any]:
         """Copy one file over another with a rename, as `cp` and `mv` would, without a lock."""
-        source, target = self.path(request), self.path(request, "to")
+        source = self.path(request)
+        target = self.path(request, "to")
         target.parent.mkdir(parents=True, exist_ok=True)
         replace_durably(target, source.read_bytes(), mode=None)
         return _stat(target)
@@ -81,7 +82,8 @@ class FilesClient(ClientBase):
 
     def flip(self, request: Request, timeout: float) -> dict[str, Any]:
         """Flip one bit in place. `at` is a byte offset; a negative one counts from the end."""
-        path, at = self.path(request), int(_number(request, "at"))
+        path = self.path(request)
+        at = int(_number(request, "at"))
         with path.open("r+b") as file:
             size = os.fstat(file.fileno()).st_size
             place = at if at >= 0 else size + at
@@ -114,7 +116,8 @@ class FilesClient(ClientBase):
 
     def load(self, request: Request, timeout: float) -> dict[str, Any]:
         """Load an artifact with `store.load` or `store.load_cached` (`how`), and describe it."""
-        store, how = self._store(request), string_field(request, "how")
+        store = self._store(request)
+        how = string_field(request, "how")
         if how not in ("load", "load_cached"):
             raise BadValue(f"`how` must be load or load_cached, not {how!r}")
         artifact = getattr(store, how)(string_field(request, "name"))
@@ -149,11 +152,9 @@ class FilesClient(ClientBase):
         """
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-        current, target, kind = (
-            load_maif(self.path(request)),
-            self.path(request, "to"),
-            string_field(request, "kind"),
-        )
+        current = load_maif(self.path(request))
+        target = self.path(request, "to")
+        kind = string_field(request, "kind")
         if kind not in ("stranger", "resigned", "unsigned", "other"):
             raise BadValue(f"unknown forgery {kind!r}; choose from stranger, resigned, unsigned, other")
         forgery = current
@@ -178,7 +179,8 @@ class FilesClient(ClientBase):
         header = layout.unpack_file_header(data)
         block = layout.FILE_HEADER
         size = layout.unpack_block(block, data[block : block + layout.BLOCK_HEADER]).size
-        content, end = block + layout.BLOCK_HEADER, block + size
+        content = block + layout.BLOCK_HEADER
+        end = block + size
         sections = [
             ("the magic number", 0, len(layout.MAGIC)),
             ("the header", 8, layout.SIGNED_PART),

@@ -16,8 +16,10 @@ from laila.errors import DeadlineExceeded, NotFound
 from laila.pools import FilesystemPool
 from laila.selfcheck.clients.base import ClientBase, Request, option, string_field
 
-ARTIFACT, ENTRY = "artifact", "entry"
-"""The forms of a list: the texts of an artifact in a shared store, or an entry in a filesystem pool of its own."""
+ARTIFACT = "artifact"
+"""The form of a list that is kept as the texts of an artifact in a shared store."""
+ENTRY = "entry"
+"""The form of a list that is kept as an entry in a filesystem pool of its own."""
 _CHANGES = ("os.rename", "os.link", "os.remove")
 
 
@@ -32,12 +34,14 @@ class ListsClient(ClientBase):
         self._store = self.resources.enter_context(store)
         self._pools: dict[str, FilesystemPool] = {}
         self._state = threading.Condition()
-        self._to_pause = self._paused = 0
+        self._to_pause = 0
+        self._paused = 0
         self.resources.callback(self.resume, {}, 0.0)
         sys.addaudithook(self._pause_before_change)
 
     def add(self, request: Request, timeout: float) -> dict[str, Any]:
-        key, text = string_field(request, "key"), string_field(request, "value")
+        key = string_field(request, "key")
+        text = string_field(request, "value")
         if request.get("form") == ARTIFACT:
             with self._store.edit(key, create=True) as artifact:
                 artifact.add_text(text)
@@ -89,7 +93,8 @@ class ListsClient(ClientBase):
 
     def resume(self, request: Request, timeout: float) -> dict[str, Any]:
         with self._state:
-            self._to_pause = self._paused = 0
+            self._to_pause = 0
+            self._paused = 0
             self._state.notify_all()
         return {}
 
@@ -103,6 +108,7 @@ class ListsClient(ClientBase):
             return
         with self._state:
             if self._to_pause:
-                self._to_pause, self._paused = self._to_pause - 1, self._paused + 1
+                self._to_pause -= 1
+                self._paused += 1
                 self._state.notify_all()
                 self._state.wait_for(lambda: not self._paused)

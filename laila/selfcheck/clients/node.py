@@ -219,7 +219,8 @@ class MemoryClient(NodeClient):
 
     def open(self, options: Mapping[str, str]) -> None:
         self._names = sorted(option(options, "nodes").split(","))
-        self._own, self._pool = option(options, "own"), options.get("pool", "durable") or None
+        self._own = option(options, "own")
+        self._pool = options.get("pool", "durable") or None
         super().open({"wait": "40", **options})
 
     def write(self, request: Request, timeout: float) -> dict[str, Any]:

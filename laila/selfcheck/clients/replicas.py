@@ -75,7 +75,8 @@ class ReplicasClient(ClientBase):
 
     def write(self, request: Request, timeout: float) -> dict[str, Any]:
         """Write a value. None deletes an entry."""
-        name, value = string_field(request, "key"), request.get("value")
+        name = string_field(request, "key")
+        value = request.get("value")
         if not name.startswith(ENTRY):
             self._save(name, json.dumps(value))
         elif value is None:
@@ -95,7 +96,8 @@ class ReplicasClient(ClientBase):
 
     def cas(self, request: Request, timeout: float) -> dict[str, Any]:
         """Replace an entry whose value is `old`, on the condition that its version is still the one that was read."""
-        name, new = string_field(request, "key"), constant(json.dumps(request.get("new"))).record
+        name = string_field(request, "key")
+        new = constant(json.dumps(request.get("new"))).record
         if not name.startswith(ENTRY):
             raise RequestRefused("only entries can be swapped; use the workload cas=entries")
         key = name.removeprefix(ENTRY)
@@ -110,12 +112,14 @@ class ReplicasClient(ClientBase):
                 return {"swapped": True}
 
     def add(self, request: Request, timeout: float) -> dict[str, Any]:
-        key, value = string_field(request, "key"), string_field(request, "value")
+        key = string_field(request, "key")
+        value = string_field(request, "value")
         self._save(f"{key}--{encode_name(value)}", value)
         return {}
 
     def remove(self, request: Request, timeout: float) -> dict[str, Any]:
-        key, value = string_field(request, "key"), string_field(request, "value")
+        key = string_field(request, "key")
+        value = string_field(request, "value")
         self._store.forget(f"{key}--{encode_name(value)}")
         return {}
 
@@ -141,7 +145,8 @@ class ReplicasClient(ClientBase):
 
     def create(self, request: Request, timeout: float) -> dict[str, Any]:
         """Write an entry on the condition that it is absent, without reading it first."""
-        key, record = string_field(request, "key").removeprefix(ENTRY), constant(json.dumps("")).record
+        key = string_field(request, "key").removeprefix(ENTRY)
+        record = constant(json.dumps("")).record
         return {"created": self._pool.put_if(key, record, None) is not None}
 
     def members(self, request: Request, timeout: float) -> dict[str, Any]:
@@ -196,7 +201,8 @@ class EntriesClient(ReplicasClient):
 
 def _connect(policy: Policy, nodes: Mapping[str, str], deadline: float) -> None:
     """Keep a link to each node, and wait until a majority of the links is up."""
-    secret, communication = cluster_keyring(), policy.communication
+    secret = cluster_keyring()
+    communication = policy.communication
     if secret is None:
         raise BadValue("LAILA_SECRET_FILE names no secret, so every node refuses this program")
     for address in nodes.values():

@@ -65,7 +65,9 @@ class SharedClient(ClientBase):
 
     def cas(self, request: Request, timeout: float) -> dict[str, Any]:
         """Add the text `new` to the artifact if its last text is `old`, under the artifact's lock."""
-        key, old, new = string_field(request, "key"), request.get("old"), json.dumps(request.get("new"))
+        key = string_field(request, "key")
+        old = request.get("old")
+        new = json.dumps(request.get("new"))
         with self._store.edit(key, create=True) as artifact:
             texts = artifact.get_content_list()
             same = (json.loads(texts[-1]["text"]) if texts else None) == old
@@ -101,7 +103,8 @@ class LocksClient(ClientBase):
         self._lock = threading.Lock()
 
     def acquire(self, request: Request, timeout: float) -> dict[str, Any]:
-        key, wait = string_field(request, "key"), float(request.get("wait") or 0.0)
+        key = string_field(request, "key")
+        wait = float(request.get("wait") or 0.0)
         try:
             hold = self._service.lock(key).acquire(
                 min(wait, timeout), shared=request.get("shared") is True, purpose="a trial of the lab"
@@ -190,7 +193,8 @@ class AgentsClient(ClientBase):
 
     def register(self, request: Request, timeout: float) -> dict[str, Any]:
         """Register the agent `value` with an `expiry` in seconds. It sends heartbeats only on request."""
-        name, directory = string_field(request, "value"), self._root / string_field(request, "key")
+        name = string_field(request, "value")
+        directory = self._root / string_field(request, "key")
         agent = DistributedAgent(name, directory, expiry=request["expiry"], timeout=timeout / 2)
         self._agents[name] = self.resources.enter_context(agent)
         agent.register()

@@ -26,7 +26,8 @@ from laila.system.concurrency import wait_until
 from laila.system.secret import new_secret
 
 MACHINE = Path(__file__).with_name("machine.sh")
-SERVER, VOLUME = "server", "machines"
+SERVER = "server"
+VOLUME = "machines"
 LEASE = 10.0
 """Seconds after which the server gives away the locks of a silent client, as set in machine.sh."""
 
@@ -64,7 +65,8 @@ class FileServerSession(SystemSession):
 
     def __init__(self, context: StepContext, kind: str) -> None:
         super().__init__(context.driver, context.thresholds)
-        self.context, self.kind = context, kind
+        self.context = context
+        self.kind = kind
         self.clients = tuple(name for name in context.names if name != SERVER)
         self.findings: dict[str, Any] = {}
         """What the steps have measured, as JSON for the report."""

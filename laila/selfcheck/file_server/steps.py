@@ -54,7 +54,8 @@ def reads_are_current(session: FileServerSession) -> str:
     """Let each client in turn create, extend or remove a list that all others have just read."""
     reads = 0
     for form in FORMS:
-        target, expected = {"form": form, "key": f"current-{form}"}, list[str]()
+        target = {"form": form, "key": f"current-{form}"}
+        expected = list[str]()
         writers = itertools.cycle(session.clients)
         for op in (None, "add", "add", "remove", "add"):
             if op is not None:
@@ -126,7 +127,8 @@ def _cut_off_while_writing(session: FileServerSession, client: str) -> Iterator[
     """
     session.must(client, "await_paused")
     with session.partition(client) as record:
-        began, proofs = time.monotonic(), list[str]()
+        began = time.monotonic()
+        proofs = list[str]()
         session.must(client, "resume")
         yield proofs
         record.proof = "; ".join(
@@ -176,7 +178,8 @@ def faults_lose_nothing(session: FileServerSession) -> str:
 
     workload = _SharedLists(session)
     ops = under_load(session.context, workload, workload.invoke, disturb)
-    total = session.findings["acknowledged"] = _additions(ops)
+    total = _additions(ops)
+    session.findings["acknowledged"] = total
     return f"{total} additions acknowledged and kept, {sum(not op.ok for op in ops)} failed"
 
 

@@ -18,8 +18,11 @@ from laila.selfcheck.session import LailaSession
 from laila.system.concurrency import wait_until
 
 JUMP = 86_400
-LONG, SHORT = 3600.0, 0.1
-"""Seconds: the jump of the clocks, and the two expiries."""
+"""Seconds by which the clocks jump."""
+LONG = 3600.0
+"""Seconds until an agent expires that must stay active."""
+SHORT = 0.1
+"""Seconds until an agent expires that falls silent."""
 _KEY = "alive"
 """The directory of these agents."""
 

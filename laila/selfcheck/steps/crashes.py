@@ -94,12 +94,14 @@ class PeerMemory(Workload):
     def script(self, client_id: ClientId, rng: random.Random) -> Script:
         """Alternate between writing a new entry and reading one that was acknowledged earlier."""
         usual_pause = 0.0 if self.victim in client_id.nodes else self.session.thresholds.load_pause
-        acknowledged, pause = list[Op](), 0.0
+        acknowledged = list[Op]()
+        pause = 0.0
         while True:
             value = {"kind": "small", "seed": rng.randrange(1 << 48)}
             nickname = f"load-{value['seed']}"
             fields = {"at": rng.choice(client_id.nodes), "entries": [{"nickname": nickname, "value": value}]}
-            last = written = yield Invocation("memorize", nickname_id(nickname), fields=fields, pause=pause)
+            last = yield Invocation("memorize", nickname_id(nickname), fields=fields, pause=pause)
+            written = last
             if written.ok:
                 acknowledged.append(written)
             if acknowledged:
@@ -131,22 +133,22 @@ class PeerMemory(Workload):
 
 def kill_and_heal(session: LailaSession) -> str:
     """Kill and restart the victim while the surviving nodes' workers use its durable pool through their own nodes."""
-    victim, thresholds = session.rng.choice(session.names), session.thresholds
+    victim = session.rng.choice(session.names)
+    thresholds = session.thresholds
     if not session.durable_pool:
         raise LabError("the nodes have no durable pool in common, so the death of one cannot be judged")
     survivors = [name for name in session.names if name != victim]
     workers = [(name, [victim]) for name in survivors for _ in range(thresholds.workers)]
     if len(survivors) > 1:  # and one of them works on another survivor
         workers += [(name, [survivors[number - 1]]) for number, name in enumerate(survivors)]
-    session.victim, workload = (
-        victim,
-        PeerMemory(session, workers, session.durable_pool, victim, phase="before"),
-    )
+    session.victim = victim
+    workload = PeerMemory(session, workers, session.durable_pool, victim, phase="before")
     crash = _Crash(session, victim, survivors, workload)
     ops = under_load(session.context, workload, workload.invoke, crash.run)
     assert workload.crash is not None
     lost = [op for op in ops if op.error.startswith("PeerLost")]
-    session.findings["cut_calls"] = in_flight = sum(op.start < workload.crash.dead for op in lost)
+    in_flight = sum(op.start < workload.crash.dead for op in lost)
+    session.findings["cut_calls"] = in_flight
     if not in_flight:
         raise LabError("no call was in flight when the node died, so there is no verdict; use more workers")
     judge_executed(session, workload.unsent, victim, crash.calls)
@@ -174,7 +176,9 @@ class _Crash:
     _has_call_in_flight: bool = False
 
     def run(self, load: Load) -> None:
-        session, victim, thresholds = self.session, self.victim, self.session.thresholds
+        session = self.session
+        victim = self.victim
+        thresholds = self.session.thresholds
 
         def writes() -> list[Op]:
             return [op for op in load.ops if op.op == "memorize" and op.ok and op.node == victim]
@@ -188,7 +192,8 @@ class _Crash:
             )
             self._wait_for(thresholds.min_writes, writes, "durable writes were acknowledged")
             self.workload.phase = "down"
-            self.workload.crash = times = self._kill_and_restart()
+            times = self._kill_and_restart()
+            self.workload.crash = times
             session.findings["crash"] = {
                 "victim": victim,
                 "lost_seen": self.seen,
@@ -212,7 +217,9 @@ class _Crash:
             raise LabError(f"only {len(ops())} {what} in {seconds:g} s; {needed} are needed for a verdict")
 
     def _kill_and_restart(self) -> CrashTimes:
-        session, victim, caller = self.session, self.victim, self.survivors[0]
+        session = self.session
+        victim = self.victim
+        caller = self.survivors[0]
         with ExitStack() as until_restart:
             with ExitStack() as until_dead:
                 faults = aimed_faults(session.context, before_kill=lambda _: self._send_last_call(until_dead))
@@ -241,7 +248,8 @@ class _Crash:
 
     def _send_last_call(self, until_dead: ExitStack) -> None:
         """Pause the victim if the driver can, so that one call is sent and certainly not answered."""
-        session, self._pausing = self.session, time.monotonic()
+        session = self.session
+        self._pausing = time.monotonic()
         if replicas.can_pause(session):
             until_dead.enter_context(replicas.paused(session, [self.victim]))
             sent = session.op(
@@ -328,7 +336,8 @@ def nothing_is_lost(session: LailaSession) -> str:
     if victim not in session.clients:
         raise LabError("no node was killed and started again, so there are no writes to look for")
     known = session.acknowledged
-    ids, lost = list(known), []
+    ids = list(known)
+    lost = []
     for begin in range(0, len(ids), _BATCH):
         part = ids[begin : begin + _BATCH]
         exists = session.must(victim, "exists", ids=part, pool=session.durable_pool)["exists"]

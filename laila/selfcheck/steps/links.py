@@ -66,7 +66,8 @@ def _require_compatible(session: LailaSession) -> None:
 
 def peer_lists_agree(session: LailaSession) -> str:
     """Compare three views of each node's peers: its own, its status page, and the view through every other node."""
-    wrong, views = [], 0
+    wrong = []
+    views = 0
     for name in session.names:
         expected = sorted(set(session.names) - {name})
         views_of_node = {"itself": session.must(name, "peers")["peers"]}
@@ -90,7 +91,8 @@ def peer_lists_agree(session: LailaSession) -> str:
 
 def no_crash_logged(session: LailaSession) -> str:
     """Search all log lines of all nodes for crashes."""
-    findings, lines = [], 0
+    findings = []
+    lines = 0
     for name in session.topology.all_names:
         log = session.driver.logs(name).decode("utf-8", "replace").splitlines()
         lines += len(log)
@@ -124,7 +126,8 @@ def work_in_every_direction(session: LailaSession) -> str:
     Values are compared by the fingerprints that the clients compute (`laila.selfcheck.values`).
     """
     pairs = session.topology.directed_links()
-    entries = nbytes = 0
+    entries = 0
+    nbytes = 0
     for number, (worker, owner) in enumerate(pairs, 1):
         for what, pool, descriptions in _batches(session, owner):
             session.set_status(f"pair {number} of {len(pairs)}: {worker} works on {owner}: {what} in {pool}")
@@ -142,7 +145,8 @@ def _check_direction(
     session: LailaSession, worker: str, owner: str, what: str, pool: str, descriptions: Descriptions
 ) -> None:
     """`owner` stores; `worker` reads, replaces and forgets through its own node; `owner` sees each change."""
-    thresholds, description = session.thresholds, f"{worker} on {owner}, {what} in {pool}"
+    thresholds = session.thresholds
+    description = f"{worker} on {owner}, {what} in {pool}"
     fields: dict[str, Any] = {
         "pool": pool,
         "timeout": thresholds.array_timeout if what == "array" else thresholds.op_timeout,

@@ -92,7 +92,8 @@ def change_under_load(session: LailaSession) -> str:
 
 def replace_disk_under_load(session: LailaSession) -> str:
     """The leader's replica is replaced by an empty directory. It counts only once it is rebuilt."""
-    victim, seconds = replicas.leader(session), 0.0
+    victim = replicas.leader(session)
+    seconds = 0.0
 
     def replace_disk(load: Load) -> None:
         nonlocal seconds
@@ -112,10 +113,13 @@ def _lose_disk_of_bare_majority(session: LailaSession, victim: str) -> None:
     The empty member must not help those that missed the write to elect a leader.
     """
     others = session.rng.sample([node for node in session.names if node != victim], len(session.names) - 1)
-    holders, behind = others[: len(session.names) // 2], others[len(session.names) // 2 :]
+    holders = others[: len(session.names) // 2]
+    behind = others[len(session.names) // 2 :]
     if not replicas.can_pause(session):
-        holders = behind = []
-    reader, key = (behind or others)[0], f"{ENTRY}before-the-disk-{session.rng.getrandbits(32):08x}"
+        holders = []
+        behind = []
+    reader = (behind or others)[0]
+    key = f"{ENTRY}before-the-disk-{session.rng.getrandbits(32):08x}"
     with ThreadPoolExecutor(1) as background, ExitStack() as until_read:
         with replicas.paused(session, behind):
             for value in ("older", "newer"):  # the first write may still reach a paused node
@@ -136,7 +140,8 @@ def _lose_disk_of_bare_majority(session: LailaSession, victim: str) -> None:
 
 def _wait_for_all_operations(session: LailaSession, load: Load, when: str) -> None:
     """Wait for a new write, read and swap through each node. A member that can only read has not recovered."""
-    since, within = session.history.now(), session.thresholds.heal_within
+    since = session.history.now()
+    within = session.thresholds.heal_within
 
     def missing() -> list[str]:
         served = {(op.node, op.op) for op in load.ops if op.ok and op.start > since}

@@ -87,7 +87,8 @@ def paused(session: LailaSession, nodes: Sequence[str]) -> Iterator[None]:
 
 def equal_digests(session: LailaSession) -> dict[str, str]:
     """Return the digests of the table and the files once all replicas have the same; the step fails if they do not."""
-    first, digests = session.names[0], dict[str, str]()
+    first = session.names[0]
+    digests = dict[str, str]()
 
     def differences() -> list[str]:
         nonlocal digests
@@ -118,7 +119,8 @@ def leader_needs_a_majority(session: LailaSession) -> str:
     """
     if not can_pause(session):
         raise SkipStep(unsupported_reason(session.driver, Pausing))
-    node, within = leader(session), session.thresholds.heal_within
+    node = leader(session)
+    within = session.thresholds.heal_within
     key = f"{ENTRY}without-a-majority-{session.rng.getrandbits(32):08x}"
     must(session, node, "read", key=key)
     with ThreadPoolExecutor(2) as background:
@@ -141,7 +143,10 @@ def leader_needs_a_majority(session: LailaSession) -> str:
 
 # -- damage
 
-_FLIPPED, _TRUNCATED, _REMOVED, _OLD = "hurt-flipped", "hurt-cut", "hurt-removed", "hurt-old"
+_FLIPPED = "hurt-flipped"
+_TRUNCATED = "hurt-cut"
+_REMOVED = "hurt-removed"
+_OLD = "hurt-old"
 _CASES: Mapping[str, str] = {
     _FLIPPED: "a bit of the content flipped",
     _TRUNCATED: "the end cut off",
@@ -169,7 +174,8 @@ def damage_is_repaired(session: LailaSession) -> str:
     for name in _CASES:
         session.must(editor, "copy", path=f"{directory}/{name}.maif", to=f"{_BACKUPS}/{name}")
     good, digests = _write(session, victim, dict.fromkeys(_CASES, 2000) | _ENTRY_SIZES)
-    find, within = partial(_find, session, editor, directory), session.thresholds.heal_within
+    find = partial(_find, session, editor, directory)
+    within = session.thresholds.heal_within
     for name in _ENTRY_SIZES:
         if not (places := wait_until(partial(find, good[name]), within, interval=_POLL_INTERVAL)):
             raise LabError(
@@ -185,7 +191,8 @@ def damage_is_repaired(session: LailaSession) -> str:
         session.history.event(
             "damage", f"{victim}: {name}: {_CASES.get(name, _CASES[_FLIPPED])}", node=victim
         )
-    loads, served = len(good) * len(session.names), _load_everywhere(session, good)
+    loads = len(good) * len(session.names)
+    served = _load_everywhere(session, good)
     facts = {"victim": victim, "cases": len(good), "loads": loads, "served": len(served)}
     session.findings["replica_damage"] = facts
     if served:
@@ -194,7 +201,8 @@ def damage_is_repaired(session: LailaSession) -> str:
             f"{len(served)} of {loads} loads did not give the newest version after one replica was damaged",
             served[:_MAX_LINES],
         )
-    began, report = time.monotonic(), must(session, victim, "scrub")
+    began = time.monotonic()
+    report = must(session, victim, "scrub")
     seconds = time.monotonic() - began
     session.fail_on(list(filter(None, [report["error"], *report["lost"]])), f"the scrub of {victim} failed")
     equal_digests(session)

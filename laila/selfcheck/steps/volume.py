@@ -32,8 +32,11 @@ from laila.system.files.volume_verdict import BAD, SAFE, UNKNOWN
 STORE = "lab-check/store"
 """The directory of the checks' store on the volume."""
 LOADS = ("load", "load_cached")
-WRITER, READER = 0, 1
-"""The indexes of the two programs on a node. Writers also damage files."""
+
+# The indexes of the two programs on a node. Writers also damage files.
+WRITER = 0
+READER = 1
+
 _VERSIONS = 3
 _FULL = ("ENOSPC", "EDQUOT")
 """The errors of a full volume."""
@@ -59,7 +62,8 @@ class ProgramNode(NodeLink):
     def __init__(self, session: LailaSession, node: str) -> None:
         self.name = node
         self.path = volume_directory(session.driver, node, session.volume.name)
-        self._session, self._program = session, _files(session, node)
+        self._session = session
+        self._program = _files(session, node)
 
     def ask(self, step: dict[str, Any], timeout: float) -> dict[str, Any]:
         name = str(step.get("do"))
@@ -127,7 +131,8 @@ class _Artifact:
 
     def refused(self, is_expected: Callable[[OperationResult], bool]) -> tuple[str, list[str]]:
         """Try to create with every reader. Returns the errors, and the outcomes that `right` rejects."""
-        errors, wrong = set(), []
+        errors = set()
+        wrong = []
         for program in self.readers():
             outcome = self._op(program, "create", seed=self.session.rng.randrange(1 << 40))
             errors.add(f"{outcome.error} {outcome.reason}".strip())
@@ -170,7 +175,8 @@ def full_loses_nothing(session: LailaSession) -> str:
     if caveat := session.driver.files.volume_caveat(spec.name):
         raise SkipStep(f"no volume of {spec.size_mib} MiB can be made here: {caveat}")
     kept = _Artifact(session, "kept", "store", spec.name)
-    programs, missed = kept.readers(), "not every node loads the last acknowledged version"
+    programs = kept.readers()
+    missed = "not every node loads the last acknowledged version"
     first = kept.create(programs[0])
     session.fail_on(kept.not_loaded(first), f"{missed} before the volume is filled")
     fault_context = FaultContext(
@@ -219,7 +225,9 @@ def read_only_mount_works(session: LailaSession) -> str:
     ]:
         why = driver.files.volume_caveat(spec.name)
         raise SkipStep(f"{', '.join(writable)} can write: no read-only mount can be made here: {why}")
-    loads, wrong, expected = _VERSIONS * len(LOADS) * len(session.names), [], ""
+    loads = _VERSIONS * len(LOADS) * len(session.names)
+    wrong = []
+    expected = ""
     for turn in range(_VERSIONS):
         expected = artifact.create(_files(session, session.names[turn % len(session.names)]))
         wrong += read_only.not_loaded(expected)
@@ -243,8 +251,11 @@ def read_only_mount_works(session: LailaSession) -> str:
 def removed_artifacts_are_gone(session: LailaSession) -> str:
     """Every node creates and removes one name in turn. After each change all nodes must agree on whether it exists."""
     session.require_safe_volume()
-    artifact, methods = _Artifact(session, "removed"), ("exists", "names", *LOADS)
-    readers, wrong, fields = artifact.readers(), [], {"store": artifact.store, "name": artifact.name}
+    artifact = _Artifact(session, "removed")
+    methods = ("exists", "names", *LOADS)
+    readers = artifact.readers()
+    wrong = []
+    fields = {"store": artifact.store, "name": artifact.name}
     for node, exists in itertools.product(session.names, (True, False)):
         if exists:
             artifact.create(_files(session, node))
@@ -284,7 +295,8 @@ def damage_is_refused(session: LailaSession) -> str:
     """
     session.require_safe_volume()
     node = session.rng.choice(session.names)
-    editor, artifact = _files(session, node), _Artifact(session, _NAME)
+    editor = _files(session, node)
+    artifact = _Artifact(session, _NAME)
     for _ in range(_VERSIONS - 1):
         artifact.create(editor)
     session.must(editor, "copy", path=_FILE, to=f"{_BACKUPS}/old")
@@ -311,7 +323,8 @@ def damage_is_refused(session: LailaSession) -> str:
 
 
 def _cases(session: LailaSession, editor: ProgramClient) -> list[_Case]:
-    layout, cases = session.must(editor, "sections", path=_FILE), []
+    layout = session.must(editor, "sections", path=_FILE)
+    cases = []
     for section, begin, end in layout["sections"]:
         fields = {
             "path": _FILE,
@@ -322,7 +335,8 @@ def _cases(session: LailaSession, editor: ProgramClient) -> list[_Case]:
         cached = ("RolledBack",) if section == "the lineage" else ()
         what = f"a bit of {section} is flipped (byte {fields['at']})"
         cases.append(_Case(what, "flip", fields, _CORRUPT, cached))
-    size, (_, block, _) = layout["size"], layout["sections"][3]
+    size = layout["size"]
+    _, block, _ = layout["sections"][3]
     for what, left in (
         ("its last byte", size - 1),
         ("half of it", size // 2),

@@ -146,9 +146,12 @@ class _Display:
     def _reset(self) -> None:
         self._seen: dict[Call, Transfer] = {}
         self._line: TerminalLine | _NotebookLine | None = None
-        self._done = self._total = self._moved = 0
-        """`_moved` has the bytes since `_began`, for the rate."""
-        self._began = self._drawn = 0.0
+        self._done = 0
+        self._total = 0
+        self._moved = 0
+        """Bytes transferred since `_began`, for the rate."""
+        self._began = 0.0
+        self._drawn = 0.0
 
     def show(self, call: Call) -> None:
         """Add or update the transfer of this call, if it has one, and draw the line if that is due."""
@@ -183,7 +186,8 @@ class _Display:
                     line.clear()
 
     def _count(self, call: Call) -> bool:
-        now, before = call.progress, self._seen.get(call)
+        now = call.progress
+        before = self._seen.get(call)
         if now is None:
             return False
         self._seen[call] = now

@@ -65,7 +65,8 @@ def _wrap(line: str, width: int) -> Iterator[str]:
     if len(line) <= width or _LINE_TO_PASTE.match(line):
         yield line
         return
-    indent, current = " " * _hanging_indent(line, width), ""
+    indent = " " * _hanging_indent(line, width)
+    current = ""
     for spaces, word in _WORD.findall(line):
         if current and len(current + spaces + word) > width:
             yield current

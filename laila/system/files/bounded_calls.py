@@ -39,7 +39,8 @@ class BoundedCalls:
         deadline = time.monotonic() + timeout
         if self._hanging and wait(self._hanging.copy(), timeout).not_done:
             raise NoResponse
-        result, ended = Future[T](), Future[object]()
+        result = Future[T]()
+        ended = Future[object]()
         claim = threading.Lock()  # acquired by whichever comes first: the result, or the caller giving up
 
         def work() -> None:

@@ -258,7 +258,8 @@ class AtomicWrite:
         self._unnamed = unnamed
         self._directory = directory
         self.path = directory / (name or f"{secrets.token_hex(8)}{TEMPORARY}")
-        self._locked, self._private = not name, private
+        self._locked = not name
+        self._private = private
         self._descriptor = -1
         self._published = False
 
@@ -294,7 +295,8 @@ class AtomicWrite:
         """Write at this offset, without changing the position that `write` uses."""
         while data:
             count = os.pwrite(self._descriptor, data, at)
-            at, data = at + count, data[count:]
+            at += count
+            data = data[count:]
 
     def start_writing(self) -> None:
         start_writing(self._descriptor)

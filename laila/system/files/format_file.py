@@ -18,8 +18,11 @@ from pathlib import Path
 from laila.errors import StorageError
 from laila.system.files.durable_files import closing, make_directory, replace_durably, reported
 
-REPLICA, SHARED, POOL = "replica 6", "shared 1", "pool 1"
-"""The formats of this build. Shared stores and agents have one, because they may use the same directory."""
+# The formats of this build. Shared stores and agents have one, because they may use the same directory.
+REPLICA = "replica 6"
+SHARED = "shared 1"
+POOL = "pool 1"
+
 RECHECK = 1.0
 """Seconds after which a running program reads the file again: a newer build may have upgraded the directory."""
 _UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES, errno.EPERM)
@@ -53,7 +56,9 @@ class FormatFile:
     """
 
     def __init__(self, root: Path, path: Path, current: str, adopts: tuple[str, ...] = ()) -> None:
-        self._root, self._path, self._current = root, path, current
+        self._root = root
+        self._path = path
+        self._current = current
         self._accepted = (current, *adopts)
         self._checked_at = -math.inf
 

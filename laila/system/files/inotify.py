@@ -9,7 +9,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 AVAILABLE = os.uname().sysname == "Linux"
-_MOVED_TO, _CREATE, _ONLY_DIRECTORY = 0x80, 0x100, 0x0100_0000
+_MOVED_TO = 0x80
+_CREATE = 0x100
+_ONLY_DIRECTORY = 0x0100_0000
 _EVENT = struct.Struct("iIII")
 """Watch descriptor, mask, cookie, and the length of the name that follows."""
 
@@ -20,7 +22,8 @@ class NewFiles:
     def __init__(self) -> None:
         import ctypes  # Python has no module for inotify
 
-        self._libc, self._errno = ctypes.CDLL(None, use_errno=True), ctypes.get_errno
+        self._libc = ctypes.CDLL(None, use_errno=True)
+        self._errno = ctypes.get_errno
         self._selector = selectors.PollSelector()
         self._descriptor = self._checked(self._libc.inotify_init1(os.O_CLOEXEC | os.O_NONBLOCK))
         self._selector.register(self._descriptor, selectors.EVENT_READ)

@@ -126,7 +126,8 @@ def mount_of(path: str | os.PathLike[str] | int) -> Mount:
         path = _PROC / "self/fd" / str(path)
     try:
         where = _existing(Path(path))
-        number, table = _mount_number(where), MOUNTINFO.read_bytes().decode("utf-8", "backslashreplace")
+        number = _mount_number(where)
+        table = MOUNTINFO.read_bytes().decode("utf-8", "backslashreplace")
     except OSError as error:
         raise StorageError(
             f"the mount of {path} cannot be determined ({error.strerror or error}); /proc is needed for that",
@@ -150,11 +151,14 @@ def parse(table: str) -> dict[int, Mount]:
     mounts: dict[int, Mount] = {}
     for line in table.split("\n"):
         before, dash, after = line.partition(" - ")
-        left, right = before.split(" "), after.split(" ")
+        left = before.split(" ")
+        right = after.split(" ")
         if not dash or len(left) < 6 or len(right) < 2 or not left[0].isdigit():
             continue
-        root, point = _unescape(left[3]), _unescape(left[4])
-        fstype, source = _unescape(right[0]), _unescape(right[1])
+        root = _unescape(left[3])
+        point = _unescape(left[4])
+        fstype = _unescape(right[0])
+        source = _unescape(right[1])
         options = {*left[5].split(","), *(right[2] if len(right) > 2 else "").split(",")}
         if fstype == "fuse" and (named := _NAMED_BY_SOURCE.fullmatch(source)):
             fstype = f"fuse.{named[1] or named[2]}"
@@ -306,7 +310,8 @@ def require_mounted(root: Path, home: Path | None = None) -> None:
 def remember(root: Path, home: Path | None = None) -> None:
     """Record the mount point of the disk that a store in `root` is on. Errors are ignored."""
     with contextlib.suppress(LailaError, OSError):
-        mount, record = mount_of(root), _record(root, home)
+        mount = mount_of(root)
+        record = _record(root, home)
         text = "" if mount.point == "/" else f"{mount.point}\n{mount}"
         if _read(record) == text:
             return
@@ -322,11 +327,13 @@ class Disk:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self.point = self.fstype = ""
+        self.point = ""
+        self.fstype = ""
         self._known: tuple[int, int] | None = None
         with contextlib.suppress(StorageError, OSError):  # without /proc no exchange is noticed
             mount = mount_of(path)
-            self.point, self.fstype = mount.point, mount.fstype
+            self.point = mount.point
+            self.fstype = mount.fstype
             self._known = self._now()
 
     def exchanged(self) -> bool:

@@ -26,7 +26,8 @@ class _OpenFile:
     def __init__(self) -> None:
         self.mutex = threading.RLock()  # a finalizer may close another user while it is held
         self.fd = -1
-        self.users = self.holders = 0
+        self.users = 0
+        self.holders = 0
         self.shared = False
 
 
@@ -52,7 +53,8 @@ class RecordLock:
                 file.fd = open_file()
             file.users += 1
         self.fd = file.fd
-        self._file, self._pid = file, os.getpid()
+        self._file = file
+        self._pid = os.getpid()
         self._holds = False
 
     def try_lock(self, *, shared: bool) -> bool:
@@ -69,7 +71,8 @@ class RecordLock:
                         return False
                     raise
             file.holders += 1
-            file.shared, self._holds = shared, True
+            file.shared = shared
+            self._holds = True
         return True
 
     def close(self) -> None:

@@ -27,8 +27,10 @@ from laila.errors import LailaError
 
 T = TypeVar("T")
 
-NFS, SMB = frozenset({"nfs", "nfs4"}), frozenset({"cifs", "smb3"})
-"""The types of these file systems."""
+NFS = frozenset({"nfs", "nfs4"})
+"""The file system types of NFS mounts."""
+SMB = frozenset({"cifs", "smb3"})
+"""The file system types of SMB mounts."""
 MISSING = (errno.ENOENT, errno.ESTALE)
 """The errors for a file that is gone. NFS reports ESTALE if another machine removed it after it was looked up."""
 RETRY_DELAYS = (0.0, 0.0, 0.0, 0.005, 0.01, 0.02, 0.04, 0.08, 0.1, 0.1)
@@ -37,7 +39,10 @@ OLD_FILE_TIMEOUT = 10.0
 """Seconds to wait until no process on an SMB client has a replaced file open."""
 _OLD_FILE_PAUSE = 0.05
 _REPAIR_ATTEMPTS = 10
-_AT_FDCWD, _AT_STATX_FORCE_SYNC, _STATX_BASIC_STATS, _STATX_SIZE = -100, 0x2000, 0x7FF, 256
+_AT_FDCWD = -100
+_AT_STATX_FORCE_SYNC = 0x2000
+_STATX_BASIC_STATS = 0x7FF
+_STATX_SIZE = 256
 
 
 def revalidate(path: str | os.PathLike[str], fstype: str | None = None) -> None:
@@ -177,7 +182,8 @@ def await_current(path: str | os.PathLike[str], fstype: str) -> None:
     deadline = time.monotonic() + OLD_FILE_TIMEOUT
     while True:
         revalidate(path, fstype)
-        listed, opened = listed_inode(path), None
+        listed = listed_inode(path)
+        opened = None
         with contextlib.suppress(FileNotFoundError), open(path, "rb", buffering=0) as file:  # noqa: PTH123
             opened = os.fstat(file.fileno()).st_ino
         if opened == listed:

@@ -58,10 +58,14 @@ from laila.system.files.revalidation import MISSING, SMB, refresh_listing, reval
 
 EVIDENCE_LIFETIME = 24 * 3600.0
 """Seconds for which the files in `revoked` are kept."""
-_REVOKED, _SPARE = "revoked", "spare"
-_EXCLUSIVE, _SHARED = "x", "s"
-_NEW, _OLD = "new", "old"
-"""The prefixes of staged files: of those to be published, and of those that were removed."""
+_REVOKED = "revoked"
+_SPARE = "spare"
+_EXCLUSIVE = "x"
+_SHARED = "s"
+_NEW = "new"
+"""The prefix of a staged file that is to be published."""
+_OLD = "old"
+"""The prefix of a staged file that was removed."""
 _DISPLACED = "was "
 """The prefix of a displaced file. The rest of its name is its quoted path, relative to the root."""
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -146,7 +150,11 @@ class Staging:
         shared: bool = False,
         check: Callable[[], None] = lambda: None,
     ) -> None:
-        self._root, self._parent, self._lock, self._shared, self._check = root, parent, lock, shared, check
+        self._root = root
+        self._parent = parent
+        self._lock = lock
+        self._shared = shared
+        self._check = check
         self._name = f"{lock}.{_SHARED if shared else _EXCLUSIVE}{secrets.token_hex(8)}"
         self._path = f"{parent}/{self._name}"
         self._displaces = fstype in SMB

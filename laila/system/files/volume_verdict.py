@@ -34,9 +34,14 @@ from laila.system.files.revalidation import SMB, revalidate
 from laila.system.forks import unlocked_in_child
 from laila.system.tables import build
 
-SAFE, UNSAFE, UNKNOWN = "SAFE", "UNSAFE", "UNKNOWN"
-OK, BAD, NOTE = "ok", "bad", "note"
-LAILA, FILE = ".laila", "volume.json"
+SAFE = "SAFE"
+UNSAFE = "UNSAFE"
+UNKNOWN = "UNKNOWN"
+OK = "ok"
+BAD = "bad"
+NOTE = "note"
+LAILA = ".laila"
+FILE = "volume.json"
 ONE_KERNEL = "this is one kernel, and no evidence for a network volume"
 STALE_OPTIONS = ("nocto", "cache=loose", "cache=singleclient", "cache=ro")
 """Mount options with which opening a file does not ask the server whether it has changed (nfs(5), mount.cifs(8))."""
@@ -48,13 +53,18 @@ LOCAL_LOCK_OPTIONS = (
     "mfsnobsdlocks", "mfsnoposixlocks",  # MooseFS
 )  # fmt: skip
 """Mount options with which locks do not reach other machines."""
-CACHE_OPTIONS, LOCK_OPTIONS, NEW_NAMES = "cache options", "lock options", "new names"
+CACHE_OPTIONS = "cache options"
+LOCK_OPTIONS = "lock options"
+NEW_NAMES = "new names"
 STALE_CHECKS = ("read-after-write", "rename", "replace", "one volume", CACHE_OPTIONS, NEW_NAMES)
 """The name suffixes of the checks whose failure means stale or missing data, regardless of locks."""
 
 RECHECK_INTERVAL = 1.0
 """Seconds after which a guard reads the verdict again. On a slow volume it waits longer, by `_MAX_SHARE`."""
-_MAX_SHARE, _MAX_RECHECK_INTERVAL = 0.02, 10.0  # of a program's time that goes to reading verdicts; seconds
+_MAX_SHARE = 0.02
+"""The largest share of a program's time that goes to reading verdicts."""
+_MAX_RECHECK_INTERVAL = 10.0
+"""The longest time between two readings of the verdicts, in seconds."""
 _MAX_BYTES = 1 << 20
 _ANSWERS = (SAFE, UNSAFE, UNKNOWN)
 _OUTCOMES = (OK, BAD, NOTE, "unknown")
@@ -203,7 +213,8 @@ def find_verdict(
     StorageError when `mount` is not given and cannot be determined.
     """
     mount = mount or mount_of(path)
-    start, why_not = Path(path).resolve(), ""
+    start = Path(path).resolve()
+    why_not = ""
     verdicts = []
     for parent in (start, *start.parents):
         if not parent.is_relative_to(mount.point or "/"):
@@ -277,7 +288,9 @@ class VolumeGuard:
     """
 
     def __init__(self, path: Path, *, file_locks: bool = True, example: str = "") -> None:
-        self._path, self._file_locks, self._example = path, file_locks, example
+        self._path = path
+        self._file_locks = file_locks
+        self._example = example
         self._refusal = ""
         self._due = 0.0
 
@@ -347,7 +360,9 @@ class VolumeGuard:
 
 def _level_of_caller() -> int:
     """Return the `stacklevel` at which a warning points to the first code outside laila."""
-    level, frame = 1, sys._getframe(1)
+    level = 1
+    frame = sys._getframe(1)
     while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] == "laila":
-        level, frame = level + 1, frame.f_back
+        level += 1
+        frame = frame.f_back
     return level

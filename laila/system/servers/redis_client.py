@@ -59,7 +59,8 @@ class RedisClient:
         self._closed = False
         self.unanswered = 0
         """The number of requests that failed, and may have been sent again."""
-        self._info_allowed = self._publish_allowed = True
+        self._info_allowed = True
+        self._publish_allowed = True
         self._clients = {timeout: _new_client(url, timeout)}  # redis-py has one timeout per client
         options = self._clients[timeout].connection_pool.connection_kwargs
         where = options.get("path") or f"{options.get('host', 'localhost')}:{options.get('port', 6379)}"
@@ -112,7 +113,8 @@ class RedisClient:
             for command in (*checks, *commands):
                 pipeline.execute_command(*command)  # type: ignore[no-untyped-call]  # in redis-py
             answers = pipeline.execute(raise_on_error=False)
-        info, results = answers[: len(checks)], answers[len(checks) :]
+        info = answers[: len(checks)]
+        results = answers[len(checks) :]
         if len(results) > required and _is_forbidden(results.pop()):
             self._publish_allowed = False
         for result in results:

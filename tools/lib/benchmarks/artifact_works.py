@@ -83,7 +83,8 @@ def bulk(contender: ArtifactContender, folder: Path, work: str, count: int) -> N
 
 def small(contender: ArtifactContender, folder: Path, seconds: float) -> Numbers:
     """Measure milliseconds to create, sign and durably save 1 KiB of text, overwriting the previous file."""
-    path, text = folder / "small.maif", record(0, KIB)
+    path = folder / "small.maif"
+    text = record(0, KIB)
     contender.save_durably(path, text)
     check(contender.contents(path) == [text.encode()], "1 KiB of text")
     contender.verify(path)
@@ -147,7 +148,8 @@ def blocks(contender: ArtifactContender, folder: Path, seconds: float) -> Number
 
 def cached(contender: CachingContender, folder: Path, seconds: float) -> Numbers:
     """Measure milliseconds to load an unchanged 64 MiB artifact from the cache, then test a corrupted cache."""
-    shared, cache = folder / "shared", folder / "cache"
+    shared = folder / "shared"
+    cache = folder / "cache"
     for each in (shared, cache):
         each.mkdir()
     text = os.urandom(LARGE // 2).hex()

@@ -69,7 +69,8 @@ class Bare(ArtifactContender):
         return [*parts, digest.digest()]
 
     def _blocks(self, data: bytes) -> Iterator[tuple[bytes, memoryview]]:
-        view, at = memoryview(data), 0
+        view = memoryview(data)
+        at = 0
         while at < len(data) - len(HEAD) - 32:
             size = int.from_bytes(view[at : at + 8], "big")
             begin = at + 8 + 128 + len(BLOCK)

@@ -47,7 +47,8 @@ BUGS = {
 }
 """Each bug's application. A workload that is named after an application runs it without its bug."""
 RATE = "fault-rate"
-ONE_BUG, SUITE = "command-with-a-bug", "django-suite"
+ONE_BUG = "command-with-a-bug"
+SUITE = "django-suite"
 RACES = {"wagtail": 3, "kinto": 1, "mlflow": 5, "ihatemoney": 4, "jupyterhub": 0}
 """The real applications, each with the number of its races that every build must find."""
 UNIT_TESTS = "spirit"

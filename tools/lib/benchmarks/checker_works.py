@@ -54,12 +54,11 @@ def register(count: int, share_of_swaps: float = 0.0) -> Iterator[Op]:
     there: dict[str, str | None] = dict.fromkeys(KEYS)
     clients = [(f"{NODES[n % 3]}/register/{n // 3}", NODES[n % 3]) for n in range(CLIENTS)]
     for number in range(count):
-        (client, node), key, dice = (
-            clients[number % CLIENTS],
-            KEYS[rng.randrange(len(KEYS))],
-            rng.random(),
-        )
-        start, end = (number - rng.random() * 6) / 1e4 + 1, (number + rng.random() * 6) / 1e4 + 1
+        client, node = clients[number % CLIENTS]
+        key = KEYS[rng.randrange(len(KEYS))]
+        dice = rng.random()
+        start = (number - rng.random() * 6) / 1e4 + 1
+        end = (number + rng.random() * 6) / 1e4 + 1
         known = rng.random() > 0.001
         last, outcome = (end, OK) if known else (math.inf, UNKNOWN)
         value = integrity.with_checksum(f"{client}.0.{number}:xxxxxxxxxxxxxxxx")
@@ -85,14 +84,16 @@ def lists(count: int, lag: int = 0) -> Iterator[Op]:
     there: dict[str, list[int]] = defaultdict(list)
     asked = next(script)
     for number in range(count):
-        steps, changed = [], set()
+        steps = []
+        changed = set()
         for what, key, element in asked.value:
             if what == "append":
                 there[key].append(element)
                 changed.add(key)
             size = len(there[key]) - (0 if key in changed else rng.randint(0, lag))
             steps.append([what, key, element if what == "append" else there[key][: max(size, 0)]])
-        start, end = (number - rng.random() * 6) / 1e4 + 1, (number + rng.random() * 6) / 1e4 + 1
+        start = (number - rng.random() * 6) / 1e4 + 1
+        end = (number + rng.random() * 6) / 1e4 + 1
         node = NODES[number % 3]
         op = Op(
             f"{node}/transactions/{number % CLIENTS // 3}",
@@ -112,8 +113,10 @@ def holds(count: int) -> Iterator[Op]:
     """Yield acquisitions and releases of a few locks. Each client waits for the previous holder."""
     for number in range(count // 2):
         turn, key = divmod(number, len(KEYS))
-        node, got = NODES[turn % 3], turn / 1e3 + 1
-        client, name = f"{node}/lock/{key}", f"lock-{key}"
+        node = NODES[turn % 3]
+        got = turn / 1e3 + 1
+        client = f"{node}/lock/{key}"
+        name = f"lock-{key}"
         yield Op(client, node, "acquire", name, None, turn + 1, got - 15e-4, got)
         yield Op(client, node, "release", name, None, None, got + 7e-4, got + 11e-4)
 
@@ -146,7 +149,8 @@ def judged(work: str, judge: Judge, count: int, share_of_swaps: float = 0.0) -> 
 
 def judged_wrong(work: str, count: int) -> Numbers:
     """Time the zone checker on a history in which one node's reads are stale from the midpoint on."""
-    ops, stuck = list(register(count)), dict[str, Any]()
+    ops = list(register(count))
+    stuck = dict[str, Any]()
     for number in range(count // 2, count):
         if (op := ops[number]).op == "read" and op.node == NODES[0]:
             ops[number] = replace(op, result=stuck.setdefault(op.key, op.result))
@@ -167,9 +171,11 @@ def _timed(
     work: str, count: int, judge: Callable[[], list[Judgement]], verdict: Verdict = Verdict.OK
 ) -> Numbers:
     """Time `judge` and check its verdict. Peak memory covers the whole process, including the operations."""
-    begin, worked = time.perf_counter(), time.process_time()
+    begin = time.perf_counter()
+    worked = time.process_time()
     found: Any = judge()
-    seconds, computing = time.perf_counter() - begin, time.process_time() - worked
+    seconds = time.perf_counter() - begin
+    computing = time.process_time() - worked
     check(worst(found) is verdict, f"a history that is {verdict.value} was judged {worst(found).value}")
     peak = memory.peak(os.getpid()) / MIB
     numbers = {"rate": count / seconds, "seconds": seconds, "computing": computing, "peak": peak}

@@ -108,7 +108,8 @@ def unit_tests(out: str) -> dict[str, float]:
 def races(application: str, out: str) -> dict[str, float]:
     """A campaign whose topology excludes every other kind of fault does this in older builds too."""
     excluded = ", ".join(f'{kind} = "not a race"' for kind in KINDS if kind != "duplicate")
-    examples, topology = CHECKOUT / "docs/examples/applications", Path(out, "races.toml")
+    examples = CHECKOUT / "docs/examples/applications"
+    topology = Path(out, "races.toml")
     topology.write_text(f'compose = "{examples}/compose.yaml"\nexcluded_faults = {{{excluded}}}\n')
     argv = [examples / "run", application, "campaign", "--out", out, "--shrink", "0", "--json"]
     variables = {"TOPOLOGY": str(topology), "LAILA": f"{sys.executable} -Pm laila.cli.main"}

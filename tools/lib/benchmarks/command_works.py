@@ -83,14 +83,16 @@ class Shell:
 
     def run(self, *argv: str) -> tuple[float, float]:
         """Run a program, and return its wall-clock and CPU time in milliseconds. Raises ChildFailed."""
-        before, began = resource.getrusage(resource.RUSAGE_CHILDREN), time.perf_counter()
+        before = resource.getrusage(resource.RUSAGE_CHILDREN)
+        began = time.perf_counter()
         try:
             done = subprocess.run(
                 argv, capture_output=True, text=True, env=self.variables, cwd=self.folder, timeout=120
             )
         except subprocess.TimeoutExpired as error:
             raise ChildFailed(str(error)) from None
-        took, after = time.perf_counter() - began, resource.getrusage(resource.RUSAGE_CHILDREN)
+        took = time.perf_counter() - began
+        after = resource.getrusage(resource.RUSAGE_CHILDREN)
         # `volume show` exits with 2 for a volume that was never checked.
         if done.returncode and (done.stderr or argv[1:3] != ("volume", "show")):
             raise ChildFailed(f"{' '.join(argv)}: exit code {done.returncode}: {done.stderr or done.stdout}")
@@ -136,7 +138,8 @@ def _nodes(shell: Shell, count: int) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2 * count)]
         addresses = [f"127.0.0.1:{one.getsockname()[1]}" for one in sockets]
-    listen, status = addresses[:count], addresses[count:]
+    listen = addresses[:count]
+    status = addresses[count:]
     with contextlib.ExitStack() as stack:
         for number in range(count):
             own = shell.folder / str(number)

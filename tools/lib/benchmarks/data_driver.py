@@ -52,7 +52,8 @@ class Pickle:
     """Uses `dumps` and `loads`. Out-of-band buffers are not used, because they would alias the original value."""
 
     size = staticmethod(len)
-    read = read_received = staticmethod(pickle.loads)
+    read = staticmethod(pickle.loads)
+    read_received = read
     receive = staticmethod(bytes)
 
     def write(self, value: Any) -> bytes:
@@ -83,7 +84,8 @@ def timed(call: Callable[..., Any], *arguments: Any) -> tuple[Any, float, int]:
     gc.collect()
     ctypes.CDLL(None).malloc_trim(0)
     memory.reset_peak(os.getpid())
-    before, began = memory.resident(os.getpid()), time.perf_counter()
+    before = memory.resident(os.getpid())
+    began = time.perf_counter()
     result = call(*arguments)
     getattr(type(result), "block_until_ready", id)(result)  # JAX copies in another thread
     return result, time.perf_counter() - began, memory.peak(os.getpid()) - before
@@ -95,7 +97,8 @@ def one_type(way: Any, work: str, size: int) -> Numbers:
     way.read(way.write(make(4096)))
     value, _, _ = timed(make, size)
     gc.freeze()
-    times, rises = defaultdict(list), defaultdict(list)
+    times = defaultdict(list)
+    rises = defaultdict(list)
 
     def step(name: str, call: Callable[[Any], Any], argument: Any) -> Any:
         result, seconds, rise = timed(call, argument)
@@ -130,7 +133,8 @@ def link(name: str, size: int, address: dict[str, Any]) -> Numbers:
         parts = [np.from_dlpack(t) for t in one.values()] if isinstance(one, OrderedDict) else [one]
         return list(map(zlib.crc32, parts))
 
-    expected, seconds = checksums(value), defaultdict(list)
+    expected = checksums(value)
+    seconds = defaultdict(list)
     gc.freeze()
     for _ in range(ROUNDS):
         prepared, copying, _ = timed(laila.constant if name == "laila" else np.copy, value)
@@ -148,7 +152,9 @@ def link(name: str, size: int, address: dict[str, Any]) -> Numbers:
 
 if __name__ == "__main__":
     begin_child()
-    name, works, size = sys.argv[1], sys.argv[2].split(","), int(sys.argv[3])
+    name = sys.argv[1]
+    works = sys.argv[2].split(",")
+    size = int(sys.argv[3])
     with last_work():
         if works == ["link"]:
             say(dict(link(name, size, json.loads(sys.argv[4]))))

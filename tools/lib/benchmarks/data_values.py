@@ -32,7 +32,8 @@ def tensor(size: int) -> Any:
 def state(size: int) -> Any:
     """Return a state dict with a matrix and a bias per layer: 32 layers for 64 MiB, and 128 for 1 GiB."""
     torch = import_module("torch")
-    layers, tensors = 128 if size >= 1 << 30 else 32, OrderedDict()
+    layers = 128 if size >= 1 << 30 else 32
+    tensors = OrderedDict()
     count = size // 4 // layers
     for layer in range(layers):
         tensors[f"layers.{layer}.weight"] = torch.rand(count - count // 1024).view(-1, 1)
@@ -41,7 +42,8 @@ def state(size: int) -> Any:
 
 
 def arrow(size: int) -> Any:
-    pa, rows = import_module("pyarrow"), size // 40
+    pa = import_module("pyarrow")
+    rows = size // 40
     names = pa.array(np.arange(rows) + 10**7).cast(pa.large_string())
     return pa.table({"id": np.arange(rows), "x": numbers(rows), "y": -numbers(rows), "name": names})
 
@@ -53,7 +55,8 @@ def xarray(size: int) -> Any:
 
 def scipy(size: int) -> Any:
     rows = size // 12 // 64
-    columns, starts = np.tile(np.arange(64, dtype="i4") * 100, rows), np.arange(rows + 1, dtype="i4") * 64
+    columns = np.tile(np.arange(64, dtype="i4") * 100, rows)
+    starts = np.arange(rows + 1, dtype="i4") * 64
     return import_module("scipy.sparse").csr_array((numbers(rows * 64), columns, starts), (rows, 6400))
 
 

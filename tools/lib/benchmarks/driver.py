@@ -40,7 +40,8 @@ def run_concurrently(kind: type[Contender], address: Address, size: int, seconds
             key = client.put(SMALL)
             barrier.wait(60)
             go.wait()
-            operations, end = 0, time.perf_counter() + seconds
+            operations = 0
+            end = time.perf_counter() + seconds
             while time.perf_counter() < end:
                 client.get(key)
                 operations += 1

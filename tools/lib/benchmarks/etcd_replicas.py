@@ -25,15 +25,15 @@ CALL_TIMEOUT = 60.0
 RETRY = 0.05
 MAX_PAUSE = 0.5
 # https://protobuf.dev/programming-guides/encoding: a field starts with its number and wire type, then a length
-FIRST, SECOND = b"\x0a", b"\x12"  # the tags of length-delimited fields 1 and 2
-KVS, VALUE = 2, 5  # RangeResponse.kvs and mvccpb.KeyValue.value, of etcd's api/etcdserverpb/rpc.proto
+FIRST = b"\x0a"  # the tag of length-delimited field 1
+SECOND = b"\x12"  # the tag of length-delimited field 2
+KVS = 2  # RangeResponse.kvs, of etcd's api/etcdserverpb/rpc.proto
+VALUE = 5  # mvccpb.KeyValue.value
 SUCCEEDED = 2  # of TxnResponse
 REVISION = 3  # KeyValue.mod_revision
-TARGET_MOD, KEY, MOD_REVISION = (
-    b"\x10\x02",
-    b"\x1a",
-    b"\x30",
-)  # of Compare: field 2 with its value, and tags 3 and 6
+TARGET_MOD = b"\x10\x02"  # field 2 of Compare, with its value
+KEY = b"\x1a"  # the tag of Compare's field 3
+MOD_REVISION = b"\x30"  # the tag of Compare's field 6
 
 
 class Etcd(ReplicaContender):
@@ -93,7 +93,8 @@ class Etcd(ReplicaContender):
     def _update(self, name: str, function: Callable[[bytes], bytes], max_pause: float) -> None:
         pause = 0.0
         while True:
-            began, row = time.monotonic(), self._read(name)
+            began = time.monotonic()
+            row = self._read(name)
             compare = TARGET_MOD + field(KEY, name.encode()) + MOD_REVISION + number(row[REVISION])
             put = field(SECOND, field(FIRST, name.encode()) + field(SECOND, function(row[VALUE])))
             if fields(self.call_txn(field(FIRST, compare) + field(SECOND, put))).get(SUCCEEDED):
@@ -161,7 +162,8 @@ def fields(message: bytes) -> dict[int, Any]:
 
 def read_number(message: bytes, at: int) -> tuple[int, int]:
     """Decode a varint, and return it with the offset after it."""
-    value = shift = 0
+    value = 0
+    shift = 0
     while True:
         byte = message[at]
         at += 1

@@ -38,7 +38,8 @@ class FloorTls(raw_tls.RawTls):
     def connect(self, address: Address) -> None:
         super().connect(address)
         assert isinstance(self.sock, ssl.SSLSocket)
-        self.read, self.write = self.sock.read, self.sock.write
+        self.read = self.sock.read
+        self.write = self.sock.write
 
     def put(self, value: Record) -> str:
         key = next(self.keys)

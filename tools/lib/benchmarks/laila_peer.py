@@ -88,7 +88,8 @@ class LailaNode(Laila):
         secret_file = folder / "secret"
         secret_file.touch(mode=0o600)
         secret_file.write_text(secret)
-        port, status = _free_port(), _free_port()
+        port = _free_port()
+        status = _free_port()
         settings = {
             "LAILA_NAME": "bench",
             "LAILA_LISTEN": f"127.0.0.1:{port}",

@@ -28,7 +28,8 @@ class Laila(ReplicaContender):
         self.pool: Any = None
 
     def serve(self, number: int) -> Sequence[str]:
-        place, own = self.place, self.place.own(number)
+        place = self.place
+        own = self.place.own(number)
         secret = own / "secret"
         secret.touch(mode=0o600)
         secret.write_text(place.secret)

@@ -26,7 +26,8 @@ SPIN = 100e-6  # busy-wait up to this many seconds; longer delays sleep, like wa
 
 def alone(contender: LockContender, seconds: float) -> Numbers:
     """Measure uncontended cycles per second."""
-    acquire, release = contender.acquire, contender.release
+    acquire = contender.acquire
+    release = contender.release
 
     def cycle() -> None:
         acquire()
@@ -50,7 +51,8 @@ def contend(
     contender: LockContender, held: float, begin: float, seconds: float, counter: mmap.mmap
 ) -> Numbers:
     """Contend for the lock, and return the number of cycles and the longest wait."""
-    cycles, longest = 0, 0.0
+    cycles = 0
+    longest = 0.0
     time.sleep(max(0.0, begin - time.perf_counter()))
     end = begin + seconds
     while (asked := time.perf_counter()) < end:

@@ -175,7 +175,8 @@ class RawClient(Contender):
     def get_many(self, keys: Sequence[str]) -> list[Record]:
         self.sock.sendall(REQUEST.pack(b"m", KEY * len(keys)) + "".join(keys).encode())
         body = memoryview(self.take_reply())
-        values, at = [], 0
+        values = []
+        at = 0
         while at < len(body):
             end = at + LENGTH.size + LENGTH.unpack_from(body, at)[0]
             values.append(msgpack.unpackb(body[at + LENGTH.size : end]))

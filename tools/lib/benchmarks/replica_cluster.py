@@ -26,7 +26,11 @@ class Cluster:
     """
 
     def __init__(self, name: str, place: Place, seconds: float, names: int, sizes: Sizes) -> None:
-        self.name, self.place, self.seconds, self.names, self.sizes = name, place, seconds, names, sizes
+        self.name = name
+        self.place = place
+        self.seconds = seconds
+        self.names = names
+        self.sizes = sizes
         self.filled = 0
         self.pids: dict[int, int] = {}
         self._servers: dict[int, Child] = {}

@@ -186,7 +186,8 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     with plan.folder() as folder:
         place = Place(folder, free_ports(2 * SERVERS), secrets.token_hex(32))
         arguments = ",".join(works), plan.concurrent_seconds, plan.names, place.to_json()
-        program, sizes = _programs(plan).get(name) or "", json.dumps(astuple(SIZES))
+        program = _programs(plan).get(name) or ""
+        sizes = json.dumps(astuple(SIZES))
         with plan.start(
             CONTENDERS[name], "replica_driver", name, *arguments, sizes, BENCH_ETCD=program
         ) as one:

@@ -68,7 +68,8 @@ def listing_time(cluster: Cluster) -> float:
 def restart_time(cluster: Cluster, *, wipe: bool) -> float:
     """Kill a follower, and return the seconds from its start until it counts again."""
     client = client_of(cluster)
-    victim, deadline = ((client.leader() or 0) + 1) % SERVERS, time.monotonic() + CATCH_UP_TIMEOUT
+    victim = ((client.leader() or 0) + 1) % SERVERS
+    deadline = time.monotonic() + CATCH_UP_TIMEOUT
     cluster.kill(victim, wipe=wipe)
     begin = time.perf_counter()
     cluster.start(victim)
@@ -91,7 +92,8 @@ def rebuild(cluster: Cluster) -> Numbers:
 
 def restore(cluster: Cluster) -> Numbers:
     """Time both commands, including their start. The restore goes into three blank nodes."""
-    client, place = client_of(cluster), cluster.place
+    client = client_of(cluster)
+    place = cluster.place
 
     def run(action: str) -> float:
         command = [sys.executable, "-m", "laila.cli.main", "replicas", action, str(place.folder / "backup")]
@@ -102,7 +104,8 @@ def restore(cluster: Cluster) -> Numbers:
         return time.perf_counter() - begin
 
     fill(cluster, cluster.names)
-    backing_up, last = run("backup"), client.get(f"few-{LISTED - 1}")
+    backing_up = run("backup")
+    last = client.get(f"few-{LISTED - 1}")
     client.pool.close()
     for number in range(SERVERS):
         cluster.kill(number, wipe=True)
@@ -138,14 +141,17 @@ def array(cluster: Cluster) -> Numbers:
 
 def large(cluster: Cluster) -> Numbers:
     """Write one large value, and ten small ones a second meanwhile. Count the terms that begin."""
-    client, small, times = client_of(cluster), os.urandom(SIZE), list[float]()
+    client = client_of(cluster)
+    small = os.urandom(SIZE)
+    times = list[float]()
     if client.leader() is None:
         return {}
 
     def term() -> int:
         return max(int(client.replica(number)["term"]) for number in range(SERVERS))
 
-    value, before = os.urandom(MIB) * (cluster.sizes.large // MIB), term()
+    value = os.urandom(MIB) * (cluster.sizes.large // MIB)
+    before = term()
     with ThreadPoolExecutor(1) as thread:
         writing = thread.submit(timed, partial(client.put, "large", value))
         while not (times and writing.done()):
@@ -164,9 +170,12 @@ def capacity(cluster: Cluster) -> Numbers:
         time.sleep(cluster.sizes.settle)
         return max(map(memory.resident, cluster.pids.values())) / 1e6
 
-    count, empty = cluster.sizes.capacity, resident()
-    filling, tenth = timed(partial(fill, cluster, count // 10)), resident()
-    filling, full = filling + timed(partial(fill, cluster, count)), resident()
+    count = cluster.sizes.capacity
+    empty = resident()
+    filling = timed(partial(fill, cluster, count // 10))
+    tenth = resident()
+    filling += timed(partial(fill, cluster, count))
+    full = resident()
     return {
         "capacity.empty": empty,
         "capacity.tenth": tenth,
@@ -186,7 +195,8 @@ def disk_usage(directory: Path) -> int:
 
 def round_trips(put: Callable[[str], object], get: Callable[[str], object], seconds: float) -> list[float]:
     """Return the median milliseconds of writing a new name and of reading it. The first turn is a warm-up."""
-    times, end = [], time.monotonic() + seconds
+    times = []
+    end = time.monotonic() + seconds
     for turn in itertools.count():
         name = os.urandom(8).hex()
         times.append((timed(partial(put, name)), timed(partial(get, name))))
@@ -196,7 +206,8 @@ def round_trips(put: Callable[[str], object], get: Callable[[str], object], seco
 
 
 def verbs(cluster: Cluster) -> Numbers:
-    client, numbers = cluster.client, {}
+    client = cluster.client
+    numbers = {}
     for label, size in VALUE_SIZES.items():
         rest = os.urandom(size - 16)
 

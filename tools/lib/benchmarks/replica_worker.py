@@ -30,7 +30,9 @@ def main() -> None:
     begin_child()
     name, number, place = sys.argv[1:4]
     with last_work():
-        client, value, turns = load(name)(Place.from_json(place)), os.urandom(SIZE), itertools.count()
+        client = load(name)(Place.from_json(place))
+        value = os.urandom(SIZE)
+        turns = itertools.count()
         client.connect()
         operations: dict[str, Callable[[], object]] = {
             "newkeys": lambda: client.put(f"new-{number}-{next(turns)}", value),
@@ -41,8 +43,10 @@ def main() -> None:
             operations[f"counter{way}"] = partial(update, "counter", incremented)
         say({"ready": True})
         for line in sys.stdin:
-            operation, seconds = operations[line.split()[0]], float(line.split()[1])
-            calls, began = 0, time.monotonic()
+            operation = operations[line.split()[0]]
+            seconds = float(line.split()[1])
+            calls = 0
+            began = time.monotonic()
             while not calls or time.monotonic() < began + seconds:
                 operation()
                 calls += 1

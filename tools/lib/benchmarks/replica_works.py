@@ -24,7 +24,8 @@ Operation = Callable[[int], object]
 
 def in_processes(cluster: Cluster, operation: str) -> tuple[float, int]:
     """Return the total calls per second of all workers, and the number of their calls including the warm-up."""
-    workers, total = cluster.workers(), 0
+    workers = cluster.workers()
+    total = 0
     for seconds in (WARM_UP * cluster.seconds, cluster.seconds):
         for worker in workers:
             worker.write(f"{operation} {seconds}")
@@ -72,7 +73,8 @@ def idle(cluster: Cluster) -> Numbers:
 
 def failover(cluster: Cluster) -> Numbers:
     """Measure the milliseconds from SIGKILL of the leader to the acknowledgement of the next write."""
-    value, leader = os.urandom(SIZE), cluster.client.leader()
+    value = os.urandom(SIZE)
+    leader = cluster.client.leader()
     if leader is None:
         return {}
     put = cluster.client.put_without(leader)
@@ -86,7 +88,8 @@ def failover(cluster: Cluster) -> Numbers:
 
 def catchup(cluster: Cluster) -> Numbers:
     """A follower misses large values. Measure the seconds from when it listens again until it completes a quorum."""
-    client, leader = cluster.client, cluster.client.leader()
+    client = cluster.client
+    leader = cluster.client.leader()
     late, other = (number for number in range(SERVERS) if number != leader)
     cluster.kill(late)
     for number in range(cluster.sizes.missed):
@@ -115,7 +118,8 @@ def succeeds(attempt: Callable[[], object]) -> bool:
 
 def new_in_threads(put: Callable[[str, bytes], None], threads: int, seconds: float) -> float:
     """Return the total puts of new names per second."""
-    value, turns = os.urandom(SIZE), itertools.count()
+    value = os.urandom(SIZE)
+    turns = itertools.count()
 
     def new(number: int) -> None:
         put(f"threads-{threads}-{next(turns)}", value)
@@ -127,7 +131,8 @@ def new_in_threads(put: Callable[[str, bytes], None], threads: int, seconds: flo
 def at_once(operation: Operation, count: int, seconds: float) -> float:
     """Return the total calls per second of `count` threads. Each passes its own number to `operation`."""
     go = threading.Barrier(count + 1)
-    calls, errors = [0] * count, []
+    calls = [0] * count
+    errors = []
     ends = [0.0] * count
 
     def work(number: int) -> None:

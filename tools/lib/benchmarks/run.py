@@ -19,7 +19,8 @@ def run(
     """Run every step. A failed step is recorded, and the run continues."""
     steps = list(group.steps(plan, results))
     if older is not None:
-        steps, results.contenders = list(_doubled(steps)), (*results.contenders, NAME)
+        steps = list(_doubled(steps))
+        results.contenders = (*results.contenders, NAME)
     for number, (repetition, works, name) in enumerate(steps, 1):
         place = f"[{number:>{len(str(len(steps)))}}/{len(steps)}] {name} {','.join(works)}"
         try:

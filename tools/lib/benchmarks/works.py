@@ -47,7 +47,8 @@ def rate(operation: Callable[[], object], seconds: float, each: int = 1) -> floa
     begin = time.perf_counter()
     rates: list[float] = []
     while len(rates) < SLICES and time.perf_counter() - begin < 2 * seconds:
-        calls, started = 0, time.perf_counter()
+        calls = 0
+        started = time.perf_counter()
         while (elapsed := time.perf_counter() - started) < seconds / SLICES:
             for _ in range(step):
                 operation()

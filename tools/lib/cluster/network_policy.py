@@ -68,7 +68,8 @@ class Snapshot:
         yield "-m conntrack --ctstate ESTABLISHED,RELATED -j RETURN"
         isolated = set()
         for policy in self.policies:
-            spec, namespace = policy["spec"], policy["metadata"]["namespace"]
+            spec = policy["spec"]
+            namespace = policy["metadata"]["namespace"]
             if direction not in spec["policyTypes"]:
                 continue
             for pod in self._addresses({"podSelector": spec.get("podSelector", {})}, namespace):
@@ -104,7 +105,8 @@ class Snapshot:
         if not ports:
             yield f"-d {network}"
         for entry in ports:
-            protocol, port = entry["protocol"], entry.get("port")
+            protocol = entry["protocol"]
+            port = entry.get("port")
             if port is None:
                 yield f"-d {network} -p {protocol}"
             elif isinstance(port, int):

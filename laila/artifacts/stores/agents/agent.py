@@ -63,7 +63,8 @@ if TYPE_CHECKING:
     from laila.locks import LockService
 
 DEFAULT_EXPIRY = 30.0
-_MIN_EXPIRY, _MAX_EXPIRY = 0.1, 30 * 86_400.0
+_MIN_EXPIRY = 0.1
+_MAX_EXPIRY = 30 * 86_400.0
 HEARTBEATS_PER_EXPIRY = 3
 """Heartbeats per expiry: two may be late or lost."""
 _CLAIM_HEARTBEATS_PER_EXPIRY = 100

@@ -32,7 +32,9 @@ from laila.system.keyring import Secret, cluster_keyring
 from laila.system.name_rules import check_name
 from laila.tables.opening import Storage, directory_of, open_table, table_opener
 
-_FIRST_POLL, _POLL_FACTOR, _MAX_POLL = 0.002, 1.6, 0.25
+_FIRST_POLL = 0.002
+_POLL_FACTOR = 1.6
+_MAX_POLL = 0.25
 
 
 class AgentDirectory(Closable):
@@ -69,7 +71,8 @@ class AgentDirectory(Closable):
         create: bool = False,
     ) -> None:
         self.trust = trust
-        self._storage = storage = _open_storage(shared_path, trust, secret, clock, create=create)
+        storage = _open_storage(shared_path, trust, secret, clock, create=create)
+        self._storage = storage
         self.shared_path = storage.location
         self._clock = storage.clock
         self._registry = AgentRegistry(storage)
@@ -205,7 +208,8 @@ class AgentDirectory(Closable):
         timeout = self.timeout if timeout is None else timeout
         if not isinstance(timeout, int | float) or not timeout >= 0:
             raise BadValue(f"a timeout must be a non-negative number of seconds, not {timeout!r}")
-        end, pause = time.monotonic() + timeout, _FIRST_POLL
+        end = time.monotonic() + timeout
+        pause = _FIRST_POLL
         while (remaining := end - time.monotonic()) > 0:
             yield min(pause, remaining)
             pause = min(pause * _POLL_FACTOR, _MAX_POLL)

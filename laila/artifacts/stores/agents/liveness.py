@@ -82,7 +82,8 @@ class VolumeClock(AgentClock):
     """The clock stored in `directory`, on the volume at `root`. `clock` is this process's own. Thread-safe."""
 
     def __init__(self, directory: Path, clock: Clock, *, one_clock: bool, root: Path | None = None) -> None:
-        self._directory, self._root = directory, root
+        self._directory = directory
+        self._root = root
         self._clock = clock
         super().__init__(clock.now, clock)
         self._one_clock = one_clock
@@ -92,8 +93,10 @@ class VolumeClock(AgentClock):
         """The highest value that was ever seen on the volume."""
         self._listed = 0
         """The highest value on the volume at the last refresh."""
-        self._base, self._since = 0, 0.0
-        """A value of the clock, and the local time at which it was reached or passed."""
+        self._base = 0
+        """A value that the clock has reached or passed."""
+        self._since = 0.0
+        """The local time at which the clock reached or passed `_base`."""
         self._stopped_for = 0
         """Milliseconds for which the clock stood still, by trusted file times."""
         self._unconfirmed: int | None = None
@@ -106,17 +109,23 @@ class VolumeClock(AgentClock):
     def refresh(self) -> int:
         """Read the volume and return the current time in milliseconds. Raises StorageError."""
         with self._mutex:
-            top = self._listed = self._highest()
+            top = self._highest()
+            self._listed = top
             now = self._clock.now()
             if self._first:
-                self._first, self._highest_seen = False, top
-                self._base, self._since = max(top, self._base), now
+                self._first = False
+                self._highest_seen = top
+                self._base = max(top, self._base)
+                self._since = now
                 self._estimate_stopped_time(top)
             elif top > self._highest_seen:
-                self._highest_seen, self._unconfirmed = top, None
+                self._highest_seen = top
+                self._unconfirmed = None
                 was_estimated = self._stopped_for > 0
                 if was_estimated or top > self._value_at(now):
-                    self._base, self._since, self._stopped_for = top, now, 0
+                    self._base = top
+                    self._since = now
+                    self._stopped_for = 0
                 if was_estimated and self._one_clock:  # the new value may be old by now too
                     self._estimate_stopped_time(top)
             return self._value_at(now)
@@ -136,7 +145,9 @@ class VolumeClock(AgentClock):
         with self._mutex:
             now = self._clock.now()
             if MAX_TIME >= value > self._value_at(now):
-                self._base, self._since, self._stopped_for = value, now, 0
+                self._base = value
+                self._since = now
+                self._stopped_for = 0
 
     def advance(self) -> int:
         """Read the clock and publish the new time. Return it in milliseconds. Raises StorageError."""
@@ -152,7 +163,8 @@ class VolumeClock(AgentClock):
                 flags = os.O_RDONLY | os.O_NOFOLLOW  # another node may be creating the same value now
                 os.close(open_shared(self._directory / f"{now:015d}", flags))
             self._sweep(self._highest_seen)
-            self._highest_seen = self._listed = max(now, self._highest_seen)
+            self._highest_seen = max(now, self._highest_seen)
+            self._listed = self._highest_seen
         return now
 
     def settle(self, expiry: float) -> bool:
@@ -174,7 +186,9 @@ class VolumeClock(AgentClock):
                     return True
         with self._mutex:  # no heartbeats: nothing contradicts the file times
             if self._unconfirmed is not None:
-                self._stopped_for, self._unconfirmed, self.was_stopped = max(self._unconfirmed, 0), None, True
+                self._stopped_for = max(self._unconfirmed, 0)
+                self._unconfirmed = None
+                self.was_stopped = True
         if self.was_stopped and (beat := self.own_heartbeat()) is not None:
             beat()
         return True

@@ -20,10 +20,17 @@ from laila.errors import BadValue, LimitExceeded, UnsupportedType
 from laila.system.name_rules import check_name
 from laila.system.tables import build
 
-ACTIVE, GONE = "active", "gone"
-REGISTRATION, CLAIM, RESULT = "Agent Registration", "Claim", "Result"
-"""The beginnings of titles; the name follows after a colon."""
-MAX_CAPABILITIES, MAX_METADATA, MAX_RESULT = 256, 64 << 10, 16 << 20
+ACTIVE = "active"
+GONE = "gone"
+
+# The beginnings of titles; the name follows after a colon.
+REGISTRATION = "Agent Registration"
+CLAIM = "Claim"
+RESULT = "Result"
+
+MAX_CAPABILITIES = 256
+MAX_METADATA = 64 << 10
+MAX_RESULT = 16 << 20
 MAX_ERROR = 1000
 """Characters of a failed attempt's error that are kept."""
 REMOVED = 0

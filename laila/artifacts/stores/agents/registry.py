@@ -63,7 +63,8 @@ def describe_agent(
     unknown = ("registered_at", "last_seen", "age", "expiry", "node", "host", "pid", "signed_by", "signer")
     description |= dict.fromkeys(unknown)
     if stored is not None:
-        registration, signed = asdict(stored.registration), stored.signed
+        registration = asdict(stored.registration)
+        signed = stored.signed
         description |= {name: registration[name] or None for name in ("expiry", "node", "host", "pid")}
         description |= {name: registration[name] for name in ("registered_at", "metadata")}
         description |= {"capabilities": list(registration["capabilities"])}
@@ -98,7 +99,8 @@ class AgentRegistry:
         signed = self._signatures.verify(record.data, path, untrusted_ok=untrusted_ok)
         if seen is not None and seen.signed == signed:
             return seen
-        registration, version = signed.record(Registration.parse, path), signed.version
+        registration = signed.record(Registration.parse, path)
+        version = signed.version
         refuse_case_clash(Path(path), agent_id, registration.agent_id)
         if version is None or (version.name, version.sequence) != (agent_id, registration.sequence):
             raise ArtifactCorrupt(f"{path} does not hold the registration of {agent_id!r}", path=path)
@@ -146,9 +148,11 @@ class AgentRegistry:
         expiries = [agent.expiry for agent in not_gone if ages[agent.agent_id] < agent.expiry]
         if expiries and self._clock.settle(max(expiries)):
             ages = self._ages(agents)
-        descriptions, wall = [], self._clock.wall()
+        descriptions = []
+        wall = self._clock.wall()
         for agent in agents:
-            registration, age = agent.registration, ages[agent.registration.agent_id]
+            registration = agent.registration
+            age = ages[agent.registration.agent_id]
             status = ACTIVE if age < registration.expiry else EXPIRED
             status = GONE if registration.status == GONE else status
             times = {"age": round(age, 3), "last_seen": iso(wall - age)}
@@ -267,7 +271,8 @@ class AgentRegistry:
 
     def require_available(self, before: SignedRegistration) -> None:
         """Raise Denied if this is the registration of a live agent with another key."""
-        registration, signed = before.registration, before.signed
+        registration = before.registration
+        signed = before.signed
         if signed.signer == self._signatures.own_key or registration.status != ACTIVE:
             return
         beat = self._storage.beats.read(registration.agent_id)

@@ -216,8 +216,10 @@ def _sign_cached(signer: Signer, _certificate: bytes | None, title: str, name: s
 
 
 def _verify(source: InputBuffer) -> SignedFile:
-    document, path = read(source), source.path
-    key, header = document.public_key, document.header
+    document = read(source)
+    path = source.path
+    key = document.public_key
+    header = document.header
     raise_for(Verification(document).content(), path, key)
     assert key is not None  # its signature was verified
     try:

@@ -152,7 +152,8 @@ class AgentSummary:
     def merge_overdue(self) -> None:
         """Merge the registrations that were pending at the last call, if the lock is free. Raises like `merge`."""
         pending = frozenset(self._markers())
-        old, self._pending_before = pending & self._pending_before, pending
+        old = pending & self._pending_before
+        self._pending_before = pending
         if old and (hold := self._files.try_lock("agent_states.maif", self._files.summary)):
             with hold:
                 if any(self._files.exists(self._files.pending / name) for name in old):

@@ -308,7 +308,9 @@ class ReplicatedStore(Closable):
         return verdict | {"digest": summary.digest, "lag": lag, "error": error or behind}
 
     def _watch(self, key: bytes, timeout: float) -> Iterator[Artifact]:
-        name, written, after = key.removeprefix(FILE).decode(), threading.Event(), None
+        name = key.removeprefix(FILE).decode()
+        written = threading.Event()
+        after = None
         deadline = time.monotonic() + timeout
         self._subscriptions.add(name, written.set, lambda names: self._client().follow(FILE, names))
         try:

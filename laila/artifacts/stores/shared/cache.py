@@ -53,7 +53,9 @@ _CHUNK = 16 << 20
 
 def _copy(source: int, directory: Path, stack: contextlib.ExitStack) -> tuple[Path, str]:
     """Copy an open file to a temporary one that `stack` removes. Return its path, and its hash without the footer."""
-    at, end, digest = 0, os.fstat(source).st_size - FOOTER, hashlib.sha256()
+    at = 0
+    end = os.fstat(source).st_size - FOOTER
+    digest = hashlib.sha256()
     action = f"copy into the cache {directory.parent} (if it is short of space, choose another local_cache)"
     with reported(action):
         copy = stack.enter_context(AtomicWrite(directory, private=True))
@@ -324,7 +326,8 @@ class Cache:
         copies = []
         for path in self._copies.iterdir():
             with contextlib.suppress(FileNotFoundError):  # evicted by another process meanwhile
-                status, digest = path.stat(), path.stem
+                status = path.stat()
+                digest = path.stem
                 used = status.st_mtime
                 with contextlib.suppress(FileNotFoundError):
                     used = (self._used / digest).stat().st_mtime

@@ -78,7 +78,8 @@ def renew(directory: Path, secrets: Sequence[str]) -> Renewed:
     trust.learn(certificates.read())
     keys: set[bytes] = set()
     unknown: set[str] = set()
-    files = untrusted = 0
+    files = 0
+    untrusted = 0
     with reported_unless_missing(f"read {directory}"):
         for path in _artifacts(directory):
             try:

@@ -84,7 +84,8 @@ class StoreLocks:
         from laila.locks.callers import Deadline
 
         Deadline(timeout)
-        self._directory, self._volume = directory, volume
+        self._directory = directory
+        self._volume = volume
         self._timeout = timeout
         if locks is None:
             self.service: LockService = FlockService(directory.root, node=node)
@@ -119,7 +120,8 @@ class StoreLocks:
                 with reported(f"take over {path}"):
                     undo.enter_context(staging)
                     await_current(path, directory.mount.fstype)
-                fence, current = self._offset() + hold.token, current_fence()
+                fence = self._offset() + hold.token
+                current = current_fence()
                 if fence <= current == seen:
                     fence = self.raise_offset(current, hold.token)
                 if fence > current:

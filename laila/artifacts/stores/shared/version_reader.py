@@ -127,7 +127,8 @@ class VersionReader:
 
     def _check_version(self, name: str, floor: HighWaterMark | None, loaded: Artifact | Head) -> None:
         """Raise RolledBack for a version below `floor`, and ArtifactCorrupt or BadName for one with another name."""
-        path, version = self._directory.artifact(name), loaded.version
+        path = self._directory.artifact(name)
+        version = loaded.version
         if version is not None and version.name != name:
             refuse_case_clash(path, name, version.name)
             raise ArtifactCorrupt(

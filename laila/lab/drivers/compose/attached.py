@@ -146,7 +146,8 @@ class RunningProject(AttachedContainers):
         }
 
     def find(self, name: str) -> Any | None:
-        project, service = project_of(self._topology).attach, service_of(self._topology, name)
+        project = project_of(self._topology).attach
+        service = service_of(self._topology, name)
         containers = containers_of(self._nodes.engine.client, project, service)
         if len(containers) > 1:
             raise LabError(
@@ -156,7 +157,8 @@ class RunningProject(AttachedContainers):
 
     def containers(self) -> dict[str, Any]:
         """Services that are not nodes are included. Further replicas have the names of their containers."""
-        by_node, client = super().containers(), self._nodes.engine.client
+        by_node = super().containers()
+        client = self._nodes.engine.client
         labels = [f"{PROJECT_LABEL}={project_of(self._topology).attach}", f"{ONE_OFF_LABEL}=False"]
         for container in client.containers.list(all=True, filters={"label": labels}, ignore_removed=True):
             if container not in by_node.values():
@@ -190,10 +192,8 @@ class AdoptedContainers(AttachedContainers):
         }
 
     def find(self, name: str) -> Any | None:
-        engine, container_id = (
-            self._nodes.engine,
-            self._driver.run.facts["containers"][service_of(self._topology, name)],
-        )
+        engine = self._nodes.engine
+        container_id = self._driver.run.facts["containers"][service_of(self._topology, name)]
         try:
             return engine.client.containers.get(container_id)
         except engine.errors.NotFound:

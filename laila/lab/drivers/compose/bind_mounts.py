@@ -218,9 +218,12 @@ class BindSources:
 
 def _directory(name: str, like: os.stat_result | None = None) -> tarfile.TarInfo:
     entry = tarfile.TarInfo(name)
-    entry.type, entry.mode = tarfile.DIRTYPE, 0o755
+    entry.type = tarfile.DIRTYPE
+    entry.mode = 0o755
     if like is not None:
-        entry.uid, entry.gid, entry.mode = like.st_uid, like.st_gid, stat.S_IMODE(like.st_mode)
+        entry.uid = like.st_uid
+        entry.gid = like.st_gid
+        entry.mode = stat.S_IMODE(like.st_mode)
     return entry
 
 

@@ -27,7 +27,8 @@ class CommandAccess(Capability):
     missing = "a command needs a compose file, as the topology itself or as `compose` in it"
 
     def __init__(self, project: ComposeProject, engine: RunEngine) -> None:
-        self._project, self._engine = project, engine
+        self._project = project
+        self._engine = engine
 
     @property
     def directory(self) -> Path:
@@ -126,10 +127,8 @@ class CommandAccess(Capability):
 
     def remove_one_offs(self) -> None:
         """Remove the containers of `docker compose run`, which outlive a command that is killed."""
-        api, labels = (
-            self._engine.client.api,
-            [f"{PROJECT_LABEL}={self._project.name}", f"{ONE_OFF_LABEL}=True"],
-        )
+        api = self._engine.client.api
+        labels = [f"{PROJECT_LABEL}={self._project.name}", f"{ONE_OFF_LABEL}=True"]
         for container in self._engine.request(
             "list containers", lambda: api.containers(all=True, filters={"label": labels})
         ):
@@ -151,9 +150,7 @@ class CommandAccess(Capability):
         return self._project.is_busy()
 
     def running_services(self) -> set[str]:
-        api, labels = (
-            self._engine.client.api,
-            [f"{PROJECT_LABEL}={self._project.name}", f"{ONE_OFF_LABEL}=False"],
-        )
+        api = self._engine.client.api
+        labels = [f"{PROJECT_LABEL}={self._project.name}", f"{ONE_OFF_LABEL}=False"]
         running = self._engine.request("list containers", lambda: api.containers(filters={"label": labels}))
         return {container["Labels"][SERVICE_LABEL] for container in running}

@@ -38,7 +38,8 @@ class DiskPlan:
 def name_volumes(table: Table, service: str, of_image: Iterable[str], labels: Mapping[str, str]) -> None:
     """Name the anonymous volumes of a service, and the paths that its image declares with VOLUME, in place."""
     settings = table["services"][service]
-    mounts, in_memory = settings["volumes"], settings.get("tmpfs") or ()
+    mounts = settings["volumes"]
+    in_memory = settings.get("tmpfs") or ()
     taken = {mount["target"].rstrip("/") for mount in mounts}
     taken |= {
         entry.partition(":")[0].rstrip("/")
@@ -75,7 +76,8 @@ def plan(table: Table, nodes: Mapping[str, tuple[str, str]]) -> DiskPlan:
             path for path, volume in written[service].items() if volume not in others and state in ("", path)
         ]
         if len(own) == 1:
-            disk_plan.disks[written[service][own[0]]], disk_plan.states[node] = node, own[0]
+            disk_plan.disks[written[service][own[0]]] = node
+            disk_plan.states[node] = own[0]
         elif own:
             disk_plan.why = (
                 f"{node} has volumes at {', '.join(own)}: set `state` in its [[nodes]] to one of them"

@@ -70,7 +70,8 @@ class ComposeDriver(Driver):
         self._project = ComposeProject(self, self._engine)
         self._source: ContainerSource
         if run.driver == attached.ADOPTED:
-            self.name, self._source = attached.ADOPTED, attached.AdoptedContainers(self._nodes)
+            self.name = attached.ADOPTED
+            self._source = attached.AdoptedContainers(self._nodes)
         elif topology.source.borrowed:
             self._source = attached.RunningProject(self._nodes)
         else:

@@ -27,7 +27,9 @@ PROJECT_LABEL = "com.docker.compose.project"
 SERVICE_LABEL = "com.docker.compose.service"
 NEEDS_LABEL = "com.docker.compose.depends_on"
 """Its value is `SERVICE:CONDITION:RESTART` for each dependency, joined by commas."""
-STARTED, HEALTHY, COMPLETED = "service_started", "service_healthy", "service_completed_successfully"
+STARTED = "service_started"
+HEALTHY = "service_healthy"
+COMPLETED = "service_completed_successfully"
 READ_TIMEOUT = 60.0
 CREATE_TIMEOUT = 900.0
 """Seconds that compose may take to create a project: it may have to pull and build images."""
@@ -159,7 +161,8 @@ def normalized(table: Table, *, keep_profiles: bool = False) -> Table:
 
     Every service has `environment` and `volumes`, and no `profiles`. Raises BadConfig.
     """
-    original, project = copy.deepcopy(table.get("services") or {}), table.get("name", "compose")
+    original = copy.deepcopy(table.get("services") or {})
+    project = table.get("name", "compose")
     containers = {
         definition["container_name"]: name
         for name, definition in original.items()
@@ -182,7 +185,8 @@ def normalized(table: Table, *, keep_profiles: bool = False) -> Table:
         if service.get("build") and not service.get("image"):
             service["image"] = f"{project}-{name}"  # compose's own default, so that the image is built once
         for number, replica in enumerate(replicas[name], 1):
-            services[replica] = instance = copy.deepcopy(service)
+            instance = copy.deepcopy(service)
+            services[replica] = instance
             _add_alias(instance, instance.pop("container_name", None) or f"{project}-{name}-{number}")
             if number > 1:
                 if replica in original:
@@ -213,11 +217,12 @@ def _refer_to_services(service: Table, containers: Mapping[str, str]) -> None:
     """
 
     def replaced(text: str, prefix: str) -> str:
-        kind, name, *rest = *text.split(":"), ""
+        kind, _, rest = text.partition(":")
+        name, *options = rest.split(":")
         if kind != "container" or name not in containers:
             return text
         service.setdefault("depends_on", {}).setdefault(containers[name], {"condition": STARTED})
-        return ":".join([prefix + containers[name], *rest[:-1]])
+        return ":".join([prefix + containers[name], *options])
 
     for key in service.keys() & {"network_mode", "pid", "ipc"}:
         service[key] = replaced(service[key], "service:")
@@ -284,7 +289,8 @@ def adapt(
         keep_ports: Leave fixed host ports unchanged.
     """
     adapted = copy.deepcopy(table)
-    adapted["name"], services = project, adapted["services"]
+    adapted["name"] = project
+    services = adapted["services"]
     publishing = {network_owner(services[name]) or name for name in nodes if publish}
     for name, service in services.items():
         service["labels"] = {**(service.get("labels") or {}), **labels, **nodes.get(name, {})}

@@ -20,7 +20,8 @@ POLL_INTERVAL = 0.2
 """Seconds between two inspections of the containers."""
 _RECHECK_DELAY = 1.0
 """Seconds to wait after a failed health check that the lab has asked podman to run."""
-_DEFAULT_INTERVAL, _DEFAULT_RETRIES = 30.0, 3
+_DEFAULT_INTERVAL = 30.0
+_DEFAULT_RETRIES = 3
 _UNITS = {"h": 3600, "m": 60, "s": 1, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns": 1e-9}
 _LOG_LINES = 200
 _NO_PROGRAM = re.compile(r"executable file not found|^/bin/(ba)?sh: .*not found$", re.MULTILINE)
@@ -37,7 +38,9 @@ def condition_met(
     check allows more. A `borrowed` container was running before the lab attached, so it is not a one-shot service.
     """
     state = container.attrs["State"]
-    status, code, health = state["Status"], state.get("ExitCode"), _health(container)
+    status = state["Status"]
+    code = state.get("ExitCode")
+    health = _health(container)
     exited = status in ("exited", "dead")
     if condition == STARTED or (condition == COMPLETED and exited and not code):
         return True
@@ -67,7 +70,8 @@ def _lacks_program(health: dict[str, Any]) -> bool:
 
 def _is_healthy(container: Any) -> bool:
     """A pause marks a container as unhealthy until its next check. If that is far off, its last result counts."""
-    check, health = container.attrs["Config"].get("Healthcheck") or {}, _health(container)
+    check = container.attrs["Config"].get("Healthcheck") or {}
+    health = _health(container)
     if health.get("Status") == "unhealthy" and not health.get("FailingStreak"):
         has_passed = (health.get("Log") or [{}])[-1].get("ExitCode") == 0
         return has_passed and (check.get("Interval") or math.inf) >= _DEFAULT_INTERVAL * 1e9
@@ -80,7 +84,8 @@ def health_check_timeout(container: Any) -> float:
     The engine counts no failures during `start_period`, and reports a paused container as unhealthy until its next
     check. The defaults are those of the Dockerfile reference: 3 retries, and 30 s for the interval and the timeout.
     """
-    check, health = container.attrs["Config"].get("Healthcheck") or {}, _health(container)
+    check = container.attrs["Config"].get("Healthcheck") or {}
+    health = _health(container)
     retries = check.get("Retries") or _DEFAULT_RETRIES
     undecided = health.get("Status") in _NOT_HEALTHY and health.get("FailingStreak", 0) < retries
     if not undecided or container.attrs["State"]["Status"] != "running":

@@ -45,7 +45,8 @@ class OwnedServices(ContainerSource):
         self._project = project
         self._nodes = nodes
         self._engine = nodes.engine
-        self._topology = topology = nodes.driver.topology
+        topology = nodes.driver.topology
+        self._topology = topology
         self._node_names = {service_of(topology, name): name for name in topology.names}
         """For each service that is a node, its node."""
         self._unstarted: list[str] = []
@@ -111,7 +112,8 @@ class OwnedServices(ContainerSource):
 
     def wait_ready(self, name: str, timeout: float) -> None:
         """A node that exits during the wait is restarted if its policy says so."""
-        began, service = time.monotonic(), service_of(self._topology, name)
+        began = time.monotonic()
+        service = service_of(self._topology, name)
         is_first = name not in self._were_ready
         try:
             while not self._has_finished(name) and not self._condition_met(service, HEALTHY, began, timeout):
@@ -231,7 +233,8 @@ class OwnedServices(ContainerSource):
         if other in self._unstarted:
             return False
         dependency = self._depends_on(service)[other]
-        condition, required = dependency.get("condition", STARTED), dependency.get("required", True)
+        condition = dependency.get("condition", STARTED)
+        required = dependency.get("required", True)
         timeout = COMPLETION_TIMEOUT if condition == COMPLETED else READY_TIMEOUT if required else 0.0
         since = waiting_since.setdefault(other, time.monotonic())
         try:
@@ -246,7 +249,8 @@ class OwnedServices(ContainerSource):
 
         Restarts continue while another service's health check allows more time, because the node may depend on it.
         """
-        name, waited = self._node_names.get(service), time.monotonic() - since
+        name = self._node_names.get(service)
+        waited = time.monotonic() - since
         container = self._project.container(service)
         if condition == HEALTHY:
             health.run_health_check(container)

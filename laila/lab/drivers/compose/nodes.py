@@ -127,7 +127,8 @@ class NodeServices:
         table["services"][service_of(self._topology, node.name)] = service
 
     def _configure(self, table: Table, node: NodeSpec) -> None:
-        topology, service = self._topology, table["services"][service_of(self._topology, node.name)]
+        topology = self._topology
+        service = table["services"][service_of(self._topology, node.name)]
         layout = launch.Layout(FILES_DIR, lambda peer: peer_address(topology, peer))
         if node.command:
             service["entrypoint"] = [_literal(word) for word in launch.command(topology, node.name, layout)]

@@ -83,7 +83,8 @@ def host_reference(table: Table, directory: str, engine_host: str = "") -> str:
     """
     if not (ports := {number for port in fixed_ports(table) for number in port.numbers}):
         return ""
-    own, searched = _own_names(table), set[Path]()
+    own = _own_names(table)
+    searched = set[Path]()
     for name, service in table["services"].items():
         if service.get("network_mode") == "host":
             return f"{name} uses the host's network"

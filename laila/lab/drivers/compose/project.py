@@ -87,7 +87,8 @@ class ComposeProject:
 
     def _create_containers(self, table: Table) -> None:
         """A campaign judges the code, so its images are built again: one that exists may be older than its sources."""
-        action, preparation = f"create the project {self.name}", self._topology.preparation
+        action = f"create the project {self.name}"
+        preparation = self._topology.preparation
         if preparation.relayed and not preparation.is_built:
             try:
                 self.run(action, ["create", "--build"], compose_file.CREATE_TIMEOUT)
@@ -223,7 +224,8 @@ class ComposeProject:
 
     def _missing_images(self, table: Table) -> list[str]:
         """The images that the engine does not have. The error of a failed pull may name only a registry."""
-        missing, errors = [], self._engine.errors
+        missing = []
+        errors = self._engine.errors
         for image in sorted(
             {service["image"] for service in table["services"].values() if service.get("image")}
         ):
@@ -256,7 +258,8 @@ class ComposeProject:
 
     def _adapted_table(self) -> Table:
         """Read the compose files, and adapt them to this run."""
-        topology, engine = self._topology, self._engine
+        topology = self._topology
+        engine = self._engine
         nodes = NodeServices(topology, self._driver.run.path / "files")
         table = nodes.apply(read_services(compose_files(topology), topology, nodes.variables()))
         if project_of(topology).files:
@@ -326,7 +329,8 @@ class ComposeProject:
 
     def _add_disks(self, table: Table, names: Mapping[str, str]) -> None:
         """Put each volume that a node may write to on its own disk, if the topology asks for disks."""
-        topology, engine = self._topology, self._engine
+        topology = self._topology
+        engine = self._engine
         if not topology.state_mib:
             return
         for service in names:
@@ -362,7 +366,8 @@ class ComposeProject:
             return
         table["volumes"][_CLOCKS] = {"name": volume, "external": True}
         for service, name in names.items():
-            settings, environment = table["services"][service], self._engine.clock_environment(name)
+            settings = table["services"][service]
+            environment = self._engine.clock_environment(name)
             if preloaded := settings["environment"].get(_PRELOAD):
                 environment = {**environment, _PRELOAD: f"{environment[_PRELOAD]}:{preloaded}"}
             settings["environment"] |= environment

@@ -51,7 +51,8 @@ def container_capabilities(
     restart_by_policy: Callable[[str], bool] = lambda name: False,
 ) -> Capabilities:
     """Return all capabilities of these containers. The two functions implement the methods of the same names."""
-    agents, state_disks = ContainerAgents(nodes), ContainerStateDisks(nodes)
+    agents = ContainerAgents(nodes)
+    state_disks = ContainerStateDisks(nodes)
     return {
         Pausing: ContainerPausing(nodes),
         Restarts: ContainerRestarts(nodes, restart_by_policy),
@@ -242,7 +243,8 @@ class ContainerAddressChanges(AddressChanges):
     """An engine gives a container the lowest free address, and takes a chosen one only in a configured subnet."""
 
     def __init__(self, nodes: NodeContainers, launcher: AgentLauncher) -> None:
-        self._nodes, self._launcher = nodes, launcher
+        self._nodes = nodes
+        self._launcher = launcher
 
     def why_unusable(self) -> str:
         if self._nodes.driver.borrowed:
@@ -318,7 +320,8 @@ class ContainerStateDisks(StateDisks):
         self._nodes = nodes
 
     def why_unusable(self) -> str:
-        run, topology = self._nodes.driver.run, self._nodes.driver.topology
+        run = self._nodes.driver.run
+        topology = self._nodes.driver.topology
         if disks.pending(run, topology) and self._nodes.engine.remote_reason:
             return self._nodes.engine.remote_reason
         return disks.no_disks_reason(run, topology)

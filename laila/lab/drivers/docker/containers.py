@@ -49,7 +49,8 @@ class ContainerProgram(Program):
         environment: Mapping[str, str] | None = None,
     ) -> None:
         super().__init__()
-        self._api, self._stdin = api, stdin
+        self._api = api
+        self._stdin = stdin
         options = {"stdout": True, "stderr": True, "environment": dict(environment or {})}
         self._id: str = api.exec_create(container, list(argv), stdin=stdin, user=user, **options)["Id"]
         self._raw: Any = api.exec_start(self._id, socket=True)

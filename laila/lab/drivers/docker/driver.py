@@ -59,7 +59,8 @@ class DockerDriver(Driver):
         self._capabilities[Clients] = ProgramClients(
             self, self._local_clients, ContainerClientLauncher(self._nodes)
         )
-        self._capabilities[SdkOutput] = self._sdk_volume = SdkVolume(self._engine)
+        self._sdk_volume = SdkVolume(self._engine)
+        self._capabilities[SdkOutput] = self._sdk_volume
 
     # -- the run
 
@@ -156,7 +157,8 @@ class DockerDriver(Driver):
 
     def _prepare_state(self, names: Sequence[str]) -> None:
         """Create a volume for each node's state. With a size limit it is a disk, or a tmpfs if that is impossible."""
-        engine, size = self._engine, self.topology.state_mib
+        engine = self._engine
+        size = self.topology.state_mib
         if not size:
             for name in names:
                 engine.create_volume(f"state-{name}")
@@ -177,7 +179,8 @@ class DockerDriver(Driver):
 
     def _keep_mounted(self, volumes: Sequence[str]) -> None:
         """Start a container that keeps tmpfs volumes mounted, so that they keep their data while a node is down."""
-        engine, action = self._engine, "keep the nodes' state mounted"
+        engine = self._engine
+        action = "keep the nodes' state mounted"
         keeper = engine.request(action, lambda: engine.client.containers.create(
             self.topology.image, entrypoint=["sleep", "infinity"], command=[], labels=engine.labels(),
             name=engine.name("state.keeper"), network_mode="none", read_only=True, cap_drop=["ALL"],
@@ -186,7 +189,8 @@ class DockerDriver(Driver):
         engine.request(action, keeper.start)
 
     def _prepare_volume(self, spec: VolumeSpec) -> None:
-        create, suffix = self._engine.create_volume, f"volume-{spec.name}"
+        create = self._engine.create_volume
+        suffix = f"volume-{spec.name}"
         if spec.read_only_of:
             create(suffix)  # a mount point, for nodes that mount the volume themselves
         elif spec.size_mib:  # in memory, because no engine can limit the size of a volume on its disk
@@ -204,7 +208,8 @@ class DockerDriver(Driver):
 
     def _fill(self, volume: str, archive: bytes, at: str = "/mnt/fill") -> None:
         """Unpack an archive while a volume is at /mnt/fill, through a container that is never started."""
-        engine, action = self._engine, f"fill volume {volume}"
+        engine = self._engine
+        action = f"fill volume {volume}"
         helper = engine.request(action, lambda: engine.client.containers.create(
             self.topology.image, labels=engine.labels(), volumes={volume: {"bind": "/mnt/fill", "mode": "rw"}},
             network_mode="none",
@@ -223,8 +228,10 @@ class DockerDriver(Driver):
             return None
 
     def _create(self, name: str) -> Any:
-        engine, limits = self._engine, self.topology.resources
-        network, types = engine.name("network"), importlib.import_module("docker.types")
+        engine = self._engine
+        limits = self.topology.resources
+        network = engine.name("network")
+        types = importlib.import_module("docker.types")
         return engine.client.containers.create(
             self.topology.image_of(name),
             name=engine.name(name),
@@ -257,7 +264,8 @@ class DockerDriver(Driver):
 
     def _mounts(self, name: str) -> list[str]:
         """The volumes of a node's container, each as `VOLUME:PATH:MODE`."""
-        named, node = self._engine.name, self.topology.node(name)
+        named = self._engine.name
+        node = self.topology.node(name)
         mounts = [f"{named(f'state-{name}')}:{launch.container_state(node)}:rw"]
         mounts.append(f"{self._sdk_volume.name}:{SDK_DIR}:rw")
         if node.files:
@@ -300,7 +308,9 @@ def _pack(files: Mapping[str, launch.NodeFile], uid: int) -> bytes:
     with tarfile.open(fileobj=buffer, mode="w") as archive:
         for name, file in files.items():
             info = tarfile.TarInfo(name)
-            info.size, info.uid, info.gid = len(file.data), uid, uid
+            info.size = len(file.data)
+            info.uid = uid
+            info.gid = uid
             info.mode = (0o555 if file.executable else 0o444) & (0o700 if uid else 0o777)
             archive.addfile(info, io.BytesIO(file.data))
     return buffer.getvalue()

@@ -54,7 +54,8 @@ class EngineEndpoint:
     @classmethod
     def _of_context(cls, contexts: Path, name: str) -> EngineEndpoint:
         key = hashlib.sha256(os.fsencode(name)).hexdigest()
-        file, tls = contexts / "meta" / key / "meta.json", contexts / "tls" / key / "docker"
+        file = contexts / "meta" / key / "meta.json"
+        tls = contexts / "tls" / key / "docker"
         if not (host := _read(file, "Endpoints", "docker", "Host")):
             raise LabError(f"the docker context {name!r} is not in {contexts}; {_REMEDY}")
         verify = not _read(file, "Endpoints", "docker", "SkipTLSVerify")

@@ -53,7 +53,8 @@ def _client(docker: Any, endpoint: EngineEndpoint, timeout: int) -> Any:
     # With a version the SDK sends no request yet.
     host = DEFAULT_HOST if endpoint.over_ssh else endpoint.host  # the adapter below replaces that socket
     client = docker.DockerClient(host, tls=tls, timeout=timeout, version="1.41")
-    client.endpoint, api = endpoint, client.api
+    client.endpoint = endpoint
+    api = client.api
     if endpoint.over_ssh:
         from laila.lab.drivers.docker.ssh_engine import SshAdapter  # it imports the SDK
 
@@ -69,7 +70,8 @@ def _client(docker: Any, endpoint: EngineEndpoint, timeout: int) -> Any:
         raise
     api._version = version["ApiVersion"]
     # Docker starts several programs to answer either request, and what the lab reads from them does not change.
-    client.version, client.info = lambda: version, cache(client.info)
+    client.version = lambda: version
+    client.info = cache(client.info)
     return client
 
 
@@ -210,7 +212,8 @@ def labels_of(kind: str, resource: Any) -> dict[str, str]:
 def tar_of(name: str, data: bytes | None, mode: int, uid: int) -> bytes:
     """Return an archive with one file that belongs to `uid`, or with one directory if `data` is None."""
     info = tarfile.TarInfo(name)
-    info.uid = info.gid = uid
+    info.uid = uid
+    info.gid = uid
     info.mode = mode
     if data is None:
         info.type = tarfile.DIRTYPE
@@ -219,7 +222,8 @@ def tar_of(name: str, data: bytes | None, mode: int, uid: int) -> bytes:
 
 def archive(info: tarfile.TarInfo, data: bytes) -> bytes:
     """An archive with one entry."""
-    info.size, info.mtime = len(data), int(time.time())
+    info.size = len(data)
+    info.mtime = int(time.time())
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as packed:
         packed.addfile(info, io.BytesIO(data))

@@ -146,7 +146,8 @@ class AgentLauncher:
 
     def _side_container(self, node: str, container: Any) -> Any:
         """Return the running side container of a node. It is replaced after a restart gives the node a new network."""
-        side_name, started = self._engine.name(f"agent-{node}"), str(container.attrs["State"]["StartedAt"])
+        side_name = self._engine.name(f"agent-{node}")
+        started = str(container.attrs["State"]["StartedAt"])
         matches = self._client.containers.list(all=True, filters={"name": f"^/?{side_name}$"})
         for old in matches:
             if old.labels.get(AGENT_LABEL) == started and old.status == "running":

@@ -30,7 +30,8 @@ def _write_context(context: Path) -> Sequence[str]:
 
 def _copy_host_iptables(target: Path) -> None:
     """Copy the program, its extensions, their libraries and the loader, if this machine has them."""
-    program, ldd = find_program("iptables", "iptables-nft", "iptables-legacy"), find_program("ldd")
+    program = find_program("iptables", "iptables-nft", "iptables-legacy")
+    ldd = find_program("ldd")
     if not program or not ldd:
         return
 

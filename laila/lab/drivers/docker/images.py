@@ -70,7 +70,8 @@ class ImageBuilder:
         """
         if shutil.which("docker") is None:
             raise LabError(f"cannot build the image {recipe.name}: install the `docker` command, with buildx")
-        previous, started = find_image(self._client, recipe.name), time.monotonic()
+        previous = find_image(self._client, recipe.name)
+        started = time.monotonic()
         try:
             self._build(recipe, options)
         except (LabError, OSError) as error:  # the SDK's errors are OSErrors
@@ -185,7 +186,8 @@ def _follow(process: subprocess.Popen[bytes], log: Path) -> str:
 def _build_lock(image: str) -> Iterator[None]:
     """Wait for this user's other builds of an image. This only saves work: concurrent builds give the same image."""
     with (run_registry.home() / f"{_repository(image)}.lock").open("w") as file:
-        deadline, announced = time.monotonic() + TIMEOUT, False
+        deadline = time.monotonic() + TIMEOUT
+        announced = False
         while time.monotonic() < deadline:
             with suppress(BlockingIOError):
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -113,7 +113,8 @@ class JobContainer:
         return self._client.containers.get(owner) if kind == "container" else container
 
     def _join(self, container: Any, endpoint: dict[str, Any]) -> None:
-        api, network = self._client.api, endpoint["NetworkID"]
+        api = self._client.api
+        network = endpoint["NetworkID"]
         # From Docker 28 on, the low priority keeps the job's default route, and the names of its own services.
         settings: dict[str, Any] = {"GwPriority": -100}
         if (endpoint.get("IPAMConfig") or {}).get("IPv4Address"):

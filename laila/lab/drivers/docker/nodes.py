@@ -132,7 +132,8 @@ class NodeContainers:
         if self.state(name) is NodeState.PAUSED:
             self.resume(name)
         require_state(self.driver, name, NodeState.RUNNING, "stop")
-        container, seconds = self.get(name), max(1, round(grace))
+        container = self.get(name)
+        seconds = max(1, round(grace))
         if stop_with is None:
             self.engine.request(f"stop {name}", lambda: container.stop(timeout=seconds))
         else:
@@ -183,7 +184,8 @@ class NodeContainers:
         return self._addresses.get(name, port, look_up)
 
     def _resolve(self, name: str, port: int) -> str:
-        container, engine = self.get(name), self.engine
+        container = self.get(name)
+        engine = self.engine
         if engine.job is not None and port:
             return format_address(self.connect_job(name), port)
         if not engine.remote_reason or not port:
@@ -252,7 +254,8 @@ class ContainerFiles(Files):
         return self._state_path(name)
 
     def read(self, name: str, path: str) -> bytes:
-        target, container = self._absolute(name, path), self._nodes.get(name)
+        target = self._absolute(name, path)
+        container = self._nodes.get(name)
         _, data = self._engine.request(f"read {path} of {name}", lambda: containers.fetch(container, target))
         if data is None:
             raise LabError(f"cannot read {path} of {name}: it is not a file")
@@ -260,7 +263,8 @@ class ContainerFiles(Files):
 
     def write(self, name: str, path: str, data: bytes) -> None:
         """An existing file keeps its owner and mode. A new file belongs to the topology's `user`, if it has one."""
-        target, container = self._absolute(name, path), self._nodes.get(name)
+        target = self._absolute(name, path)
+        container = self._nodes.get(name)
         parent, _, file = target.rpartition("/")
 
         def put() -> None:
@@ -269,20 +273,24 @@ class ContainerFiles(Files):
             except self._engine.errors.NotFound:
                 info = tarfile.TarInfo(file)
                 if uid := self._driver.topology.user:
-                    info.uid, info.gid, info.mode = uid, uid, 0o600
+                    info.uid = uid
+                    info.gid = uid
+                    info.mode = 0o600
             container.put_archive(parent, archive(info, data))
 
         self._engine.request(f"write {path} of {name}", put)
 
     def exec_offline(self, name: str, argv: Sequence[str], *, timeout: float = 30.0) -> Output:
         """The program runs in a temporary container with the node's image and volumes."""
-        container, directory = self._nodes.get(name), self.state_path(name)
+        container = self._nodes.get(name)
+        directory = self.state_path(name)
         if not containers.on_volume(container, directory):
             raise LabError(
                 f"{directory} of {name} is not on a volume, so it can be changed only while the node runs; "
                 "mount one there"
             )
-        engine, user = self._engine, self._nodes.user(name)
+        engine = self._engine
+        user = self._nodes.user(name)
         run = partial(
             containers.run_on_volumes, engine.client, container, argv, timeout, user, engine.labels()
         )

@@ -60,7 +60,8 @@ class SdkVolume(SdkOutput):
             with suppress(OSError):  # usually only root may enter the engine's directory
                 directory.mkdir()
                 directory.chmod(0o777)
-                self.local, self._read_files = True, partial(_read_directory, directory, self._services)
+                self.local = True
+                self._read_files = partial(_read_directory, directory, self._services)
                 return
         # It never starts. Copying from a service would lock its container, and mount its disks while it is down.
         reader = engine.client.containers.create(
@@ -128,7 +129,8 @@ class AttachedSdkOutput(SdkOutput):
 
 def _read_directory(directory: Path, names: Collection[str]) -> dict[str, bytes]:
     """Read the regular files with these names. Containers write here, so this follows no links."""
-    files, flags = {}, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+    files = {}
+    flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
     with ExitStack() as stack:
         parent = os.open(directory, flags | os.O_DIRECTORY)
         stack.callback(os.close, parent)

@@ -61,7 +61,8 @@ class PodPackets(Packets):
         return tuple(sorted(ports))
 
     def service_ports(self, name: str) -> tuple[tuple[str, int], ...]:
-        pod, ports = self._pods.get(name), set()
+        pod = self._pods.get(name)
+        ports = set()
         numbers = {
             port.name: port.container_port
             for container in pod.spec.containers
@@ -111,9 +112,12 @@ class PodAgents(Agents):
     def open(self, name: str) -> LineChannel:
         if self._clients and name == self._test_name:
             pod = self._clients.get()
-            helper, ips = self._machines.on(pod.spec.node_name), pod_status.ips(pod)
+            helper = self._machines.on(pod.spec.node_name)
+            ips = pod_status.ips(pod)
         else:
-            helper, pod, ips = self._machines.of(name), self._pods.get(name), self._pods.ips(name)
+            helper = self._machines.of(name)
+            pod = self._pods.get(name)
+            ips = self._pods.ips(name)
         if pod.spec.host_network:
             raise LabError(_HOST_NETWORK.format(name=name))
         argv = [

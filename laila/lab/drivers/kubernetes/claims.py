@@ -28,7 +28,8 @@ class NamespaceClaims(VolumeClaims):
         self._core = pods.cluster.core
 
     def of(self, name: str) -> list[VolumeClaim]:
-        pod, claims = self._pods.get(name), []
+        pod = self._pods.get(name)
+        claims = []
         for volume, claim_name in _mounted(pod).items():
             if (stored := self._read(claim_name)) is None:
                 continue

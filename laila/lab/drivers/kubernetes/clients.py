@@ -69,7 +69,8 @@ class ClientPod(Clients):
         return pod
 
     def open(self, name: str, number: int = 0) -> LineChannel:
-        pod, dns_name = self.ensure(), self._pods.dns_name(name)
+        pod = self.ensure()
+        dns_name = self._pods.dns_name(name)
         host = dns_name or self._pods.ips(name)[0]
         address = format_address(host, self._spec.port or self._topology.node(name).port)
         argv, environment = client_command(self._spec, name, number, address, f"{DIRECTORY}/files")
@@ -94,7 +95,8 @@ class ClientPod(Clients):
                 self._pods.cluster.in_background(channel.close, 0.5)
 
     def _create(self) -> None:
-        pod, user = self._helpers.template(_PURPOSE, self._spec.image), self._topology.user or _NOBODY
+        pod = self._helpers.template(_PURPOSE, self._spec.image)
+        user = self._topology.user or _NOBODY
         pod["metadata"]["labels"] |= self._spec.labels
         # These may be the labels of an application, whose Service must not send its requests here.
         pod["spec"]["readinessGates"] = [{"conditionType": "laila.lab/never"}]

@@ -28,10 +28,13 @@ _REMEDY = (
 CONTEXT = "LAILA_LAB_CONTEXT"
 Permission = tuple[str, str, str]
 """A verb, an API group and a resource."""
-_STDIN, _STATUS, _CLOSE = 0, 3, 255
+_STDIN = 0
+_STATUS = 3
+_CLOSE = 255
 CLOSE_OPCODE = 8
 """The opcode of a websocket's close frame."""
-_V5, _V4 = "v5.channel.k8s.io", "v4.channel.k8s.io"
+_V5 = "v5.channel.k8s.io"
+_V4 = "v4.channel.k8s.io"
 _BLOCK = 32768
 _CLOSE_TIMEOUT = 10.0
 _CONNECT_TIMEOUT = 20.0

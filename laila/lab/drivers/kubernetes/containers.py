@@ -75,7 +75,8 @@ class PodContainers(Restarts):
         if hold is None or hold.code is None:
             self._wait_until_running(name, START_TIMEOUT)
             return
-        pod, cluster = self._pods.get(name), self._pods.cluster
+        pod = self._pods.get(name)
+        cluster = self._pods.cluster
         replace = self._should_replace(name, pod)
         self._release(name, hold)
         if replace:
@@ -159,7 +160,8 @@ class PodContainers(Restarts):
             (self._directory / f"{hold.container}.hold").unlink(missing_ok=True)
 
     def _hold(self, name: str, action: str, grace: float = 0.0) -> Any:
-        helper, container = self._machines.of(name), self._pods.container_id(name)
+        helper = self._machines.of(name)
+        container = self._pods.container_id(name)
         argv = [*PROCESS_AGENT, action, container, str(grace)]
         try:
             code = json.loads(self._helpers.run(helper, argv, f"{action} {name}", grace + 60))

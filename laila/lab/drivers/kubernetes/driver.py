@@ -126,13 +126,15 @@ class KubernetesDriver(Driver):
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
-        spec, client = spec_of(self.topology), self.topology.client
+        spec = spec_of(self.topology)
+        client = self.topology.client
         self.cluster = Cluster(
             run.facts.get("context") or spec.context, run.facts.get("kubeconfig") or spec.kubeconfig
         )
         self.namespace = spec.attach or spec.namespace or default_name(run.run_id)
         self.borrowed = bool(spec.attach)
-        self.pods = pods = NodePods(self, self.cluster, self.namespace)
+        pods = NodePods(self, self.cluster, self.namespace)
+        self.pods = pods
         self._own_namespace = RunNamespace(self, self.cluster, self.namespace)
         self._logs = PodLogs(self, pods)
         self._sdk_output = PodSdkOutput(self, pods)

@@ -92,7 +92,8 @@ class HelperPods:
 
     def _required_limits(self) -> dict[str, str]:
         """Return the limits that a quota demands, and for which the namespace has no default."""
-        cluster, namespace = self._cluster, self._pods.namespace
+        cluster = self._cluster
+        namespace = self._pods.namespace
         if self._pods.denied([("list", "", "resourcequotas"), ("list", "", "limitranges")]):
             return {}
         quotas = cluster.request("list quotas", cluster.core.list_namespaced_resource_quota, namespace)
@@ -145,9 +146,11 @@ class HelperPods:
             return self._in_use[purpose]
 
     def _take_into_use(self, pod: Any, files: Mapping[str, bytes]) -> None:
-        name, namespace = pod.metadata.name, self._pods.namespace
+        name = pod.metadata.name
+        namespace = self._pods.namespace
         self._pods.cluster.in_background(self._send_heartbeats, name)
-        job, no_deadline = pod.metadata.owner_references[0].name, {"spec": {"activeDeadlineSeconds": None}}
+        job = pod.metadata.owner_references[0].name
+        no_deadline = {"spec": {"activeDeadlineSeconds": None}}
         self._cluster.request(
             "keep a helper", self._cluster.batch.patch_namespaced_job, job, namespace, no_deadline
         )
@@ -188,7 +191,8 @@ class HelperPods:
     def _jobs(self) -> list[str]:
         if not self._driver.run.facts.get("helpers"):  # the user need not be allowed to list Jobs
             return []
-        request, selector = self._cluster.batch.list_namespaced_job, f"{RUN_LABEL}={self._driver.run.run_id}"
+        request = self._cluster.batch.list_namespaced_job
+        selector = f"{RUN_LABEL}={self._driver.run.run_id}"
         jobs = self._cluster.request(
             "list its helpers", request, self._pods.namespace, label_selector=selector
         )

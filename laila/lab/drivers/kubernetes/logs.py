@@ -72,7 +72,8 @@ class PodLogs:
     def _follow(self, name: str, container: str) -> None:
         # After any error of the client or its transport, the next change of a pod opens the stream again.
         with contextlib.suppress(Exception), self._file(name).open("ab", buffering=0) as file:
-            self._streams[container] = response = self._open(name, follow=True)
+            response = self._open(name, follow=True)
+            self._streams[container] = response
             with contextlib.closing(response):
                 for line in () if self._closed else response:
                     file.write(line.removesuffix(b"\n") + b"\n")

@@ -75,7 +75,8 @@ class MachineHelpers:
 
     def _refusal(self) -> str:
         """Ask for a helper in a dry run, because the cluster's defaults and webhooks decide too, not only labels."""
-        pod, create = self._template(""), self._cluster.core.create_namespaced_pod
+        pod = self._template("")
+        create = self._cluster.core.create_namespaced_pod
         pod["metadata"]["generateName"] = "laila-lab-"
         try:
             self._cluster.request("admit a helper", create, self._pods.namespace, pod, dry_run="All")
@@ -165,7 +166,8 @@ class MachineHelpers:
 
         Each new policy selects the same pods and directions as an existing one, so it isolates no further pod.
         """
-        cluster, namespace = self._cluster, self._pods.namespace
+        cluster = self._cluster
+        namespace = self._pods.namespace
         ports = [
             {"protocol": protocol, "port": PROBE_PORTS[0], "endPort": PROBE_PORTS[-1]}
             for protocol in ("TCP", "UDP")

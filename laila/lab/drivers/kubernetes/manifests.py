@@ -38,7 +38,8 @@ class ClusterTools:
         """Return the program's output. `file` is the content of a last option `-f`. Raises LabError."""
         if shutil.which(program) is None:
             raise LabError(f"the program `{program}` was not found: install it, or `attach` to a namespace")
-        argv, command = [program, *arguments], f"`{program} {arguments[0]}`"
+        argv = [program, *arguments]
+        command = f"`{program} {arguments[0]}`"
         if self._context:
             argv += ["--kube-context" if program == "helm" else "--context", self._context]
         with tempfile.NamedTemporaryFile("w", encoding="utf-8") as temporary:
@@ -93,7 +94,8 @@ class ClusterTools:
             raise BadConfig(
                 str(error).replace("`kubectl patch` failed", "kubectl cannot read the manifests")
             ) from error
-        documents, decoder = [], json.JSONDecoder()
+        documents = []
+        decoder = json.JSONDecoder()
         while text := text.lstrip():
             document, end = decoder.raw_decode(text)
             documents.append(document)
@@ -150,7 +152,8 @@ def select_nodes(spec: KubernetesSpec, objects: Sequence[Object]) -> tuple[NodeS
 
 
 def _replicas(workload: Object, container: str) -> Iterator[NodeSpec]:
-    name, spec = workload["metadata"]["name"], workload["spec"]
+    name = workload["metadata"]["name"]
+    spec = workload["spec"]
     containers = {container["name"]: container for container in spec["template"]["spec"]["containers"]}
     annotations = spec["template"]["metadata"].get("annotations") or {}
     container = container or annotations.get(DEFAULT_CONTAINER) or next(iter(containers), "")

@@ -42,7 +42,8 @@ def run_labels(run: run_registry.Run) -> dict[str, str]:
 def labelled_runs(namespaces: Iterable[Mapping[str, Any]], home: str) -> Iterator[tuple[str, str, str]]:
     """Yield (run id, mode, controller) for the namespaces of this registry, given the metadata of all namespaces."""
     for namespace in namespaces:
-        labels, annotations = namespace.get("labels", {}), namespace.get("annotations", {})
+        labels = namespace.get("labels", {})
+        annotations = namespace.get("annotations", {})
         run_id = labels.get(RUN_LABEL, "")
         if run_id and namespace["name"] == default_name(run_id) and annotations.get(HOME) == home:
             yield run_id, labels.get(MODE_LABEL, ""), annotations.get(CONTROLLER, "")
@@ -60,7 +61,8 @@ class RunNamespace:
 
     def install(self) -> None:
         """Create the namespace, the Secrets, the manifests and the release. Waits only for the chart's hooks."""
-        spec, tools = self._spec, self._tools
+        spec = self._spec
+        tools = self._tools
         plain = tools.plain_objects(spec)
         manifests.move(plain, self._name)
         of_chart = self._chart_objects() if spec.chart else []
@@ -98,7 +100,9 @@ class RunNamespace:
         return objects
 
     def _create(self, labels: Mapping[str, str], annotations: Mapping[str, str]) -> None:
-        run, cluster, level = self._driver.run, self._cluster, self._spec.pod_security
+        run = self._driver.run
+        cluster = self._cluster
+        level = self._spec.pod_security
         metadata = {
             "name": self._name,
             "labels": {**labels, **run_labels(run), **({ENFORCE: level} if level else {})},
@@ -118,9 +122,11 @@ class RunNamespace:
             ) from error
 
     def _create_secrets(self) -> None:
-        contents, create = launch.RunFiles(), self._cluster.core.create_namespaced_secret
+        contents = launch.RunFiles()
+        create = self._cluster.core.create_namespaced_secret
         for name, files in self._spec.secrets.items():
-            read, data = contents.read(files, f"the Secret {name}"), {}
+            read = contents.read(files, f"the Secret {name}")
+            data = {}
             for file in files:  # a token may become an environment variable, so it gets no newline
                 value = read[file.name].data
                 data[file.name] = base64.b64encode(value.strip() if file.random else value).decode()
@@ -212,7 +218,8 @@ class RunNamespace:
 
     def _end_pods(self) -> None:
         """Delete the pods without their grace periods, which can be hours, and for which a namespace would wait."""
-        cluster, core = self._cluster, self._cluster.core
+        cluster = self._cluster
+        core = self._cluster.core
         quota = {"metadata": {"generateName": "laila-lab-"}, "spec": {"hard": {"pods": "0"}}}
         cluster.request("forbid new pods", core.create_namespaced_resource_quota, self._name, quota)
 

@@ -103,9 +103,13 @@ class PodPlacement(Pods):
 
     def status(self, workload: str) -> WorkloadStatus:
         spec = self._call("read", workload).spec
-        on_delete, held, first_ordinal, prefixes = False, 0, 0, []
+        on_delete = False
+        held = 0
+        first_ordinal = 0
+        prefixes = []
         if workload.startswith("statefulset/"):
-            strategy, name = spec.update_strategy, workload.partition("/")[2]
+            strategy = spec.update_strategy
+            name = workload.partition("/")[2]
             on_delete = strategy.type == "OnDelete"
             held = (strategy.rolling_update and strategy.rolling_update.partition) or 0
             first_ordinal = (spec.ordinals and spec.ordinals.start) or 0

@@ -57,7 +57,8 @@ class NodePods:
         self._watch: Any = None
         self._outage: tuple[float, LabError] | None = None
         self._lock = threading.RLock()
-        self._closed, self._ended = threading.Event(), threading.Event()
+        self._closed = threading.Event()
+        self._ended = threading.Event()
 
     def all(self) -> list[Any]:
         """Return every pod of the namespace, oldest first."""
@@ -111,7 +112,8 @@ class NodePods:
 
     def dns_name(self, name: str) -> str:
         """Return the name that every pod of this node has in the namespace; empty if there is none."""
-        spec, read = self.get(name).spec, self.cluster.core.read_namespaced_service
+        spec = self.get(name).spec
+        read = self.cluster.core.read_namespaced_service
         if not (self._topology.node(name).workload.startswith("statefulset/") and spec.subdomain):
             return ""
         service = self.cluster.find("find a Service", read, spec.subdomain, self.namespace)
@@ -135,9 +137,11 @@ class NodePods:
 
         The error begins with `problem`, and has the cluster's last warning about the pod, or else about its `owner`.
         """
-        began = fine = time.monotonic()
+        began = time.monotonic()
+        fine = began
         while (pod := find()) is None or not done(pod):
-            now, failure = time.monotonic(), pod_status.start_failure(pod)
+            now = time.monotonic()
+            failure = pod_status.start_failure(pod)
             fine = fine if failure else now
             if now > fine + _FAILURE_TIMEOUT:
                 raise LabError(f"{problem}: {failure}")
@@ -166,7 +170,8 @@ class NodePods:
     def _list(self) -> str:
         listed = self.cluster.request("list pods", self.cluster.core.list_namespaced_pod, self.namespace)
         with self._lock:
-            self._pods, self._outage = {pod.metadata.name: pod for pod in listed.items}, None
+            self._pods = {pod.metadata.name: pod for pod in listed.items}
+            self._outage = None
             self._assign()
         return str(listed.metadata.resource_version)
 

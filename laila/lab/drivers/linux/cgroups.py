@@ -16,7 +16,9 @@ from laila.errors import LabError, LailaError
 from laila.lab.remote.proc import PROC, process_info
 from laila.system.concurrency import wait_until
 
-MEMORY, PIDS, IO = "memory", "pids", "io"
+MEMORY = "memory"
+PIDS = "pids"
+IO = "io"
 _ROOT = Path("/sys/fs/cgroup")
 _OWN_CGROUP = Path("/proc/self/cgroup")
 

@@ -46,7 +46,8 @@ def pack(seconds: float = 0.0, ppm: float = 0.0, since: float = 0.0) -> bytes:
 
 def unavailable_reason() -> str:
     """Say why the library cannot be built on this machine, and what to do; empty if it can."""
-    system, machine = platform.system(), platform.machine()
+    system = platform.system()
+    machine = platform.machine()
     if system != "Linux" or machine not in MACHINES:
         machines = " or ".join(MACHINES)
         return (

@@ -29,8 +29,12 @@ from laila.lab.topology import Topology
 from laila.system.concurrency import wait_until
 from laila.system.files.durable_files import closing
 
-EXT4, TMPFS, DIRECTORY = "ext4", "tmpfs", "directory"
-"""Where a node's state is: on a disk, in a size-limited tmpfs that a power failure erases, or in a plain directory."""
+EXT4 = "ext4"
+"""The node's state is on a disk."""
+TMPFS = "tmpfs"
+"""The node's state is in a size-limited tmpfs, which a power failure erases."""
+DIRECTORY = "directory"
+"""The node's state is in a plain directory."""
 FACT = "disks"
 """The key in the run's record that holds the `kind`, and `why` it is not ext4. For a compose project it also holds
 `volumes`, the disk of each engine volume, and `states`, the mount point of each node's own disk.
@@ -271,7 +275,8 @@ class LoopDisks:
 
     def _attached(self) -> Mapping[Path, str]:
         """This run's attached files, including deleted ones, and their devices."""
-        directory, devices = str(self.directory.resolve()), {}
+        directory = str(self.directory.resolve())
+        devices = {}
         # Unlike a glob, this does not enter each of the devices, of which most are unused.
         for name in sorted(os.listdir(_BLOCKS)) if _BLOCKS.exists() else ():  # noqa: PTH208
             with suppress(OSError), open(f"{_BLOCKS}/{name}/loop/backing_file", "rb") as backing:  # noqa: PTH123

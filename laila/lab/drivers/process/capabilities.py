@@ -90,7 +90,8 @@ class ProcessLimits(ResourceLimits):
     def limit(
         self, name: str, *, memory: int | None = None, swap: int | None = None, pids: int | None = None
     ) -> None:
-        group, alive = control_group(self._driver, name), self._driver.state(name) in ALIVE
+        group = control_group(self._driver, name)
+        alive = self._driver.state(name) in ALIVE
         processes = cgroups.process_tree(self._driver.main_pid(name)) if alive else []
         for controller, maximum in ((cgroups.MEMORY, memory), (cgroups.PIDS, pids)):
             if maximum:

@@ -99,7 +99,8 @@ class ProcessDriver(HostedDriver):
     # -- the run
 
     def prepare(self) -> None:
-        names, root = list(self.topology.all_names), self._supervisor.root
+        names = list(self.topology.all_names)
+        root = self._supervisor.root
         self._supervisor.make(remote_program(), self._node_files())
         most_ports = max(1, *(len(node.ports) for node in self.topology.all_nodes))
         self._proxy, hello = start_proxy(root / "links", names, self._base_environment(), most_ports)
@@ -180,7 +181,8 @@ class ProcessDriver(HostedDriver):
         return str(own) if seen_from == name else f"{LOOPBACK}:{self._link_ports[name][seen_from]}"
 
     def client_address(self, name: str, port: int) -> str:
-        direct, proxy_port = self.reach(name, port), self._links.test_ports.get(name)
+        direct = self.reach(name, port)
+        proxy_port = self._links.test_ports.get(name)
         return f"{LOOPBACK}:{proxy_port}" if proxy_port and direct == str(self.address(name)) else direct
 
     # -- the hooks of HostedDriver

@@ -75,7 +75,8 @@ def reserve() -> socket.socket:
     which the node could no longer listen. Ephemeral ports are therefore the last resort.
     """
     while True:
-        port, sock = next(_untried), socket.socket()
+        port = next(_untried)
+        sock = socket.socket()
         try:
             sock.bind((HOST, port))  # fails when any program has it, listening or not
         except OSError:
@@ -241,7 +242,8 @@ class Forwarder:
 
     def _forward(self, client: socket.socket, port: int) -> None:
         owner, target = self.probes.get(port, (None, self.node.ports[0]))
-        directions, is_probe = (self.forward, self.reverse), owner is not None
+        directions = (self.forward, self.reverse)
+        is_probe = owner is not None
         connection = RelayedConnection(client, (HOST, target), directions, self._ended, is_probe=is_probe)
         self.connections.add(connection)
         self.on_accept(self, connection)
@@ -416,10 +418,9 @@ class ProxyProgram:
             direction.delay = sum(rule.delay_ms for rule in rules) / 1000
             direction.jitter = sum(rule.jitter_ms for rule in rules) / 1000
             slowest = min((rule.kbit for rule in rules if rule.kbit), default=0)
-            direction.kbit, direction.busy_until = (
-                slowest,
-                direction.busy_until if slowest == direction.kbit else 0.0,
-            )
+            if slowest != direction.kbit:
+                direction.kbit = slowest
+                direction.busy_until = 0.0
         for (a, b), forwarder in self.forwarders.items():
             forwarder.refuse = any(rule.refuse and rule.concerns(a, b) for rule in self.rules.values())
             forwarder.reset = any(rule.reset and rule.touches(forwarder) for rule in self.rules.values())
@@ -429,7 +430,8 @@ class ProxyProgram:
 
     def _on_accept(self, forwarder: Forwarder, connection: RelayedConnection) -> None:
         if not connection.is_probe:
-            source, node = forwarder.source or "a client", forwarder.node
+            source = forwarder.source or "a client"
+            node = forwarder.node
             Exchanges(self.requests, connection, lambda: source, node.name, node.ports[0])
         for rule in self.rules.values():
             if rule.touches(forwarder):

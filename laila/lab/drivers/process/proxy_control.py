@@ -51,7 +51,8 @@ class SocketPipe:
 
     def carry(self, sender: str, deadline: float, nbytes: int = 0) -> None:
         near, far = (self.near, self.far) if sender == self.source else (self.far, self.near)
-        token, seen = secrets.token_bytes(16), b""
+        token = secrets.token_bytes(16)
+        seen = b""
         rest = memoryview(bytes(nbytes) + token)
         while token not in seen:
             ready = _wait([far], [near] if rest else [], deadline)
@@ -276,7 +277,8 @@ def start_proxy(
             cwd=path,
             start_new_session=True,
         )
-    control, answer = ProxyControlClient(path / CONTROL, {}), dict[str, Any]()
+    control = ProxyControlClient(path / CONTROL, {})
+    answer = dict[str, Any]()
 
     def answers() -> bool:
         try:

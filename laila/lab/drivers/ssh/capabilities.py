@@ -22,7 +22,8 @@ class SshAgents(Agents):
         self._root = root
 
     def open(self, name: str) -> LineChannel:
-        root, host = self._root(name), self._hosts.of(name)
+        root = self._root(name)
+        host = self._hosts.of(name)
         if reason := unsupported_reason(self._driver, Packets):
             raise LabError(f"no fault agent for {name}: {reason}")
         if host.privileges()["sudo"] and not self._driver.run.facts.get("sudo"):

@@ -85,7 +85,8 @@ class Connector:
 
     def _log_in(self, known: KnownKeys, keys: list[Any]) -> Any:
         """Offer each key once. sshd disconnects after a few failed keys, so the rest are tried on a new connection."""
-        spec, transport = self._spec, _handshake(self._spec, known)
+        spec = self._spec
+        transport = _handshake(self._spec, known)
         problem = f"there is no key for {where(spec)}: name one, or load one into your SSH agent"
         offered = f"the key {spec.key}" if spec.key else "the keys of your SSH agent and ~/.ssh"
         try:
@@ -123,9 +124,12 @@ def _handshake(spec: HostSpec, known: KnownKeys) -> Any:
         _enable_keepalive(sock)
         # Otherwise the second of two small messages waits for a delayed ACK, which takes 40 ms.
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        transport.banner_timeout = transport.auth_timeout = transport.channel_timeout = CONNECT_TIMEOUT
+        transport.banner_timeout = CONNECT_TIMEOUT
+        transport.auth_timeout = CONNECT_TIMEOUT
+        transport.channel_timeout = CONNECT_TIMEOUT
         # A host has keys of several types, and shows the one that the client prefers.
-        options, wanted = transport.get_security_options(), set(known.trusted.values())
+        options = transport.get_security_options()
+        wanted = set(known.trusted.values())
         wanted |= {"rsa-sha2-512", "rsa-sha2-256"} if "ssh-rsa" in wanted else set()
         options.key_types = sorted(options.key_types, key=lambda name: name not in wanted)
         transport.start_client(timeout=CONNECT_TIMEOUT)
@@ -165,7 +169,9 @@ def _known_keys(spec: HostSpec) -> KnownKeys:
 
 def _verify(spec: HostSpec, known: KnownKeys, key: Any) -> None:
     """Raise LabError with a remedy unless the host's key is trusted."""
-    name, file, fingerprint = name_of(spec), known_hosts(spec), _fingerprint(key.get_name(), key.asbytes())
+    name = name_of(spec)
+    file = known_hosts(spec)
+    fingerprint = _fingerprint(key.get_name(), key.asbytes())
     if key.asbytes() in known.revoked:
         raise LabError(f"the host key of {name} is revoked in {file}: {fingerprint}; give the host a new key")
     if key.asbytes() in known.trusted:

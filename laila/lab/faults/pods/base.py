@@ -36,7 +36,8 @@ def wait_for_cluster(
     obstacle: Callable[[], str], timeout: float, progress: Callable[[], object] = tuple
 ) -> None:
     """Wait until `obstacle` returns nothing. Raises Stalled if `progress` has no new value for `timeout` seconds."""
-    seen, deadline = [], 0.0
+    seen = []
+    deadline = 0.0
     while text := obstacle():
         if (now := progress()) not in seen:
             seen.append(now)
@@ -178,7 +179,8 @@ class PodFault(Fault):
 
     def _prove_node(self, name: str) -> str:
         """Check that the node's former pod is gone. The API server never reuses a UID."""
-        was, now = self._before.get(name), self._pods.pod(name)
+        was = self._before.get(name)
+        now = self._pods.pod(name)
         if was is None or (now is not None and now.uid == was.uid):
             raise FaultHadNoEffect(f"{self.spec}: {name} still has the pod {now}")
         how = self._evictions.get(name, "")
@@ -213,7 +215,8 @@ class PodFault(Fault):
 
     def _evict(self, name: str, give_up: Callable[[], bool] = bool) -> bool:
         """Evict a node's pod as soon as its budget allows. Returns False if it is refused while `give_up` is true."""
-        began, refusals = time.monotonic(), 0
+        began = time.monotonic()
+        refusals = 0
 
         def obstacle() -> str:
             nonlocal refusals
@@ -236,7 +239,8 @@ class PodFault(Fault):
         return name in self._evictions
 
     def _wait_until_gone(self, name: str) -> None:
-        workload, uid = self.driver.topology.node(name).workload, self._before[name].uid
+        workload = self.driver.topology.node(name).workload
+        uid = self._before[name].uid
 
         def obstacle() -> str:
             there = any(pod.uid == uid for pod in self._pods.pods_of(workload))

@@ -154,7 +154,8 @@ class VolumeLoss(PodFault):
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
         """A deletion cannot be revoked, so those that have begun are completed. The other claims stay."""
-        pods, claims = driver.require(Pods), [VolumeClaim(**claim) for claim in facts.get("claims", ())]
+        pods = driver.require(Pods)
+        claims = [VolumeClaim(**claim) for claim in facts.get("claims", ())]
         if claims and any(pods.exists(node.workload) for node in driver.topology.nodes):
             _finish_deletions(pods, claims, facts["timeout"])
 

@@ -80,8 +80,10 @@ class RequestFault(Fault):
             raise BadConfig(f"{spec}: {self.server} cannot be on two sides")
         self.nodes = (*(name for name in self.clients if name != test), self.server)
         self.momentary = bool(self.count)
-        self._status = self._earlier = RuleStatus()
-        """The latest status, and the last one before the server restarted."""
+        self._status = RuleStatus()
+        """The latest status of the rule."""
+        self._earlier = self._status
+        """The rule's last status before the server restarted."""
         self._reset = 0
         self._action()  # an invalid option raises now
 
@@ -99,7 +101,8 @@ class RequestFault(Fault):
     def inject(self) -> None:
         require_state(self.driver, self.server, ALIVE, "intercept the requests to")
         interception = self._interception
-        self._reset, interception.unreported = interception.begin([self.server]) + interception.unreported, 0
+        self._reset = interception.begin([self.server]) + interception.unreported
+        interception.unreported = 0
         self._arm()
 
     def _arm(self) -> None:
@@ -176,7 +179,8 @@ class RequestFault(Fault):
 
     def _wait_for_hits(self) -> RuleStatus:
         """Wait for `count` hits, and accept fewer after the timeout. Raises FaultHadNoEffect if there is none."""
-        timeout, wanted = self.spec.timing.timeout or HIT_TIMEOUT, self.count or 1
+        timeout = self.spec.timing.timeout or HIT_TIMEOUT
+        wanted = self.count or 1
         status = wait_until(
             self._poll, timeout, interval=POLL_INTERVAL, done=lambda polled: polled.total >= wanted
         )

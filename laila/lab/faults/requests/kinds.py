@@ -206,7 +206,8 @@ class Duplicate(RequestFault, kind="duplicate"):
         latest = changed + 2 * lead + self.ms / 1000
         seen = self._at_hold("status").seen
         while not self._healing.wait(_STEP_INTERVAL) and self._poll().stage != ORIGINAL_ANSWERED:
-            before, seen, now = seen, self._at_hold("status").seen, time.monotonic()
+            before, seen = seen, self._at_hold("status").seen
+            now = time.monotonic()
             changed = now if seen != before else changed
             if now > min(changed, latest) + self.ms / 1000:
                 return "until the second waited"

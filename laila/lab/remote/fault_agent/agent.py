@@ -88,13 +88,15 @@ class Agent(Probes):
     def lease(self, seconds: float) -> dict[str, Any]:
         """Renew the lease for `seconds` from now, or forever with 0. When it expires, everything is undone."""
         if not self.detached:  # a renewal that was in flight would end a detached agent
-            self.leased, self.ends = seconds, time.monotonic() + (seconds or float("inf"))
+            self.ends = time.monotonic() + (seconds or float("inf"))
+            self.leased = seconds
         return {"seconds": seconds}
 
     def detach(self, seconds: float) -> dict[str, Any]:
         """Continue without input for `seconds` from now."""
         self.lease(0.0)
-        self.detached, self.ends = True, time.monotonic() + seconds
+        self.ends = time.monotonic() + seconds
+        self.detached = True
         return {"seconds": seconds}
 
     # -- the tunnel

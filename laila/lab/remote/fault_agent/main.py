@@ -39,7 +39,8 @@ def probe_features() -> dict[str, str]:
     if libc.unshare(CLONE_NEWNET):
         message = os.strerror(ctypes.get_errno())
         return dict.fromkeys(FEATURES, f"no permission to change the network: {message}")
-    agent, reasons = Agent(0, 0.0, Tables()), dict[str, str]()
+    agent = Agent(0, 0.0, Tables())
+    reasons = dict[str, str]()
     for feature, request in FEATURES.items():
         try:
             agent.execute({**request, "fault": f"try{feature}"})

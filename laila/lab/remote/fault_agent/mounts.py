@@ -45,7 +45,8 @@ def mount(pid: int, action: str, place: str, depth: int) -> None:
         if action == "cover":  # as if the disk were gone
             put(b"laila-lab-gone", b"tmpfs", 1 | 2 | 4 | 8, b"size=4k,mode=0555")
         elif action == "remount":
-            flags, options = 0x1000 | 0x20 | 1, "".join(mounts_at(known, place)[-1:])  # BIND REMOUNT RDONLY
+            flags = 0x1000 | 0x20 | 1  # BIND REMOUNT RDONLY
+            options = "".join(mounts_at(known, place)[-1:])
             for option, flag in (("nosuid", 2), ("nodev", 4), ("noexec", 8)):
                 flags |= flag if option in options else 0
             for attempts_left in range(

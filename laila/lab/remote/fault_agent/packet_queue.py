@@ -30,7 +30,8 @@ class QueueProcess(subprocess.Popen[str]):
     """The child process that holds the packets of one kernel queue (NFQUEUE). The arguments are those of `hold`."""
 
     def __init__(self, *args: float) -> None:
-        self.settings, pipe = args, subprocess.PIPE
+        self.settings = args
+        pipe = subprocess.PIPE
         super().__init__(child("hold", *args), stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True)
         assert self.stdout is not None
         message = "no reason given"
@@ -51,8 +52,11 @@ class QueueProcess(subprocess.Popen[str]):
 class PacketQueue:
     """One kernel packet queue (NFQUEUE) whose verdicts this process issues. Raises OSError."""
 
-    PACKET, VERDICT, CONFIG = 3 << 8, 3 << 8 | 1, 3 << 8 | 2
-    DROP, ACCEPT = 0, 1
+    PACKET = 3 << 8
+    VERDICT = 3 << 8 | 1
+    CONFIG = 3 << 8 | 2
+    DROP = 0
+    ACCEPT = 1
 
     def __init__(self, number: int, *, whole: bool) -> None:
         """With `whole`, packets may be as large as the sender created them, instead of being split for the network."""
@@ -111,7 +115,9 @@ def hold(number: int, seconds: float, jitter: float, pace: float) -> None:
     print("ready", flush=True)
     waiting: list[tuple[float, int, bytes]] = []
     latest: dict[bytes, float] = {}
-    count, open_, ends = 0, True, list[Any]([queue.link, 0])
+    count = 0
+    open_ = True
+    ends = list[Any]([queue.link, 0])
     while open_:
         pause = max(0.0, waiting[0][0] - time.monotonic()) if waiting else None
         readable, _, _ = select.select(ends, [], [], pause)
@@ -126,7 +132,8 @@ def hold(number: int, seconds: float, jitter: float, pace: float) -> None:
             if pace and due > now + LONGEST_QUEUE:
                 queue.decide(queue.DROP, packet)
                 continue
-            latest[flow] = due = due + size * pace
+            due += size * pace
+            latest[flow] = due
             count += 1
             heapq.heappush(waiting, (due, count, packet))
         now = time.monotonic()
@@ -138,7 +145,8 @@ def hold(number: int, seconds: float, jitter: float, pace: float) -> None:
 
 def attributes(message: bytes) -> dict[int, bytes]:
     """Return a packet message's attributes by number: 1 holds the packet id, and 10 its first bytes."""
-    by_type, at = dict[int, bytes](), 20
+    by_type = dict[int, bytes]()
+    at = 20
     while at + 4 <= len(message):
         size, attribute = struct.unpack_from("=HH", message, at)
         by_type[attribute] = message[at + 4 : at + size]

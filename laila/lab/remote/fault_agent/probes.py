@@ -121,7 +121,8 @@ class Probes:
         If `connection` is a positive number, chosen by the caller, the connection stays open. The next probe with that
         number reuses it, unless it was reset.
         """
-        began, took = time.monotonic(), list[float]()
+        began = time.monotonic()
+        took = list[float]()
         sock = self._kept.pop(connection, None)
         try:
             sock = sock or socket.create_connection((host, port), within)

@@ -87,7 +87,9 @@ def dial(pid: int, host: str, port: int) -> socket.socket:
 
 def resolve_below(root: str, path: str) -> str:
     """Follow a path's links inside `root`. The kernel would follow `/var/run -> /run` to a server of the host."""
-    resolved, parts, links = "/", path.split("/"), 0
+    resolved = "/"
+    parts = path.split("/")
+    links = 0
     while parts:
         candidate = os.path.normpath(Path(resolved, parts.pop(0)))
         if candidate == "/" or not Path(root + candidate).is_symlink():

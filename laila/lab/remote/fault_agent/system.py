@@ -15,7 +15,8 @@ from laila.lab.remote.program import FAULT_AGENT, command
 
 COMMAND_TIMEOUT = 20.0
 SYSTEM_PATHS = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-CLONE_NEWNS, CLONE_NEWNET = 0x00020000, 0x40000000
+CLONE_NEWNS = 0x00020000
+CLONE_NEWNET = 0x40000000
 
 
 class AgentError(Exception):

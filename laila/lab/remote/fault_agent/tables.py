@@ -83,7 +83,8 @@ class Tables:
 
     def remove(self, name: str) -> bool:
         """Remove the chains of a fault. Returns whether there was one."""
-        chain, changes = f"LAILA-{name}", dict[tuple[str, str], list[str]]()
+        chain = f"LAILA-{name}"
+        changes = dict[tuple[str, str], list[str]]()
         self._chains.pop(name, None)
         for program, table, line in self._saved():
             if line.startswith(f":{chain} "):

@@ -26,7 +26,10 @@ from .base import (
 
 _PREFACE = 8
 _HEADER = struct.Struct(">BHI")
-_METHOD, _CONTENT_HEADER, _BODY, _FRAME_END = 1, 2, 3, 0xCE
+_METHOD = 1
+_CONTENT_HEADER = 2
+_BODY = 3
+_FRAME_END = 0xCE
 _SETUP = ("Connection.", "Channel.", "Confirm.", "Basic.Qos")
 _WITH_CONTENT = ("Basic.Publish", "Basic.Deliver", "Basic.GetOk", "Basic.Return")
 _NOWHERE = commands.Basic.Publish(routing_key="laila-lab.refused")
@@ -91,7 +94,8 @@ class AmqpReader(Reader):
             method = frame.unmarshal(bytes(unread[:length]))[2]
             (self._client_method if side == REQUEST else self._server_method)(number, method, length)
         elif number and kind in (_CONTENT_HEADER, _BODY):
-            channel, announced = self._channels[number], int.from_bytes(unread[11:19], "big")
+            channel = self._channels[number]
+            announced = int.from_bytes(unread[11:19], "big")
             channel.left[side] = announced if kind == _CONTENT_HEADER else channel.left[side] - size
             self._pass(side, length, call := channel.content[side])
             if not channel.left[side] and call not in channel.unconfirmed.values():
@@ -112,7 +116,8 @@ class AmqpReader(Reader):
         call = _call_of(method)
         if method.name == "Basic.Publish" and channel.published is not None:
             channel.published += 1
-            channel.unconfirmed[channel.published], call.failable = call, (REQUEST, REPLY)
+            channel.unconfirmed[channel.published] = call
+            call.failable = (REQUEST, REPLY)
         self._announce(call)
         if call.fails_at == REQUEST:
             self._replace(REQUEST, length, frame.marshal(_NOWHERE, number), call)
@@ -126,15 +131,18 @@ class AmqpReader(Reader):
             self._complete(call)
 
     def _server_method(self, number: int, method: Any, length: int) -> None:
-        channel, call = self._channels[number], None
+        channel = self._channels[number]
+        call = None
         if method.name in ("Basic.Ack", "Basic.Nack"):
             self._confirm(number, method, length)
             return
         if method.name == "Basic.Deliver":
             self._announce(call := _call_of(method))
         elif channel.awaited is not None and method.name in (*channel.awaited[1], "Channel.Close"):
-            call, channel.awaited = channel.awaited[0], None
-            call.status, call.empty = method.name.lower(), method.name == "Basic.GetEmpty"
+            call = channel.awaited[0]
+            channel.awaited = None
+            call.status = method.name.lower()
+            call.empty = method.name == "Basic.GetEmpty"
             call.outcome = Outcome.REJECTED if method.name == "Channel.Close" else Outcome.OK
         self._pass(REPLY, length, call)
         if method.name in _WITH_CONTENT:
@@ -150,7 +158,8 @@ class AmqpReader(Reader):
 
     def _confirm(self, number: int, method: Any, length: int) -> None:
         """One confirmation may stand for several messages. It is split if any of them is to fail."""
-        unconfirmed, last = self._channels[number].unconfirmed, method.delivery_tag
+        unconfirmed = self._channels[number].unconfirmed
+        last = method.delivery_tag
         tags = [tag for tag in unconfirmed if tag == last or (method.multiple and (tag < last or not last))]
         calls = {tag: unconfirmed.pop(tag) for tag in tags}
         if not any(call.fails_at for call in calls.values()):

@@ -19,8 +19,10 @@ from fnmatch import fnmatchcase
 
 from ..calls import Control, Outcome, Protocol, Write
 
-REQUEST, REPLY = "request", "reply"
-"""The two directions of a connection: from the side that has dialed, and towards it."""
+REQUEST = "request"
+"""The direction away from the side that has dialed."""
+REPLY = "reply"
+"""The direction towards the side that has dialed."""
 MAX_MESSAGE = 16 << 20
 """The most bytes that a reader holds back while it waits for the end of a message."""
 MAX_BODY = 256 << 10
@@ -168,7 +170,8 @@ class Reader(abc.ABC):
 
     def _end(self, call: OpenCall | None, status: str = "") -> None:
         if call is not None and not call.done:
-            call.status, call.done = status or call.status, True
+            call.status = status or call.status
+            call.done = True
             self._observer.ended(call)
 
 

@@ -96,7 +96,8 @@ class Http1Reader(Reader):
             return False
         data = bytes(unread[:length])
         if (call := self._call) is None:
-            call = self._call = self._begin(request.head, data)
+            call = self._begin(request.head, data)
+            self._call = call
             if call.is_inspected:
                 data = _with_readable_codings(data)
         call.add_to_copy(data)
@@ -106,7 +107,8 @@ class Http1Reader(Reader):
         else:
             self._replace(REQUEST, length, data, call)
         if request.complete:
-            self._request, self._call = _Message(h11.SERVER), None
+            self._request = _Message(h11.SERVER)
+            self._call = None
         if request.complete and call.fails_at == REQUEST:
             self._fail(call, closes=request.closes)
         return True
@@ -117,7 +119,8 @@ class Http1Reader(Reader):
         # An answer must neither overtake another one, nor wait for a body that the client holds back.
         waits = self._awaited or self._request.header(b"expect")
         call = web.call_of(head.method, head.target, dict(head.headers), bytes(self._request.content))
-        call.text, call.copyable = text, not self._awaited
+        call.text = text
+        call.copyable = not self._awaited
         call.failable = (REPLY,) if waits else (REQUEST, REPLY)
         call.leaves_it_idle = not self._request.closes
         self._announce(call)

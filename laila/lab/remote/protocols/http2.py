@@ -27,10 +27,21 @@ from .operations import is_read
 
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _HEADER = struct.Struct(">BHBBI")
-_DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PUSH_PROMISE, _WINDOW_UPDATE, _CONTINUATION = 0, 1, 3, 4, 5, 8, 9
-_END_STREAM, _END_HEADERS, _PADDED, _PRIORITY = 1, 4, 8, 32
-_NO_ERROR, _CANCEL = 0, 8
-_MAX_PAYLOAD, _INITIAL_WINDOW = 16384, 65535
+_DATA = 0
+_HEADERS = 1
+_RST_STREAM = 3
+_SETTINGS = 4
+_PUSH_PROMISE = 5
+_WINDOW_UPDATE = 8
+_CONTINUATION = 9
+_END_STREAM = 1
+_END_HEADERS = 4
+_PADDED = 8
+_PRIORITY = 32
+_NO_ERROR = 0
+_CANCEL = 8
+_MAX_PAYLOAD = 16384
+_INITIAL_WINDOW = 65535
 _EMPTY_TABLE = b"\x20"
 _HEALTH_CHECKS = (b"/grpc.health.", b"/grpc.reflection.")
 _GRPC_STATUS = {
@@ -83,16 +94,19 @@ def _frame_at(unread: bytearray, at: int) -> _Frame | None:
 
 
 def _next_frame(unread: bytearray) -> _Frame | None:
-    first = last = _frame_at(unread, 0)
+    first = _frame_at(unread, 0)
+    last = first
     if first is None or last is None or first.kind != _HEADERS:
         return first
-    block, length = first.data, first.length
+    block = first.data
+    length = first.length
     if first.flags & _PRIORITY:
         block = block[5:]
     while not last.flags & _END_HEADERS:
         if (last := _frame_at(unread, length)) is None:
             return None
-        block, length = block + last.payload, length + last.length
+        block = block + last.payload
+        length += last.length
     return first._replace(payload=block, length=length)
 
 
@@ -104,12 +118,14 @@ def _pack_headers(stream: int, headers: Iterable[tuple[bytes, bytes]], flags: in
     block = _EMPTY_TABLE + hpack.Encoder().encode(
         [hpack.NeverIndexedHeaderTuple(*header) for header in headers]
     )
-    frames, kind = [], _HEADERS
+    frames = []
+    kind = _HEADERS
     for at in range(0, len(block), _MAX_PAYLOAD):
         if at + _MAX_PAYLOAD >= len(block):
             flags |= _END_HEADERS
         frames.append(_pack(kind, flags, stream, block[at : at + _MAX_PAYLOAD]))
-        kind, flags = _CONTINUATION, 0
+        kind = _CONTINUATION
+        flags = 0
     return b"".join(frames)
 
 
@@ -160,7 +176,8 @@ def _note_reply(call: OpenCall, frame: _Frame, fields: dict[bytes, bytes]) -> No
     if frame.kind == _HEADERS:
         _note_headers(call, fields)
     elif frame.kind == _RST_STREAM:
-        call.status, call.outcome = "reset", Outcome.NO_REPLY
+        call.status = "reset"
+        call.outcome = Outcome.NO_REPLY
     elif frame.kind == _DATA:
         call.add_to_body(frame.data)
         if not call.status:  # a stream of gRPC has its own status only at its end
@@ -201,7 +218,8 @@ class Http2Reader(Reader):
             _add_to_copy(call, frame, headers)
         self._handle(REQUEST, frame, headers, call)
         if frame.kind == _RST_STREAM and call is not None:
-            call.status, call.outcome = "cancelled", Outcome.CANCELLED
+            call.status = "cancelled"
+            call.outcome = Outcome.CANCELLED
             self._close(frame.stream)
         return True
 
@@ -215,15 +233,15 @@ class Http2Reader(Reader):
         return changed
 
     def _begin(self, frame: _Frame, headers: Headers) -> None:
-        self._last_stream, fields = frame.stream, dict(headers)
+        self._last_stream = frame.stream
+        fields = dict(headers)
         if fields.get(b":path", b"").startswith(_HEALTH_CHECKS):
             return
-        call = self._calls[frame.stream] = _call_of(fields)
-        call.text, call.failable, call.copyable = (
-            b"\r\n".join(map(b": ".join, headers)),
-            (REQUEST, REPLY),
-            True,
-        )
+        call = _call_of(fields)
+        self._calls[frame.stream] = call
+        call.text = b"\r\n".join(map(b": ".join, headers))
+        call.failable = (REQUEST, REPLY)
+        call.copyable = True
         self._announce(call)
         if call.fails_at == REQUEST:
             self._fail(frame.stream, call)
@@ -231,8 +249,10 @@ class Http2Reader(Reader):
     def _read_reply(self, unread: bytearray) -> bool:
         if (frame := _next_frame(unread)) is None:
             return False
-        headers, call = self._decode(REPLY, frame), self._calls.get(frame.stream)
-        fields, ends = dict(headers), frame.kind in (_DATA, _HEADERS) and frame.flags & _END_STREAM
+        headers = self._decode(REPLY, frame)
+        call = self._calls.get(frame.stream)
+        fields = dict(headers)
+        ends = frame.kind in (_DATA, _HEADERS) and frame.flags & _END_STREAM
         # A gRPC server may send its first headers before it has handled the call.
         is_grpc = call is not None and call.protocol is Protocol.GRPC
         is_early = is_grpc or fields.get(b":status", b"").startswith(b"1")

@@ -30,9 +30,14 @@ from .base import (
 
 Document = dict[str, Any]
 _HEADER = struct.Struct("<iiii")
-_REPLY, _QUERY, _COMPRESSED, _MESSAGE = 1, 2004, 2012, 2013
-_HAS_CHECKSUM, _MORE_TO_COME = 1, 2
-_UNCOMPRESSED, _ZLIB = 0, 2
+_REPLY = 1
+_QUERY = 2004
+_COMPRESSED = 2012
+_MESSAGE = 2013
+_HAS_CHECKSUM = 1
+_MORE_TO_COME = 2
+_UNCOMPRESSED = 0
+_ZLIB = 2
 _CODEC: Any = bson.CodecOptions(
     unicode_decode_error_handler="replace", datetime_conversion=bson.DatetimeConversion.DATETIME_MS
 )
@@ -66,7 +71,9 @@ _TIME_LIMIT = {"code": 262, "codeName": "ExceededTimeLimit"}
 
 def _decode(body: bytes) -> tuple[int, Document]:
     """Return the flags of an OP_MSG and its document, with each sequence of documents as a field."""
-    flags, at, document = int.from_bytes(body[:4], "little"), 4, {}
+    flags = int.from_bytes(body[:4], "little")
+    at = 4
+    document = {}
     sequences = {}
     while at < len(body) - (4 if flags & _HAS_CHECKSUM else 0):
         size = int.from_bytes(body[at + 1 : at + 5], "little")
@@ -111,7 +118,8 @@ def _call(command: Document) -> OpenCall | None:
         return OpenCall(
             control.name, verb=control.name, control=control, context="a transaction", failable=failable
         )
-    verb, subject = kind.upper(), collection if isinstance(collection, str) else ""
+    verb = kind.upper()
+    subject = collection if isinstance(collection, str) else ""
     if kind == "findandmodify":
         verb = "DELETE" if command.get("remove") else "UPDATE"
     words = verb, table_template(subject), _fingerprint(kind, command) if kind in (*_READS, *_WRITES) else ""
@@ -132,7 +140,8 @@ def _call(command: Document) -> OpenCall | None:
 
 
 def _note(call: OpenCall, command: Document, reply: Document) -> None:
-    verb, call.outcome = call.verb, Outcome.OK
+    verb = call.verb
+    call.outcome = Outcome.OK
     count = None
     if (cursor := reply.get("cursor")) and not call.write:
         count = len(cursor.get("firstBatch", cursor.get("nextBatch", ())))
@@ -140,7 +149,8 @@ def _note(call: OpenCall, command: Document, reply: Document) -> None:
         count = reply["nModified"] + len(reply.get("upserted", ()))
     elif "n" in (counts := reply.get("lastErrorObject", reply)):
         count = int(counts["n"])
-    call.status, call.empty = verb if count is None else f"{verb} {count}", count == 0
+    call.status = verb if count is None else f"{verb} {count}"
+    call.empty = count == 0
     if call.write and not call.may_write_elsewhere:
         call.rows = count
     error = reply if not reply.get("ok") else next(iter(reply.get("writeErrors", ())), None)
@@ -150,7 +160,8 @@ def _note(call: OpenCall, command: Document, reply: Document) -> None:
             if error.get("code") == _DUPLICATE_KEY
             else error.get("codeName", error.get("code"))
         )
-        call.status, call.empty = f"ERROR {name}", False
+        call.status = f"ERROR {name}"
+        call.empty = False
         call.outcome = _OUTCOMES.get(error.get("code", 0), Outcome.REJECTED)
     # Any error aborts a transaction.
     call.uncommitted = "autocommit" in command and not call.context and error is None
@@ -192,7 +203,8 @@ class MongoDbReader(Reader):
         if "txnNumber" in command:
             call.operation = zlib.crc32(bson.encode({key: command[key] for key in ("lsid", "txnNumber")}))
         if flags & _MORE_TO_COME:  # nothing answers it
-            call.failable, call.outcome = (), Outcome.OK
+            call.failable = ()
+            call.outcome = Outcome.OK
         call.text = body
         self._announce(call)
         if call.fails_at == REQUEST:
@@ -220,13 +232,15 @@ class MongoDbReader(Reader):
         if response_to not in self._awaited:
             self._pass(REPLY, length)
             return True
-        (call, command), reply = self._awaited[response_to], _decode(body)[1]
+        call, command = self._awaited[response_to]
+        reply = _decode(body)[1]
         if call.fails_at == REQUEST:
             reply = self._error(call, command)
         _note(call, command, reply)
         if call.fails_at:
             error = self._error(call, command)
-            call.status, call.outcome = f"ERROR {error['codeName']}", Outcome.UNAVAILABLE
+            call.status = f"ERROR {error['codeName']}"
+            call.outcome = Outcome.UNAVAILABLE
             self._replace(REPLY, length, _encode(id, response_to, error), call)
         else:
             self._pass(REPLY, length, call)

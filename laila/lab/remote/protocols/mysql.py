@@ -24,16 +24,27 @@ from .base import (
     UnreadableError,
 )
 
-_HEADER, _MAX_PAYLOAD = 4, 0xFFFFFF
-_OK, _EOF, _ERROR = b"\x00", b"\xfe", b"\xff"
+_HEADER = 4
+_MAX_PAYLOAD = 0xFFFFFF
+_OK = b"\x00"
+_EOF = b"\xfe"
+_ERROR = b"\xff"
 _PROGRESS = b"\xff\xff\xff"
 _COMPRESS, _SSL, _DEPRECATE_EOF, _OPTIONAL_METADATA, _ZSTD, _ATTRIBUTES = (
     1 << n for n in (5, 11, 24, 25, 26, 27)
 )
 _CACHE_METADATA = 1 << 36
 """MariaDB's capabilities continue in bytes that MySQL reserves."""
-_IN_TRANSACTION, _MORE_RESULTS, _HAS_CURSOR = 1, 8, 64
-_QUERY, _CHANGE_USER, _PREPARE, _EXECUTE, _CLOSE, _FETCH, _BULK = 3, 17, 22, 23, 25, 28, 250
+_IN_TRANSACTION = 1
+_MORE_RESULTS = 8
+_HAS_CURSOR = 64
+_QUERY = 3
+_CHANGE_USER = 17
+_PREPARE = 22
+_EXECUTE = 23
+_CLOSE = 25
+_FETCH = 28
+_BULK = 250
 _WITHOUT_REPLY = (1, 24, _CLOSE)
 _WITH_ONE_PACKET = (2, 9, 12, 14, 26, 27, 31)
 _LAST_PREPARED = b"\xff" * 4
@@ -94,7 +105,8 @@ class MySqlReader(Reader):
 
     def __init__(self, observer: Observer) -> None:
         super().__init__(observer)
-        self._offered = self._capabilities = 0
+        self._offered = 0
+        self._capabilities = 0
         self._is_logging_in = True
         self._commands: deque[_Command] = deque()
         self._statements: dict[bytes, bytes] = {}
@@ -138,7 +150,8 @@ class MySqlReader(Reader):
                 raise UnreadableError("compression, or results without metadata")
 
     def _command(self, payload: bytes) -> OpenCall | None:
-        kind, statement = payload[0], payload[1:]
+        kind = payload[0]
+        statement = payload[1:]
         if kind == _QUERY:
             if self._capabilities & _ATTRIBUTES and statement[0]:
                 raise UnreadableError("a query with attributes")
@@ -184,7 +197,8 @@ class MySqlReader(Reader):
         ):  # a server says why it closes an idle connection
             self._pass(REPLY, length)
             return True
-        command, is_last = self._commands[0], False
+        command = self._commands[0]
+        is_last = False
         try:
             command.parser.send(payload)
         except StopIteration:
@@ -194,10 +208,12 @@ class MySqlReader(Reader):
         elif not is_last:
             self._replace(REPLY, length)
         elif call.fails_at == REQUEST:
-            call.status, call.outcome = "ERROR 40001", Outcome.UNAVAILABLE
+            call.status = "ERROR 40001"
+            call.outcome = Outcome.UNAVAILABLE
             self._replace(REPLY, length, _CONFLICT, call)
         else:
-            call.status, call.outcome = "FATAL 08S01", Outcome.UNAVAILABLE
+            call.status = "FATAL 08S01"
+            call.outcome = Outcome.UNAVAILABLE
             self._replace(REPLY, len(unread), _SHUTDOWN, call)
             for side in (REPLY, REQUEST):
                 self._observer.forward(side, b"", None)
@@ -270,7 +286,8 @@ class MySqlReader(Reader):
 
     def _note_status(self, payload: bytes) -> int:
         """Read an OK or an EOF packet, and return the number of affected rows."""
-        affected, at = 0, 3
+        affected = 0
+        at = 3
         if payload[:1] == _OK or self._capabilities & _DEPRECATE_EOF:
             affected, at = _integer(payload, 1)
             at = _integer(payload, at)[1]
@@ -279,16 +296,19 @@ class MySqlReader(Reader):
 
     def _note_count(self, call: OpenCall, count: int) -> None:
         """The status is written like PostgreSQL's command tag."""
-        call.status, call.outcome = call.verb, Outcome.OK
+        call.status = call.verb
+        call.outcome = Outcome.OK
         if call.verb in ("CALL", "DO"):
             return  # it may count rows that were selected
         if call.write or call.verb == "SELECT":
-            call.status, call.empty = f"{call.verb} {count}", not count
+            call.status = f"{call.verb} {count}"
+            call.empty = not count
         if call.write:
             self._session.count(call, count)
 
     def _note_error(self, call: OpenCall, payload: bytes) -> None:
-        code, state = int.from_bytes(payload[1:3], "little"), payload[4:9].decode("ascii")
+        code = int.from_bytes(payload[1:3], "little")
+        state = payload[4:9].decode("ascii")
         call.status = f"ERROR {state}"
         call.outcome = Outcome.UNAVAILABLE if code in _TRANSIENT else sql.outcome_of(state)
         if code == _DEADLOCK:

@@ -47,7 +47,8 @@ def _messages(unread: bytearray) -> Iterator[tuple[bytes, bytes, int]]:
     """Yield the kind, the body and the end of each complete message."""
     at = 0
     while len(unread) >= at + 5:
-        kind, length = bytes(unread[at : at + 1]), int.from_bytes(unread[at + 1 : at + 5], "big")
+        kind = bytes(unread[at : at + 1])
+        length = int.from_bytes(unread[at + 1 : at + 5], "big")
         if length < 4 or not kind.isalnum():
             raise UnreadableError("not a message")
         if len(unread) < (end := at + 1 + length):
@@ -105,7 +106,10 @@ class PostgresReader(Reader):
             if self._has_started:
                 self._pass(REQUEST, length)
             return self._has_started
-        executed, results, last, length = [], 0, b"", 0
+        executed = []
+        results = 0
+        last = b""
+        length = 0
         for last, body, length in _messages(unread):  # noqa: B007  the last values are used
             executed += self._executes(last, body)
             results += last in b"EQ"
@@ -176,7 +180,10 @@ class PostgresReader(Reader):
 
     def _read_reply(self, unread: bytearray) -> bool:
         cycle = self._cycles[0] if self._cycles else _Cycle()  # notices and notifications come at any time
-        batch, last, body, length = next(iter(cycle.batches), None), b"", b"", 0
+        batch = next(iter(cycle.batches), None)
+        last = b""
+        body = b""
+        length = 0
         for last, body, length in _messages(unread):  # noqa: B007  the last values are used
             if last == b"W" or (last == b"G" and cycle.closed_by != b"Q" and len(self._cycles) > 1):
                 raise UnreadableError("replication, or a COPY in a pipeline")
@@ -221,7 +228,8 @@ class PostgresReader(Reader):
         for batch in self._cycles.popleft().batches:
             call = batch.call
             if call.outcome is Outcome.NO_REPLY:  # after an error, the server skips everything until the Sync
-                call.status, call.outcome = "skipped", Outcome.REJECTED
+                call.status = "skipped"
+                call.outcome = Outcome.REJECTED
             call.uncommitted = not is_idle
             self._end(call)
         if is_idle and not self._cycles:
@@ -242,11 +250,13 @@ class PostgresReader(Reader):
         elif kind == b"E":
             fields = {part[:1]: part[1:] for part in body.split(b"\0")}
             code = fields.get(b"C", b"XX000")[:5].decode("ascii", "replace")
-            call.status, call.outcome = f"ERROR {code}", sql.outcome_of(code)
+            call.status = f"ERROR {code}"
+            call.outcome = sql.outcome_of(code)
 
     def _note_tag(self, batch: _Batch, tag: str) -> None:
         call = batch.call
-        call.status, call.empty = tag, not batch.has_data if batch.rows else tag.endswith(" 0")
+        call.status = tag
+        call.empty = not batch.has_data if batch.rows else tag.endswith(" 0")
         if _COUNTED.fullmatch(tag) or batch.is_copying:
             self._session.count(call, int(tag.rpartition(" ")[2]))
         if tag == "ROLLBACK" and call.control is Control.COMMIT:

@@ -46,7 +46,8 @@ class RawReader(Reader):
 
     def _read_reply(self, unread: bytearray) -> bool:
         if self._call is not None and self._open_until:
-            self._call.outcome, self._call.empty = Outcome.OK, unread.isspace()
+            self._call.outcome = Outcome.OK
+            self._call.empty = unread.isspace()
         self._open_until = 0.0
         self._pass(REPLY, len(unread), self._call)
         return True

@@ -75,7 +75,8 @@ _NOT_FAILABLE = {"WATCH", "UNWATCH", "DISCARD", "PUBLISH", *_WITHOUT_KEY} - {"XR
 _READONLY = b"READONLY You can't write against a read only replica.\r\n"
 _LOADING = b"-LOADING Redis is loading the dataset in memory\r\n"
 _EXECABORT = b"-EXECABORT Transaction discarded because of: " + _READONLY
-_PING, _DISCARD = b"*1\r\n$4\r\nPING\r\n", b"*1\r\n$7\r\nDISCARD\r\n"
+_PING = b"*1\r\n$4\r\nPING\r\n"
+_DISCARD = b"*1\r\n$7\r\nDISCARD\r\n"
 _NOTHING = (b"", b"0", b"f")
 
 
@@ -84,7 +85,8 @@ class _Parser:
 
     def __init__(self) -> None:
         self._items: list[bytes] = []
-        self._left, self._length = 1, 0
+        self._left = 1
+        self._length = 0
 
     def parse(self, unread: bytearray, start: int) -> tuple[list[bytes], int] | None:
         """Return the strings and numbers of the value at an offset, flattened, and its end; None until it is whole."""
@@ -92,7 +94,9 @@ class _Parser:
             at = start + self._length
             if (line_end := unread.find(b"\r\n", at)) < 0:
                 return None
-            kind, line, end = unread[at : at + 1], bytes(unread[at + 1 : line_end]), line_end + 2
+            kind = unread[at : at + 1]
+            line = bytes(unread[at + 1 : line_end])
+            end = line_end + 2
             if kind in b"*~>%|":
                 self._left += max(0, int(line)) * (2 if kind in b"%|" else 1) + (kind == b"|")
             elif kind in b"$!=" and (size := int(line)) >= 0:
@@ -104,9 +108,12 @@ class _Parser:
                 self._items.append(line)
             elif kind not in b"$_":
                 raise UnreadableError("not a value")
-            self._left, self._length = self._left - 1, end - start
+            self._left -= 1
+            self._length = end - start
         value = self._items, start + self._length
-        self._items, self._left, self._length = [], 1, 0
+        self._items = []
+        self._left = 1
+        self._length = 0
         return value
 
 
@@ -159,11 +166,14 @@ def _note(call: OpenCall, reply: bytearray, items: list[bytes]) -> None:
     call.empty = all(item in _NOTHING for item in items)
     if reply[:1] in b"-!":
         error = items[0].partition(b" ")[0]
-        call.status, call.outcome = template(error.decode("latin-1")), _OUTCOMES.get(error, Outcome.REJECTED)
+        call.status = template(error.decode("latin-1"))
+        call.outcome = _OUTCOMES.get(error, Outcome.REJECTED)
     elif call.verb == "MULTI" and reply.startswith((b"*-1", b"_")):  # a watched key has changed
-        call.status, call.outcome = "aborted", Outcome.CONFLICT
+        call.status = "aborted"
+        call.outcome = Outcome.CONFLICT
     else:
-        call.status, call.outcome = "nothing" if call.empty else "ok", Outcome.OK
+        call.status = "nothing" if call.empty else "ok"
+        call.outcome = Outcome.OK
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +188,8 @@ class RedisReader(Reader):
 
     def __init__(self, observer: Observer) -> None:
         super().__init__(observer)
-        self._requests, self._replies = _Parser(), _Parser()
+        self._requests = _Parser()
+        self._replies = _Parser()
         self._awaited: deque[OpenCall | _Question | None] = deque()
         self._queued: list[OpenCall] | None = None
         """The commands of the open transaction."""
@@ -186,14 +197,16 @@ class RedisReader(Reader):
 
     def _read_request(self, unread: bytearray) -> bool:
         """The commands of a transaction that arrive together are one message, so that a fault hits all of them."""
-        start = end = 0
+        start = 0
+        end = 0
         call = None
         while not end or self._queued is not None:
             if len(unread) > end and not unread.startswith(b"*", end):
                 raise UnreadableError("an inline command")
             if (parsed := self._requests.parse(unread, end)) is None:
                 break
-            start, (words, end) = end, parsed
+            start = end
+            words, end = parsed
             call = self._call_of(words)
             self._awaited.append(call)
         if call is not None:
@@ -209,7 +222,8 @@ class RedisReader(Reader):
         return bool(end)
 
     def _call_of(self, words: list[bytes]) -> OpenCall | None:
-        verb, queued = words[0].decode("ascii").upper(), self._queued
+        verb = words[0].decode("ascii").upper()
+        queued = self._queued
         if verb in _UNPAIRED or (verb == "CLIENT" and words[1].upper() == b"REPLY"):
             raise UnreadableError(verb)
         if verb in ("MULTI", "EXEC", "DISCARD"):

@@ -40,7 +40,8 @@ class SmtpReader(Reader):
             return self._read_mail(unread, self._mail)
         if not (length := unread.find(b"\n") + 1):
             return False
-        command, call = bytes(unread[:length]).strip().upper(), None
+        command = bytes(unread[:length]).strip().upper()
+        call = None
         self.expects_tls = False
         if command.startswith(b"BDAT "):
             raise UnreadableError("a mail in chunks")
@@ -56,9 +57,11 @@ class SmtpReader(Reader):
         return True
 
     def _read_mail(self, unread: bytearray, call: OpenCall) -> bool:
-        text, length = self._latest + unread, len(unread)
+        text = self._latest + unread
+        length = len(unread)
         if (end := text.find(_END_OF_MAIL)) >= 0:
-            length, self._mail = end + len(_END_OF_MAIL) - len(self._latest), None
+            length = end + len(_END_OF_MAIL) - len(self._latest)
+            self._mail = None
             self._awaited.append((b".", call))
         self._latest = text[1 - len(_END_OF_MAIL) :]
         self._pass(REQUEST, length, call)
@@ -72,10 +75,12 @@ class SmtpReader(Reader):
         command, call = self._awaited.popleft() if self._awaited else (b"", None)
         code = reply[1].decode()
         if call is not None and command == b"DATA" and code == "354":
-            self._mail, self._latest, call = call, b"\r\n", None
+            self._mail, call = call, None
+            self._latest = b"\r\n"
         self.expects_tls = command == b"STARTTLS" and code == "220"
         if call is not None and call.fails_at:
-            call.status, call.outcome = "ERROR 451", Outcome.UNAVAILABLE
+            call.status = "ERROR 451"
+            call.outcome = Outcome.UNAVAILABLE
             self._replace(REPLY, reply.end(), _TRY_LATER, call)
         else:
             if call is not None:

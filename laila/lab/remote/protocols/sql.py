@@ -97,14 +97,16 @@ def describe(sql: str, *, folds_case: bool = True) -> Statement:
     scan = Scan(sql, folds_case=folds_case)
     if not scan.verbs:
         return Statement("")
-    verb, control = scan.verbs[0], _joint_control([_CONTROLS.get(verb, Control.NONE) for verb in scan.verbs])
+    verb = scan.verbs[0]
+    control = _joint_control([_CONTROLS.get(each, Control.NONE) for each in scan.verbs])
     if "DO" in scan.verbs and _TABLE_CHANGE.search(sql):  # a migration with a condition
         control = Control.SCHEMA
     if control not in (Control.NONE, Control.SCHEMA) and not re.search(r";| prepared ", plain):
         return Statement(verb, verb, control=control)
     if len(scan.writes) == 1 and not control:  # of several, the reply does not say which it has counted
         verb = scan.writes[0][0]
-    label, is_procedural = table_template(".".join(scan.main).lower()), not _PROCEDURAL.isdisjoint(scan.verbs)
+    label = table_template(".".join(scan.main).lower())
+    is_procedural = not _PROCEDURAL.isdisjoint(scan.verbs)
     return Statement(
         name=" ".join(filter(None, (verb, label, fingerprint(plain)))),
         verb=verb,
@@ -144,13 +146,15 @@ class SqlSession:
     def call(self, statements: Sequence[Statement], text: bytes) -> OpenCall:
         """Return the call for statements that are sent together. `text` is `OpenCall.text`."""
         parts = [part for part in statements if part.control is not Control.BEGIN] or statements
-        first, names = parts[0], list(dict.fromkeys(part.name for part in parts))
+        first = parts[0]
+        names = list(dict.fromkeys(part.name for part in parts))
         main = next((part for part in parts if part.writes), first)
         call = OpenCall("; ".join(names[:3]), text, verb=main.verb, subject=main.subject)
         call.tables = tuple(dict.fromkeys(table for part in parts for table in part.tables))
         call.control = _joint_control([part.control for part in parts])
         if main.writes:
-            call.write, call.has_subquery = Write.STATEMENT, any(part.selects for part in parts)
+            call.write = Write.STATEMENT
+            call.has_subquery = any(part.selects for part in parts)
             call.may_write_elsewhere = len(call.tables) > 1 or any(part.is_procedural for part in parts)
         if first.control in (Control.COMMIT, Control.ROLLBACK):
             call.context = self._context()
@@ -170,7 +174,8 @@ class SqlSession:
 
     def count(self, call: OpenCall, rows: int) -> None:
         """Note that the server has counted written rows. That also shows the write of an EXECUTE."""
-        call.write, call.rows = Write.STATEMENT, (call.rows or 0) + rows
+        call.write = Write.STATEMENT
+        call.rows = (call.rows or 0) + rows
         self._counted.add(call.name)
 
     def end_transaction(self) -> None:

@@ -52,7 +52,9 @@ class Scan:
         self.tables: list[Name] = []
         self._functions: list[Name] = []
         self._subqueries: set[tuple[str, ...]] = set()
-        self._folds_case, self._levels, self._is_at_start = folds_case, [_Level()], True
+        self._folds_case = folds_case
+        self._levels = [_Level()]
+        self._is_at_start = True
         tokens = [token for token in _TOKEN.finditer(sql) if not token[0].startswith(("--", "/*"))]
         words = [";", *(token[0].lower() for token in tokens), ";"]
         for at, token in enumerate(tokens):
@@ -74,14 +76,17 @@ class Scan:
         elif symbol == ")" and len(self._levels) > 1:
             self._levels.pop()
         elif symbol == ";":
-            self._levels, self._is_at_start = [_Level()], True
+            self._levels = [_Level()]
+            self._is_at_start = True
         level.expects_table = symbol == "," and level.lists_tables
 
     def _word(self, text: str, before: str, after: str) -> None:
-        level, word = self._levels[-1], text.lower()
+        level = self._levels[-1]
+        word = text.lower()
         if self._is_at_start:
             self.verbs.append(word.upper())
-            level.verb, self._is_at_start = word, False
+            level.verb = word
+            self._is_at_start = False
         if word in _QUERIES and (word != "with" or before in (";", "(")):
             self._levels[-1] = _Level(word)
         elif word in _WRITES and before in (";", "(", ")") and after not in ("(", ")", ",", "="):
@@ -101,7 +106,8 @@ class Scan:
         is_from = word == "from" and level.verb in ("select", "update", "delete") and before != "distinct"
         is_using = word == "using" and level.verb in ("delete", "merge") and after != "("
         if is_from or is_using or word == "join" or (before, word) in ((";", "truncate"), ("drop", "table")):
-            level.expects_table = level.lists_tables = True
+            level.expects_table = True
+            level.lists_tables = True
         elif word == "table" or (before, word) == (";", "copy"):
             level.expects_table = True
         elif (level.verb, word) == ("create", "on"):  # an index or a trigger
@@ -119,7 +125,8 @@ class Scan:
             self._functions.append(name)
         elif level.lacks_target or name.parts not in self._subqueries:
             self.tables.append(name)
-        level.expects_table = level.lacks_target = False
+        level.expects_table = False
+        level.lacks_target = False
 
     def _name(self, text: str) -> Name:
         return Name(tuple(map(self._unquoted, re.findall(_PART, text))), len(self._levels) - 1)

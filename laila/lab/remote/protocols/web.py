@@ -26,7 +26,8 @@ _NO_DATA = (204, 304, 404)
 _CONDITIONS = {b"if-match", b"if-unmodified-since"}
 _READABLE_CODINGS = (b"gzip", b"x-gzip", b"deflate", b"identity", b"")
 _GZIP = b"\x1f\x8b"
-_WITH_ANY_HEADER, _WITHOUT_HEADER = zlib.MAX_WBITS | 32, -zlib.MAX_WBITS
+_WITH_ANY_HEADER = zlib.MAX_WBITS | 32
+_WITHOUT_HEADER = -zlib.MAX_WBITS
 _CONFLICT_CODE = re.compile(
     r"""(?ix) "\w*(?:code|status|type|reason|classification)":\s
     "? (?: 409\b | \w*(?:conflict|aborted|stale|concurren) )"""
@@ -35,7 +36,8 @@ _CONFLICT_CODE = re.compile(
 
 def call_of(method: bytes, target: bytes, headers: Mapping[bytes, bytes], body: bytes) -> OpenCall:
     """Return the call of a request. Its query and its host are left out, because either may hold a credential."""
-    verb, path = method.decode("latin-1"), re.sub(rb"^\w+://[^/]*|[?#;].*", b"", target)
+    verb = method.decode("latin-1")
+    path = re.sub(rb"^\w+://[^/]*|[?#;].*", b"", target)
     operation, reads = operation_of(headers, body) if verb == "POST" else ("", False)
     subject = f"{template(path.decode('latin-1'))} {operation}".rstrip()
     call = OpenCall(f"{verb} {subject}", verb=verb, subject=subject, protocol=Protocol.HTTP)
@@ -66,7 +68,9 @@ def readable_codings(accepted: bytes) -> bytes:
 
 def note_status(call: OpenCall, code: int) -> None:
     by_class = {4: Outcome.REJECTED, 5: Outcome.SERVER_ERROR}.get(code // 100, Outcome.OK)
-    call.status, call.outcome, call.empty = str(code), _OUTCOMES.get(code, by_class), code in _NO_DATA
+    call.status = str(code)
+    call.outcome = _OUTCOMES.get(code, by_class)
+    call.empty = code in _NO_DATA
 
 
 def note_body(call: OpenCall) -> None:

@@ -21,7 +21,8 @@ from laila.lab.run.client import ClientResult, describe_error, fail, ok, unknown
 from laila.lab.run.rules.definition import ClientState, RuleBasedWorkload, current_client
 from laila.lab.workloads.base import Invocation
 
-SETUP, TEARDOWN = "setup()", "teardown()"
+SETUP = "setup()"
+TEARDOWN = "teardown()"
 _MAX_MESSAGE = 100_000
 """The number of characters of an assertion's message that the history keeps: enough to name 4,000 lost writes."""
 _LOOP_LOCK = threading.Lock()
@@ -47,16 +48,19 @@ class MethodClient:
 
     def close(self) -> None:
         """Close the client's connection, if it has one."""
-        connection, self._state.connection, self._state.connected = self._state.connection, None, False
+        connection, self._state.connection = self._state.connection, None
+        self._state.connected = False
         if close := getattr(connection, "aclose", None) or getattr(connection, "close", None):
             with suppress(Exception):  # a fault has broken it
                 self._call(close)
 
     def _perform(self, invocation: Invocation) -> ClientResult:
-        workload, state = self._workload, self._state
+        workload = self._workload
+        state = self._state
         try:
             if not state.connected:
-                state.connection, state.connected = self._call(workload.connect), True
+                state.connection = self._call(workload.connect)
+                state.connected = True
         except Exception as error:  # the operation itself has not begun
             if invocation.op != SETUP:  # which may create what `connect` needs
                 return fail(describe_error(error))
@@ -96,7 +100,8 @@ def _evaluation(kind: str, result: ClientResult) -> ClientResult:
 
 def _involved(error: BaseException) -> Iterator[BaseException]:
     """Yield an exception and those that it hides: the members of a group, and one whose cleanup has raised it."""
-    pending, seen = [error], set()
+    pending = [error]
+    seen = set()
     while pending:
         if id(current := pending.pop()) not in seen:
             seen.add(id(current))

@@ -98,7 +98,8 @@ class RuleRunner(Workload):
     ops = ()
 
     def __init__(self, instance: RuleBasedWorkload, test_name: str, *, overtime: bool = False) -> None:
-        self._instance, self._class = instance, type(instance)
+        self._instance = instance
+        self._class = type(instance)
         self.name = self._class.__name__  # type: ignore[misc]  # one class serves all of the user's classes
         self._test_name = test_name
         declared = declarations(self._class)
@@ -131,7 +132,8 @@ class RuleRunner(Workload):
 
     def client(self, client_id: ClientId) -> Client:
         """Create a client. It gets a new state, because its predecessor may still hang in a call."""
-        state = self._states[client_id.node, client_id.number] = ClientState(client_id.node)
+        state = ClientState(client_id.node)
+        self._states[client_id.node, client_id.number] = state
         return ObjectClient(MethodClient(self._instance, state, self._test_name))
 
     def setup(self, client_id: ClientId) -> Script:
@@ -184,7 +186,8 @@ class RuleRunner(Workload):
                 for parameter, source in self._operations[name].arguments.items()
             }
             if stalled := self._stalled(names):
-                (name, arguments), pause = stalled, 0.0
+                name, arguments = stalled
+                pause = 0.0
             recorded = {parameter: to_json(value) for parameter, value in arguments.items()}
             self._in_flight[client] = time.monotonic() + pause, name, arguments
             try:
