@@ -152,6 +152,11 @@ def _caches_rows(facts: Facts) -> bool:
 
 @_convention("secondary-write", "its request asks for another write, and this one may be optional")
 def _is_secondary(facts: Facts) -> bool:
+    return _is_beside_main_write(facts) or _is_skipped_cache(facts)
+
+
+def _is_beside_main_write(facts: Facts) -> bool:
+    """The main write is the one that the route names, or else the first one with an id from the test."""
     role = facts.role
     if facts.symptom not in (Symptom.LOST, Symptom.REPEATED, Symptom.IGNORED_KEY) or role.is_named_by_request:
         return False
@@ -167,6 +172,54 @@ def _is_secondary(facts: Facts) -> bool:
     return bool(main) and not any(
         other.transaction is role.transaction or other.words == role.words for other in main
     )
+
+
+def _is_skipped_cache(facts: Facts) -> bool:
+    """Whether a request has stored its other rows, and no row or later read depends on the lost one."""
+    role = facts.role
+    if facts.symptom is not Symptom.LOST or not role.is_awaited:
+        return False
+    if role.target.operation not in (Operation.INSERT, Operation.UPDATE):
+        return False
+    others = [other for other in facts.siblings if other.change and other.target[:2] != role.target[:2]]
+    if any(
+        other.transaction is role.transaction or other.refers_to(role) or other.is_named_after(role)
+        for other in others
+    ):
+        return False
+    stored = {(change.node, change.table, change.operation) for change in facts.trial.changes}
+    return any(
+        other.target in stored and _may_be_cache_beside(other, facts) and not _is_read_without(other, facts)
+        for other in others
+        if other.is_awaited and not _is_bookkeeping(other, facts)
+    )
+
+
+def _may_be_cache_beside(main: Role, facts: Facts) -> bool:
+    """Whether another row has at least as good a claim to be the request's main write as the lost row has."""
+    role = facts.role
+    assert role.change is not None
+    assert main.change is not None
+    if role.is_linked and not main.is_linked:
+        return False
+    is_looked_up = any(
+        role.target.subject in call.tables and not call.write and call.start < role.change.time
+        for call in facts.usual_calls
+    )
+    has_lookup_key = bool(role.change.key) and not any(map(_IDENTIFIER.search, role.change.key))
+    if role.is_named_by_request:
+        is_part_of_main = role.refers_to(main) or (main.change.time < role.change.time and not is_looked_up)
+        return has_lookup_key and role.is_named_after(main) and not is_part_of_main
+    is_only_new_row = (
+        role.target.operation is Operation.INSERT and main.target.operation is not Operation.INSERT
+    )
+    return has_lookup_key or is_looked_up or not is_only_new_row
+
+
+def _is_read_without(main: Role, facts: Facts) -> bool:
+    """Whether reading requests have consulted the lost row's table, and have not fallen back on the main one."""
+    read = {table for call, root in facts.trial.roots.items() if not root.write for table in call.tables}
+    return facts.role.target.subject in read and main.target.subject not in read
 
 
 @_convention("impatient-test", "the fault has only delayed a call, so the test may have run out of time")

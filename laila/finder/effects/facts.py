@@ -125,8 +125,29 @@ class Role:
     @property
     def is_named_by_request(self) -> bool:
         """Whether it is like `payments` in POST /pay, or `categories` in POST /category."""
-        wanted = words_in(self.request)
-        return any(_is_part(word, other) or _is_part(other, word) for word in self.words for other in wanted)
+        return is_named_by(self.target.subject, self.request)
+
+    def refers_to(self, other: Role) -> bool:
+        """Whether its row has a column for the other's table, like `order_id` for `orders`."""
+        columns = [*self.change.key, *self.change.new] if self.change else []
+        return any(_has_all_words(column, other.target.subject.rpartition("_")[2]) for column in columns)
+
+    def is_named_after(self, other: Role) -> bool:
+        """Whether its table is to the other's as `order_lines` is to `orders`."""
+        return _has_all_words(self.target.subject, other.target.subject)
+
+
+def is_named_by(subject: str, request: str) -> bool:
+    """Whether a table, a key or a route shares a word with the name of a request."""
+    wanted = words_in(request)
+    return any(
+        _is_part(word, other) or _is_part(other, word) for word in words_in(subject) for other in wanted
+    )
+
+
+def _has_all_words(name: str, other: str) -> bool:
+    wanted = words_in(other)
+    return bool(wanted) and all(any(_is_part(word, own) for own in words_in(name)) for word in wanted)
 
 
 def words_in(text: str) -> set[str]:

@@ -108,8 +108,9 @@ def record(*steps: Fields | str, code: int = 0, error: str = "", id: int = 99, *
         own = (moment for moment, other in later if isinstance(other, str) or other["source"] == "test")
         end = next(own, len(steps) + 2) - 0.25 if step["source"] == "test" else at + 0.5
         values: Fields = {"start": at, "end": end, "position": at, "ids": (id,)} | step
+        key = values.pop("key", ["id"])
         for table, old, new in values.pop("changes", ()):
-            changes.append(replace(_MASKER.change("db", table, ["id"], old, new, NOW), time=at + 0.25))
+            changes.append(replace(_MASKER.change("db", table, key, old, new, NOW), time=at + 0.25))
         calls.append(Call(**values))
     run = CommandRun(0, 100, code, error=error, tests=tuple(windows))
     roots = root_indexes(calls, "test", (), Background())

@@ -38,6 +38,8 @@ from tests.finder.effects.recordings import (
     record,
     redis,
     reply,
+    request,
+    statement,
     summary,
     update,
 )
@@ -111,6 +113,53 @@ def test_a_key_names_the_request_and_its_effect() -> None:
 )
 def test_a_lost_secondary_write(lost: Fields, expected: str) -> None:
     assert verdict([ORDER, STORE, lost, READ], record(ORDER, STORE, lost | DROPPED, READ)) == expected
+
+
+SAVE = request("POST /api/*")
+ENTRY = insert("zebra", name="a") | {"key": ["name"]}
+COPY = insert("ordercopy", name="a") | {"key": ["name"]}
+LOOKUP = statement("SELECT zebra", empty=True)
+
+
+@pytest.mark.parametrize(
+    ("before", "lost", "after"),
+    [
+        ([SAVE], ENTRY, [STORE]),
+        ([SAVE], ENTRY, [update("orders", 1, total=(1, 2))]),
+        ([SAVE], insert("zebra", id=1), [STORE]),
+        ([SAVE], update("zebra", 1, text=("a", "b")), [STORE]),
+        ([SAVE, LOOKUP], ENTRY, [STORE, READ, LOOKUP, LOAD]),
+        ([ORDER], COPY, [STORE]),
+        ([ORDER, STORE, statement("SELECT ordercopy")], COPY, []),
+    ],
+)
+def test_a_skipped_cache_is_a_suspicion_whatever_its_name(before: Run, lost: Fields, after: Run) -> None:
+    assert verdict([*before, lost, *after], record(*before, lost | DROPPED, *after)) == "secondary-write?"
+
+
+@pytest.mark.parametrize(
+    ("before", "lost", "after"),
+    [
+        ([SAVE], ENTRY, []),
+        ([SAVE], STORE, [CHARGE]),
+        ([SAVE], STORE, [insert("audit_log")]),
+        ([SAVE], STORE, [insert("lines", order_id=1)]),
+        ([SAVE], STORE, [COPY]),
+        ([SAVE], STORE, [update("stock", 1, left=(2, 1))]),
+        ([SAVE], STORE, [ENTRY | {"ids": ()}]),
+        ([SAVE], STORE, [ENTRY, READ, LOAD]),
+        ([SAVE], delete("zebra"), [STORE]),
+        ([ORDER], STORE, [ENTRY]),
+        ([ORDER], insert("order_lines"), [STORE]),
+        ([ORDER, STORE], COPY, []),
+    ],
+)
+def test_a_main_write_and_its_parts_are_no_cache(before: Run, lost: Fields, after: Run) -> None:
+    assert verdict([*before, lost, *after], record(*before, lost | DROPPED, *after)) == "lost"
+
+
+def test_a_row_is_no_cache_if_the_other_writes_are_lost_with_it() -> None:
+    assert verdict([SAVE, STORE, ENTRY], record(SAVE, STORE | DROPPED)) == "lost secondary-write?"
 
 
 def test_each_write_to_the_main_table_counts_in_the_tests_own_process() -> None:
