@@ -120,7 +120,7 @@ class CommandHarness:
         learning.learn(ledger.agenda.patterns, runs_twice=not only_races)
         suite, ledger.agenda.patterns = learning.suite, sorted(learning.setting.patterns)
         if DUPLICATE not in self._lab.topology.excluded_faults:
-            self._races = EndToEndSearch(self._trials, ledger, self._scope, self._race_line)
+            self._races = EndToEndSearch(self._trials, ledger, self._scope, partial(self._line, "races"))
             ledger.agenda.may_grow = learning.launcher.has_application
         faults = (
             None
@@ -149,14 +149,14 @@ class CommandHarness:
         search = InProcessSearch(self._ledger, context.progress, self._scope, partial(self._line, "races"))
         self._race_in_process(search)
         if search.has_requests:
-            self._in_process, summary = search, search.summary
+            self._in_process, summary = search, search.tally.summary
         problem = "; ".join(search.errors) or (
             "" if self._races.candidates else search.why_nothing_was_raced()
         )
         if problem and self._options.only_races:
             raise LabError(problem)
         if problem:  # the faults can still be tried
-            search.unjudged[f"the races within the tests' process, because {problem}"] = None
+            search.tally.unjudged[f"the races within the tests' process, because {problem}"] = None
         return summary
 
     def _race_in_process(self, search: InProcessSearch) -> None:
@@ -173,7 +173,7 @@ class CommandHarness:
                     run = learning.run_with_agents(short, self._scope.test)
             if run.passed:
                 return
-        search.unjudged[f"some races, because in their run the command {run.outcome}"] = None
+        search.tally.unjudged[f"some races, because in their run the command {run.outcome}"] = None
 
     def claim(self) -> str:
         if self._options.only_races:
@@ -190,7 +190,7 @@ class CommandHarness:
         uses_recordings = not (self._in_process and self._options.only_races) or (races and races.candidates)
         unjudged = [
             *(races.unjudged if races else ()),
-            *(self._in_process.unjudged if self._in_process else ()),
+            *(self._in_process.tally.unjudged if self._in_process else ()),
             *(suite.unrecorded() if uses_recordings else ()),
             *([] if self._options.only_races else suite.without_faults()),
             *(f"the writes to {name}, because it is not a node" for name in others),
@@ -212,9 +212,6 @@ class CommandHarness:
         options += ["--test", attempt.outcome.test] if attempt.outcome.test else []
         options += [] if attempt.plan.settle is None else ["--settle", f"{attempt.plan.settle:g}"]
         return self._line("check", options)
-
-    def _race_line(self, requests: Sequence[str]) -> str:
-        return self._line("races", [word for name in dict.fromkeys(requests) for word in ("--request", name)])
 
     def _line(self, command: str, options: Sequence[str]) -> str:
         return self._scope.command_line(command, self._source, self._argv, options)

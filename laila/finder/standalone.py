@@ -28,7 +28,7 @@ from laila.lab.report import run_folder
 from laila.lab.report.result import RunResult, StepResult
 from laila.lab.run.plan import RunOptions
 from laila.lab.run.progress import ProgressDisplay
-from laila.lab.run.signals import uninterruptible
+from laila.lab.run.signals import Interrupted, uninterruptible
 
 NAME = "in-process"
 _STEPS = {"races": "race the writing requests", "tests": "the tests", "covered": "coverage"}
@@ -61,14 +61,16 @@ class StandaloneSearch:
         )
         agenda.load()
         directory = run_folder.make(out, f"{self._run_id}-races")
-        self._ledger = Ledger(options, directory, agenda, Coverage(agenda), Failures(known))
+        self._ledger = Ledger(
+            options, directory, agenda, Coverage(agenda), Failures(known, only_damage=options.only_damage)
+        )
         self._search = InProcessSearch(
             self._ledger, progress, scope, partial(scope.command_line, "races", "", argv)
         )
         self._log, self._code = directory / "logs" / "command.log", 0
 
     def run(self) -> RunResult:
-        """Run the search and write its report. Then an interrupt is raised."""
+        """Run the search and write its report. Raises Interrupted after that."""
         ledger, steps, interrupt = self._ledger, list[StepResult](), None
         ledger.limit.deadline = time.monotonic() + ledger.options.seconds
         ledger.limit.applies = lambda: ledger.agenda.has_tried_any
@@ -91,13 +93,14 @@ class StandaloneSearch:
         result = RunResult(
             self._run_id, NAME, NAME, "", (), 0, self._command, history.started, history.now(), tuple(steps)
         )
-        result = CampaignReport(ledger, Observation(""), "", self._remarks()).write(result)
+        with uninterruptible():
+            result = CampaignReport(ledger, Observation(""), "", self._remarks()).write(result)
         if interrupt:
-            raise interrupt
+            raise Interrupted(result) from interrupt
         return result
 
     def _remarks(self) -> list[str]:
-        unjudged = "; ".join(self._search.unjudged)
+        unjudged = "; ".join(self._search.tally.unjudged)
         return [*self._search.remarks, *([f"Not judged: {unjudged}."] if unjudged else [])]
 
     def _race(self) -> str:
@@ -115,7 +118,7 @@ class StandaloneSearch:
             raise LabError("; ".join(errors))
         if not self._code and (reason := self._search.why_nothing_was_raced()):
             raise LabError(reason)
-        return self._search.summary
+        return self._search.tally.summary
 
     def _run_command(self, environment: Mapping[str, str]) -> int:
         try:

@@ -8,13 +8,9 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from laila.errors import BadConfig, LabError, LailaError
-from laila.finder.campaign.options import SHRINK_SECONDS, CampaignOptions
-from laila.finder.campaign.report import findings
-from laila.finder.campaign.rules import RuleHarness
-from laila.finder.campaign.search import Campaign, prepare_for_campaign
 from laila.lab.checkers.verdict import Verdict
 from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver, record
@@ -33,6 +29,9 @@ from laila.lab.topology import Topology
 from laila.lab.workloads.base import Workload
 from laila.testing import topologies
 from laila.testing.result import TrialResult
+
+if TYPE_CHECKING:  # only a campaign needs the finder
+    from laila.finder.campaign.options import CampaignOptions
 
 ClientFactory = Callable[[Node], Any]
 """Creates a client for a node: an object with `invoke(op)` and, optionally, `close()`."""
@@ -105,6 +104,8 @@ class Lab:
         plan = Plan(faults=faults, trial=faults is not None)
         topology = prepare_for_faults(prepare_for_faults(topology, Plan(faults=topology.faults)), plan)
         if for_campaign:
+            from laila.finder.campaign.search import prepare_for_campaign
+
             topology = prepare_for_campaign(topology)
         with cls._starting(topology, RunOptions(seed, out, driver=driver)) as lab:
             lab.roles = dict(roles or {})
@@ -288,7 +289,7 @@ class Lab:
         allow_incomplete: bool = False,
         shard: str = "1/1",
         copies: int = 1,
-        shrink: float = SHRINK_SECONDS,
+        shrink: float | None = None,
         settle: float | None = None,
         client: ClientFactory | None = None,
         clients: int | None = None,
@@ -307,7 +308,8 @@ class Lab:
             shard: `K/N`, to try only the Kth of N parts of the systematic faults.
             copies: How many copies of the system run trials at once. The workloads must reach the nodes only
                 through `self.nodes`, and prepare them in their `setup`.
-            shrink: How long to shrink and replay the failing schedules, in seconds. Each replay replaces the nodes.
+            shrink: How long to shrink and replay the failing schedules, in seconds; by default 120. Each replay
+                replaces the nodes.
             settle: Seconds for which the clients keep working after each fault. Defaults to 0; allow for anything
                 that happens late, such as a redelivery.
             client: As for `run`.
@@ -320,6 +322,8 @@ class Lab:
         Raises:
             BadConfig: A workload or a time is invalid, or a fault is active.
         """
+        from laila.finder.campaign.options import CampaignOptions
+
         if self.manual.active_faults:
             raise BadConfig(
                 f"a campaign chooses its own faults; end {self.manual.active_faults[0].spec} first"
@@ -328,9 +332,14 @@ class Lab:
         options = self._campaign_options or CampaignOptions(
             time, allow_incomplete=allow_incomplete, shard=shard
         )
+        shrink = options.shrink if shrink is None else shrink
         return self._campaign(plan, replace(options, shrink=shrink, copies=copies), client)
 
     def _campaign(self, plan: Plan, options: CampaignOptions, client: ClientFactory | None) -> TrialResult:
+        from laila.finder.campaign.report import findings
+        from laila.finder.campaign.rules import RuleHarness
+        from laila.finder.campaign.search import Campaign
+
         campaign = Campaign(
             self.controller,
             plan,

@@ -285,7 +285,6 @@ def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> Non
 def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     """A `laila.testing.Lab` whose nodes are ready. The test's `lab` marker names the topology."""
     from laila.errors import LailaError
-    from laila.finder.campaign.options import CampaignOptions
     from laila.lab.run.plan import NEED_CLOCKS, NEED_DISK, NEED_RELAYS
     from laila.system.files.paths import local_path
     from laila.testing.lab import EVIDENCE, Lab
@@ -301,8 +300,12 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     request.node.stash[_FAILED] = ""
     try:
         plan, functions = _faults_marker(request)
-        allowed = config.getoption("--lab-allow-incomplete")
-        campaign = CampaignOptions(seconds, allow_incomplete=allowed, shard=shard) if seconds else None
+        campaign = None
+        if seconds:
+            from laila.finder.campaign.options import CampaignOptions
+
+            allowed = config.getoption("--lab-allow-incomplete")
+            campaign = CampaignOptions(seconds, allow_incomplete=allowed, shard=shard)
         needs = plan.kinds() & (NEED_DISK | NEED_CLOCKS | NEED_RELAYS) if plan.faults else ()
         seed = config.getoption("--lab-seed")
         running = labs.get_or_start(

@@ -22,10 +22,10 @@ from laila.errors import BadConfig
 from laila.finder.campaign.coverage import Coverage
 from laila.finder.command.recorder import Recorder
 from laila.finder.races.experiment import Experiment
+from laila.finder.recheck import recheck_recordings
 from laila.lab.drivers import run_registry
 from laila.lab.drivers.compose.file import detach_resources
 from laila.lab.faults.schedule import format_schedule
-from laila.lab.report.recheck import recheck
 from laila.testing.topologies import load
 from tests.support.compose_projects import ROOT, need_engine
 from tests.support.effort import amount
@@ -146,7 +146,7 @@ def test_a_lost_write_is_found_with_one_test_after_many_calls(
     assert (result["not_masked"], result["suspicions"]) == ([], [])
     line = ["compose.yaml", "--faults", LOSS, "--test", "test_guestbook.py::Guestbook::test_sign"]
     assert shlex.split(failure["command"])[3:8] == line
-    assert recheck(result["folder"]).same
+    assert recheck_recordings(result["folder"]).same
     assert f">{TITLE}<" in Path(result["folder"], "report.html").read_text()
     assert Path("calls").read_text().split()[-5:] == ["sign"] * 5, "only the test that reaches the point runs"
     require_untouched(project)
@@ -196,7 +196,7 @@ def test_races_in_rows_are_found_with_one_run_of_the_command(
     assert (result["code"], titles.keys(), result["races_left"]) == (1, RACES_OF_LOANS, 0)
     assert titles["race-value:POST_/like/*:books@db"].endswith("`likes` is 1, and sequentially it is 2")
     assert Path("runs").read_text() == "run\n"
-    rechecked = recheck(result["folder"])
+    rechecked = recheck_recordings(result["folder"])
     assert rechecked.same
     assert {str(finding.key) for finding in rechecked.findings} >= RACES_OF_LOANS
 

@@ -11,7 +11,7 @@ from laila.errors import BadConfig
 from laila.finder.campaign import recordings
 from laila.finder.effects.case import Case, SavedCase
 from laila.finder.effects.judge import judge, verdicts
-from laila.lab.report.recheck import recheck
+from laila.finder.recheck import recheck_recordings
 from laila.lab.report.result import RunVerdict
 from tests.finder.effects.recordings import DOUBLE_INSERT, LOST_ROW, ORDER, record, summary
 
@@ -25,14 +25,17 @@ def test_a_file_is_judged_alone_and_a_directory_with_all_its_trials(tmp_path: Pa
     file = save(tmp_path, DOUBLE_INSERT)
     save(tmp_path / "trial-1", LOST_ROW)
     for path, expected in ((file, "race-more"), (tmp_path, "race-more lost")):
-        result = recheck(path)
+        result = recheck_recordings(path)
         assert (result.verdict, result.same, summary(result.findings)) == (RunVerdict.FAILED, True, expected)
 
 
 def test_a_suspicion_passes_and_hides_no_violation(tmp_path: Path) -> None:
     save(tmp_path, DOUBLE_INSERT)
     suspected = save(tmp_path, replace(DOUBLE_INSERT, replays=DOUBLE_INSERT.references[-1:]))
-    assert (recheck(suspected).verdict, recheck(tmp_path).verdict) == (RunVerdict.OK, RunVerdict.FAILED)
+    assert (recheck_recordings(suspected).verdict, recheck_recordings(tmp_path).verdict) == (
+        RunVerdict.OK,
+        RunVerdict.FAILED,
+    )
 
 
 @pytest.mark.parametrize(
@@ -41,7 +44,7 @@ def test_a_suspicion_passes_and_hides_no_violation(tmp_path: Path) -> None:
 )
 def test_a_verdict_that_has_changed_is_named(tmp_path: Path, case: Case, doubt: str | None) -> None:
     (key,) = verdicts(judge(LOST_ROW).findings)
-    result = recheck(
+    result = recheck_recordings(
         recordings.save(tmp_path, "trial", SavedCase(case, {} if doubt is None else {key: doubt}))
     )
     assert not result.same
@@ -52,7 +55,7 @@ def test_a_damaged_file_is_named(tmp_path: Path) -> None:
     file = save(tmp_path, LOST_ROW)
     file.write_bytes(file.read_bytes()[:40])
     with pytest.raises(BadConfig, match=file.name):
-        recheck(tmp_path)
+        recheck_recordings(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -65,4 +68,4 @@ def test_a_damaged_file_is_named(tmp_path: Path) -> None:
 )
 def test_an_inconsistent_case_is_refused(tmp_path: Path, case: Case) -> None:
     with pytest.raises(BadConfig):
-        recheck(recordings.save(tmp_path, "trial", SavedCase(case, {})))
+        recheck_recordings(recordings.save(tmp_path, "trial", SavedCase(case, {})))

@@ -19,8 +19,8 @@ from laila.system.display import terminal
 
 COMMANDS: Mapping[str, tuple[str, str]] = {
     "check": ("check.check", "start a topology, inject faults under load, and check the results"),
-    "campaign": ("check.campaign", "search for races, and then for the faults that break your system"),
-    "races": ("check.races", "run your tests once, and find the races of their writing requests"),
+    "campaign": ("search.campaign", "search for races, and then for the faults that break your system"),
+    "races": ("search.races", "run your tests once, and find the races of their writing requests"),
     "up": ("check.up", "start a persistent lab"),
     "status": ("persistent.status", "show the nodes of a persistent lab and their peers"),
     "down": ("persistent.down", "stop and remove a persistent lab"),
@@ -98,6 +98,7 @@ exit codes: 0 ok, 1 a rule was violated, 2 incomplete, unknown or error
     "races": """\
   laila lab races -- pytest
   laila lab races -- python manage.py test
+  laila lab races --fail-on damage -- pytest
   laila lab races --changed --known known-findings.txt -- npm test
   laila lab races compose.yaml -- docker compose run --rm app pytest
   laila lab races compose.yaml --request 'POST /orders/*' --values -- npx playwright test
@@ -186,6 +187,12 @@ _SEARCH = (
 )
 _FINDINGS = section(
     "findings",
+    option(
+        "--fail-on KIND",
+        "which findings fail the run: any (default), or damage for those that leave wrong data, such as a lost "
+        "update; others, such as a 500 for a double click, are then warnings",
+        choices=("any", "damage"),
+    ),
     option("--known FILE", "accept the findings in this file, and fail only on new ones"),
     option(
         "--accept KEY", "accept the finding with this key, or those whose titles contain it", action="append"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import math
+from pathlib import Path
 
 from laila.cli.lab.output import print_result
 from laila.errors import BadConfig
@@ -12,9 +13,13 @@ from laila.lab.history import edn
 from laila.lab.history.judge import judge_file
 from laila.lab.history.models import JudgeOptions
 from laila.lab.report import recheck as rechecking
+from laila.lab.report.run_folder import RECORDINGS
 
 
 def recheck(options: argparse.Namespace) -> int:
+    path = Path(options.directory)
+    if path.suffix == ".gz" or any(path.rglob(f"{RECORDINGS}/*")):
+        return _recheck_recordings(options)
     rechecked = rechecking.recheck(options.directory, write=options.write)
     judged = [judgement.to_dict() for judgement in rechecked.judgements]
     output = {
@@ -22,11 +27,29 @@ def recheck(options: argparse.Namespace) -> int:
         "same": rechecked.same,
         "judgements": judged,
         "causes": rechecked.causes,
+        "findings": [],
+    }
+    print_result(options, output, rechecked.text)
+    return rechecked.verdict.exit_code
+
+
+def _recheck_recordings(options: argparse.Namespace) -> int:
+    from laila.finder.recheck import recheck_recordings  # histories are judged without the finder
+
+    if options.write:
+        raise BadConfig("--write applies to a history of operations, and a test command has none")
+    rechecked = recheck_recordings(options.directory)
+    output = {
+        "verdict": rechecked.verdict.value,
+        "same": rechecked.same,
+        "judgements": [],
+        "causes": [],
         "findings": [
             {
                 "key": str(finding.key),
                 "title": finding.title,
                 "evidence": finding.evidence,
+                "damages_data": finding.damages_data,
                 "doubt": finding.doubt and finding.doubt.name,
             }
             for finding in rechecked.findings

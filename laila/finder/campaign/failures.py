@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 
@@ -12,9 +12,9 @@ from laila.finder.campaign import wording
 from laila.finder.campaign.attempt import RECOVERY, Attempt, command_rule
 from laila.finder.campaign.candidates import victims
 from laila.finder.effects.findings import UNREPEATED, Finding, Key
-from laila.finder.races.experiment import Result
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.faults.schedule import Schedule, format_schedule
+from laila.lab.report.finding import ReportedFinding, Status
 from laila.lab.topology import ComposeSpec, Topology
 
 
@@ -72,44 +72,27 @@ class Failure:
         return any(finding.key[:3] == self.finding.key[:3] for finding in attempt.outcome.proven)
 
 
-@dataclass(slots=True)
-class RaceFailure:
-    """The finding of a race experiment, which has replayed it already.
-
-    Attributes:
-        test: The test that has sent its request, if that is known.
-        command: The command that tries it again.
-        file: Its saved recordings, relative to the campaign's directory.
-        other_requests: Those that have the same cause, and `other_keys` those of further functions with it.
-    """
-
-    result: Result
-    test: str
-    command: str
-    file: str
-    found_after: float
-    accepted: str = ""
-    other_requests: Sequence[str] = ()
-    other_keys: Sequence[Key] = ()
-    remedy: str = ""
-
-
 class Failures:
     """Collects failed trials. Those that match a pattern in `known` are accepted, for the reason that it gives.
+
+    With `only_damage`, a violation that damages no data is a warning, and does not fail the campaign.
 
     Attributes:
         races: The violations and the suspicions of race experiments.
         not_masked: The schedules that have reached a command as an error, and done nothing worse.
     """
 
-    def __init__(self, known: Mapping[str, str], topology: Topology | None = None) -> None:
+    def __init__(
+        self, known: Mapping[str, str], topology: Topology | None = None, *, only_damage: bool = False
+    ) -> None:
+        self._only_damage = only_damage
         self._known = known
         self._owners = _owners(topology) if topology else {}
         self._by_cause: dict[tuple[str, str, str], Failure] = {}
         self._matched: set[str] = set()
         self._suspected: dict[Key, Failure] = {}
         self._proven: set[Key] = set()
-        self.races: dict[Key, RaceFailure] = {}
+        self.races: list[ReportedFinding] = []
         self.not_masked: dict[str, None] = {}
 
     def add(self, attempt: Attempt, earlier: Schedule = ()) -> list[Failure]:
@@ -157,6 +140,16 @@ class Failures:
         self._matched.update(patterns)
         return self._known[patterns[0]] if patterns else ""
 
+    def status(self, finding: Finding | None, accepted: str) -> Status:
+        """Return what a failure means for the verdict. `finding` is None for a rule that a workload has violated."""
+        if accepted:
+            return Status.KNOWN
+        if finding and finding.doubt:
+            return Status.SUSPICION
+        if finding and self._only_damage and not finding.damages_data:
+            return Status.WARNING
+        return Status.FOUND
+
     def _add_suspicions(self, attempt: Attempt) -> None:
         outcome, schedule = attempt.outcome, format_schedule(attempt.schedule)
         self._proven.update(map(self._identity, outcome.proven))
@@ -173,8 +166,8 @@ class Failures:
         return [failure for key, failure in self._suspected.items() if key not in self._proven]
 
     @property
-    def unexpected_races(self) -> list[RaceFailure]:
-        return [race for race in self.races.values() if not (race.accepted or race.result.finding.doubt)]
+    def unexpected_races(self) -> list[ReportedFinding]:
+        return [race for race in self.races if race.status is Status.FOUND]
 
     def doubt_unrepeated(self) -> None:
         """Turn a failure that may have been chance into a suspicion, if several replays have all passed."""
@@ -203,7 +196,7 @@ class Failures:
 
     @property
     def unexpected(self) -> list[Failure]:
-        return [failure for failure in self if not failure.accepted]
+        return [failure for failure in self if self.status(failure.finding, failure.accepted) is Status.FOUND]
 
     @property
     def unmatched(self) -> list[str]:

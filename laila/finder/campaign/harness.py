@@ -11,17 +11,13 @@ from pathlib import Path
 from typing import Protocol
 
 from laila.errors import LabError
-from laila.finder.campaign import recordings
 from laila.finder.campaign.agenda import Agenda
 from laila.finder.campaign.attempt import Attempt
 from laila.finder.campaign.candidates import Candidate, Candidates
 from laila.finder.campaign.copies import Copies
 from laila.finder.campaign.coverage import Coverage
-from laila.finder.campaign.failures import Failures, RaceFailure
+from laila.finder.campaign.failures import Failures
 from laila.finder.campaign.options import CampaignOptions
-from laila.finder.effects.case import SavedCase
-from laila.finder.effects.judge import judge, verdicts
-from laila.finder.races.experiment import Result
 from laila.lab.remote.calls import Call
 from laila.lab.run.steps import Step
 
@@ -61,15 +57,6 @@ class Ledger:
     failures: Failures
     meanwhile: Callable[[], bool] = lambda: False
     limit: TimeLimit = field(default_factory=TimeLimit)
-
-    def add_race(self, result: Result, test: str, command: str) -> RaceFailure:
-        """Record the finding of a race experiment, and save its case."""
-        finding, saved = result.finding, SavedCase(result.case, verdicts(judge(result.case).findings))
-        file = recordings.save(self.directory, "race", saved).relative_to(self.directory)
-        accepted = self.failures.acceptance(finding, finding.title)
-        failure = RaceFailure(result, test, command, str(file), self.coverage.seconds, accepted)
-        self.failures.races[finding.key] = failure
-        return failure
 
     def require_coverage(self) -> str:
         """Say what was covered. Raises LabError if that is too little for a campaign without findings to pass."""

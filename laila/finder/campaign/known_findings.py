@@ -7,22 +7,16 @@ from pathlib import Path
 
 from laila.errors import BadConfig
 from laila.finder.effects.findings import Symptom
-from laila.lab.report.result import Record
+from laila.lab.report.finding import ReportedFinding
 
 FILE = "known-findings.txt"
 _HEADER = "# Findings that `laila lab races --known FILE` accepts. Delete an entry when you have fixed it.\n"
 
 
-def keys_of(finding: Record) -> list[str]:
-    return list(filter(None, [finding["key"], *finding["other_keys"]]))
-
-
-def write(directory: Path, findings: Sequence[Record]) -> None:
+def write(directory: Path, findings: Sequence[ReportedFinding]) -> None:
     """Save all findings of a run in its directory, sorted so that two such files can be compared."""
-    if findings:
-        titles = {
-            key: " ".join(finding["headline"].split()) for finding in findings for key in keys_of(finding)
-        }
+    titles = {key: " ".join(finding.headline.split()) for finding in findings for key in finding.all_keys}
+    if titles:
         entries = "".join(f"\n# {titles[key]}\n{key}\n" for key in sorted(titles))
         (directory / FILE).write_text(_HEADER + entries, encoding="utf-8", errors="replace")
 

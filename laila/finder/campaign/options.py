@@ -29,6 +29,7 @@ class CampaignOptions:
         copies: How many copies of the system run trials at once. With None, that depends on the machine.
         only_changed: Whether to skip the faults that have passed in the last complete campaign.
         only_races: Whether to try a command's races, and no faults.
+        only_damage: Whether only the findings that damage data fail the campaign.
 
     Raises:
         BadConfig: An option is out of range.
@@ -41,6 +42,7 @@ class CampaignOptions:
     copies: int | None = 1
     only_changed: bool = False
     only_races: bool = False
+    only_damage: bool = False
 
     def __post_init__(self) -> None:
         if not self.seconds > 0:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
@@ -69,3 +70,8 @@ class TrialOutcome:
         """The findings with a doubt, unless they have the rule of a proven one and so probably its cause."""
         rules = {finding.rule for finding in self.proven}
         return [finding for finding in self.findings if finding.rule not in rules]
+
+
+def version_of(names: Collection[str]) -> str:
+    """Return `Aim.version` for a request that causes the calls with these names."""
+    return f"{zlib.crc32(str(sorted(names)).encode()):08x}"

@@ -6,20 +6,19 @@ from pathlib import Path
 
 from laila.errors import BadConfig
 from laila.finder.effects.case import SUFFIX, SavedCase, decode, encode
-
-FOLDER = "recordings"
+from laila.lab.report.run_folder import RECORDINGS
 
 
 def save(directory: Path, kind: str, saved: SavedCase) -> Path:
     """Add a case to a run's directory, and return its file."""
-    file = directory / FOLDER / f"{kind}-{len(files(directory)) + 1}{SUFFIX}"
+    file = directory / RECORDINGS / f"{kind}-{len(files(directory)) + 1}{SUFFIX}"
     file.parent.mkdir(exist_ok=True)
     file.write_bytes(encode(saved))
     return file
 
 
 def files(directory: Path) -> list[Path]:
-    return sorted((directory / FOLDER).glob(f"*{SUFFIX}"))
+    return sorted((directory / RECORDINGS).glob(f"*{SUFFIX}"))
 
 
 def load(file: Path) -> SavedCase:

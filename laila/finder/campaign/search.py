@@ -38,6 +38,7 @@ from laila.lab.report import run_folder
 from laila.lab.report.result import RunResult
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, prepare_for_faults
+from laila.lab.run.signals import Interrupted, uninterruptible
 from laila.lab.run.step_runner import StepRunner
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.run.system import open_context
@@ -95,7 +96,7 @@ class Campaign:
         self._agenda = Agenda(lab.options.directory, name, options.part, only_changed=options.only_changed)
         self._agenda.load()
         self._coverage = Coverage(self._agenda)
-        self.failures = Failures(lab.topology.known_failures, lab.topology)
+        self.failures = Failures(lab.topology.known_failures, lab.topology, only_damage=options.only_damage)
         self._lock = threading.Lock()
         """Guards all of the above while copies work."""
         self._running = 0
@@ -106,7 +107,7 @@ class Campaign:
         """Seconds into the campaign of the latest line of progress."""
 
     def run(self) -> RunResult:
-        """Run the campaign, starting the nodes if necessary, and write its report. Then an interrupt is raised."""
+        """Run the campaign, starting the nodes if necessary, and write its report. Raises Interrupted after that."""
         lab = self._lab
         lab.start_or_save_logs()
         # Each may build an image, which must not use up the time.
@@ -135,9 +136,10 @@ class Campaign:
         report = CampaignReport(
             self._ledger, self._observation, claim, harness.remarks(), harness.replay_line
         )
-        result = report.write(lab.result_of(history, runner.results))
+        with uninterruptible():
+            result = report.write(lab.result_of(history, runner.results))
         if runner.interrupt is not None:
-            raise runner.interrupt
+            raise Interrupted(result) from runner.interrupt
         return result
 
     def _steps(self) -> list[Step]:

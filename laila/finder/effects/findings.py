@@ -136,6 +136,7 @@ class Finding:
         ids: Checksums of the ids by which a lost row would be recognized if it came later.
         repeats: The number of replays of a race that have shown it again.
         cause: Its place in the source, if the recording has source lines.
+        leaves_rows_right: Whether only the replies of a race are wrong, and none of its effects.
     """
 
     key: Key
@@ -147,6 +148,20 @@ class Finding:
     ids: frozenset[int] = frozenset()
     repeats: int = 0
     cause: Cause | None = None
+    leaves_rows_right: bool = False
+
+    @property
+    def damages_data(self) -> bool:
+        return not (self.leaves_rows_right or self.rule is Rule.SHUTDOWN)
+
+    @property
+    def severity(self) -> tuple[bool, bool]:
+        """Greater for a violation than for a suspicion, and then greater if data is damaged."""
+        return not self.doubt, self.damages_data
+
+    def outranks(self, other: Finding | None) -> bool:
+        """Whether this finding should replace an earlier one with its key."""
+        return other is None or self.severity > other.severity
 
     @property
     def rule(self) -> Rule:

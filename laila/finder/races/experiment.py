@@ -65,7 +65,7 @@ class Experiment:
     """The runs for one request or one pair. Methods raise what the stage raises for a sequential run.
 
     Attributes:
-        results: By key. A violation replaces a suspicion.
+        results: The most severe result for each key.
         unjudged: The effects and the overlaps that could not be judged, each with the reason.
         runs: The number of runs so far.
     """
@@ -142,7 +142,7 @@ class Experiment:
     def _new(self, assessment: Assessment) -> Iterator[Finding]:
         for finding in assessment.findings:
             known = self.results.get(finding.key)
-            if known is None or (known.finding.doubt and not finding.doubt):
+            if finding.outranks(known.finding if known else None):
                 yield finding
 
     def _decide(self, trial: Recording) -> tuple[Case, Assessment]:

@@ -8,12 +8,11 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from laila.finder.campaign import points
-from laila.finder.campaign.outcome import Aim
+from laila.finder.campaign.outcome import Aim, version_of
 from laila.finder.campaign.points import InjectionPoint
 from laila.finder.effects.judge import gaps_in
 from laila.finder.effects.names import general_name
 from laila.finder.effects.recording import Background, Recording, Window
-from laila.finder.races.end_to_end.planning import version_of
 from laila.lab.remote.calls import Call, Control, Protocol, Write
 from laila.lab.remote.protocols.base import as_pattern
 from laila.system.display.formatting import quantity

@@ -11,12 +11,14 @@ import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import asdict
 from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 from laila.lab.checkers.rules import EVENTUALLY, RULE_KINDS
 from laila.lab.checkers.verdict import LOST_WRITE
+from laila.lab.report.finding import LogExcerpt
 from laila.lab.topology import TEST
 from laila.lab.workloads.protocol import is_method
 
@@ -118,7 +120,7 @@ def find(
                 "answered": answered,
                 "client": _offender(why)["client"],
                 "fault": fault,
-                "fault_logs": fault_logs,
+                "fault_logs": list(map(asdict, fault_logs)),
                 "log_title": title,
                 "log": lines,
             }
@@ -126,8 +128,8 @@ def find(
     return causes
 
 
-def logs_after(faults: Sequence[Record], started: float, logs: Path) -> list[dict[str, Any]]:
-    """Return the `lines` that each `node` of the last faults has logged from their beginning on, errors first."""
+def logs_after(faults: Sequence[Record], started: float, logs: Path) -> list[LogExcerpt]:
+    """Return the lines that each node of the last faults has logged from their beginning on, errors first."""
     since: dict[str, float] = {}
     for fault in faults[-MAX_RECENT_FAULTS:]:
         for node in (*fault["nodes"], *(name for link in fault["traffic"] for name in link["link"])):
@@ -141,13 +143,13 @@ def logs_after(faults: Sequence[Record], started: float, logs: Path) -> list[dic
         chosen = chosen[:LOG_LINES] if chosen and chosen[0][0] is not None else chosen[-LOG_LINES:]
         if file.is_file():
             excerpts.append(
-                {"node": node, "lines": [_shown(*line) for line in chosen], "has_errors": bool(alarming)}
+                LogExcerpt(node, tuple(_shown(*line) for line in chosen), has_errors=bool(alarming))
             )
-    return sorted(excerpts, key=lambda log: not log["has_errors"])
+    return sorted(excerpts, key=lambda log: not log.has_errors)
 
 
-def errors_between(nodes: Iterable[str], start: float, end: float, logs: Path) -> list[dict[str, Any]]:
-    """Return excerpts like those of `logs_after`, with the last errors between two times since the epoch."""
+def errors_between(nodes: Iterable[str], start: float, end: float, logs: Path) -> list[LogExcerpt]:
+    """Return the last errors that each node has logged between two times since the epoch."""
     excerpts = []
     for node in nodes:
         lines = [
@@ -155,7 +157,7 @@ def errors_between(nodes: Iterable[str], start: float, end: float, logs: Path) -
             for at, text in _lines(logs / f"{node}.log", start)
             if at is not None and 0 <= at <= end - start and _ALARMING.search(text)
         ]
-        excerpts += [{"node": node, "lines": lines[-LOG_LINES:], "has_errors": True}] if lines else []
+        excerpts += [LogExcerpt(node, tuple(lines[-LOG_LINES:]), has_errors=True)] if lines else []
     return excerpts
 
 

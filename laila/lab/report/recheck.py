@@ -13,18 +13,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from laila.errors import BadConfig
-from laila.finder.campaign import recordings
-from laila.finder.effects.case import SUFFIX
-from laila.finder.effects.findings import Finding, Key
-from laila.finder.effects.judge import judge, verdicts
 from laila.lab.checkers.verdict import Judgement, Verdict, worst, worst_first
 from laila.lab.history import read as saved_history
 from laila.lab.report import causes, idle_links, run_folder
 from laila.lab.report import render as report
 from laila.lab.report.evidence_page import causes_of
 from laila.lab.report.result import RunResult, RunVerdict, StepResult
-from laila.system.display.formatting import quantity
 
 STATES: Mapping[Verdict, str] = {Verdict.OK: "ok", Verdict.ILLEGAL: "failed", Verdict.UNKNOWN: "error"}
 """The state of a step for each verdict of its judgements."""
@@ -44,30 +38,19 @@ class Rechecked:
     """A summary of the verdict, the differences, the causes and the judgements."""
     causes: tuple[Mapping[str, Any], ...] = ()
     """The causes of illegal judgements, as `laila.lab.report.causes.find` gives them."""
-    findings: tuple[Finding, ...] = ()
-    """The violations and the suspicions in the recordings of a test command."""
 
 
 def recheck(directory: str | Path, *, write: bool = False) -> Rechecked:
     """Judge a saved run again.
 
     Args:
-        directory: The run directory, or one file of its `recordings`.
+        directory: The run directory.
         write: Whether to write the report and junit.xml again, with the new judgements. result.json never changes.
 
     Raises:
         BadConfig: The directory does not hold a run.
     """
     with run_folder.errors_as_bad_config(directory):
-        path = Path(directory)
-        if (
-            files := [path]
-            if path.name.endswith(SUFFIX)
-            else sorted(path.rglob(f"{recordings.FOLDER}/*{SUFFIX}"))
-        ):
-            if write:
-                raise BadConfig("--write applies to a history of operations, and a test command has none")
-            return _recheck_recordings(files)
         run = run_folder.read(directory, history=write)
         judged = saved_history.judge_history(run_folder.lines(run.path))
         judgements = tuple(
@@ -94,37 +77,6 @@ def recheck(directory: str | Path, *, write: bool = False) -> Rechecked:
         why_illegal = tuple(causes_of(replace(run, result=result)))
         text = _text(run, result, judgements, differing, causes.as_text(why_illegal))
         return Rechecked(result.verdict, judgements, same, text, why_illegal)
-
-
-def _recheck_recordings(files: Sequence[Path]) -> Rechecked:
-    findings: dict[Key, Finding] = {}
-    differing, unjudged = [], []
-    for file in files:
-        saved = recordings.load(file)
-        assessment = judge(saved.case)
-        now = verdicts(assessment.findings)
-        differing += [
-            f"differs: {key} was {_standing(saved.verdicts.get(key))}, and is now {_standing(now.get(key))}"
-            for key in {**saved.verdicts, **now}
-            if saved.verdicts.get(key) != now.get(key)
-        ]
-        unjudged += [f"not judged: {text}" for text in assessment.unjudged]
-        findings |= {new.key: new for new in assessment.findings if not (new.doubt and new.key in findings)}
-    verdict = RunVerdict.OK if all(finding.doubt for finding in findings.values()) else RunVerdict.FAILED
-    same = "" if differing else ", with the same findings as in the run"
-    lines = [
-        f"{verdict.value}: {quantity(len(files), 'recording')} judged again{same}",
-        *dict.fromkeys(differing),
-    ]
-    for finding in sorted(findings.values(), key=lambda finding: bool(finding.doubt)):
-        label = "suspicion" if finding.doubt else "found"
-        lines += [f"{label}: {finding.title}", f"  result: {finding.explanation}", f"  key: {finding.key}"]
-    text = "\n".join([*lines, *dict.fromkeys(unjudged)])
-    return Rechecked(verdict, (), not differing, text, findings=tuple(findings.values()))
-
-
-def _standing(doubt: str | None) -> str:
-    return "no finding" if doubt is None else f"a suspicion ({doubt})" if doubt else "a violation"
 
 
 # -- comparison with the run --------------------------------------------------------------------------------

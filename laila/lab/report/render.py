@@ -18,8 +18,8 @@ from importlib import resources
 from typing import Any
 from xml.etree import ElementTree as xml
 
-from laila.lab.report import pull_request
 from laila.lab.report.evidence_page import page_data
+from laila.lab.report.finding import Status
 from laila.lab.report.result import RunResult, verdict_label
 from laila.lab.report.run_folder import JUNIT, REPORT, SavedRun
 
@@ -154,12 +154,12 @@ def _cases(result: RunResult) -> Iterator[xml.Element]:
         more: tuple[str, ...] = (f"{judged}, {judgement['violations']} violations",) if why else ()
         yield _case(group, name, judgement["verdict"], text, more, 0.0)
     for finding in result.findings:
-        state = "skipped" if finding["accepted"] else "failed"
-        case = _case(
-            f"{prefix}.findings", finding["key"], state, finding["headline"], pull_request.facts(finding), 0.0
-        )
-        if write := finding["write"]:
-            case.attrib |= {"file": clean(write["file"]), "line": str(write["line"])}
+        if not finding.key:  # a violated rule has the case of its judgement
+            continue
+        state = "failed" if finding.status is Status.FOUND else "skipped"
+        case = _case(f"{prefix}.findings", finding.key, state, finding.headline, finding.facts(), 0.0)
+        if finding.write:
+            case.attrib |= {"file": clean(finding.write.file), "line": str(finding.write.line)}
         yield case
     verdict = result.verdict.value
     more = (*result.errors.splitlines()[1:], result.command)

@@ -14,9 +14,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from laila.lab.checkers.verdict import count_excused
 from laila.lab.history import assertions, client_errors
 from laila.lab.report import idle_links
+from laila.lab.report.finding import ReportedFinding
 from laila.system.display.formatting import quantity, table
 
 Record = Mapping[str, Any]
@@ -200,10 +203,17 @@ class RunResult:
         return table(rows[0], rows[1:]).splitlines() if rows else []
 
     @property
-    def findings(self) -> Sequence[Record]:
-        """The violations of a campaign with a test command, also the accepted ones."""
-        failures = self.summary.details.get(DETAILS, {}).get("failures", ())
-        return [failure for failure in failures if failure.get("key")]
+    def findings(self) -> list[ReportedFinding]:
+        """The violations of a search, also the accepted ones, with the most serious first."""
+        return self._reported("failures")
+
+    @property
+    def suspicions(self) -> list[ReportedFinding]:
+        """The findings of a search that correct code may cause too."""
+        return self._reported("suspicions")
+
+    def _reported(self, kind: str) -> list[ReportedFinding]:
+        return msgspec.convert(self.summary.details.get(DETAILS, {}).get(kind, ()), list[ReportedFinding])
 
     @property
     def bad_steps(self) -> list[StepResult]:

@@ -27,6 +27,8 @@ from laila.system.files.paths import local_path
 from laila.system.tables import build
 
 HISTORY, RESULT, ENVIRONMENT = "history.jsonl", "result.json", "environment.json"
+RECORDINGS = "recordings"
+"""The folder in which the finder saves the runs of a test command."""
 REPORT, JUNIT = "report.html", "junit.xml"
 _HIDDEN = "(hidden)"
 _OPERATION = '{"what":"invoke"'

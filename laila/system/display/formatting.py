@@ -45,3 +45,9 @@ def size(count: float | None) -> str:
 def quantity(count: int, noun: str) -> str:
     """A count with a noun that has a regular plural: "1 node", "1,200 names"."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def first_few(names: Sequence[str], limit: int = 3) -> str:
+    """List the first names and count the others: `a, b, c and 2 more`."""
+    shown = ", ".join(names[:limit])
+    return f"{shown} and {len(names) - limit} more" if len(names) > limit else shown

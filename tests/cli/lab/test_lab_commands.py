@@ -21,6 +21,8 @@ import pytest
 
 from laila.cli import lab as cli
 from laila.cli.lab import check, doctor
+from laila.cli.lab.arguments import NodeArguments
+from laila.cli.lab.runs import choose_driver
 from laila.cli.main import Parser, main
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers, faults
@@ -146,14 +148,14 @@ def test_an_image_that_no_node_would_be_made_of_is_refused(command: str, tmp_pat
 )
 def test_nor_is_it_for_compose_files_and_network_volumes(topology: Topology, message: str) -> None:
     with pytest.raises(BadConfig, match=message):
-        check.choose_driver(argparse.Namespace(driver="auto", image="mine:1"), topology)
+        choose_driver(NodeArguments(driver="auto", image="mine:1"), topology)
 
 
 def test_nor_is_it_for_machines() -> None:
     with pytest.raises(
         BadConfig, match=r"the ssh driver \(the topology .* names the machines of its nodes\) creates none"
     ):
-        check.choose_driver(argparse.Namespace(driver="auto", image="mine:1"), on_hosts("10.0.0.1"))
+        choose_driver(NodeArguments(driver="auto", image="mine:1"), on_hosts("10.0.0.1"))
 
 
 def on_hosts(address: str) -> Topology:

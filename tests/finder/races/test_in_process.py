@@ -23,7 +23,7 @@ import redis
 from aiosmtpd.controller import Controller
 
 from laila.cli.main import main
-from laila.lab.report.recheck import recheck
+from laila.finder.recheck import recheck_recordings
 from laila.system.concurrency import wait_until
 from tests.finder.databases.applications import KINDS
 from tests.locks.servers import RedisServer, started
@@ -165,7 +165,7 @@ def test_django_races_name_their_lines_and_their_remedies_fix_them(use, races, m
     assert len(badge["other_requests"]) == 1, "two routes share one cause"
     assert "POST /members/*/name/* overlaps POST /members/*/leave" in revival["headline"]
     assert result["routes"]["never_written"] == ["ANY /members/*/expel"]
-    assert recheck(result["folder"]).same
+    assert recheck_recordings(result["folder"]).same
 
     repeat = shlex.split(point["command"])[3:]
     assert races(*repeat)["found"].keys() == {point["key"]}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import builtins
 import json
 import os
@@ -15,7 +14,8 @@ from typing import Any
 import pytest
 import yaml
 
-from laila.cli.lab import check
+from laila.cli.lab.arguments import NodeArguments
+from laila.cli.lab.runs import choose_driver, load_topology
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers, topology
 from laila.lab.drivers import run_registry
@@ -77,10 +77,9 @@ def test_gc_finds_only_the_namespaces_of_this_registry() -> None:
 
 def test_the_image_option_is_accepted_for_pods(nobody: str) -> None:
     """The command gets as far as the cluster, which does not answer."""
-    unset = dict.fromkeys(("nodes", "volume", "context", "confirm_namespace"))
-    options = argparse.Namespace(topology="replicated", driver="kubernetes", image="mine:1", **unset)
+    options = NodeArguments(topology="replicated", driver="kubernetes", image="mine:1")
     with pytest.raises(LabError, match=r"127\.0\.0\.1"):
-        check.choose_driver(options, check.load_topology(options))
+        choose_driver(options, load_topology(options))
 
 
 def test_a_registry_has_one_name_for_good() -> None:

@@ -30,6 +30,7 @@ _DELIBERATE = (Outcome.CONFLICT, Outcome.THROTTLED, Outcome.PRECONDITION_FAILED)
 """The ways in which a service tells a client that it has come at the same time as another."""
 _RUNS, _RUNS_AGAINST_CHANCE = 2, 6
 """How many equal runs show what varies. A column or a field may be random with few values, and so needs more."""
+_IN_REPLIES = Symptom.ERROR, Symptom.STATUSES
 _MAX_RUNS_WITH_GAPS = 3
 _MAX_CONSEQUENCES, _MAX_COLUMNS = 3, 6
 
@@ -95,7 +96,18 @@ class RaceCheck:
         differences = [*self._in_statuses(), *differences]
         is_unexplained = {each.may_be_random for each in differences if not each.doubt} == {True}
         needs = self._needs(orders, is_unexplained=is_unexplained) if differences or is_undecided else []
-        return Assessment(list(self._findings(differences)), unjudged, needs, is_unexplained)
+        findings = list(self._findings(differences))
+        if not is_undecided and self._leaves_rows_right(differences):
+            findings = [
+                replace(finding, leaves_rows_right=finding.key.symptom in _IN_REPLIES) for finding in findings
+            ]
+        return Assessment(findings, unjudged, needs, is_unexplained)
+
+    def _leaves_rows_right(self, differences: Sequence[_Difference]) -> bool:
+        """A request that fails may leave half of its writes behind, also in a database that the lab cannot read."""
+        recording = self._trial.recording
+        is_unseen = any(call.write and call.target in recording.row_gaps for call in self._trial.calls)
+        return not is_unseen and all(each.doubt or each.symptom in _IN_REPLIES for each in differences)
 
     def _fewest_differences(self, orders: Sequence[Order]) -> list[_Difference]:
         compared = [self._differences(self._runs[order][-1]) for order in orders if self._runs[order]]

@@ -4,24 +4,24 @@ from __future__ import annotations
 
 import bisect
 import math
-import zlib
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
+from laila.finder.campaign.outcome import version_of
 from laila.finder.effects.case import Setting
 from laila.finder.effects.names import general_name
 from laila.finder.effects.recording import Background, Recording
 from laila.finder.effects.rows import Operation, RowChange
 from laila.finder.effects.writes import Effect, Target, effects_of
+from laila.finder.races.pairs import MAX_PARTNERS, RowIdentity, existing_rows, shared_table, written_rows
 from laila.lab.remote.calls import Call, Protocol, Write
 
 AFTERMATH = 0.25
 """Seconds after its reply within which a request without effects may still begin to write."""
-MAX_PARTNERS, _MAX_IN_SET_UP = 3, 2
+_MAX_IN_SET_UP = 2
 _MAX_ALIKE = 3
 """How many requests are raced that have the same route and the same effects, but make different calls."""
-_Row = tuple[str, str, int]
 
 
 @dataclass(frozen=True, eq=False)
@@ -91,13 +91,11 @@ class RecordedRace:
     @property
     def needs_copy(self) -> bool:
         """Whether the later request of a pair changes a row that the earlier one has created."""
-        return bool(_created_rows(self.requests[0]) & _existing_rows(self.requests[-1].changes).keys())
+        return bool(_created_rows(self.requests[0]) & existing_rows(self.requests[-1].changes).keys())
 
     def shares_a_row_with(self, changes: Iterable[RowChange]) -> bool:
         """Whether these changes update a row of the later request."""
-        return bool(
-            _written_rows(changes, Operation.UPDATE) & _existing_rows(self.requests[-1].changes).keys()
-        )
+        return bool(written_rows(changes, Operation.UPDATE) & existing_rows(self.requests[-1].changes).keys())
 
 
 class RacePlan:
@@ -195,11 +193,6 @@ class RacePlan:
                 )
 
 
-def version_of(names: Collection[str]) -> str:
-    """Return a checksum of the calls that a request causes."""
-    return f"{zlib.crc32(str(sorted(names)).encode()):08x}"
-
-
 def is_self_evident(effect: Effect) -> bool:
     """Whether an effect is a row, a mail or a message. The meaning of other calls shows only in later replies."""
     call = effect.call
@@ -222,48 +215,24 @@ def _may_cause(request: Call, effect: Effect) -> bool:
     return bool(request.write) or not effect.root.write
 
 
-def _existing_rows(changes: Iterable[RowChange]) -> dict[_Row, RowChange]:
-    """Return the rows that a request changes and has not inserted itself, by their identity before it."""
-    rows, own = {}, set()
-    for change in changes:
-        before = change.node, change.table, change.previous_row
-        if change.operation is not Operation.INSERT and before not in own and not change.expires:
-            rows[before] = change
-        own.add((change.node, change.table, change.row))
-    return rows
-
-
-def _written_rows(changes: Iterable[RowChange], operation: Operation) -> set[_Row]:
-    return {(change.node, change.table, change.row) for change in changes if change.operation is operation}
-
-
-def _saved_rows(request: Request) -> set[_Row]:
+def _saved_rows(request: Request) -> set[RowIdentity]:
     """Return the rows that a request updates. An ORM that saves an unchanged object can overwrite a newer one too."""
-    return _written_rows(_all_changes(request), Operation.UPDATE)
+    return written_rows(_all_changes(request), Operation.UPDATE)
 
 
-def _created_rows(request: Request) -> set[_Row]:
-    return _written_rows(request.changes, Operation.INSERT) - _existing_rows(request.changes).keys()
+def _created_rows(request: Request) -> set[RowIdentity]:
+    return written_rows(request.changes, Operation.INSERT) - existing_rows(request.changes).keys()
 
 
 def _all_changes(request: Request) -> list[RowChange]:
     return [effect.change for effect in request.effects if effect.change]
 
 
-def shared_table(earlier: Sequence[RowChange], later: Sequence[RowChange]) -> str:
-    """Return the table of a row that one request updates and a later one changes; empty if there is none."""
-    saved = _written_rows(earlier, Operation.UPDATE)
-    changed = _written_rows((change for change in earlier if change.is_substantial), Operation.UPDATE)
-    rows = _existing_rows(change for change in later if change.is_substantial)
-    shared = [row for row in rows if row in saved]
-    return rows[max(shared, key=changed.__contains__)].table if shared else ""
-
-
 def _pairs(requests: Sequence[Request]) -> Iterator[tuple[Request, Request]]:
     """Pair each request with the latest earlier ones that have updated one of its rows."""
-    updaters: dict[_Row, list[Request]] = defaultdict(list)
+    updaters: dict[RowIdentity, list[Request]] = defaultdict(list)
     for later in requests:
-        rows = _existing_rows(later.changes).keys()
+        rows = existing_rows(later.changes).keys()
         candidates = {earlier for row in rows for earlier in updaters[row][-MAX_PARTNERS:]}
         partners = [
             earlier
@@ -273,5 +242,5 @@ def _pairs(requests: Sequence[Request]) -> Iterator[tuple[Request, Request]]:
             and earlier.test == later.test
         ]
         yield from ((earlier, later) for earlier in partners[:MAX_PARTNERS])
-        for row in _saved_rows(later) if later.call.write else _written_rows(later.changes, Operation.UPDATE):
+        for row in _saved_rows(later) if later.call.write else written_rows(later.changes, Operation.UPDATE):
             updaters[row].append(later)

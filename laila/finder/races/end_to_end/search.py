@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 
 from laila.errors import BadConfig, LabError
@@ -15,23 +14,23 @@ from laila.finder.campaign.outcome import Aim
 from laila.finder.races.end_to_end.planning import RacePlan, RecordedRace
 from laila.finder.races.end_to_end.rerun import DUPLICATE, RerunStage
 from laila.finder.races.end_to_end.rewind import NeedsEarlierResult, Rewinder, RewindStage
-from laila.finder.races.experiment import ChangesNothing, Experiment, Impossible, Result, Stage, Unfaithful
+from laila.finder.races.experiment import ChangesNothing, Experiment, Impossible, Stage, Unfaithful
+from laila.finder.races.findings import ReplayLine
+from laila.finder.races.tally import Tally
 from laila.finder.suite.trials import CommandTrials
 from laila.lab.faults.base import Miss
 from laila.lab.remote.protocols.base import as_pattern, is_named
+from laila.lab.report import run_folder
 from laila.lab.run.steps import StepContext
-from laila.system.display.formatting import quantity
 
 _MAX_ROWS = 2000
 """A request that changes more takes seconds for each trial."""
+_TOO_LARGE = f"it changes more than {_MAX_ROWS:,} rows (name it with --request to try it)"
 _NO_REQUESTS = "Races were not tried, because the tests send no writing request of HTTP or gRPC to a service."
 
 
 class EndToEndSearch:
     """The races of a command that has run once.
-
-    Args:
-        replay_line: Returns the command that tries the races of some requests again.
 
     Attributes:
         unjudged: The races and the effects that could not be judged, each with the reason.
@@ -45,10 +44,10 @@ class EndToEndSearch:
         trials: CommandTrials,
         ledger: Ledger,
         scope: Scope,
-        replay_line: Callable[[Sequence[str]], str],
+        replay_line: ReplayLine,
     ) -> None:
         self._trials, self._learning, self._ledger = trials, trials.learning, ledger
-        self._replay_line, self._recording = replay_line, trials.learning.suite.runs[0]
+        self._recording = trials.learning.suite.runs[0]
         self._plan = RacePlan(self._recording, self._learning.setting)
         races = [*self._plan.races, *self._plan.probes]
         if not self._learning.launcher.has_application:  # otherwise that may get them
@@ -61,12 +60,8 @@ class EndToEndSearch:
         self._without_effect = dict.fromkeys(self._plan.without_effect)
         self._slow: dict[RecordedRace, str] = {}
         """The races whose test must run again, each with the reason."""
-        self._failed: set[RecordedRace] = set()
-        self._tried: set[RecordedRace] = set()
-        self._untried: dict[str, dict[str, None]] = defaultdict(dict)
-        """For each reason, the names of the races."""
-        self._unjudged: dict[str, None] = {}
-        self._runs, self._is_selection = 0, bool(scope.requests)
+        self._tally = Tally(ledger, self._learning.launcher.lab.progress, replay_line)
+        self._is_selection = bool(scope.requests)
 
     @property
     def candidates(self) -> list[Candidate]:
@@ -74,8 +69,10 @@ class EndToEndSearch:
 
     @property
     def unjudged(self) -> list[str]:
-        untried = [f"the races of {', '.join(names)}, because {why}" for why, names in self._untried.items()]
-        return [*untried, *self._unjudged]
+        untried = [
+            f"the races of {', '.join(names)}, because {why}" for why, names in self._tally.reasons.items()
+        ]
+        return [*untried, *self._tally.unjudged]
 
     def remarks(self) -> list[str]:
         """Say whether the races are complete, and which requests needed none."""
@@ -83,7 +80,9 @@ class EndToEndSearch:
         if left:
             remarks = [f"The races are incomplete: {left} of {len(self._candidates)} are left."]
         elif self._candidates:
-            remarks = [f"The races are complete{', apart from those not judged' if self._untried else ''}."]
+            remarks = [
+                f"The races are complete{', apart from those not judged' if self._tally.untried else ''}."
+            ]
         else:
             remarks = ["Races were not tried."] if self._plan.without_effect else [_NO_REQUESTS]
         if self._without_effect:
@@ -91,11 +90,18 @@ class EndToEndSearch:
         return remarks
 
     def run(self, context: StepContext) -> str:
+        """Try the races that are open, and return a summary. The ledger gets the findings even after an interrupt."""
         self._context = context
+        try:
+            self._try_all()
+        finally:
+            run_folder.save_logs(self._ledger.directory, self._learning.launcher.lab.driver)
+            self._tally.findings.publish()
+        return self._tally.summary
+
+    def _try_all(self) -> None:
         for race in filter(self._is_too_large, self._candidates):
-            self._untried[f"it changes more than {_MAX_ROWS:,} rows (name it with --request to try it)"][
-                str(race)
-            ] = None
+            self._note_untried(race, _TOO_LARGE)
             if self._ledger.agenda.is_open(self._candidates[race]):
                 self._finish(race)
         races = [
@@ -113,8 +119,6 @@ class EndToEndSearch:
             self._rewind(sorted(quick, key=lambda race: race.requests[0].call.start))
             for race in filter(self._slow.__contains__, races):
                 self._rerun(race)
-        found = quantity(len(self._ledger.failures.unexpected_races), "violation")
-        return f"{found} in {quantity(self._runs, 'trial')}"
 
     def _is_too_large(self, race: RecordedRace) -> bool:
         return not self._is_selection and any(len(request.effects) > _MAX_ROWS for request in race.requests)
@@ -140,7 +144,9 @@ class EndToEndSearch:
                         races.pop()
                 rewinder.go_to(math.inf)
             if late := sorted({target.subject for target, _ in rewinder.setting.late}):
-                self._unjudged[f"in races, the rows that timers or workers write to {', '.join(late)}"] = None
+                self._tally.unjudged[
+                    f"in races, the rows that timers or workers write to {', '.join(late)}"
+                ] = None
             learning.readiness.tend()
         except LabError as error:
             self._slow |= dict.fromkeys(races, f"the lab cannot go on with undos ({error})")
@@ -168,7 +174,7 @@ class EndToEndSearch:
             self._slow[race] = f"after an undo it does not change {stage.missing[0]}"
         if race in self._plan.probes:
             self._slow.pop(race, None)
-            if race in self._tried:
+            if str(race) in self._tally.raced:
                 del self._without_effect[str(race)]
         if race not in self._slow:
             self._finish(race)
@@ -182,7 +188,7 @@ class EndToEndSearch:
             if not race.needs_copy or race.shares_a_row_with(changes):
                 self._try(race, RewindStage(rewinder, (copy, race.requests[-1])))
         except (NeedsEarlierResult, Unfaithful, ChangesNothing):
-            self._untried["the later request needs the result of the earlier one"][str(race)] = None
+            self._note_untried(race, "the later request needs the result of the earlier one")
 
     # -- the slow way
 
@@ -192,9 +198,9 @@ class EndToEndSearch:
         point = suite.point_of(request.call)
         test = request.test if suite.windows else ""
         if test is None or point is None:
-            self._untried[f"{why}, and only a set-up or a teardown sends it"][str(race)] = None
+            self._note_untried(race, f"{why}, and only a set-up or a teardown sends it")
         elif not request.call.copyable:
-            self._untried[Miss.UNCOPYABLE][str(race)] = None
+            self._note_untried(race, Miss.UNCOPYABLE)
         else:
             self._context.progress.print(f"{race}: {why}, so its test runs again for each trial")
             earlier = [
@@ -209,41 +215,30 @@ class EndToEndSearch:
 
     def _try(self, race: RecordedRace, stage: Stage) -> None:
         """Run the experiment. If its stage turns out to be unfaithful, its findings are void."""
-        self._context.set_status(f"race {len(self._tried) + 1} of {len(self._candidates)}: {race}")
+        self._context.set_status(f"race {self._ledger.coverage.races + 1} of {len(self._candidates)}: {race}")
         experiment = Experiment(stage)
         try:
             if len(race.requests) > 1:
                 experiment.race_pair(race.table)
             else:
                 experiment.race_with_itself()
-            self._tried.add(race)
+            self._tally.note_raced(str(race), self._candidates[race])
         except Impossible as error:
-            self._untried[str(error)][str(race)] = None
+            self._note_untried(race, str(error))
         except OutOfTime:
             self._note(race, experiment)
             raise
         self._note(race, experiment)
 
     def _note(self, race: RecordedRace, experiment: Experiment) -> None:
-        self._runs += experiment.runs
-        self._unjudged |= experiment.unjudged
-        coverage = self._ledger.coverage
-        coverage.races, coverage.seconds = len(self._tried), self._context.history.now()
-        for key, result in experiment.results.items():
-            known = self._ledger.failures.races.get(key)
-            if not result.finding.doubt:
-                self._failed.add(race)
-            if known is None or (known.result.finding.doubt and not result.finding.doubt):
-                self._add(race, result)
+        names = [request.name for request in race.requests]
+        self._tally.note_experiment(self._candidates[race], experiment, names, race.requests[-1].test or "")
 
-    def _add(self, race: RecordedRace, result: Result) -> None:
-        ledger, finding = self._ledger, result.finding
-        ledger.add_race(result, race.requests[-1].test or "", self._replay_line(finding.key.requests))
-        if not finding.doubt:
-            self._context.progress.print(f"after {ledger.coverage.seconds:.0f} s: {finding.title}")
+    def _note_untried(self, race: RecordedRace, reason: str) -> None:
+        self._tally.note_untried(str(race), reason, self._candidates[race])
 
     def _finish(self, race: RecordedRace) -> None:
-        self._ledger.agenda.finish(self._candidates[race], passed=race not in self._failed)
+        self._tally.finish(self._candidates[race])
 
 
 def _require_known(races: Sequence[RecordedRace], scope: Scope) -> None:

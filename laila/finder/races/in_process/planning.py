@@ -8,11 +8,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from laila.finder.campaign.candidates import Candidate
-from laila.finder.campaign.outcome import Aim
+from laila.finder.campaign.outcome import Aim, version_of
 from laila.finder.effects.facts import TableUsage, usage_of
 from laila.finder.effects.rows import Operation
-from laila.finder.races.end_to_end.planning import MAX_PARTNERS, version_of
 from laila.finder.races.in_process.calls import TestRequest
+from laila.finder.races.pairs import MAX_PARTNERS
 from laila.finder.races.shadows.base import Snapshot
 from laila.lab.remote.calls import Call
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any
 
 from laila.finder.races.in_process.calls import TestRequest, route_name
+from laila.finder.races.tally import Tally
 from laila.lab.remote.protocols import web
 
 _REPEAT_ELSEWHERE = 307, 308
@@ -20,11 +20,9 @@ class Routes:
         skipped: Those that an option has left out, or that an earlier search has raced.
     """
 
-    def __init__(self) -> None:
-        self.raced: set[str] = set()
+    def __init__(self, tally: Tally) -> None:
+        self._tally = tally
         self.skipped: set[str] = set()
-        self._untried: dict[str, tuple[str, str]] = {}
-        """The name and the reason, for each kind of request."""
         self._served: set[tuple[str, str]] = set()
         self._requested: dict[str, tuple[str, str]] = {}
         self._ask_for_writes: set[str] = set()
@@ -41,13 +39,6 @@ class Routes:
     def note_served(self, routes: Iterable[tuple[str, str]]) -> None:
         self._served.update((method, route_name(route)) for method, route in routes)
 
-    def note_untried(self, kind: str, name: str, reason: str) -> None:
-        self._untried.setdefault(kind, (name, reason))
-
-    def note_raced(self, kind: str, name: str) -> None:
-        self._untried.pop(kind, None)
-        self.raced.add(name)
-
     @property
     def requested(self) -> list[str]:
         return sorted(self._requested)
@@ -57,19 +48,19 @@ class Routes:
 
     def details(self) -> dict[str, Any]:
         """A route that is raced in one of its forms counts as raced, but the reason against another is listed."""
-        unseen = dict.fromkeys(self._ask_for_writes - self._use_database, _NO_STATEMENT)
-        first_reasons, reasons = unseen | dict(reversed(self._untried.values())), defaultdict(set)
-        for name, reason in first_reasons.items():
-            reasons[reason].add(f"one form of {name}" if name in self.raced else name)
-        single, untried = self._requested.keys(), first_reasons.keys() - self.raced
+        for name in self._ask_for_writes - self._use_database:
+            self._tally.note_untried(name, _NO_STATEMENT)
+        single = self._requested.keys()
+        raced = self._tally.raced
+        untried = self._tally.untried.keys() - raced
         return {
-            "raced": sorted(self.raced & single),
-            "pairs": sorted(self.raced - single),
+            "raced": sorted(raced & single),
+            "pairs": sorted(raced - single),
             "not_tried": sorted(untried & single),
-            "skipped": sorted((self.skipped - self.raced - untried) & single),
-            "never_written": self._never_written((self.raced | untried | self.skipped) & single),
-            "without_write": sorted(self._ask_for_writes - self.raced - untried - self.skipped),
-            "reasons": {reason: sorted(names) for reason, names in sorted(reasons.items())},
+            "skipped": sorted((self.skipped - raced - untried) & single),
+            "never_written": self._never_written((raced | untried | self.skipped) & single),
+            "without_write": sorted(self._ask_for_writes - raced - untried - self.skipped),
+            "reasons": self._tally.reasons,
         }
 
     def _never_written(self, written: set[str]) -> list[str]:

@@ -9,6 +9,7 @@ import traceback
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from http import HTTPStatus
 from pathlib import Path
 
@@ -16,28 +17,31 @@ from laila.errors import LabError
 from laila.finder.campaign.harness import Ledger, OutOfTime
 from laila.finder.campaign.options import Scope
 from laila.finder.effects.case import Setting
+from laila.finder.effects.judge import judge
 from laila.finder.effects.recording import Recording
 from laila.finder.effects.rows import Masker, RowChange, is_time
-from laila.finder.races.end_to_end.planning import shared_table
 from laila.finder.races.experiment import (
     ALONE,
     FORWARD,
     ChangesNothing,
     Experiment,
     Impossible,
+    Result,
     Schedule,
     Unfaithful,
 )
+from laila.finder.races.findings import ReplayLine
 from laila.finder.races.in_process import messages
 from laila.finder.races.in_process.agents import AgentGone, Link, ProcessCopy, listening
 from laila.finder.races.in_process.calls import TestRequest, route_name
-from laila.finder.races.in_process.findings import Findings, ReplayLine
 from laila.finder.races.in_process.lending import NoShadow, Shadows
 from laila.finder.races.in_process.planning import InProcessRace, Planner
 from laila.finder.races.in_process.routes import Routes
 from laila.finder.races.in_process.stage import CopyStage, Hanging, Unusable
+from laila.finder.races.pairs import shared_table
 from laila.finder.races.shadows.base import Dialect, QueryError, Snapshot
 from laila.finder.races.shadows.shadow import DIALECTS, Shadow
+from laila.finder.races.tally import Tally
 from laila.lab.remote.calls import Outcome, Protocol
 from laila.lab.remote.protocols.base import is_named
 from laila.lab.run.progress import ProgressDisplay
@@ -66,18 +70,19 @@ class InProcessSearch:
     Example:
         with search.listening(directory / "socket"):
             subprocess.run(argv, env=with_hooks)
-        print(search.summary, search.errors)
+        print(search.tally.summary, search.errors)
     """
 
     def __init__(
         self, ledger: Ledger, progress: ProgressDisplay, scope: Scope, replay_line: ReplayLine
     ) -> None:
         self._ledger, self._progress, self._scope = ledger, progress, scope
-        self._planner, self._routes = Planner(), Routes()
-        self._findings = Findings(ledger, replay_line)
+        self.tally = Tally(ledger, progress, replay_line, self._judge_again)
+        self._planner = Planner()
+        self._routes = Routes(self.tally)
         self._shadows = Shadows(min(_MAX_SHADOWS, os.cpu_count() or 1))
         self._changed = threading.Condition()
-        """Guards the ledger, the planner, the routes and the findings, and announces the end of a copy."""
+        """Guards the ledger, the planner, the routes and the tally, and announces the end of a copy."""
         self._copies = Counter[int]()
         """The unfinished ones of each test process that has not ended its last test."""
         self._links: set[Link] = set()
@@ -86,8 +91,8 @@ class InProcessSearch:
         """By method and route. In Node, each success of the first run is then subtracted."""
         self._errors: dict[str, None] = {}
         self._remarks: dict[str, None] = {}
-        self._runs, self._has_statements, self._is_stopping = 0, False, False
-        self.unjudged: dict[str, None] = {}
+        self._has_statements = False
+        self._is_stopping = False
 
     @contextmanager
     def listening(self, socket: Path) -> Iterator[None]:
@@ -103,17 +108,12 @@ class InProcessSearch:
                     with uninterruptible():
                         self.stop()
         finally:
-            if demoted := self._findings.publish(self._usage()):
+            if demoted := self.tally.findings.publish():
                 remark = (
                     f"The rest of the suite has turned {quantity(demoted, 'early finding')} into a suspicion."
                 )
                 self._remarks[remark] = None
             self._ledger.coverage.routes = self._routes.details() if self.has_requests else {}
-
-    @property
-    def summary(self) -> str:
-        found = quantity(len(self._ledger.failures.unexpected_races), "violation")
-        return f"{found} in {quantity(self._runs, 'trial')}"
 
     @property
     def has_requests(self) -> bool:
@@ -134,8 +134,8 @@ class InProcessSearch:
         unknown = [name for name in scope.requests if not any(is_named(other, name) for other in requested)]
         if scope.test and not requested:
             return f"the command has no test {scope.test} that sends a request"
-        if not requested and self.unjudged:
-            return f"the lab did not see {next(iter(self.unjudged))}"
+        if not requested and self.tally.unjudged:
+            return f"the lab did not see {next(iter(self.tally.unjudged))}"
         if not requested:
             return (
                 "the tests sent no request to an application in their own process. The lab sees Django, Flask, "
@@ -148,9 +148,15 @@ class InProcessSearch:
             return "no request used a database through a library that the lab knows (docs/finder/races.md lists them)"
         return ""
 
-    def _usage(self) -> Setting:
-        """A few tests do not show how a table is used, so then every table counts as ordinary data."""
-        return Setting(usage={} if self._scope.test else self._planner.usage, strict=self._scope.strict)
+    def _judge_again(self, result: Result) -> Result:
+        """Judge a violation with the usage of tables so far, because only the whole suite shows which are mere logs."""
+        if result.finding.doubt:
+            return result
+        # A single test does not show that, so then every table counts as ordinary data.
+        setting = Setting(usage={} if self._scope.test else self._planner.usage, strict=self._scope.strict)
+        findings = judge(case := replace(result.case, setting=setting)).findings
+        same = (finding for finding in findings if finding.key == result.finding.key)
+        return Result(next(same, findings[0] if findings else result.finding), result.schedule, case)
 
     def stop(self) -> None:
         """End all copies, and remove the shadows."""
@@ -179,7 +185,7 @@ class InProcessSearch:
                 case messages.Dropped():
                     self._shadows.remove(self._shadows[greeting.shadow])
                 case messages.Problem():
-                    self.unjudged[f"some requests, because {greeting.text}"] = None
+                    self.tally.unjudged[f"some requests, because {greeting.text}"] = None
         except (AgentGone, NoShadow):
             pass  # the command's exit code tells of the first, and `errors` of the second
         except Exception as error:
@@ -205,7 +211,7 @@ class InProcessSearch:
             if request.exchange.response.status < HTTPStatus.BAD_REQUEST:
                 self._succeeded[request.exchange.method, route_name(request.exchange.route)] += 1
             if (obstacle := request.exchange.obstacle) and request.call.write:
-                self._routes.note_untried(request.call.name + obstacle, request.call.name, obstacle)
+                self.tally.note_untried(request.call.name, obstacle)
 
     def _expect(self, request: TestRequest) -> None:
         call, exchange = request.call, request.exchange
@@ -216,7 +222,7 @@ class InProcessSearch:
                 self._routes.note_request(request)
                 self._has_statements = True  # they may have been in the run that is not observed
                 if call.write and self._scope.selects(call.name, self._scope.test):
-                    self._routes.note_untried(call.name, call.name, exchange.obstacle)
+                    self.tally.note_untried(call.name, exchange.obstacle)
 
     def _follow_write(self, link: Link, write: messages.FirstWrite) -> None:
         snapshot, obstacle = None, ""
@@ -234,7 +240,7 @@ class InProcessSearch:
                 self._routes.skipped.add(request.call.name)
                 return
             if (obstacle := obstacle or _obstacle_in(request)) or snapshot is None:
-                self._routes.note_untried(request.call.name + obstacle, request.call.name, obstacle)
+                self.tally.note_untried(request.call.name, obstacle)
                 return
             self._changed.wait_for(lambda: self._copies.total() < _MAX_COPIES)
             races = list(filter(self._admit, self._planner.races_of(write.process, request, snapshot)))
@@ -271,7 +277,7 @@ class InProcessSearch:
             self._routes.skipped.add(str(race))
             return False
         if kind.wants_attempt and self._ledger.limit.has_passed:
-            self._routes.note_untried(str(kind.candidate), str(race), _OUT_OF_TIME)
+            self.tally.note_untried(str(race), _OUT_OF_TIME, kind.candidate)
             return False
         return kind.wants_attempt
 
@@ -305,7 +311,7 @@ class InProcessSearch:
         except OutOfTime:
             with self._changed:
                 for race in races:
-                    self._routes.note_untried(str(race.kind.candidate), str(race), _OUT_OF_TIME)
+                    self.tally.note_untried(str(race), _OUT_OF_TIME, race.kind.candidate)
         except QueryError as error:
             self._give_up(races, f"its copy could not be prepared: {error}")
         except LabError as error:
@@ -358,7 +364,7 @@ class InProcessSearch:
                 experiment.race_pair(_load_for_pair(shadow, stage, race))
         except ChangesNothing:
             with self._changed:
-                self._ledger.agenda.finish(race.kind.candidate, passed=True)
+                self.tally.finish(race.kind.candidate)
             return
         except Unfaithful as error:  # its findings are void
             self._give_up([race], str(error))
@@ -371,19 +377,14 @@ class InProcessSearch:
         self._collect(race, experiment, stage.blind_spot or reason, library)
 
     def _collect(self, race: InProcessRace, experiment: Experiment, blind_spot: str, library: str) -> None:
-        has_failed = any(not result.finding.doubt for result in experiment.results.values())
+        candidate = race.kind.candidate
+        names = [request.call.name for request in race.requests]
         with self._changed:
-            coverage, race.kind.is_settled = self._ledger.coverage, has_failed or not blind_spot
-            coverage.seconds = time.time() - coverage.started
-            self._runs += experiment.runs
-            self.unjudged |= experiment.unjudged
-            for result in experiment.results.values():
-                if title := self._findings.add(race, result, library, self._usage()):
-                    self._progress.print(f"after {coverage.seconds:.0f} s: {title}")
+            self.tally.note_experiment(candidate, experiment, names, race.requests[-1].test, library)
+            race.kind.is_settled = self.tally.has_failed(candidate) or not blind_spot
             if race.kind.is_settled:
-                coverage.races += 1
-                self._routes.note_raced(str(race.kind.candidate), str(race))
-                self._ledger.agenda.finish(race.kind.candidate, passed=not has_failed)
+                self.tally.note_raced(str(race), candidate)
+                self.tally.finish(candidate)
             else:
                 self._give_up([race], blind_spot)
 
@@ -391,8 +392,8 @@ class InProcessSearch:
         with self._changed:
             for race in races:
                 if not (race.kind.is_settled or self._is_stopping):
-                    self._routes.note_untried(str(race.kind.candidate), str(race), reason)
-                    self._ledger.agenda.finish(race.kind.candidate, passed=False)
+                    self.tally.note_untried(str(race), reason, race.kind.candidate)
+                    self.tally.finish(race.kind.candidate)
 
 
 def _with_new_collections(before: Snapshot, shadow: Shadow, request: TestRequest) -> Snapshot:

@@ -10,7 +10,7 @@
     TITLES = ["With the fault", "A similar operation without faults"];
 
   failures.forEach((failure, index) => {
-    const title = (failure.accepted ? "Known: " : "") + failure.headline,
+    const title = ({known: "Known: ", warning: "Warning: "}[failure.status] ?? "") + failure.headline,
       card = el("details", {class: "card why failure"}, el("summary", {}, title), ...explain(failure));
     card.open = index === 0 && !failure.accepted;
     $("failures").append(card);
@@ -54,6 +54,7 @@
       ["Read", source(failure.read)],
       ["Write", source(failure.write)],
       ["Rows", failure.rows],
+      ["Data", !failure.damages_data && "not damaged"],
       ["Usual fix", failure.remedy],
       ["Same cause", failure.other_requests?.length && el("pre", {}, failure.other_requests.join("\n"))],
       ["Fault", failure.fault],
