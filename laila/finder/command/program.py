@@ -23,6 +23,7 @@ from laila.finder.effects.recording import CommandRun, Window
 from laila.lab.drivers.compose.commands import CommandAccess
 from laila.lab.drivers.error_lines import error_lines
 from laila.lab.remote import supervisor
+from laila.lab.remote.protocols import writes
 from laila.lab.run.lab import LabController
 
 Event = dict[str, Any]
@@ -269,6 +270,7 @@ def install_hooks(directory: Path) -> None:
     """Copy the hooks for the test runners to a directory, in which any user can read them."""
     shutil.copytree(_HOOKS, directory, ignore=shutil.ignore_patterns("__pycache__"), dirs_exist_ok=True)
     (directory / "__init__.py").unlink()
+    (directory / "writes.json").write_text(json.dumps(writes.DEFINITION), encoding="ascii")
     (directory / "bin").mkdir(exist_ok=True)
     (directory / "node.sh").replace(directory / "bin" / "node")
     (metadata := directory / "laila_lab_tests-0.dist-info").mkdir(exist_ok=True)

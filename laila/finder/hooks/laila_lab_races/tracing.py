@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import json
 import re
 import sys
 import threading
@@ -10,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from pathlib import Path
 from time import CLOCK_MONOTONIC, clock_gettime
 from typing import TYPE_CHECKING, Any
 
@@ -25,11 +27,10 @@ PROTOCOLS = {"postgresql": POSTGRES, "mysql": MYSQL, "mariadb": MYSQL, "sqlite":
 """By the names that Django and SQLAlchemy use."""
 MAX_BODY = 1 << 16
 _MAX_STATEMENT = 20_000
-_WRITE = re.compile(
-    r"""(?isx) (?: \s | --[^\n]*\n | /\*(?:(?!\*/).)*\*/ )*
-    (?: (?:begin|start|set|lock)\b [^;]* ; \s* )*
-    (?: with\b .* [()] \s* )? (?:insert|update|delete|replace|merge|call) \s"""
-)
+_WRITES = json.loads(Path(__file__).parent.with_name("writes.json").read_bytes())
+"""The lab generates this file from `laila.lab.remote.protocols.writes`."""
+_INERT = {protocol: re.compile(f"(?is){pattern}") for protocol, pattern in _WRITES["inert"].items()}
+_WRITE = re.compile(f"(?is){_WRITES['write']}")
 
 
 def now() -> float:
@@ -108,10 +109,11 @@ class Statement:
     digest: int = 0
     stack: Sequence[tuple[str, int, str]] = ()
     load_stack: Sequence[tuple[str, int, str]] = ()
+    writes: bool = field(init=False)
 
-    @property
-    def writes(self) -> bool:
-        return bool(_WRITE.match(self.text))
+    def __post_init__(self) -> None:
+        inert = _INERT.get(self.protocol, _INERT[POSTGRES])
+        self.writes = bool(_WRITE.search(inert.sub(" ", self.text)))
 
 
 class Trace:

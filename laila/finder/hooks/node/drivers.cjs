@@ -6,8 +6,8 @@ const {wrap} = require("./common.cjs");
 const guard = require("./guard.cjs");
 const requests = require("./requests.cjs");
 const shadows = require("./shadows.cjs");
+const {isMongoWrite, isSqlWrite, outputOf} = require("./writes.cjs");
 
-const SQL_WRITE = /(?:^|[();]|\*\/|\n|\bbegin\s)\s*(?:insert|update|delete|merge|call)\s/i;
 const DATABASE_CHANGE =
   /^\s*(create|drop)\s+database\s+(?:if\s+exists\s+)?"?([\w-]+)"?(?:.*\btemplate[\s=]+"?([\w-]+))?/is;
 const DATABASE_SETTING = /^\s*alter\s+database\s+"?([\w-]+)"?\s+(set\s[^;]*)[\s;]*$/i;
@@ -83,10 +83,11 @@ function hookPostgres({Client, Pool}, driver) {
       trace.obstacles.push("it runs in a transaction of its test, which the lab supports only in Python");
     }
     if (/(^|;)\s*(commit|end|rollback)(\s+(work|transaction))?[\s;]*$/i.test(text)) client.transaction = null;
-    if (!trace && SQL_WRITE.test(text)) requests.noteLateWrite();
+    const writes = isSqlWrite(text);
+    if (!trace && writes) requests.noteLateWrite();
     if (!trace) return query(...args);
-    const statement = {text, connection: numberOf(this), uncommitted: Boolean(client.transaction)};
-    const details = {...client, writes: SQL_WRITE.test(text), count: (result) => result.rowCount, parameters: args};
+    const statement = {text, writes, connection: numberOf(this), uncommitted: Boolean(client.transaction)};
+    const details = {...client, count: (result) => result.rowCount, parameters: args};
     return withPromise(query, args, (call) => trace.record(statement, details, call));
   });
 }
@@ -163,18 +164,22 @@ function hookMongo({MongoClient, Collection, ClientSession}, driver) {
 function recordCommand(collection, verb, command, original, args) {
   const trace = requests.currentTrace();
   const place = mongoDatabases.get(collection.namespace.split(".")[0]);
-  if (!trace && verb !== "FIND") requests.noteLateWrite();
+  const pipeline = verb === "FIND" && Array.isArray(command[0]) ? command[0] : [];
+  const output = outputOf(pipeline);
+  const writes = isMongoWrite(verb, pipeline);
+  if (!trace && writes) requests.noteLateWrite();
   if (!trace || !place) return original(...args);
   const session = command.find((argument) => argument?.session?.inTransaction?.())?.session;
   const statement = {
-    text: verb,
-    collection: collection.collectionName,
+    text: output ? "AGGREGATE" : verb,
+    writes,
+    collection: output ?? collection.collectionName,
     shape: verb === "INSERT" ? "" : Object.keys(command[0] ?? {}).join(),
     connection: numberOf(session || trace),
     uncommitted: Boolean(session),
   };
   const parameters = verb === "INSERT" ? {...command[0], _id: null} : command[0];
-  const details = {...place, writes: verb !== "FIND", count: verb === "BULKWRITE" ? () => null : countOf, parameters};
+  const details = {...place, count: output || verb === "BULKWRITE" ? () => null : countOf, parameters};
   return withPromise(original, args, (call) => trace.record(statement, details, call));
 }
 

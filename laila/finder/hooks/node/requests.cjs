@@ -93,7 +93,7 @@ class Trace {
 
 // A request of the test.
 class Observation extends Trace {
-  async before(statement, {writes, database, shadow}) {
+  async before({writes}, {database, shadow}) {
     if (!writes) return;
     if (this.link) {
       if (shadow !== this.shadow) this.obstacles.push(`it also uses a second database (${database.name})`);
@@ -135,8 +135,8 @@ class Observation extends Trace {
 
 // A copy of a request; see `races.in_process.agents.ProcessCopy`.
 class Worker extends Trace {
-  async before(statement, {writes}) {
-    if (!this.pauses || !(writes || /^commit/i.test(statement.text))) return;
+  async before({text, writes}) {
+    if (!this.pauses || !(writes || /^commit/i.test(text))) return;
     await new Promise((resolve) => {
       this.goOn = resolve;
       this.stop("paused");

@@ -19,7 +19,6 @@ from laila.lab.remote.recording import fields_of, lengths_of
 
 TEST, APPLICATION, DATABASE, MAIL = NODES = "test", "app", "db", "mail"
 _SHARED_FIELDS = {field.name for field in dataclasses.fields(OpenCall)} & set(Call.__slots__)
-_MONGODB_WRITES = ("INSERT", "UPDATE", "DELETE", "BULKWRITE")
 _PLACEHOLDER = re.compile(r"%(?:\(\w+\))?s")
 _TEMPORARY_FUNCTION = re.compile(
     r"(?s)^CREATE OR REPLACE FUNCTION pg_temp\..*? BEGIN (INSERT .*?) RETURNING .*"
@@ -91,7 +90,7 @@ def _statement_call(statement: Statement, session: sql.SqlSession, epoch: float)
     elif statement.collection:
         call = session.call([_describe_command(statement)], b"")
     else:
-        call = session.call([_describe(statement.text, protocol)], b"")
+        call = session.call([_describe(statement.text, protocol, statement.writes)], b"")
     if not statement.uncommitted:
         session.end_transaction()
     call.protocol, call.uncommitted = protocol, statement.uncommitted
@@ -115,20 +114,22 @@ def _statement_call(statement: Statement, session: sql.SqlSession, epoch: float)
 
 
 @functools.lru_cache(4096)
-def _describe(text: str, protocol: Protocol) -> sql.Statement:
+def _describe(text: str, protocol: Protocol, writes: bool) -> sql.Statement:
     text = _PLACEHOLDER.sub("?", _TEMPORARY_FUNCTION.sub(r"\1", text))
     if protocol is Protocol.MYSQL:
         text = mysql.in_standard_sql(text.encode(errors="replace"))
     elif protocol is Protocol.SQLITE:
         text = _CONFLICT_CLAUSE.sub(r"\1", text).replace("`", '"')
     described = sql.describe(text, folds_case=protocol is Protocol.POSTGRES)
-    return described if described.name else sql.Statement("QUERY", "QUERY")
+    return dataclasses.replace(
+        described if described.name else sql.Statement("QUERY", "QUERY"), writes=writes
+    )
 
 
 def _describe_command(statement: Statement) -> sql.Statement:
     verb, collection = statement.text, statement.collection
     name = f"{verb} {collection} {fingerprint(statement.shape)}"
-    return sql.Statement(name, verb, collection, (collection,), writes=verb in _MONGODB_WRITES)
+    return sql.Statement(name, verb, collection, (collection,), writes=statement.writes)
 
 
 def _finished(call: OpenCall, **fields: Any) -> Call:

@@ -23,6 +23,7 @@ class Statement(Struct, frozen=True):
 
     Attributes:
         text: Its SQL; for MongoDB a verb, with `collection` and `shape`, which has the fields of its filter.
+        writes: Whether it is a write by `protocols.writes`. Only the agent has the whole of a long text.
         uncommitted: Whether its connection is in a transaction afterwards.
         locks_rows: Whether the application has asked for FOR UPDATE, whatever the text says.
         rows: The number that it has written or returned, if that is known.
@@ -32,6 +33,7 @@ class Statement(Struct, frozen=True):
 
     text: str
     protocol: str
+    writes: bool = False
     collection: str = ""
     shape: str = ""
     connection: int = 0

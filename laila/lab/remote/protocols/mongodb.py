@@ -27,6 +27,7 @@ from .base import (
     table_template,
     template,
 )
+from .writes import MONGODB_ROW_COMMANDS, is_mongodb_write
 
 Document = dict[str, Any]
 _HEADER = struct.Struct("<iiii")
@@ -55,7 +56,6 @@ _SCHEMA_CHANGES = (
     "renamecollection",
 )
 _READS = ("find", "aggregate", "count", "distinct")
-_WRITES = ("insert", "update", "delete", "findandmodify")
 _DUPLICATE_KEY = 11000
 _TRANSIENT = (6, 7, 24, 50, 89, 91, 112, 189, 251, 262, 9001, 10107, 11600, 11601, 11602, 13435, 13436)
 """The codes of network errors, time limits, write conflicts, shutdowns and changes of the primary."""
@@ -122,15 +122,14 @@ def _call(command: Document) -> OpenCall | None:
     subject = collection if isinstance(collection, str) else ""
     if kind == "findandmodify":
         verb = "DELETE" if command.get("remove") else "UPDATE"
-    words = verb, table_template(subject), _fingerprint(kind, command) if kind in (*_READS, *_WRITES) else ""
+    has_query = kind in (*_READS, *MONGODB_ROW_COMMANDS)
+    words = verb, table_template(subject), _fingerprint(kind, command) if has_query else ""
     call = OpenCall(
         " ".join(filter(None, words)), verb=verb, subject=subject, tables=(subject,) if subject else ()
     )
     call.control = Control.SCHEMA if kind in _SCHEMA_CHANGES else Control.NONE
-    call.may_write_elsewhere = kind in ("bulkwrite", "mapreduce") or any(
-        "$out" in stage or "$merge" in stage for stage in command.get("pipeline", ())
-    )
-    if kind in _WRITES or call.may_write_elsewhere:
+    if is_mongodb_write(kind, command.get("pipeline", ())):
+        call.may_write_elsewhere = kind not in MONGODB_ROW_COMMANDS
         call.write = Write.STATEMENT
         # In a transaction, a write that has got an error has no effect.
         call.failable = (REQUEST,) if "autocommit" in command else (REQUEST, REPLY)

@@ -23,6 +23,7 @@ from .base import (
     Reader,
     UnreadableError,
 )
+from .writes import MYSQL_COMMENT, MYSQL_STRING, PROCEDURE_VERBS
 
 _HEADER = 4
 _MAX_PAYLOAD = 0xFFFFFF
@@ -52,9 +53,7 @@ _SSL_REQUEST = _HEADER + 32
 _DEADLOCK = 1213
 _TRANSIENT = (1020, 1205, 1290, 1317, 1927)
 """Errors whose SQLSTATE does not say so: a changed record, a lock timeout, a read-only server, and kills."""
-_DIALECT = re.compile(
-    r"""(?sx) '(?:[^'\\]|\\.|'')*' | "(?:[^"\\]|\\.|"")*" | `([^`]*)` | \b0x\w+ | \#[^\n]*"""
-)
+_DIALECT = re.compile(rf"(?s)(?P<comment>{MYSQL_COMMENT})|{MYSQL_STRING}|`(?P<name>[^`]*)`|\b0x\w+")
 
 Parser = Generator[None, bytes, None]
 """Is sent the payloads of a reply, and returns after the last one."""
@@ -88,8 +87,13 @@ def _integer(data: bytes, at: int) -> tuple[int, int]:
 
 def in_standard_sql(statement: bytes) -> str:
     """Return a statement with the quotes of standard SQL, and without the contents of its strings."""
-    text = sql.excerpt(statement)
-    return _DIALECT.sub(lambda part: " " if part[0][0] == "#" else f'"{part[1]}"' if part[1] else "''", text)
+
+    def translate(part: re.Match[str]) -> str:
+        if part["comment"]:
+            return " "
+        return f'"{part["name"]}"' if part["name"] else "''"
+
+    return _DIALECT.sub(translate, sql.excerpt(statement))
 
 
 @dataclass
@@ -298,7 +302,7 @@ class MySqlReader(Reader):
         """The status is written like PostgreSQL's command tag."""
         call.status = call.verb
         call.outcome = Outcome.OK
-        if call.verb in ("CALL", "DO"):
+        if call.verb.lower() in PROCEDURE_VERBS:
             return  # it may count rows that were selected
         if call.write or call.verb == "SELECT":
             call.status = f"{call.verb} {count}"

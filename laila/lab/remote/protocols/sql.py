@@ -12,7 +12,8 @@ from dataclasses import dataclass
 
 from ..calls import Control, Outcome, Write
 from .base import REPLY, REQUEST, OpenCall, fingerprint, table_template
-from .tables import QUOTED_TEXT, Scan
+from .tables import Scan
+from .writes import PROCEDURE_VERBS, QUOTED_TEXT, ROW_VERBS, is_sql_write
 
 _MAX_STATEMENT = 20_000
 """How many bytes are read at either end of a statement."""
@@ -23,8 +24,7 @@ _CONTROLS = {
     **dict.fromkeys(("SAVEPOINT", "RELEASE"), Control.SAVEPOINT),
     **dict.fromkeys(("CREATE", "ALTER", "DROP", "RENAME", "TRUNCATE"), Control.SCHEMA),
 }
-_PROCEDURAL = frozenset({"CALL", "DO"})
-_ON_ROWS = ("SELECT", "INSERT", "UPDATE", "DELETE", "MERGE", "REPLACE", "WITH", "CALL")
+_ON_ROWS = (*ROW_VERBS, "select", "with", "call")
 _OUTCOMES = {
     "23": Outcome.CONFLICT,
     **dict.fromkeys(("08", "40", "53", "57", "55P03", "25006"), Outcome.UNAVAILABLE),
@@ -103,20 +103,21 @@ def describe(sql: str, *, folds_case: bool = True) -> Statement:
         control = Control.SCHEMA
     if control not in (Control.NONE, Control.SCHEMA) and not re.search(r";| prepared ", plain):
         return Statement(verb, verb, control=control)
-    if len(scan.writes) == 1 and not control:  # of several, the reply does not say which it has counted
-        verb = scan.writes[0][0]
+    writes = is_sql_write(sql)
+    # Of several writes, the reply does not say which it has counted.
+    if writes and len(scan.targets) == 1 and not control:
+        verb = scan.targets[0][0]
     label = table_template(".".join(scan.main).lower())
-    is_procedural = not _PROCEDURAL.isdisjoint(scan.verbs)
     return Statement(
         name=" ".join(filter(None, (verb, label, fingerprint(plain)))),
         verb=verb,
         subject=scan.main[-1] if scan.main else "",
         tables=tuple(dict.fromkeys(table.parts[-1] for table in scan.tables)),
         control=control,
-        writes=bool(scan.writes) or is_procedural or verb == "LOAD",
+        writes=writes,
         selects=bool(re.search(r"\bselect\b", plain)),
-        can_conflict=verb in _ON_ROWS and bool(label) and not label.startswith("pg_"),
-        is_procedural=is_procedural,
+        can_conflict=verb.lower() in _ON_ROWS and bool(label) and not label.startswith("pg_"),
+        is_procedural=any(each.lower() in PROCEDURE_VERBS for each in scan.verbs),
     )
 
 

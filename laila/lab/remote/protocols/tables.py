@@ -5,12 +5,10 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-QUOTED_TEXT = r"""--[^\n]* | /\*.*?(?:\*/|\Z) | \b[eE]'(?:[^'\\]|\\.|'')*(?:'|\Z) | '(?:[^']|'')*(?:'|\Z)
-    | \$(?P<tag>[A-Za-z_]*)\$.*?(?:\$(?P=tag)\$|\Z)"""
-"""A comment or a string. An excerpt may end inside one."""
+from .writes import QUOTED_TEXT, ROW_VERBS
+
 _PART = r'"(?:[^"]|"")+"|[^\W\d][\w$]*'
 _TOKEN = re.compile(rf"(?sx) {QUOTED_TEXT} | (?P<name>(?:{_PART})(?:\s*\.\s*(?:{_PART}))*) | \w+ | \S")
-_WRITES = ("insert", "update", "delete", "merge", "replace")
 _QUERIES = ("select", "values", "with")
 _MODIFIERS = frozenset({
     "only", "ignore", "if", "not", "exists", "lateral", "into", "table", "low_priority", "high_priority", "delayed",
@@ -43,12 +41,12 @@ class Scan:
 
     Attributes:
         verbs: The first word of each statement, in upper case.
-        writes: The verb and the table of each write, also within WITH.
+        targets: The verb and the table of each write, also within WITH.
     """
 
     def __init__(self, sql: str, *, folds_case: bool) -> None:
         self.verbs: list[str] = []
-        self.writes: list[tuple[str, Name]] = []
+        self.targets: list[tuple[str, Name]] = []
         self.tables: list[Name] = []
         self._functions: list[Name] = []
         self._subqueries: set[tuple[str, ...]] = set()
@@ -66,7 +64,7 @@ class Scan:
     @property
     def main(self) -> tuple[str, ...]:
         """The qualified name of the first written table, or else of the outermost table or function."""
-        names = [name for _, name in self.writes[:1]] or self.tables or self._functions
+        names = [name for _, name in self.targets[:1]] or self.tables or self._functions
         return min(names, key=lambda name: name.depth).parts if names else ()
 
     def _symbol(self, symbol: str) -> None:
@@ -89,7 +87,7 @@ class Scan:
             self._is_at_start = False
         if word in _QUERIES and (word != "with" or before in (";", "(")):
             self._levels[-1] = _Level(word)
-        elif word in _WRITES and before in (";", "(", ")") and after not in ("(", ")", ",", "="):
+        elif word in ROW_VERBS and before in (";", "(", ")") and after not in ("(", ")", ",", "="):
             self._levels[-1] = _Level(word, word != "delete", word == "update", lacks_target=True)
         elif level.expects_table:
             if word not in _MODIFIERS:
@@ -113,14 +111,14 @@ class Scan:
         elif (level.verb, word) == ("create", "on"):  # an index or a trigger
             level.expects_table = not self.tables
         elif (level.verb, word) == ("copy", "from") and self.tables:
-            self.writes.append(("COPY", self.tables[-1]))
+            self.targets.append(("COPY", self.tables[-1]))
         elif word in _AFTER_TABLES:
             level.lists_tables = False
 
     def _table(self, name: Name, *, is_function: bool) -> None:
         level = self._levels[-1]
         if level.lacks_target:
-            self.writes.append((level.verb.upper(), name))
+            self.targets.append((level.verb.upper(), name))
         if is_function:
             self._functions.append(name)
         elif level.lacks_target or name.parts not in self._subqueries:
