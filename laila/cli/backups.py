@@ -33,7 +33,7 @@ from laila.pools.base import Pool
 from laila.replication.addresses import is_node
 from laila.replication.client import Client
 from laila.replication.pool import ReplicatedPool
-from laila.system.display.formatting import plain, size
+from laila.system.display.formatting import first_few, plain, size
 from laila.system.files.durable_files import reported
 from laila.system.keyring import Keyring, command_keyring
 from laila.system.secret import is_known, read_secret
@@ -139,8 +139,7 @@ def back_up(arguments: argparse.Namespace, open_store: OpenStore) -> int:
 
 
 def _listed(names: Collection[str]) -> str:
-    more = f" and {len(names) - _MAX_LISTED:,} more" if len(names) > _MAX_LISTED else ""
-    return plain(", ".join(list(names)[:_MAX_LISTED])) + more
+    return plain(first_few(list(names), _MAX_LISTED))
 
 
 def _to_pipe(open_site: _OpenSite) -> dict[str, Any]:

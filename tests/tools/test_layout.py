@@ -41,6 +41,12 @@ def test_a_newcomer_sees_few_packages_and_each_says_where_to_start() -> None:
         assert (ROOT / "tests" / path.parent.name).is_dir()
 
 
+def test_no_two_folders_of_the_lab_and_the_finder_have_one_name() -> None:
+    files = [*ROOT.glob("laila/lab/**/__init__.py"), *ROOT.glob("laila/finder/**/__init__.py")]
+    names = [file.parent.name for file in files]
+    assert sorted(names) == sorted(set(names))
+
+
 def test_the_integration_suite_uses_only_what_users_have() -> None:
     public = {
         *sys.stdlib_module_names,

@@ -357,8 +357,9 @@ def guarded(run: str) -> Run:
                 details = {"kind": type(error).__name__, "message": str(error)}
                 print(json.dumps({"verdict": "unknown", "error": details}))
             terminal.write(f"laila lab: {' '.join(str(error).split())}", sys.stderr)
-        except KeyboardInterrupt:
-            print("laila lab: interrupted; cleaned up", file=sys.stderr)
+        except KeyboardInterrupt as interrupt:
+            notes = getattr(interrupt, "__notes__", ())
+            print(*notes, "laila lab: interrupted; cleaned up", sep="\n", file=sys.stderr)
         return 2
 
     return guarded

@@ -13,6 +13,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from laila.system.display.formatting import first_few
+
 _LISTED = 6
 """Maximum number of links of one fault in a sentence."""
 
@@ -32,8 +34,7 @@ def find(faults: Iterable[Mapping[str, Any]]) -> dict[str, list[list[str]]]:
 
 def describe(kind: str, links: Sequence[Sequence[str]]) -> str:
     """Name a fault and its idle links: `partition on east-west, east-north`."""
-    more = f" and {len(links) - _LISTED} more" if len(links) > _LISTED else ""
-    return f"{kind} on {', '.join('-'.join(link) for link in links[:_LISTED])}{more}"
+    return f"{kind} on {first_few(['-'.join(link) for link in links], _LISTED)}"
 
 
 def listed(idle: Mapping[str, Sequence[Sequence[str]]]) -> str:

@@ -230,6 +230,8 @@ class LabController:
             runner.run([*opening, *checks], cleanup, late_steps, deferred_checks)
             result = self._write_report(directory, context, runner.results, seed, plan.promises, report_if)
         if runner.interrupt is not None and not last:
+            if (report := result.directory / run_folder.REPORT).exists():
+                runner.interrupt.add_note(f"report: {report}")
             raise runner.interrupt
         return result
 

@@ -50,4 +50,4 @@ def quantity(count: int, noun: str) -> str:
 def first_few(names: Sequence[str], limit: int = 3) -> str:
     """List the first names and count the others: `a, b, c and 2 more`."""
     shown = ", ".join(names[:limit])
-    return f"{shown} and {len(names) - limit} more" if len(names) > limit else shown
+    return f"{shown} and {len(names) - limit:,} more" if len(names) > limit else shown

@@ -97,6 +97,16 @@ def test_a_write_that_sequentially_only_the_first_request_makes(
     assert verdict(alone, [*alone, ORDER], [ORDER, MISS, ORDER, MISS, write, write | second]) == expected
 
 
+@pytest.mark.parametrize(
+    ("left_behind", "damages_data"), [([], False), ([insert("audit_log")], False), ([MAIL], True)]
+)
+def test_an_error_damages_data_if_its_request_leaves_an_effect(left_behind: Run, damages_data: bool) -> None:
+    alone = [ORDER, MISS, *left_behind, STORE]
+    overlap = [ORDER, MISS, order(500), MISS, *left_behind, *left_behind, STORE, STORE | REFUSED]
+    (finding,) = judge(race_case(alone, [[*alone, ORDER]], overlap)).findings
+    assert (summary([finding]), finding.damages_data) == ("race-error", damages_data)
+
+
 def test_an_error_of_the_client_is_a_race_if_a_failed_statement_causes_it() -> None:
     case = race_case([ORDER, STORE], [[ORDER, STORE, ORDER]], [ORDER, order(400), STORE, STORE | REFUSED])
     assert verdicts(judge(case).findings) == {"race-error:POST_/orders:orders@db": ""}

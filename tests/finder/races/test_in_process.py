@@ -553,6 +553,9 @@ def test_the_shadow_is_removed(use, races, request, driver, ending):
         if ending == "Ctrl-C":
             lab.send_signal(signal.SIGINT)
             assert (lab.wait(60), database.shadows()) == (2, [])
+            (report,) = Path().glob("lab-runs/2*/report.html")
+            rest = lab.stdout.read()
+            assert all(text in rest for text in (str(report), "write: plain.py", "repeat: "))
             assert wait_until(lambda: not processes_with(mark), 60)
         elif ending == "kill the lab":
             lab.kill()
@@ -611,6 +614,25 @@ def test_junit_annotations_and_known_findings(use, races, monkeypatch):
     assert (again["code"], "::error" in again["stderr"]) == (0, False)
     edit("plain.py", "def score", "def another")
     assert races(*known, "--", *PLAIN)["code"] == 1
+
+
+def test_damage_comes_first_and_can_alone_fail_the_run(use, races, monkeypatch):
+    use("sqlite3")
+    command = "--", *UNITTEST, "damage_tests"
+    *damaging, harmless = races(*command)["failures"]
+    assert {finding["write"]["function"] for finding in damaging} == {"add_court", "score"}
+    assert all(finding["damages_data"] for finding in damaging)
+    assert (harmless["write"]["function"], harmless["status"]) == ("add_team", "found")
+
+    result = races("--fail-on", "damage", *command)
+    assert result["code"] == 1
+    assert [finding["status"] for finding in result["failures"]] == ["found", "found", "warning"]
+
+    monkeypatch.setenv("GITHUB_ACTIONS", "true")
+    result = races("--fail-on", "damage", "--request", "POST /teams", *command)
+    assert (result["code"], result["sentence"].partition(":")[0]) == (0, "Only 1 warning occurred")
+    assert "\n::warning file=" in result["stderr"]
+    assert "<failure" not in Path(result["folder"], "junit.xml").read_text()
 
 
 def test_changed_skips_a_request_until_its_code_changes(use, races, monkeypatch):

@@ -8,17 +8,21 @@ import json
 import re
 import subprocess
 import sys
+from importlib import import_module
+from importlib.util import find_spec
 from typing import Any
 from unittest import mock
 
 from laila.cli.main import main
-from laila.finder.campaign.candidates import Candidates
-from laila.finder.campaign.search import Campaign
 
 from .campaign_group import BUGS, RATE
 from .driver import say
 from .processes import begin_child
 
+# The build of --against may have its campaigns in the lab.
+_PACKAGE = "laila.finder" if find_spec("laila.finder") else "laila.lab"
+Candidates = import_module(f"{_PACKAGE}.campaign.candidates").Candidates
+Campaign = import_module(f"{_PACKAGE}.campaign.search").Campaign
 SHRINK_SECONDS = "60"
 _NEW_CERTIFICATE = (
     "openssl req -x509 -newkey ed25519 -nodes -keyout key.pem -out certificate.pem -subj /CN=provider "
