@@ -21,7 +21,7 @@ import pytest
 
 from laila.cli import lab as cli
 from laila.cli.lab import check, doctor
-from laila.cli.lab.arguments import NodeArguments
+from laila.cli.lab.arguments import CheckArguments, NodeArguments
 from laila.cli.lab.runs import choose_driver
 from laila.cli.main import Parser, main
 from laila.errors import BadConfig, LabError
@@ -585,8 +585,7 @@ def every_command() -> dict[str, argparse.ArgumentParser]:
 
 
 def test_a_number_of_clients_alone_asks_for_a_trial() -> None:
-    options = every_command()["lab check"].parse_args(["replicated", "--clients", "8"])
-    assert check._trial(options) == Plan(clients=8)
+    assert check._trial(CheckArguments(out="", clients=8)) == Plan(clients=8)
 
 
 def test_these_are_all_commands() -> None:

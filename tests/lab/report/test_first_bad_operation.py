@@ -329,7 +329,7 @@ def test_the_logs_after_a_fault_show_errors_first_and_no_credentials(tmp_path: P
         "1970-01-01T00:00:07Z ERROR at postgres://app:sesame@db with password='open sesame' and Bearer sesame123\n"
     )
     fault = {"from": 5.0, "nodes": ["db"], "traffic": [{"link": ["db", "worker"], "count": 1}]}
-    assert [log["lines"] for log in causes.logs_after([fault], 0.0, tmp_path)] == [
+    assert [list(log.lines) for log in causes.logs_after([fault], 0.0, tmp_path)] == [
         ["7.00 s  ERROR at postgres://app:***@db with password=*** and Bearer ***"],
         ["9.00 s  checkpoint"],
     ]

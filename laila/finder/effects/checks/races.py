@@ -56,6 +56,10 @@ class _Difference:
     may_be_random: bool = False
     is_overwritten: bool = False
 
+    @property
+    def is_damage(self) -> bool:
+        return not self.doubt and self.symptom not in _IN_REPLIES
+
 
 class RaceCheck:
     """The comparison of one trial with the runs of its requests alone and sequentially."""
@@ -107,7 +111,7 @@ class RaceCheck:
         """A request that fails may leave half of its writes behind, also in a database that the lab cannot read."""
         recording = self._trial.recording
         is_unseen = any(call.write and call.target in recording.row_gaps for call in self._trial.calls)
-        return not is_unseen and all(each.doubt or each.symptom in _IN_REPLIES for each in differences)
+        return not is_unseen and not any(each.is_damage for each in differences)
 
     def _fewest_differences(self, orders: Sequence[Order]) -> list[_Difference]:
         compared = [self._differences(self._runs[order][-1]) for order in orders if self._runs[order]]
@@ -142,9 +146,12 @@ class RaceCheck:
             evidence = "; ".join(
                 filter(None, (cause.detail, *(others if cause is causes[0] else ()), answers))
             )
+            title = f"When {self._situation}, {cause.clause}"
+            if cause.symptom is Symptom.ERROR and any(each.is_damage for each in differences):
+                title += ", and wrong data is left behind"
             yield Finding(
                 key,
-                f"When {self._situation}, {cause.clause}",
+                title,
                 evidence,
                 cause.doubt,
                 needs_replay=True,
