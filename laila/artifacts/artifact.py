@@ -173,7 +173,7 @@ class Artifact(Versioned):
     def from_bytes(
         cls, data: bytes | bytearray | memoryview, *, trust: TrustSet | None = None, path: str = ""
     ) -> Artifact:
-        """Like `load`, but from a buffer, which must not change while in use. `path` appears only in messages."""
+        """Load an artifact from a buffer, which must not change while in use. `path` appears only in messages."""
         return cls._from_buffer(InputBuffer(memoryview(data).toreadonly(), path), trust)
 
     @classmethod
@@ -591,7 +591,7 @@ class Artifact(Versioned):
 
     @property
     def _private(self) -> bool:
-        """Whether its first block marks it as private."""
+        """Whether the artifact's first block marks it as private."""
         drafts = self._drafts  # read before the document, which a save replaces first
         document = self._document
         if document is None or not document.blocks:
@@ -890,14 +890,14 @@ class Artifact(Versioned):
         return not self.as_loaded().verify(trust)  # without what was added since
 
     def require(self, trust: TrustSet | None = None) -> None:
-        """Like `verify`, but raise ArtifactCorrupt, Unsigned or UntrustedSigner instead of returning False."""
+        """Verify the artifact, and raise ArtifactCorrupt, Unsigned or UntrustedSigner if that fails."""
         if findings := self.check(trust):
             raise_for(
                 findings, self.path or "", None if self._document is None else self._document.public_key
             )
 
     def _require_verified(self) -> None:
-        """Verify it before content is returned; an unsigned file is accepted. Raises ArtifactCorrupt."""
+        """Verify the file before content is returned; an unsigned one is accepted. Raises ArtifactCorrupt."""
         assert self._document is not None
         if findings := self._verify_once(self._document):
             self._raise_for_damage(findings)

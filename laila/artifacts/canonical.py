@@ -115,7 +115,7 @@ _DECODER = json.JSONDecoder(parse_constant=_reject_constant, object_pairs_hook=_
 
 
 def load_object(raw: bytes, *, constant: Callable[[str], Any] | None = None) -> dict[str, Any]:
-    """Like `load_json`, but raise ValueError if the value is not a JSON object."""
+    """Parse a JSON object from a file. Raises ValueError for any other value, and as `load_json` does."""
     value = load_json(raw, constant=constant)
     if type(value) is not dict:
         raise ValueError("it is not a JSON object")
@@ -167,7 +167,7 @@ class MerkleTree:
 
     @property
     def root(self) -> bytes:
-        """32 bytes; zeros for no leaves."""
+        """The Merkle root, 32 bytes; zeros if the tree has no leaves."""
         if not self._unpaired:
             return bytes(32)
         *lower, top = self._unpaired

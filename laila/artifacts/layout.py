@@ -111,7 +111,7 @@ class Block(NamedTuple):
     previous: bytes
     content_hash: bytes
     signature: bytes
-    """The 256-byte field."""
+    """The 256-byte field that holds the block's signature."""
     metadata_size: int
     reserved: bytes = bytes(8)
 
@@ -125,12 +125,12 @@ class Block(NamedTuple):
 
     @property
     def body_size(self) -> int:
-        """The size of its data and metadata."""
+        """The size of the block's data and metadata, in bytes."""
         return self.size - BLOCK_HEADER
 
     @property
     def header(self) -> bytes:
-        """Its 372 bytes before the data."""
+        """The block's header: the 372 bytes before its data."""
         return _BLOCK.pack(*self[1:])
 
     @property
@@ -268,7 +268,7 @@ class Versioned:
 
     @property
     def name(self) -> str | None:
-        """The name in its lineage."""
+        """The artifact's name, as recorded in its lineage."""
         version = self.version
         return None if version is None else version.name
 

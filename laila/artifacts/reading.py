@@ -20,7 +20,7 @@ from laila.errors import ArtifactCorrupt, ArtifactError, NotAnArtifact
 
 MAX_SECURITY = 64 << 10
 MAX_PROVENANCE = 64 << 20
-"""In bytes; about 90,000 entries. JSON takes ten times its size in memory."""
+"""The largest provenance in bytes, about 90,000 entries. JSON takes ten times its size in memory."""
 _WINDOW = 64 << 10
 """Bytes that are read at once to find block headers: each read of a mapped file costs a system call."""
 SECURITY_CERTIFICATE = "laila_certificate"

@@ -28,7 +28,7 @@ _PIECE = re.compile(r".{1,255}(?:\s|\Z)|.{1,256}", re.DOTALL)
 """Texts are normalized in pieces, cut at white space if possible, so that the time is linear in their length."""
 _IES = re.compile(r"(?<=\w\w)ies?$")
 _PLURAL = re.compile(r"(?:(?<=[cs]h|ss)|(?<=x))es?$|(?<=\w\w[^su])s$")
-"""Both also change a singular such as "movie" or "cache", so that it equals its plural."""
+"""Plural endings. Like `_IES`, it also changes a singular such as "cache", so that it equals its plural."""
 Item = dict[str, Any]
 
 

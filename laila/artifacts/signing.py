@@ -72,7 +72,7 @@ class Signer:
         self._certificate = certificate
         self._keyring: Keyring | None = None
         self.sign_cached: Callable[[bytes], bytes] = functools.lru_cache(maxsize=8)(key.sign)
-        """Like `sign`, but cached, for a short message that is signed repeatedly."""
+        """Sign a short message that is signed repeatedly, and cache the signature."""
 
     @classmethod
     def of(

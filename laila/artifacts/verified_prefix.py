@@ -23,7 +23,10 @@ from laila.artifacts.reading import NO_BLOCKS, BlockSummary, ParsedFile
 from laila.system.forks import unlocked_in_child
 
 MIN_VERSIONS = 8
-"""A shorter history is quick to verify, and most such artifacts never grow."""
+"""The fewest versions for which a prefix is kept.
+
+A shorter history is quick to verify, and most such artifacts never grow.
+"""
 MAX_BODY = 64 << 20
 """Maximum size in bytes of a prefix's blocks, each of which is copied once to compute it."""
 MAX_BLOCKS = 1 << 16
@@ -39,7 +42,7 @@ class VerifiedPrefix:
     body_size: int = 0
     body_hash: hashlib._Hash = field(default_factory=hashlib.sha256)
     provenance_size: int = 0
-    """Without the closing bracket, where the next version continues."""
+    """The bytes of the provenance without its closing bracket, where the next version continues."""
     provenance_hash: hashlib._Hash = field(default_factory=hashlib.sha256)
     last_entry: dict[str, Any] | None = None
 

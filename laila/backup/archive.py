@@ -92,7 +92,7 @@ class BackupSummary:
     missing: dict[str, str] = field(default_factory=dict)
     """The names that the store had, but that were untrusted or damaged, each with the reason."""
     notes: list[str] = field(default_factory=list)
-    """What else a user must know about its extent."""
+    """What else a user must know about the extent of the backup."""
 
     @property
     def names(self) -> int:
@@ -213,14 +213,14 @@ class VerifiedBackup:
             yield name, self._read_again(name)
 
     def rows(self, prefix: str) -> Iterator[tuple[str, bytes]]:
-        """Like `artifacts`, for the rows of one kind. Each comes with the name of its task or artifact."""
+        """Read the file again, and yield the rows of one kind, each with the name of its task or artifact."""
         for row in self._versions:
             # Whoever may write a table chooses its keys, and these may become paths.
             if row.startswith(prefix) and is_name(name := row.split("/")[1]):
                 yield name, bytes(self._read_again(row))
 
     def entries(self, wanted: Callable[[str], bool]) -> Iterator[tuple[str, Encoded]]:
-        """Like `artifacts`, for the key and the record of each entry whose key is wanted."""
+        """Read the file again, and yield the key and the record of each entry whose key is wanted."""
         for name in self._versions:
             plain = name.startswith(_ENTRY) and not name.startswith(_RESERVED)
             if name.startswith(_HASHED) or (plain and wanted(name.removeprefix(_ENTRY))):

@@ -273,7 +273,7 @@ class _Restore:
 
 
 def _differ(saved: TaskRecords, stored: TaskRecords) -> bool:
-    """Return whether both are finished, and the backup's result is none of the target's."""
+    """Return whether a task is finished in the backup and in the target, but the target lacks the backup's result."""
     contents = [record.content for record in stored.results]
     return bool(saved.results and contents) and saved.results[0].content not in contents
 

@@ -19,7 +19,7 @@ class IntactRecord(NamedTuple):
     content: Claim | Result
 
     def is_void_after(self, previous: IntactRecord | None) -> bool:
-        """Return whether it ends another claim than the one before it."""
+        """Return whether this record ends another claim than the one before it."""
         if previous is None or not isinstance(previous.content, Claim):
             return False
         return ends_other_claim(self.content, previous.content.lease)

@@ -42,7 +42,10 @@ _TIMEOUT = 30.0
 
 
 class VolumeSite(Site, Closable):
-    """`locks` is the URL of the directory's lock service. Raises like `SharedArtifactStore`, and BadConfig."""
+    """The artifacts and tasks in a shared directory.
+
+    `locks` is the URL of the directory's lock service. Raises like `SharedArtifactStore`, and BadConfig.
+    """
 
     def __init__(
         self, path: Path, trust: TrustSet, secret: Keyring | None, locks: str | None, *, create: bool
@@ -152,7 +155,10 @@ class VolumeSite(Site, Closable):
         return others
 
     def _stored_id(self) -> str:
-        """With the path alone, backups of an emptied directory would displace the earlier ones."""
+        """Return an id derived from the directory's path and the time of its first use.
+
+        With the path alone, backups of an emptied directory would displace the earlier ones.
+        """
         marker = self._files.root / FORMAT  # it is written once, before the first change
         with reported(f"read {marker}"):
             created = marker.stat().st_mtime_ns if marker.exists() else 0

@@ -174,7 +174,9 @@ def _to_folder(open_site: _OpenSite, target: str, keep: int | None) -> dict[str,
 
 
 def _to_file(site: Site, trust: TrustSet, folder: BackupFolder, name: str) -> BackupSummary:
-    """Raises AlreadyPublished instead of replacing a backup that may have the only copy of a missing artifact.
+    """Write a backup to a file.
+
+    Raises AlreadyPublished instead of replacing a backup that may have the only copy of a missing artifact.
 
     Under a generated name, an incomplete backup would displace such a one later, with `--keep`.
     """

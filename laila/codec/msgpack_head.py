@@ -146,11 +146,11 @@ def _token_size(head: bytes, position: int) -> int:
 # ---- the limits of one value ----
 
 MAX_DEPTH = 100
-"""Levels of containers; msgpack and Python's own stack can hold 256."""
+"""The limit on levels of nested containers; msgpack and Python's own stack can hold 256."""
 MAX_BYTES = 4 * 1024**3
-"""Total bytes of the head and all buffers."""
+"""The limit on the total bytes of the head and all buffers."""
 MAX_ITEMS = 50_000_000
-"""Items in all containers together; a pair of a dict counts as two, a mark or a name as one."""
+"""The limit on the items in all containers together; a pair of a dict counts as two, a mark or a name as one."""
 
 
 def nbytes_of(buffer: Buffer) -> int:

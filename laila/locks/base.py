@@ -263,7 +263,7 @@ class Lock:
         return hold
 
     def try_acquire(self, *, shared: bool = False, purpose: str = "") -> Hold | None:
-        """Like `acquire`, but return None immediately if the lock is not free."""
+        """Acquire the lock and return the hold, or return None immediately if the lock is not free."""
         return self._try_until(Deadline(0), shared, purpose)
 
     def _try_until(self, deadline: Deadline, shared: bool, purpose: str) -> Hold | None:
@@ -275,7 +275,7 @@ class Lock:
     async def acquire_async(
         self, timeout: float | None = None, *, shared: bool = False, purpose: str = ""
     ) -> Hold:
-        """Like `acquire`, without blocking the event loop. Cancelling it ends the wait and never leaks a hold."""
+        """Acquire the lock without blocking the event loop. Cancelling the call ends the wait and leaks no hold."""
         owner = current_owner()
         self._check_request(owner, purpose, False)
         cancelled = threading.Event()

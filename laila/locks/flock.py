@@ -158,7 +158,10 @@ class FlockService(LockService):
         )
 
     def _lock_on_server(self, lock: Lock, deadline: Deadline, shared: bool, purpose: str) -> FlockHold | None:
-        """Like `_lock`. A file that was kept open fails once it is removed, or the server forgets this client."""
+        """Take a lock on a file server, opening its file again if that fails.
+
+        A file that was kept open fails once it is removed, or the server forgets this client.
+        """
         for _ in range(_REOPEN_ATTEMPTS):
             with contextlib.suppress(LockUnavailable):
                 return self._lock(lock, deadline, shared, purpose)

@@ -42,7 +42,10 @@ Update = Callable[[QueueState, int], QueueState | None]
 
 
 class LeaseCache:
-    """The object of one lock; `full_name` is the lock's name with its prefix. Thread-safe."""
+    """The Lease object of one lock. Thread-safe. Methods that ask the server raise LockUnavailable.
+
+    `full_name` is the lock's name with its prefix.
+    """
 
     def __init__(self, gateway: KubernetesGateway, full_name: str) -> None:
         self.full_name = full_name
@@ -67,7 +70,7 @@ class LeaseCache:
     # --- reading and changing
 
     def refresh(self, timeout: float) -> QueueState:
-        """Read the state from the server. Raises LockUnavailable, as the methods below do."""
+        """Read the state from the server. Raises LockUnavailable."""
         before = self.serial
         lease = self._gateway.get(timeout, self.name)
         return self._store(lease, unless=before)

@@ -139,7 +139,7 @@ class RetryingClient(Protocol):
     """A client that may send a message again without telling its caller."""
 
     unanswered: int
-    """The number of its messages that got no response."""
+    """The number of the client's messages that got no response."""
 
 
 class LeasedHold(Hold):
@@ -156,12 +156,12 @@ class LeasedHold(Hold):
         ttl = service.ttl  # read once: etcd may set another one meanwhile
         self.lease = Lease(now() - ttl, ttl)  # not valid yet
         self.queued = False
-        """Whether it may be in the server's queue."""
+        """Whether the request may be in the server's queue."""
         self.in_doubt = False
         """Whether a message that asks for the lock may yet reach the server."""
         self.held = False
         self.lifetime = ttl
-        """Seconds after which the server removes it by itself."""
+        """Seconds after which the server removes the request by itself."""
 
     @abstractmethod
     def try_acquire(self, queue: bool) -> int | None:

@@ -52,7 +52,7 @@ MAX_IDLE_CONNECTIONS = 4
 """Maximum number of idle connections that are kept for the next hold."""
 NO_TABLE = "42P01"
 MAX_WAITERS = MAX_CONNECTIONS - 2
-"""Waiters leave some connections free, or a holder could not take a second lock."""
+"""The most connections that may wait for locks. Some stay free, or a holder could not take a second lock."""
 POOLER_WAIT = 1.0
 """Seconds that the test of a pooler waits for a second backend."""
 _CLAIMED_BY = "current_setting('laila.session', true)"

@@ -43,7 +43,7 @@ from laila.system.servers.redis_client import Command, RedisClient, RedisReply
 from laila.system.servers.server_address import UnsuitableServerError, client_library
 
 TOMBSTONE_SECONDS = 1000
-"""Longer than Linux retransmits a TCP segment by default (tcp_retries2: 925 s)."""
+"""How long a tombstone is kept: longer than Linux retransmits a TCP segment by default (tcp_retries2: 925 s)."""
 
 _HEAD = """
 local X, R, Q, W, T = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]

@@ -97,7 +97,7 @@ class Key(NamedTuple):
 
     @property
     def repeat(self) -> bool:
-        """Whether its flag may be repeated, as the … in its metavar says."""
+        """Whether the key's flag may be repeated, as the … in its metavar says."""
         return "…" in self.metavar
 
     @property

@@ -60,13 +60,13 @@ class PoolConfig:
     url: str | None = None
     """The address of a server, without a password."""
     url_file: Path | None = None
-    """The file that holds the address."""
+    """The file that holds the address of the pool's server."""
     max_entries: int | None = None
     max_bytes: int | None = None
     replica: str | None = None
     """The name of the node's replica whose store holds the entries."""
     initial_members: tuple[ListenAddress, ...] = ()
-    """The nodes on which that store is created if it does not exist."""
+    """The nodes on which the pool's replicated store is created if it does not exist."""
 
     def __post_init__(self) -> None:
         checked_name(self.name, "pool name")

@@ -233,7 +233,7 @@ class ServedReplica:
             self._stopped.wait(timeouts.RETRY)
 
     def _initial_addresses(self) -> list[str]:
-        """Raises a LailaError."""
+        """Return the addresses on which a new store is created. Raises a LailaError."""
         members = self.initial_members() if self.initial_members else ()
         return [node_address(str(member), self.name) for member in members]
 

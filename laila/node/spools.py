@@ -35,7 +35,7 @@ def add_spools(config: NodeConfig, policy: Policy, replicated: Mapping[str, Serv
 
 
 def _in_state_directory(config: NodeConfig) -> Spool | None:
-    """Return None if its files would take memory, or the small ephemeral disk of a stateless node."""
+    """Return a spool in the state directory; None if that is in memory, or the ephemeral disk of a stateless node."""
     kinds = {pool.kind for pool in config.pools}
     is_stateless = not kinds.isdisjoint(SERVED_KINDS) and kinds.isdisjoint((_FILESYSTEM, REPLICATED))
     if config.state_dir is None or is_stateless or mount_of(config.state_dir).fstype in _IN_MEMORY:

@@ -52,7 +52,7 @@ _PAGE_HEADERS = {
 PROBE_TIMEOUT = 2.0
 """Seconds in which a volume must respond. The status port answers within five."""
 MIN_FREE_SPACE = 1 << 20
-"""In bytes. With less free space than this, storing an entry may fail."""
+"""The free bytes below which storing an entry may fail."""
 
 
 def pool_usage(
@@ -172,9 +172,9 @@ class NodeStatus:
     directories: tuple[Path, ...] = ()
     """The directories where this node stores data."""
     volumes: tuple[Path, ...] = ()
-    """The shared volumes that it offers."""
+    """The shared volumes that the node offers."""
     read_only_volumes: tuple[Path, ...] = ()
-    """Those of them that it need not be able to write."""
+    """The offered volumes to which the node need not be able to write."""
     _probes: dict[Path, BoundedCalls] = field(default_factory=dict)
     _logged_reasons: tuple[str, ...] = ()
 

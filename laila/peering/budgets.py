@@ -24,7 +24,10 @@ T = TypeVar("T")
 VALUE_COST = 384
 """Bytes of Python objects for each value of a request while it is served, such as an id or a head."""
 _TEXT_COPIES = 4
-"""An id is copied when it is resolved and encoded for a backend, and one wide character makes it this much larger."""
+"""The factor by which an id grows in memory.
+
+An id is copied when it is resolved and encoded for a backend, and one wide character makes it this much larger.
+"""
 _ROW_COST = 1200
 """Bytes of memory for each row of a transaction, as measured."""
 _ROW_COPIES = 5
@@ -32,7 +35,10 @@ _ROW_COPIES = 5
 _IN_TRANSACTION = 64 * 1024
 """The size of the largest value that travels in its transaction, in bytes."""
 _KEY_COPIES = 12
-"""Measured too. An id is both the key and the label of its row, in the log, the table and each member's message."""
+"""How many copies of an id a transaction makes, as measured.
+
+An id is both the key and the label of its row, in the log, the table and each member's message.
+"""
 _ALLOWANCE = 4 * MIB
 """Bytes that every request may take, so that a small `max_body` still admits a few thousand entries."""
 _PACE_INTERVAL = 0.002

@@ -24,7 +24,7 @@ from laila.system.host_port import format_address
 _STABLE_AFTER = 5.0
 """Seconds after which a link counts as stable; when it is lost, the pauses start again from the shortest."""
 MAX_DOUBLINGS = 4
-"""Of the pause after a first handshake that the other side has dropped, as a busy node may."""
+"""How often the retry delay may double after the other side has dropped a first handshake, as a busy node may."""
 _MIN_REDIAL_INTERVAL = 0.1
 """Minimum seconds between a failed attempt and one that a caller asks for."""
 _SELF_BACKOFF_FACTOR = 6

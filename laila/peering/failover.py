@@ -36,7 +36,7 @@ class _Call:
     link: Link | None = None
     lacked_quorum: bool = False
     deadline: float | None = None
-    """The monotonic time at which it is given up. It is set when the call is first held."""
+    """The monotonic time at which the call is given up. It is set when the call is first held."""
 
 
 class Failover:
@@ -60,7 +60,7 @@ class Failover:
         self._refused: tuple[Link | None, float] = None, 0.0
         """The link of a node that is stopping, and the monotonic time until which it gets no more calls."""
         self._sender: threading.Thread | None = None
-        """Runs while calls are held."""
+        """The thread that sends the held calls. It runs only while there are any."""
         self._closed = False
 
     def submit(self, future: CallFuture, send: Callable[[Link], None]) -> None:

@@ -97,9 +97,9 @@ class Backend(ABC):
     where = ""
     """The place of the records, such as a path; empty when they are in memory."""
     owner = "a pool"
-    """How messages refer to its pool, which sets this."""
+    """How messages refer to the backend's pool, which sets this."""
     closed = False
-    """Its pool sets this before it calls `close`."""
+    """Whether the backend is closed. Its pool sets this before it calls `close`."""
     clock = SYSTEM
     """The time by which records expire: that of the server, if there is one."""
     recheck_interval = 1.0
@@ -200,7 +200,7 @@ class GroupCommitting(ABC):
     """A backend that can store the records of independent calls together."""
 
     commits_groups = True
-    """Whether that is much faster here than the same number of writes in several threads."""
+    """Whether `write_group` is much faster here than the same number of writes in several threads."""
 
     @abstractmethod
     def write_group(self, items: Sequence[tuple[str, Encoded]]) -> set[str]:
@@ -272,7 +272,7 @@ class Transactional(Versioned):
 
     @abstractmethod
     def read_for_update(self, key: str, seconds: float) -> tuple[Encoded, str] | None:
-        """Like `read_versioned`, but first wait up to this long for others who are updating the record."""
+        """Return a record and its version, after waiting up to this long for others who are updating it."""
 
     @abstractmethod
     def next_change(self, keys: Sequence[str], after: str | None) -> KeyChange:

@@ -23,7 +23,7 @@ class Changes(Subscriptions):
         """The fingerprint and the version of large records that are watched."""
 
     def subscribe(self, key: str, wake: Callable[[], object]) -> None:
-        """Like `add`, with the backend's feed."""
+        """Call `wake` after each write of the key, including those that the backend's feed reports."""
         self.add(key, wake, None if self._shared is None else self._shared.feed())
 
     def read_unless(

@@ -93,10 +93,10 @@ class Origin(Enum):
     """How a record came into its pool, which decides whether a manifest may remove it."""
 
     DIRECT = ""
-    """It was memorized on its own."""
+    """The entry was memorized on its own."""
     MANIFEST = "+manifest"
     BORROWED = "+borrowed"
-    """A manifest stored it over an unnamed entry that had been memorized on its own."""
+    """A manifest stored the record over an unnamed entry that had been memorized on its own."""
 
 
 _KINDS = {kind.value + origin.value: kind for kind in Kind for origin in Origin}
@@ -109,7 +109,7 @@ class Retention(NamedTuple):
     """How many versions a pool keeps, for how many seconds, and until which Unix time. None means no limit."""
 
     history: int | None = None
-    """True means the bound that the pool already has for this variable."""
+    """How many versions are kept. True means the bound that the pool already has for this variable."""
     ttl: float | None = None
     expires: float | None = None
 

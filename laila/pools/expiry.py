@@ -348,7 +348,7 @@ class ExpiryByBackend(Expiry):
         return 0
 
     def supervise(self) -> None:
-        """The backend does that."""
+        """Do nothing, because the backend reclaims expired records itself."""
 
 
 def _warn(place: str, error: LailaError) -> None:

@@ -38,7 +38,7 @@ def nickname_id(nickname: str) -> str:
 
 
 def checked_nickname_id(nickname: str) -> str:
-    """Like `nickname_id`. Raises BadValue for a nickname that the verbs would take for something else."""
+    """Return the id for a nickname. Raises BadValue for one that the verbs would take for something else."""
     entry_id = nickname_id(nickname)
     if (len(nickname) == 36 or ":" in nickname or "@" in nickname) and resolve_global_id(
         nickname
@@ -95,15 +95,15 @@ NAMED_ID = "@manifest_id"
 INNER = "@manifest_inner="
 """Selects the list of what a nested manifest holds."""
 BLUEPRINT = "@manifest_blueprint="
-"""A note in its lists, which also selects a manifest: see `manifest_index.manifest_reference`."""
+"""Selects a manifest, and marks a note in its lists: see `manifest_index.manifest_reference`."""
 EXPIRY = "@expiry"
-"""The record of expiry.py."""
+"""Selects the notice that a pool has expiring entries; see expiry.py."""
 TABLE_ROW = "@table_row"
-"""The records of table.py."""
+"""Marks the records that are rows of the pool's table; see table.py."""
 MAX_ID = 255
 """The maximum number of characters in the id of a variable with a history."""
 MAX_NICKNAMES = 10_000
-"""A larger call takes only ids, because each nickname costs the I/O thread a few microseconds."""
+"""The most nicknames in one call. A larger call takes only ids: each nickname costs the I/O thread microseconds."""
 _UUID = r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"
 _DIGITS_TO_ZERO = bytes.maketrans(b"123456789abcdef", b"0" * 15)
 _NIL_UUID = b"00000000-0000-0000-0000-000000000000"

@@ -467,7 +467,7 @@ class _Held:
 
     @cached_property
     def keys(self) -> set[str]:
-        """Their keys, and the ids of their versions: a variable is removed with its history."""
+        """The keys in the lists, and the ids of their versions: a variable is removed with its history."""
         return set(map(_key_of, self.items)) | {_name(item) for item in self.items if EVOLUTION in item}
 
     def __contains__(self, item: str) -> bool:

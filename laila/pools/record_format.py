@@ -44,7 +44,10 @@ PREFIX_BYTES = _FIXED.size
 _ALIGNMENT = 64
 _WRITEBACK_STEP = 4 << 20
 _SYNC_STEP = 64 << 20
-"""Unwritten pages count toward a container's memory, and one long fsync would report no progress."""
+"""Bytes that are written between two syncs.
+
+Unwritten pages count toward a container's memory, and one long fsync would report no progress.
+"""
 _EXTENT_COST = 200
 """Bytes of memory for each buffer of a record that stays in its file."""
 _PLAIN = b"abcdefghijklmnopqrstuvwxyz0123456789-_"

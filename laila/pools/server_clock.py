@@ -17,7 +17,10 @@ MAX_AGE = 10.0
 
 
 class ServerClock(Clock):
-    """`ask` returns the server's Unix time, rounded down by at most `resolution` seconds."""
+    """An estimate of a server's time.
+
+    `ask` returns the server's Unix time, rounded down by at most `resolution` seconds.
+    """
 
     __slots__ = ("_ask", "_offset", "_read_at", "resolution")
 

@@ -36,7 +36,10 @@ _IDENTITY = "table/identity"
 _PREFIX = "laila-"
 _HASHED = "#"
 _MAX_STEM = 240
-"""A longer key is replaced by its hash here, because S3 could not list it by its space otherwise."""
+"""The longest key that is stored as it is.
+
+A longer key is replaced by its hash here, because S3 could not list it by its space otherwise.
+"""
 _DAMAGED = "damaged"
 """The version of a damaged row in a backend without tags. It is good only for deleting the row."""
 _MARKS = 256
@@ -79,7 +82,7 @@ class Table(Closable):
     """
 
     location: str
-    """How messages refer to it. It has no password."""
+    """How messages refer to the table, without any password."""
 
     @abstractmethod
     def info(self) -> TableInfo:
@@ -142,7 +145,10 @@ class Table(Closable):
 
 class _Head(NamedTuple):
     nonce: bytes
-    """Tags are digests, so without it an equal row would have its former version again."""
+    """A random value that makes each write unique.
+
+    Tags are digests, so without it an equal row would have its former version again.
+    """
     key: str
     summary: bytes
 

@@ -39,7 +39,7 @@ PRESENT = -1
 
 Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Revision = Annotated[int, Meta(ge=0, le=MAX_REVISION)]
-"""One that a request may set. The store has room to count on from there."""
+"""A revision that a request may set. The store has room to count on from there."""
 Size = Annotated[int, Meta(ge=0, le=1 << 40)]
 Seconds = Annotated[float, Meta(gt=-1e12, lt=1e12)]
 Key = Annotated[bytes, Meta(min_length=1, max_length=1 << 17)]
@@ -181,9 +181,9 @@ class Status(IntEnum):
     FAILED = 1
     """A comparison did not hold."""
     SESSION_EXPIRED = 3
-    """It was not run now, and whether it was run earlier is no longer known."""
+    """The transaction was not run now, and whether it was run earlier is no longer known."""
     ROLLED_BACK = 4
-    """It was not run, because the client has seen a higher revision than the store has."""
+    """The transaction was not run, because the client has seen a higher revision than the store has."""
 
 
 class Result(NamedTuple):

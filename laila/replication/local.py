@@ -86,7 +86,7 @@ class _Host:
         return self._transport.problems().get(address, "")
 
     def redial(self, address: str) -> None:
-        """A path needs no resolving."""
+        """Do nothing, because a path needs no resolving."""
 
     def survey(self) -> tuple[str, Sequence[str]]:
         return "", ()
@@ -531,7 +531,10 @@ def _require_no_former_store(address: str) -> None:
 
 
 def _before_fork() -> None:
-    """A child must not inherit open SQLite databases, whose locks it would only believe to have."""
+    """Close the members before a fork.
+
+    A child must not inherit open SQLite databases, whose locks it would only believe to have.
+    """
     _forking[:] = list(_transports)
     for transport in _forking:
         transport._mutex.acquire()

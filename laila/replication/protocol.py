@@ -131,7 +131,10 @@ class Check(ReadRequest, frozen=True, tag="check"):
 
 
 class Repair(ReadRequest, frozen=True, tag="repair"):
-    """`digest` is that of the value which the caller could not read. The key may have a newer one."""
+    """Has a member repair a key.
+
+    `digest` is that of the value which the caller could not read. The key may have a newer one.
+    """
 
     key: Key
     digest: Digest | None = None
@@ -253,7 +256,7 @@ class Fetch(Request, frozen=True, tag="fetch"):
 
 
 class Pull(Request, frozen=True, tag="pull"):
-    """`pieces` has the digest, the size of the value, the offset and the size of each."""
+    """Asks for pieces of large values, each by the value's digest and size, and the piece's offset and size."""
 
     pieces: Annotated[tuple[tuple[Digest, Size, Size, PieceSize], ...], Meta(max_length=MAX_PIECES)]
     snapshot: Token = b""
@@ -325,7 +328,7 @@ class Reset(Request, frozen=True, tag="reset"):
 
 
 class Intent(Request, frozen=True, tag="intent"):
-    """The node answers this one, not its member."""
+    """Asks a node whether it is about to stop. The node answers this request, not its member."""
 
     clients: Annotated[tuple[Id, ...], Meta(max_length=1 << 16)]
 
@@ -361,7 +364,7 @@ def validated(request: object) -> Request:
 
 
 def encoded(request: object) -> bytes:
-    """Raises BadValue."""
+    """Encode a request. Raises BadValue."""
     try:
         return pack(request)
     except (ValueError, TypeError, OverflowError) as error:

@@ -40,7 +40,10 @@ def revision_of(version: str | None) -> int | None:
 
 
 class ReplicaTable(Table):
-    """`client` returns the client of the calling process, and `allocate` the memory for a large value."""
+    """A `Table` on replicas.
+
+    `client` returns the client of the calling process, and `allocate` the memory for a large value.
+    """
 
     def __init__(self, client: Callable[[], Client], allocate: Allocate = buffers.allocate) -> None:
         self.location = "the replicas"

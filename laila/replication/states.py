@@ -2,13 +2,13 @@
 
 OK = "ok"
 BEHIND = "behind"
-"""It is a voter, but lacks what the leader had `timeouts.LAG` seconds ago, or the leader does not reach it."""
+"""A voter that lacks what the leader had `timeouts.LAG` seconds ago, or that the leader does not reach."""
 REBUILDING = "rebuilding"
-"""It is a learner, or waits to become one."""
+"""The replica is a learner, or waits to become one."""
 BLANK = "blank"
 NO_QUORUM = "no-quorum"
 REMOVED = "removed"
 UNREACHABLE = "unreachable"
 FOREIGN = "foreign"
-"""It belongs to another store."""
+"""The replica belongs to another store."""
 STATES = (OK, BEHIND, REBUILDING, BLANK, NO_QUORUM, REMOVED, UNREACHABLE, FOREIGN)

@@ -10,10 +10,10 @@ from laila.lab.topology import KubernetesSpec, NodeSpec, Topology
 from laila.peering.limits import Limits
 
 CHART = Path(__file__).parents[2] / "k8s" / "chart"
-"""Like the compose files, the chart is part of the sources, not of the package."""
+"""The directory of the Helm chart, which is part of the sources, not of the package."""
 RELEASE = "laila"
 DEAD_AFTER = Limits().dead_after
-"""The lab does not configure pods, so they have the node's default."""
+"""A node's default `dead_after` in seconds, which pods have because the lab does not configure them."""
 
 
 def from_chart(topology: Topology) -> Topology:

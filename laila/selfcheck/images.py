@@ -64,7 +64,10 @@ def pip_secrets(directory: Path) -> list[str]:
 
 
 def _pip_configuration() -> dict[str, str]:
-    """The variables are read separately, because they also count in an environment that has no pip."""
+    """Return this machine's settings for pip.
+
+    The variables are read separately, because they also count in an environment that has no pip.
+    """
     listing = supervisor.run_program([sys.executable, "-m", "pip", "config", "list"], 120).stdout
     settings = dict(re.findall(r"^(?:global|install)\.(\S+?)='(.*)'$", listing.replace("\\n", " "), re.M))
     for name, value in os.environ.items():

@@ -33,17 +33,17 @@ class Inventory:
     """The settings with which one node runs. Paths are absolute, as the node sees them."""
 
     name: str
-    """The name that its peers see, which need not be that of its service or pod."""
+    """The name that the node's peers see, which need not be that of its service or pod."""
     ports: Mapping[str, int]
     dead_after: float
-    """Seconds of silence after which it gives up a link."""
+    """Seconds of silence after which the node gives up a link."""
     secret_digests: tuple[str, ...]
-    """A salted digest of each secret that it accepts. Digests can be compared only within one survey."""
+    """A salted digest of each secret that the node accepts. Digests can be compared only within one survey."""
     volumes: tuple[str, ...]
     pools: Mapping[str, PoolInventory]
     replicas: Mapping[str, ReplicaInventory]
     advertise: str = ""
-    """The address that it gives to its peers, if one is configured."""
+    """The address that the node gives to its peers, if one is configured."""
     has_access_rules: bool = False
     listens_on_loopback: bool = False
 

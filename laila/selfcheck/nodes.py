@@ -25,7 +25,7 @@ ENTRY = "entry:"
 LOCKS_FILE = "LOCKS_URL_FILE"
 """The environment variable that names a file with the address of a stateless node's lock service."""
 LOCK_TTL = 3.0
-"""Seconds after which a silent holder loses a lock of that service."""
+"""Seconds after which a silent holder loses a lock of a stateless node's lock service."""
 MIN_REPLICAS = 3
 _DURABLE_KINDS = ("filesystem", "sqlite")
 _POOL_KINDS = ("memory", *_DURABLE_KINDS)
@@ -115,7 +115,7 @@ class LailaNode:
     secret: str = "main"  # noqa: S105  a name, not a secret
     """The name of the node's secret. Nodes that use the same name share a secret, generated for each run."""
     peers: tuple[str, ...] | None = None
-    """The nodes that it dials; None means all others."""
+    """The nodes that this node dials; None means all others."""
     access: tuple[str, ...] = ()
     """Access rules of one line each, in the syntax of the node's configuration."""
 

@@ -18,11 +18,11 @@ from laila.selfcheck.nodes import MIN_REPLICAS, inventories, replicas_of, restri
 class _Definition:
     title: str
     steps: tuple[str, ...]
-    """The keys of all steps that can test it."""
+    """The keys of all steps that can test the promise."""
     clients: tuple[str, ...]
-    """The kinds of clients whose workloads test it."""
+    """The kinds of clients whose workloads test the promise."""
     claims: Mapping[str, tuple[str, ...]]
-    """The parts of its statement, each with the workloads and steps of which one must have run."""
+    """The parts of the promise, each with the workloads and steps of which one must have run."""
 
 
 _PEERING = _Definition(

@@ -112,7 +112,10 @@ class LailaSession(SystemSession):
         self.wait_for_links(self.thresholds.heal_within, " after all faults were healed")
 
     def client(self, kind: str, workload: Workload, client_id: ClientId) -> Client:
-        """Clients of one kind on a node share a program, except for locks, where separate processes prove more."""
+        """Return the client for a workload.
+
+        Clients of one kind on a node share a program, except for locks, where separate processes prove more.
+        """
         return self.programs.for_workload(client_id.node, kind, client_id.number if kind == "locks" else 0)
 
     def open_program(self, key: ProgramKey) -> RemoteClient:

@@ -112,7 +112,10 @@ class DeploymentSystem(PromisesSystem):
         return super().surveyed(learned, inventories).completed()
 
     def compose_secrets(self, names: Collection[str], token: Callable[[str], str]) -> Mapping[str, str]:
-        """With a secret of the run's own, these nodes cannot join the real ones. Applications get its credentials."""
+        """Return new contents for the project's secrets.
+
+        With a secret of the run's own, these nodes cannot join the real ones. Applications get its credentials.
+        """
         name = SECRET_FILE if SECRET_FILE in names else self.secret_name
         if name not in names:
             return {}

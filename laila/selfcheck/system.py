@@ -68,7 +68,10 @@ LEADER_FAULTS = tuple(
 REPLICATED_TRIAL = Defaults(
     faults=(*LEADER_FAULTS, "kill", "one-way", "latency", "reset", "power-loss", "slow-fsync@most")
 )
-"""Replicas hide a missing fsync unless they all lose power together. Slow disks keep entries uncommitted for long."""
+"""The standard trial on replicas.
+
+Replicas hide a missing fsync unless they all lose power together. Slow disks keep entries uncommitted for long.
+"""
 VOLUME_TRIAL = Defaults(
     faults=(
         "pause",
@@ -86,10 +89,13 @@ NETWORK_VOLUME_TRIAL = Defaults(
         "kill-client:workload=register:times=12",
     ),
 )
-"""A plain volume covers the other workloads. Here a lock is released only after the dead node has timed out."""
+"""The standard trial on a network volume.
+
+A plain volume covers the other workloads. Here a lock is released only after the dead node has timed out.
+"""
 POD_TRIAL = Defaults(faults=(*(fault for fault in DEFAULT_FAULTS if fault != "power-loss"), "evict"))
 POD_VOLUME_TRIAL = Defaults(faults=(*(fault for fault in VOLUME_TRIAL.faults if fault != "clock"), "evict"))
-"""The lab controls neither the disks nor the clocks of pods."""
+"""The standard trial on a volume of pods, whose disks and clocks the lab does not control."""
 
 
 @dataclass(frozen=True)

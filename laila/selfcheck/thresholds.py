@@ -35,9 +35,9 @@ class LailaThresholds(Thresholds):
 
 
 SHORT = LailaThresholds(small=5, array_bytes=1 << 20, volume_check_duration=1.0)
-"""For the check of the three promises."""
+"""The thresholds for the check of the three promises."""
 SHARED = LailaThresholds(array_bytes=16 << 20)
-"""For a volume on one machine. The larger arrays are used only when peering alone is checked."""
+"""The thresholds for a volume on one machine. The larger arrays are used only when peering alone is checked."""
 NETWORKED = LailaThresholds(
     volume_check_duration=6.0,
     min_operations=3,
@@ -46,4 +46,4 @@ NETWORKED = LailaThresholds(
     heal_within=240.0,
     ready_within=120.0,
 )
-"""For network volumes, where every operation is slow: fewer operations and longer timeouts."""
+"""The thresholds for network volumes, where every operation is slow: fewer operations and longer timeouts."""

@@ -13,7 +13,7 @@ T = TypeVar("T")
 NEGLIGIBLE = 0.02
 """Work that takes less than this many seconds needs no pause."""
 PAUSE_FACTOR = 20
-"""Slower work pauses for this many times its duration."""
+"""Repeated work that takes longer than `NEGLIGIBLE` pauses for this many times its duration."""
 
 
 class Clock:

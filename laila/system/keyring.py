@@ -43,11 +43,11 @@ class Role(IntEnum):
     """What a peer may do, by what it has proved. Each role includes the lower ones."""
 
     READ = 1
-    """It has the read-only credential."""
+    """The peer has the read-only credential."""
     WRITE = 2
-    """It has the read-write credential."""
+    """The peer has the read-write credential."""
     NODE = 3
-    """It knows the cluster's secret."""
+    """The peer knows the cluster's secret."""
 
 
 def role_of(secret: str) -> Role:
@@ -191,7 +191,7 @@ def keyring_of(secret: Secret | None, also_accept: Sequence[str | Path] = ()) ->
 
 
 def cluster_keyring(secret: Secret | None = None) -> Keyring | None:
-    """Like `keyring_of` for a store: it may have no secret, and it always accepts those in LAILA_ALSO_ACCEPT."""
+    """Return the keyring for a store, which may have no secret, and always accepts those in LAILA_ALSO_ACCEPT."""
     if isinstance(secret, Keyring):
         return secret
     if not secret and _secret_file() is None:
@@ -241,7 +241,10 @@ def _paths(text: str) -> list[Path]:
 
 
 def _not_mounted(file: Path) -> bool:
-    """The images always set the variable, also for containers that get no secret."""
+    """Whether a file is missing from the directory in which container engines put secrets.
+
+    The images always set LAILA_SECRET_FILE, also for containers that get no secret.
+    """
     try:
         return file.is_relative_to(SECRETS_DIR) and not file.exists()
     except OSError:

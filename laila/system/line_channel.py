@@ -107,7 +107,7 @@ class LocalProgram(Program):
         environment: Mapping[str, str],
         directory: Path | str | None = None,
     ) -> None:
-        """Raises LabError when it cannot be started."""
+        """Start the program. Raises LabError if that fails."""
         super().__init__()
         pipe = subprocess.PIPE
         try:
@@ -190,7 +190,7 @@ class LocalProgram(Program):
         return self.process.wait()
 
     def end(self) -> None:
-        """SIGKILL it and its children in the same session."""
+        """Send SIGKILL to the program and its children in the same session."""
         if self.process.poll() is None:
             self._kill_session()
         self.process.wait()

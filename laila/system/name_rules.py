@@ -40,7 +40,7 @@ def check_name(kind: str, name: object) -> str:
 
 
 def is_name(text: str) -> bool:
-    """Whether `check_name` accepts it."""
+    """Whether `check_name` accepts a name."""
     return not _problem(text)
 
 

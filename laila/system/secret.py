@@ -25,7 +25,7 @@ CONTAINER_SECRET = SECRETS_DIR / "laila_secret"
 """The path where container engines put the secret; used when no other file is given."""
 MAX_FILE_BYTES = 4096
 MIN_LENGTH = 22
-"""22 characters of base64 are 132 bits."""
+"""The length of the shortest secret: 22 characters of base64 are 132 bits."""
 MIN_BITS = 80
 CREDENTIAL_PREFIXES = ("laila-read.", "laila-write.")
 _CREDENTIAL = re.compile(r"laila-(read|write)(\.[0-9a-f]{64}){3}")

@@ -17,7 +17,10 @@ _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
 _M_ARENA_MAX = -8
 _LARGE_BLOCK = 5 << 20
-"""Above the pieces that replicas exchange, which would be slower in newly mapped memory."""
+"""The size from which malloc maps a block separately.
+
+It is above the pieces that replicas exchange, which would be slower in newly mapped memory.
+"""
 
 
 def begin() -> None:

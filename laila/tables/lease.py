@@ -27,7 +27,7 @@ _random = random.SystemRandom()
 class _Record(NamedTuple):
     hold: bytes = b""
     expires: float = 0.0
-    """By the server's clock."""
+    """When the lease expires, by the server's clock."""
     holder: tuple[str, str, int, float, str] = ("", "", 0, 0.0, "")
 
     @classmethod

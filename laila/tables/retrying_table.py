@@ -33,7 +33,7 @@ class Overwritten(OutcomeUnknown):
 
 class _Calls(threading.local):
     deferred: list[Callable[[], None]] | None = None
-    """A list while this thread is in a call."""
+    """The actions that wait for the end of this thread's call; None outside of a call."""
 
 
 _calls = _Calls()
@@ -87,7 +87,7 @@ class RetryingTable(Table):
         return self._repeat(partial(self._table.names, space, limit))
 
     def put(self, key: str, version: str | None, value: Buffer = b"", summary: bytes = b"") -> str | None:
-        """Like `Table.put`. Two writers must not have equal rows. Raises Overwritten."""
+        """Write a row on a condition, as `Table.put` does. Two writers must not have equal rows. Raises Overwritten."""
         doubts: list[LailaError] = []
         written = self._repeat(partial(self._table.put, key, version, value, summary), doubts)
         if written is not None or not doubts:
@@ -109,7 +109,10 @@ class RetryingTable(Table):
         between_calls(self._on_close)
 
     def _repeat(self, call: Callable[[], T], doubts: list[LailaError] | None = None) -> T:
-        """For a write, `doubts` collects the errors of the attempts that may have taken effect."""
+        """Repeat a call while its errors are transient.
+
+        For a write, `doubts` collects the errors of the attempts that may have taken effect.
+        """
         pause = _FIRST_PAUSE
         began = time.monotonic()
         while True:

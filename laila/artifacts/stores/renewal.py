@@ -39,7 +39,7 @@ class TableRenewal:
     def __init__(self, table: Table) -> None:
         self._table = table
         self._known: dict[int, _Signers] = {}
-        """By the hash of a row's key and version."""
+        """The signers of the rows that were read, by the hash of a row's key and version."""
 
     def renew(self, secrets: Sequence[str]) -> Renewed:
         """Certify each signer that one of the secrets makes trusted under all of them. Raises like the table."""

@@ -57,7 +57,7 @@ class VersionSummary(NamedTuple):
 
     @classmethod
     def parse(cls, name: str, data: bytes | None) -> VersionSummary:
-        """Raises ArtifactCorrupt, since whoever may write can put anything there."""
+        """Parse a row's summary. Raises ArtifactCorrupt, since whoever may write can put anything there."""
         try:
             summary: VersionSummary = msgspec.msgpack.decode(data or b"", type=cls)
             bytes.fromhex(summary.signer)

@@ -374,7 +374,7 @@ _CLIENT = command(
     name="client",
     json="",
 )(guarded("client.client"))
-"""It has no summary, so `laila lab --help` does not list it."""
+"""The command `laila lab client`. It has no summary, so `laila lab --help` does not list it."""
 
 GROUP = group(
     "lab",

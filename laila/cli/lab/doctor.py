@@ -51,7 +51,7 @@ class Diagnosis:
     about: str
     what: str
     fine: bool | None
-    """None when it is unknown."""
+    """Whether the examination passed; None if that is unknown."""
     detail: str = ""
     remedy: str = ""
 

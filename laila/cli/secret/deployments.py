@@ -364,7 +364,7 @@ class KubernetesDeployment(DeployedNodes):
         ]
 
     def hasten(self) -> None:
-        """A kubelet refreshes the volumes of a pod that has changed. This includes the pods of programs."""
+        """Touch the pods, including those of programs: a kubelet refreshes the volumes of a pod that has changed."""
         pods = [
             f"pod/{pod['metadata']['name']}"
             for pod in self._kubectl.get("pods", "--field-selector=status.phase=Running")["items"]

@@ -14,7 +14,10 @@ from laila.codec.unknown_fields import FIELDS, UnknownFields
 
 
 def _join_ordered(items: dict[Any, Any], attributes: dict[Any, Any]) -> OrderedDict[Any, Any]:
-    """The attributes matter for the state dict of a torch module: `_metadata` has the versions of its layers."""
+    """Rebuild an OrderedDict with its attributes.
+
+    The attributes matter for the state dict of a torch module: `_metadata` has the versions of its layers.
+    """
     value = OrderedDict(items)
     require(all(map(_is_free, attributes)), "an attribute hides a method")
     vars(value).update(attributes)

@@ -57,7 +57,7 @@ VISITS = 200_000
 """The transactions and pairs of them that the search for an order of unread appends may visit, for each component."""
 
 Dependency = tuple[int, Any, Any]
-"""The kind, and the key and the element that show it."""
+"""The kind of a dependency, and the key and the element that show it."""
 Edges = dict[int, dict[int, Dependency]]
 
 
@@ -66,7 +66,7 @@ class Level:
     """An isolation level, defined by the cycles that it forbids."""
 
     search: int
-    """The last of the searches that it needs."""
+    """The last of the cycle searches that the level needs."""
     order: int = 0
     """SO or RT if transactions must also take effect in that order."""
 

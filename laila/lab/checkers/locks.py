@@ -284,7 +284,7 @@ class LockInterval:
 
     acquired: Op
     until: float
-    """The client certainly held the lock until then."""
+    """The time until which the client certainly held the lock."""
     released: Op | None = None
     """The release; None when the client never asked for it."""
     got: float = field(init=False)

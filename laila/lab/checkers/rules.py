@@ -33,7 +33,7 @@ _SHOWN = 4
 """The maximum number of operations that an explanation shows besides the offender."""
 _MAX_MESSAGE = 400
 _MIN_IDENTIFIER = 6
-"""A shorter argument may appear in a message by coincidence."""
+"""The shortest argument that is looked for in a message. A shorter one may appear there by coincidence."""
 
 
 def to_json(value: Any) -> Any:

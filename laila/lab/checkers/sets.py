@@ -96,7 +96,7 @@ class _Listings:
         self.removed: dict[Hashable, list[Op]] = defaultdict(list)
         """For each element, the removals that may have come after its addition, in the order of their starts."""
         self.gone: dict[Hashable, Op] = {}
-        """Of the removals and lists which show that an element was there and is gone, the one that ended first."""
+        """For each element that was there and is gone, the removal or list that showed this first."""
         for op in sorted(removals, key=lambda op: op.start):
             if (add := added.get(element := hashable(op.value))) and add.start <= op.end:
                 self.removed[element].append(op)

@@ -189,7 +189,7 @@ class _List:
     ambiguous: str = ""
     """Why the list cannot be judged."""
     incomplete: str = ""
-    """Why some of its dependencies are not in the graph."""
+    """Why some of the list's dependencies are not in the graph."""
 
     def first_violation(self) -> Explanation | None:
         """Find the order of the elements. Returns the first read that is impossible at every level."""

@@ -211,7 +211,7 @@ class Driver(abc.ABC):
         """Return the `host:port` at which this machine reaches a port of a running or paused node. Cached."""
 
     def client_address(self, name: str, port: int) -> str:
-        """Like `reach`, but for the user's clients. Request faults apply to them, and not to the lab's own probes."""
+        """Return the `host:port` that the user's clients dial. Request faults apply to it, unlike to `reach`."""
         return self.reach(name, port)
 
     # -- programs and files on a node

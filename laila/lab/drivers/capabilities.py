@@ -375,9 +375,9 @@ class DataDirectory:
     node: str
     path: str
     disk: str = ""
-    """The name of its disk, if that disk loses power with the node."""
+    """The name of the directory's disk, if that disk loses power with the node."""
     why: str = ""
-    """Otherwise the reason, as the end of a sentence: `is a path on this machine`."""
+    """Why the directory does not lose power with the node, as the end of a sentence: `is a path on this machine`."""
 
 
 class Disks(Capability):
@@ -465,13 +465,13 @@ class Pod:
     machine: str
     """The name of the machine; empty while the pod is not scheduled."""
     ready: bool
-    """Whether it is ready and not terminating."""
+    """Whether the pod is ready and not terminating."""
     terminating: bool
     unschedulable: bool
     rollout: str
-    """The id of the `Pods.roll` that created it, if any."""
+    """The id of the `Pods.roll` that created the pod, if any."""
     progress: str
-    """Its current activity, for messages."""
+    """The pod's current activity, for messages."""
 
     def __str__(self) -> str:
         return f"{self.uid[:8]} on {self.machine or 'no machine'}"
@@ -486,14 +486,14 @@ class WorkloadStatus:
     """The desired number of pods."""
     pods: tuple[Pod, ...]
     rollout: str
-    """The id of its latest `Pods.roll`, if any."""
+    """The id of the workload's latest `Pods.roll`, if any."""
     held: int
     """How many of the first pods a rolling update skips: those below the partition, or all if it is paused."""
     on_delete: bool
     """Whether pods are updated only when somebody deletes them."""
     min_ready_seconds: int
     claim_prefixes: tuple[str, ...]
-    """The names of the claims that it creates for each pod, without the ordinal."""
+    """The names of the claims that the workload creates for each pod, without the ordinal."""
     first_ordinal: int
 
     def added_claims(self, replicas: int) -> list[str]:
@@ -509,11 +509,11 @@ class VolumeClaim:
     name: str
     uid: str
     owner: str = field(default="", compare=False)
-    """The UID of the controller whose pod uses it."""
+    """The UID of the controller whose pod uses the claim."""
     manifest: dict[str, Any] | None = field(default=None, compare=False)
-    """An empty claim to take its place; None if a StatefulSet creates that."""
+    """An empty claim to take this one's place; None if a StatefulSet creates that."""
     held_by: Sequence[str] = field(default=(), compare=False)
-    """Other pods that would block its deletion, such as that of a completed backup Job."""
+    """Other pods that would block the claim's deletion, such as that of a completed backup Job."""
 
     def __str__(self) -> str:
         return f"the claim {self.name} ({self.uid[:8]})"

@@ -112,7 +112,7 @@ class HostedDriver(Driver):
         return self._nodes.main_pid(name)
 
     def logs(self, name: str, *, timestamps: bool = False) -> bytes:
-        """The supervisor does not record when a line was written, so there are never timestamps."""
+        """Return a node's output. It never has timestamps, because the supervisor does not record them."""
         self.topology.node(name)
         return read_chunks(self._request, name, "log") if "ports" in self.run.facts else b""
 
@@ -211,7 +211,10 @@ class HostedClientLauncher(ClientLauncher):
 
 
 class HostedSdkOutput(SdkOutput):
-    """A node's file is next to its log, and so outside its state directory and its disk."""
+    """Reads the output of the Antithesis SDK from hosted nodes.
+
+    A node's file is next to its log, and so outside its state directory and its disk.
+    """
 
     def __init__(self, names: Sequence[str], request: Request, *, local: bool) -> None:
         self.local = local

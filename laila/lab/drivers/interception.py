@@ -37,7 +37,7 @@ FACT = "intercepted"
 """The key of the nodes that have had a relay, in the record of a run."""
 _MAX_PAGES = 2000
 _NUMBERS_PER_RELAY = 10**9
-"""Each relay has its own range, so that no call is mistaken for one from before a restart."""
+"""The size of each relay's own range of call numbers, so that no call is mistaken for one from before a restart."""
 _COMMAND_TIMEOUT = 30.0
 _RETRY_DELAY = 0.1
 
@@ -306,7 +306,7 @@ class Interception:
         self._call_gate(node, "admit")
 
     def _call_gate(self, node: str, command: str, **arguments: Any) -> dict[str, Any] | None:
-        """Return None if the node has no relay, as during a restart."""
+        """Send a command to a node's gate. Return None if the node has no relay, as during a restart."""
         if (agent := self._agents.get(node)) is None:
             return None
         try:

@@ -125,7 +125,7 @@ class RunFiles:
         return self.read(node.files, f"node {node.name!r}")
 
     def read(self, files: Iterable[FileSpec], owner: str) -> dict[str, NodeFile]:
-        """Like `of`, for any files. Errors name their `owner`."""
+        """Return the contents of these files by name. Raises BadConfig, naming their `owner`."""
         return {file.name: self.token(file.random) if file.random else _read(owner, file) for file in files}
 
 

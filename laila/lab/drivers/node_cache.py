@@ -16,7 +16,7 @@ from laila.lab.remote.proc import start_time
 T = TypeVar("T")
 
 REMOTE_AGE = 0.5
-"""The default for `remote_age`."""
+"""The default number of seconds for which a fact stays valid if the node's process is not on this machine."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from laila.errors import LabError
 from laila.lab.remote.protocols import LIBRARIES
 
 _PARENTS = ("laila", "laila/lab", "laila/system")
-"""The packages above those modules. They are empty in the zip file, so that they import nothing."""
+"""The parent packages of the packed modules. They are empty in the zip file, so that they import nothing."""
 
 
 @functools.cache

@@ -216,10 +216,10 @@ class FaultRecord:
     traffic: Mapping[tuple[str, str], int] = field(default_factory=dict)
     """The result of `Fault.traffic`, when it was last counted."""
     last_proof: str = ""
-    """What was measured at its end, and the restarts after which it was reapplied."""
+    """What was measured at the fault's end, and the restarts after which it was reapplied."""
     measurements: Mapping[str, float] = field(default_factory=dict)
     lost: bool = False
-    """Whether it could not be proven at its end."""
+    """Whether the fault could not be proven at its end."""
     miss: Miss | None = None
 
     def count_traffic(self) -> None:
@@ -266,7 +266,7 @@ class Fault(abc.ABC):
     freezes_clients: ClassVar[bool] = False
     """The client programs on its nodes are frozen while the fault lasts."""
     damages_files: ClassVar[bool] = False
-    """A node that is down or paused notices the fault only when it runs again."""
+    """Whether the fault acts on files, so that a node that is down or paused notices it only when it runs again."""
     masked_by: ClassVar[tuple[str, ...]] = ()
     """The kinds of faults during which this one cannot be measured at the same node."""
     capability: ClassVar[type[Capability] | None] = None
@@ -292,7 +292,7 @@ class Fault(abc.ABC):
         self.driver = context.driver
         self.spec = spec
         self.id = secrets.token_hex(4)
-        """The name of its rules, mounts and copies of files."""
+        """The name of the fault's rules, mounts and copies of files."""
         self.facts: dict[str, Any] = {}
         """The facts for `undo`, as they are in the journal."""
         if unknown := sorted(set(spec.options) - set(self.options)):
@@ -435,9 +435,9 @@ class NodeFault(Fault):
 
     masked_by: ClassVar[tuple[str, ...]] = ("pids",)  # proofs start programs on the node
     abrupt: ClassVar[bool] = False
-    """The client programs on its nodes are not closed first; they keep working until their node dies."""
+    """Whether client programs keep working until their node dies, instead of being closed first."""
     may_stop_nodes: ClassVar[bool] = False
-    """Its nodes may be down or paused during the fault, so healing waits until they are ready."""
+    """Whether nodes may be down or paused during the fault, so that healing waits until they are ready."""
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)

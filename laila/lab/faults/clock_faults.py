@@ -40,11 +40,11 @@ class ClockReading:
     monotonic: float | None
     """The monotonic clock; None when no program on the node can read it."""
     error: float
-    """The maximum number of seconds between the two readings."""
+    """The maximum number of seconds between reading the wall clock and the monotonic clock."""
     midpoint: float
     """The middle of the whole measurement, by the controller's monotonic clock."""
     half_duration: float
-    """Half of the seconds that it took."""
+    """Half of the seconds that the measurement took."""
 
     @classmethod
     def of(cls, driver: Driver, name: str) -> ClockReading:

@@ -194,7 +194,10 @@ class Damage(NodeFault):
 
     @classmethod
     def unsupported_reason(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
-        """The files must be named, by the fault or by the topology."""
+        """Say why files cannot be damaged; empty if they can.
+
+        The files must be named, by the fault or by the topology.
+        """
         if spec is None or "files" in spec.options or driver.topology.data_files:
             return missing_shell(driver, spec)
         return f"the topology has no `data_files`; name the files: {cls.kind}:files=PATTERN"

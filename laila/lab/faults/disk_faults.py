@@ -57,7 +57,7 @@ class _Directory:
     volume: str
 
     def path(self, name: str) -> str:
-        """Its path, as programs on the node see it."""
+        """The directory's path, as programs on the node see it."""
         files = self.fault.driver.files
         return files.volume_path(name, self.volume) if self.volume else files.state_path(name)
 
@@ -103,7 +103,7 @@ class DiskFull(NodeFault, kind="disk-full"):
 
     @classmethod
     def unsupported_reason(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
-        """See Fault.unsupported_reason. With `really=1` the fault is possible everywhere."""
+        """Say why no disk can be filled; empty if one can. With `really=1` the fault is possible everywhere."""
         if (spec and spec.options.get("really") == "1") or _disk_mib(driver) or _fillable_volume(driver):
             return ""
         return _TOO_LARGE if disks.limited(driver.run) else unsupported_reason(driver, StateDisks)
@@ -320,7 +320,7 @@ class _MountFault(NodeFault):
             volume_mounts.uncover(Path(directory["path"]), directory["depth"])
 
     def _snapshot(self, name: str) -> str:
-        """Return what programs on the node see there: the number of entries, and the file system's device."""
+        """Return what programs on the node see of the directory: its number of entries, and its device."""
         directory = self._directory.path(name)
         script = 'stat -c %d "$1" && ls -A "$1" | wc -l'
         device, names = run_script(self.driver, name, f"inspect {directory}", script, directory)

@@ -266,5 +266,5 @@ class KillHolder(KillClient, kind="kill-holder"):
         self.context.close_clients(node)
 
     def prove(self) -> str:
-        """Like `KillClient.prove`, and also report who acquired a lock next."""
+        """List the killed clients, and who acquired a lock next."""
         return "; ".join((super().prove(), *self._handovers))

@@ -176,7 +176,7 @@ class NoProcesses(NodeFault, kind="pids"):
         return _limits_of(self._baseline, "pids")
 
     def _inject_into(self, name: str) -> None:
-        """Set the limit to the current number."""
+        """Limit the node's processes and threads to their current number."""
         counts = []
         for _ in range(_SAMPLES):
             counts.append(self.driver.require(ResourceLimits).usage(name).pids)
@@ -249,7 +249,7 @@ class OpenFiles:
 
     @property
     def lowest(self) -> int:
-        """The descriptor number that the next file it opens will get."""
+        """The descriptor number that the next file of the process will get."""
         return next(number for number in range(len(self.numbers) + 1) if number not in self.numbers)
 
     @property

@@ -174,7 +174,7 @@ class NetworkFault(Fault):
         return f"{observed}, {affected}; others: {others}"
 
     def follow(self, restarted: Sequence[str]) -> Sequence[str]:
-        """See Fault.follow.
+        """Keep the fault in effect after nodes have exited or restarted. Raises LabError.
 
         A node may have taken over another's address. Proxy rules name nodes, so they stay valid.
         """
@@ -279,7 +279,7 @@ class NetworkFault(Fault):
         return results
 
     def _connect(self, routes: Sequence[Route], error: type[LabError] = FaultHadNoEffect) -> str:
-        """Wait until all of them connect."""
+        """Wait until all of these routes connect."""
         dial = partial(self.control.dial, timeout=CONNECT_TIMEOUT)
         results = self._until_all(
             self._sample(routes), dial, lambda result: result.ok, "new connections", error
@@ -470,7 +470,7 @@ class _MeasuredFault(NetworkFault):
     cuts = False
     unit: ClassVar[str]
     what: ClassVar[str]
-    """The numbers, for proofs."""
+    """How proofs describe the measured numbers."""
 
     @abc.abstractmethod
     def _measure_route(self, route: Route, affected: bool) -> float:

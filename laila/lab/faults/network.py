@@ -72,7 +72,7 @@ class Impairment:
     hold: Mapping[str, float] = field(default_factory=dict)
     """How the agent holds packets, if that is the action: `ms` and `jitter_ms`, or `kbit`."""
     ends: tuple[str, ...] = (IN, OUT)
-    """Where it acts: on packets that arrive, and on those that leave."""
+    """Where the effect applies: to packets that arrive, to those that leave, or to both."""
     once: bool = False
     """Only connections that are open now are affected."""
 
@@ -310,7 +310,7 @@ class PacketControl:
         return self._context.agent(node).must(op, fault=self._fault, timeout=30, **args)
 
     def _call_all(self, op: str) -> dict[str, dict[str, Any]]:
-        """Do this on each node that the fault affects, and that has a network now."""
+        """Run an agent's operation on each node that the fault affects, and that has a network now."""
         return in_parallel(lambda node: self._call_agent(node, op), self._alive(self._touched))
 
     def _read_counters(self, node: str) -> None:
@@ -397,7 +397,7 @@ class PacketControl:
 
 
 class ProxyControl:
-    """The same as PacketControl, through the link proxy, which acts on connections instead of packets."""
+    """Controls one fault's routes through the link proxy, which acts on connections instead of packets."""
 
     unit: ClassVar[str] = "connections"
 
@@ -435,7 +435,7 @@ class ProxyControl:
     # -- measuring
 
     def dial(self, route: Route, timeout: float, trips: int = 1, nbytes: int = 0) -> Dial:
-        """See PacketControl.dial. Each round trip has a connection of its own."""
+        """Measure the mean of `trips` round trips, each on a connection of its own."""
         seconds = []
         for _ in range(trips):
             dial = self._links.probe(*route, nbytes=nbytes, timeout=timeout)

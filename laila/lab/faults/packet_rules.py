@@ -34,7 +34,10 @@ TEST_LOOPBACK = "127.76.65.1"
 _PROBES = f"{PROBE_PORTS[0]}:{PROBE_PORTS[-1]}"
 _NOT_A_PROBE = f"-m multiport ! --ports {_PROBES}"
 _FROM_OUTSIDE = "! -i lo"
-"""A relay in the node's network passes packets on over loopback with their sender's address. They were already hit."""
+"""Matches the packets that did not arrive over loopback.
+
+A relay in the node's network passes packets on over loopback with their sender's address. They were already hit.
+"""
 _PROTOCOLS = ("tcp", "udp")
 _NOT_THE_TESTS_PORTS = f"53,{SOURCE_PORTS[0]}:{SOURCE_PORTS[-1]}"
 """DNS, which podman serves on the gateway, and the ports from which the lab checks that a node is up."""

@@ -31,7 +31,7 @@ from laila.system.line_channel import Output
 EXEC_TIMEOUT = 30.0
 """The timeout for a small program on a busy node, in seconds."""
 DISK_TIMEOUT = 60.0
-"""The same for a program that waits for a disk."""
+"""The timeout for a program that waits for a disk, in seconds."""
 _SILENCE_TIMEOUT = 1.0
 """Seconds without an answer that count as silence; an answer takes milliseconds."""
 SOURCE_PORTS = PROBE_PORTS[len(PROBE_PORTS) // 4 :]
@@ -192,7 +192,7 @@ class PeerProbe:
     port: int
     source: str
     before: float = 0.0
-    """Seconds in which it answered when this probe was created."""
+    """Seconds in which the port answered when this probe was created."""
 
     @classmethod
     def of(cls, driver: Driver, node: str, timeout: float = 2.0) -> PeerProbe | None:

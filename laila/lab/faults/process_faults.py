@@ -321,7 +321,7 @@ class Restart(NodeFault, kind="restart"):
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        """See Fault.undo. A node may still be shutting down, so the restart is completed."""
+        """Complete the restart, because a node may still be shutting down."""
         for name, was in facts.get("previous", {}).items():
             if was and driver.state(name) is NodeState.RUNNING and incarnation(driver, name) == was:
                 with suppress(LabError):  # it ended meanwhile

@@ -54,7 +54,7 @@ class Follower:
     starts: dict[str, str]
     """The `start_ids` to which the fault is applied."""
     checked: float = field(default_factory=time.monotonic)
-    """When they were last known to be current."""
+    """When the start ids in `starts` were last known to be current."""
     gaps: list[tuple[str, float]] = field(default_factory=list)
     """For each restart, the node and an upper bound on the seconds for which it ran without the fault."""
     error: LailaError | None = None
@@ -134,7 +134,7 @@ class RestartWatch:
 
     @contextmanager
     def _starting(self) -> Iterator[None]:
-        """Update before a start too: the rules of the other nodes then expect the node at any free address."""
+        """Update the faults around a node's start. Before it, the others learn to expect it at any free address."""
         with self._lock:
             with suppress(LailaError):
                 self.update()

@@ -184,7 +184,7 @@ class Hook(NodeFault, kind=HOOK):
             )
 
     def _inject_into(self, name: str) -> None:
-        """Raises LabError when the hook fails."""
+        """Run the hook on a node. Raises LabError when the hook fails."""
         timeout = timeout_of(self.context, self.spec)
         try:
             if self.name in self.context.hooks:

@@ -41,13 +41,13 @@ class Timing:
     """The options that every fault has: when it begins and ends. Times are seconds."""
 
     when: str = ""
-    """The event at which it begins: `ROLE`, `new-ROLE` or `healed`."""
+    """The event at which the fault begins: `ROLE`, `new-ROLE` or `healed`."""
     delay: float = 0.0
-    """The wait before it begins: from the beginning of the turn, from its event, or from its last repetition."""
+    """The wait before the fault begins: from the beginning of the turn, from its event, or from its last repetition."""
     until: str = ""
-    """The event until which it lasts: `ROLE` or `new-ROLE`."""
+    """The event until which the fault lasts: `ROLE` or `new-ROLE`."""
     lasts: float = 0.0
-    """The option `for`: its minimum duration, after `until` if that is given. 0 means the default."""
+    """The option `for`: the fault's minimum duration, after `until` if that is given. 0 means the default."""
     repeat: int = 1
     timeout: float = 0.0
     """The limit for each event, and for a hook. 0 means the default."""

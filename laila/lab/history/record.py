@@ -141,7 +141,7 @@ class History(HistorySummary, Closable):
         super().__init__()
         self.began = time.monotonic()
         self.started = time.time()
-        """The same moment as `began`, in seconds since the epoch."""
+        """When the run began, in seconds since the epoch."""
         self._file = path.open("wb", buffering=1 << 16)
         self._lock = PollingLock()
         self._failure: OSError | None = None

@@ -49,7 +49,7 @@ class Protocol(enum.StrEnum):
 
     @property
     def has_rows(self) -> bool:
-        """Whether its server is a database whose effects are read as rows."""
+        """Whether the protocol's server is a database whose effects are read as rows."""
         return self in (
             Protocol.POSTGRES,
             Protocol.MYSQL,
@@ -70,7 +70,7 @@ class Outcome(enum.StrEnum):
     REJECTED = "rejected"
     """The server refuses this particular request: 400, 404, a syntax error."""
     CONFLICT = "conflict"
-    """It collides with another request or with stored data: 409, a violated constraint, an aborted EXEC."""
+    """The request collides with another one or with stored data: 409, a violated constraint, an aborted EXEC."""
     PRECONDITION_FAILED = "precondition failed"
     THROTTLED = "throttled"
     UNAVAILABLE = "unavailable"
@@ -90,17 +90,17 @@ class Write(enum.StrEnum):
 
     NONE = ""
     ADDITIVE = "additive"
-    """It certainly adds something again, like INCR or a mail."""
+    """A write that certainly adds something each time, like INCR or a mail."""
     SUBMISSION = "submission"
-    """Its receiver may recognize a copy, as with a POST or a message in a queue."""
+    """A write whose receiver may recognize a copy, like a POST or a message in a queue."""
     KEYED = "keyed"
     """A request with an idempotency key."""
     IDEMPOTENT = "idempotent"
     REMOVAL = "removal"
     SCRIPT = "script"
-    """It may not write at all."""
+    """A script, which may not write at all."""
     EXPIRING = "expiring"
-    """It sets a key that expires, or the time to live of a key."""
+    """A write that sets a key that expires, or the time to live of a key."""
     STATEMENT = "statement"
     """A statement that appears to write rows. That only places faults: the database says what has changed."""
 
@@ -112,9 +112,9 @@ class Control(enum.StrEnum):
     BEGIN = "begin"
     COMMIT = "commit"
     ROLLBACK = "rollback"
-    """Also a COMMIT that the server has turned into one."""
+    """A ROLLBACK, or a COMMIT that the server has turned into one."""
     SAVEPOINT = "savepoint"
-    """It sets or releases one, or rolls back to one."""
+    """A statement that sets or releases a savepoint, or rolls back to one."""
     SCHEMA = "schema"
     """CREATE, ALTER, DROP, RENAME, TRUNCATE, and their like in MongoDB."""
 
@@ -225,7 +225,7 @@ class Call:
 
     @property
     def has_error(self) -> bool:
-        """Whether its reply is an error."""
+        """Whether the call's reply is an error."""
         return self.outcome not in (Outcome.OK, Outcome.CANCELLED, Outcome.NO_REPLY)
 
     def was_hit_by(self, *actions: str) -> bool:

@@ -43,7 +43,7 @@ class RequestCopy:
         self._is_encrypted = is_encrypted
         self.call: OpenCall | None = None
         self.reply: list[bytes] = []
-        """Its parts, of which an empty one ends the connection."""
+        """The parts of the reply. An empty one ends the connection."""
         self._recording: CallLog | None = None
         self._writer: asyncio.StreamWriter | None = None
         self._unsent = bytearray()
@@ -124,7 +124,10 @@ class RequestCopy:
 
 
 class Duplicate(Interference):
-    """Its creator sets `copy` and `released`, which is called when the original goes on to the server."""
+    """Sends a request twice.
+
+    Its creator sets `copy` and `released`, which is called when the original goes on to the server.
+    """
 
     copy: RequestCopy
     released: Callable[[], None]
@@ -249,6 +252,6 @@ def _answer(call: OpenCall) -> str:
 
 
 def _rank(call: OpenCall) -> tuple[bool, ...]:
-    """The lowest is the success. A form that is refused comes back with 200, and one that is accepted redirects."""
+    """Rank a reply, the most successful lowest. A refused form comes back with 200, and an accepted one redirects."""
     has_error_status = call.outcome is not Outcome.OK and not call.error_in_body
     return not call.status, has_error_status, call.error_in_body, call.status == "200"

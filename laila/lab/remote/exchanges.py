@@ -46,7 +46,7 @@ class _Request:
 
     position: int
     window: bytes
-    """Its latest bytes, in lower case."""
+    """The request's latest bytes, in lower case."""
     size: int = 0
     matched: set[RequestRule] = field(default_factory=set)
 
@@ -68,15 +68,15 @@ class RequestRule:
     nth: int = 1
     count: int = 1
     seen: int = 0
-    """The number of requests on its links."""
+    """The number of requests on the rule's links."""
     encrypted: int = 0
     matched: int = 0
     hits: dict[str, int] = field(default_factory=dict)
-    """By source, the number of requests that it has affected."""
+    """By source, the number of requests that the rule has affected."""
     first: Interference | None = None
     active: set[Interference] = field(default_factory=set)
     earlier: OpenCall | None = None
-    """The latest request of those that its action copies."""
+    """The latest request of those that the rule's action copies."""
 
     def covers(self, exchanges: Exchanges) -> bool:
         on_link = exchanges.target == self.target and (not self.sources or exchanges.source() in self.sources)
@@ -236,7 +236,7 @@ class Exchanges:
         self._requests: dict[OpenCall, _Request] = {}
         self._position = 0
         self._protocol = Protocol.UNKNOWN
-        """The one in which an unread TLS session was agreed on."""
+        """The protocol in which the two ends agreed on a TLS session that the relay does not read."""
         self._interference: Interference | None = None
         self._number = next(rules.connection_numbers)
         self._lane = Lane(rules.gates[target].keeper, self._ends[REQUEST], self._number, self._record_release)
@@ -268,7 +268,7 @@ class Exchanges:
             self._connection.loop.call_later(_EXIT_DURATION, self._release_if_dead, self._interference)
 
     def _release_if_dead(self, interference: Interference) -> None:
-        """The network of a dead server's container is about to go. Its client must see the close before that."""
+        """End an interference if its server has died: the client must see the close before that network is gone."""
         if interference.hit_at and not self._rules.is_listening(self.port):
             interference.end()
 
@@ -423,7 +423,7 @@ class Exchanges:
         (self._bridge.send if self._bridge else self._transmit)(side, data)
 
     def _transmit(self, side: str, data: bytes | None) -> None:
-        """A reader or TLS may have ended a direction before its sender does."""
+        """Send data on, unless a reader or TLS has already ended that direction."""
         if data is None or side not in self._finished:
             self._ends[side].enqueue(data)
         if not data:

@@ -23,7 +23,7 @@ class Gate(enum.StrEnum):
     SCHEMA = "schema"
     """The first of a series of schema changes, and the first other call after them and after their transaction."""
     WRITES = "writes"
-    """Also every write and every COMMIT."""
+    """Every write and every COMMIT, and the calls that `SCHEMA` stops."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class Gatekeeper:
         self._waiting: list[Callable[[], None]] = []
         self._stop: GateStop | None = None
         self._written: set[str] | None = None
-        """None if the subjects are unknown."""
+        """The subjects that were written since the previous stop; None if they are unknown."""
         self._follows_schema_call = False
         self._schema_changed = False
         self._is_stop_due = False

@@ -63,7 +63,7 @@ class Interference(abc.ABC):
     """
 
     stage = ""
-    """How far one with several steps has got."""
+    """How far an interference with several steps has got."""
     client_timeout = 0.0
     """The milliseconds after the hit at which the client gave up; 0 if it has not."""
 
@@ -92,11 +92,11 @@ class Interference(abc.ABC):
 
     @classmethod
     def is_possible(cls, action: Action, call: OpenCall, *, has_begun: bool) -> bool:
-        """Whether it can act on a call, of whose request some bytes may have been forwarded."""
+        """Whether the interference can act on a call, of whose request some bytes may have been forwarded."""
         return action.side == REPLY or not call.pushed
 
     def selected(self) -> None:  # noqa: B027  most wait for data
-        """Called once, at the beginning."""
+        """Called once, when a rule has selected the request."""
 
     def receive(self, side: str, data: bytes | None, call: OpenCall | None) -> None:
         if side == self.action.side and not self.hit_at and self._applies(data, call):
@@ -124,7 +124,7 @@ class Interference(abc.ABC):
 
     @property
     def busy(self) -> bool:
-        """Whether ending it now would cut its effect short."""
+        """Whether ending the interference now would cut its effect short."""
         return bool(self.hit_at)
 
     @property
@@ -137,10 +137,10 @@ class Interference(abc.ABC):
 
     @abc.abstractmethod
     def evidence(self) -> str:
-        """Describe what it has done to the user's bytes."""
+        """Describe what the interference has done to the user's bytes."""
 
     def _applies(self, data: bytes | None, call: OpenCall | None) -> bool:
-        """Whether this data of the sender is what it has been waiting for."""
+        """Whether this data of the sender is what the interference has been waiting for."""
         return bool(data) and call is self.call and (self.action.empty or not call.empty)
 
     def _hit(self) -> None:
@@ -313,7 +313,7 @@ class _Fail(Interference):
         self.call.error_status = self.action.status
 
     def _release(self) -> None:
-        """The reader finishes the call."""
+        """Do nothing, because the reader finishes the call."""
 
     def evidence(self) -> str:
         delivered = "delivered" if self.action.side == REPLY else "kept from taking effect"

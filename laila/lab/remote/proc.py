@@ -17,11 +17,11 @@ class ProcessInfo:
     parent: int
     started: int
     state: str = field(default="", compare=False)
-    """The letter that the kernel has for it, such as T for a stopped one."""
+    """The kernel's letter for the state of the process, such as T for a stopped one."""
     threads: int = field(default=0, compare=False)
     resident_pages: int = field(default=0, compare=False)
     program: str = field(default="", compare=False)
-    """The first word of its name. A program may put its arguments into the rest."""
+    """The first word of the process's name. A program may put its arguments into the rest."""
 
     def __str__(self) -> str:
         return f"{self.pid}/{self.started}"

@@ -8,7 +8,7 @@ from pathlib import Path
 ARCHIVE = "laila-lab.pyz"
 """The name of this package as a zip file, on a machine that does not have laila."""
 OPTIONS = "-BIS"
-"""Python's options for it: no bytecode files, nothing of the environment, and no site packages."""
+"""Python's options for this program: no bytecode files, nothing of the environment, and no site packages."""
 
 # The entry points. The first argument names one.
 SUPERVISOR = "supervisor"

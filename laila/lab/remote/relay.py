@@ -101,7 +101,7 @@ class End(asyncio.Protocol):
         self.slicing: tuple[int, float] | None = None
         """The size of the pieces in which data is sent, and the seconds between them."""
         self._checkpoints: deque[tuple[int, Callable[[], bool]]] = deque()
-        """Each has its offset in the stream."""
+        """The pending checkpoints, each with its offset in the stream."""
         self._is_stopped = False
 
     def arrived(self) -> int:

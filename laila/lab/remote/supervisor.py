@@ -59,7 +59,7 @@ PORT_OFFSETS = 80
 gets any free ports.
 """
 _MAX_REQUEST = 1 << 30
-"""Bytes. A request may hold the files of all nodes."""
+"""The size of the largest request, in bytes. One may hold the files of all nodes."""
 _EXECVE_TIMEOUT = 2.0
 """Seconds that execve may take on a busy machine."""
 SIGNAL_TIMEOUT = 20.0

@@ -74,7 +74,7 @@ class Lane:
             self._keeper.ended(call, self._connection)
 
     def close(self) -> None:
-        """A call without a reply may have taken effect too."""
+        """Tell the gate that the connection's calls have ended. One without a reply may have taken effect too."""
         for call in self._passed.copy():
             self.ended(call)
         self._keeper.transaction_ended(self._connection)

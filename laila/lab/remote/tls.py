@@ -166,7 +166,7 @@ class TlsBridge:
             self._transmit(side, data)
 
     def _handshake(self) -> None:
-        """Raises ssl.SSLWantReadError until both handshakes are complete."""
+        """Continue both handshakes. Raises ssl.SSLWantReadError until they are complete."""
         if len(self._hello) < 5 + int.from_bytes(self._hello[3:5], "big"):
             raise ssl.SSLWantReadError
         if REQUEST not in self._writers:

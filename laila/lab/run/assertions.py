@@ -30,9 +30,9 @@ LOCAL_INTERVAL = 0.05
 REMOTE_INTERVAL = 0.25
 """Seconds between two polls through an engine or over SSH."""
 UNUSED_INTERVAL = 3.0
-"""The same, as long as no service has written anything."""
+"""Seconds between two remote polls, as long as no service has written anything."""
 _BYTES_PER_SECOND = 20 << 20
-"""Each poll reads the whole files, so large ones are polled less often."""
+"""The limit on the rate of reading. Each poll reads the whole files, so large ones are polled less often."""
 _EXPLANATION = (
     "The services make these assertions themselves, with the Antithesis SDK. Since the lab started, no `always` or "
     "`unreachable` may have failed, and every `sometimes` and `reachable` must have held at least once."
@@ -47,7 +47,7 @@ class _OutputFile:
     read_at: float
     """When the latest successful read began."""
     parsed: bytes | None = None
-    """The complete lines of that read; None if there was none."""
+    """The complete lines of the latest successful read; None if there was none."""
     first: dict[tuple[str, str, bool | None], Assertion] = field(default_factory=dict)
     """The first declaration, success and failure of each assertion."""
     damage: str = ""

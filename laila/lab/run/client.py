@@ -140,9 +140,9 @@ class Client(abc.ABC):
     """One client. Only one thread may use it at a time."""
 
     pid: int = 0
-    """The pid of its process on the node, if it has one."""
+    """The pid of the client's process on the node, if it has one."""
     offers: tuple[str, ...] = ()
-    """The operations that it declares support for; empty if it declares none."""
+    """The operations that the client declares support for; empty if it declares none."""
 
     @abc.abstractmethod
     def invoke(self, invocation: Invocation, timeout: float) -> ClientResult:
@@ -223,7 +223,7 @@ class ObjectClient(Client):
         return self.serve(one())
 
     def serve(self, requests: Requests[T]) -> T:
-        """See `Client.serve`. If a call hangs, the calling thread takes over and reports that to the requests."""
+        """Run one operation after another. If one hangs, the calling thread takes over and tells the requests."""
         done: Future[T] = Future()
         self._jobs.put((requests, done))
         while True:
@@ -383,18 +383,18 @@ class ClientProcess:
     over: threading.Event
     pace: Pace
     holding: str = ""
-    """The key of the lock that it holds exclusively, if any."""
+    """The key of the lock that the client holds exclusively, if any."""
     writing: bool = False
     """Whether a write is in flight."""
     served: float = -math.inf
-    """When it began its last successful operation. A refusal shows a working client, not a working system."""
+    """When the client began its last successful operation. A refusal shows a working client, not a working system."""
     refusal: str = ""
-    """The error of its last operation, if its program works but the system refused."""
+    """The error of the client's last operation, if its program works but the system refused."""
     waits_for_lock: bool = False
-    """Whether its last operation failed to acquire a lock, which is correct if another client held it."""
+    """Whether the client's last operation failed to acquire a lock, which is correct if another one held it."""
     _invoker: Client | None = None
     _worked: float = math.inf
-    """When its current program first answered."""
+    """When the client's current program first answered."""
 
     @property
     def pid(self) -> int:

@@ -40,7 +40,7 @@ class Programs:
     _closed: bool = False
 
     def for_workload(self, node: str, kind: str, number: int = 0, variant: str = "") -> ProgramClient:
-        """Like `at`, but with a shorter timeout, because a trial retries."""
+        """Return a workload's program, starting it if necessary. The timeout is short, because a trial retries."""
         return self.at(node, kind, number, variant, max(MIN_START_TIMEOUT, self.ready_within / 2))
 
     def at(

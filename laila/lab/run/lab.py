@@ -155,7 +155,7 @@ class LabController:
         self._started = True
 
     def start_or_save_logs(self) -> None:
-        """Like `start`, but if that fails, save the output of all services first. The error says where it is."""
+        """Start the nodes. If that fails, save the output of all services; the error says where it is."""
         try:
             self.start()
         except LabError as error:

@@ -54,7 +54,7 @@ class ManualActions:
     ) -> None:
         self.driver = driver
         self.history = History(driver.run.path / HISTORY)
-        """Copied to the output directory only if the test fails."""
+        """The history of the manual actions. It is copied to the output directory only if the test fails."""
         self.injected: list[ScheduledFault] = []
         self._stopped: dict[str, FaultRecord] = {}
         """The nodes that the test has killed or paused."""

@@ -182,7 +182,7 @@ def _containers() -> Labels:
 
 
 def other_jobs() -> dict[str, bool]:
-    """See `engine.runs_of_other_jobs`; empty when no engine answers."""
+    """Return the runs that other containers control, and whether each controller is gone; empty without an engine."""
     from laila.lab.drivers.docker import engine
 
     try:

@@ -75,7 +75,7 @@ class TrialRecord:
     exits: str = ""
     operations: dict[str, dict[str, int]] = field(default_factory=dict)
     summary: Summary | None = None
-    """Replaces the system's own."""
+    """A summary for the report that replaces the system's own."""
 
 
 class StepContext:

@@ -40,7 +40,7 @@ class SourceKeys:
     kubernetes: KubernetesSpec = dataclasses.field(default_factory=KubernetesSpec)
 
     def source(self) -> Source:
-        """Raises BadConfig if they contradict each other."""
+        """Return the source of the nodes. Raises BadConfig if the keys contradict each other."""
         if self.profiles and not self.compose:
             raise BadConfig('`profiles` belongs to a compose file: write `compose = "FILE"` too')
         if not (self.compose or self.attach):

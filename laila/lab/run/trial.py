@@ -43,7 +43,7 @@ from laila.system.threads import PollingLock, in_threads
 PROGRESS_TIMEOUT = 60.0
 """Seconds to wait for clients to make progress: enough to give up on one that does not start, and start another."""
 _MIN_OPERATIONS_IN_FAULT = 3
-"""Lower than `Trial.min_operations`, because a client that waits for a paused node starts no other operation."""
+"""The operations that must start during a fault. Few, since a client that waits for a paused node starts no other."""
 POLL_INTERVAL = 0.02
 _TEARDOWN_TIMEOUT = 2.0
 """Seconds for which a failing teardown is retried."""
@@ -67,14 +67,14 @@ class Trial:
     _: KW_ONLY
     seed: int
     plan: Plan = field(default_factory=Plan)
-    """Its times, its clients, and what else it says about the trial."""
+    """The plan that sets the trial's times, its clients and its other options."""
     op_timeout: float = 5.0
     warmup: float = 1.0
     """How long the clients work before the first fault."""
     min_operations: int = 10
     """The operations of each workload that must start before, between and after faults."""
     progress_timeout: float = PROGRESS_TIMEOUT
-    """The timeout for these operations, the setup and the final reads."""
+    """The timeout for reaching `min_operations`, for the setup and for the final reads."""
     refusal_timeout: float = 20.0
     """For how long a system may still refuse operations after a turn of faults. Counted from a client's first refusal,
     because on a busy machine a client has taken 20 s to restart.

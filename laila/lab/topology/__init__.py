@@ -164,7 +164,7 @@ class Topology:
     roles: Mapping[str, Any] = field(default_factory=dict, hash=False)
     """By name, a command that exits with 0 on a node that has this role: a string for `sh -c`, or an argument list."""
     hooks: Mapping[str, Any] = field(default_factory=dict, hash=False)
-    """By name, the command of an operator's action, in the same forms."""
+    """By name, the command of an operator's action: a string for `sh -c`, or an argument list."""
 
     def __post_init__(self) -> None:
         check_name("topology", self.name)

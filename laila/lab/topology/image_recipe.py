@@ -22,7 +22,7 @@ class ImageRecipe:
 
     name: str
     dockerfile: Path
-    """It takes the build argument BASE_IMAGE, an image with Python."""
+    """The Dockerfile, which takes the build argument BASE_IMAGE, an image with Python."""
     sources: Sequence[Path]
     """The directories whose files determine the image."""
     write_context: Callable[[Path], Sequence[str]]

@@ -54,10 +54,10 @@ class VolumeSpec:
     at: str
     """The mount point in containers."""
     nodes: tuple[str, ...] = ()
-    """The nodes that mount it; empty means every node."""
+    """The nodes that mount the volume; empty means every node."""
     kind: str = PLAIN
     size_mib: int = 0
-    """Its size limit in MiB, if the driver can set one; 0 means no limit."""
+    """The volume's size limit in MiB, if the driver can set one; 0 means no limit."""
     read_only_of: str = ""
     """The name of another volume that this one mounts a second time, read-only."""
 
@@ -74,17 +74,17 @@ class VolumeSpec:
 
     @property
     def networked(self) -> bool:
-        """Whether nodes serve it to other nodes, so that each has its own view of it."""
+        """Whether nodes serve the volume to other nodes, so that each has its own view of it."""
         return self.kind in NETWORK_KINDS
 
     @property
     def ordinary(self) -> bool:
-        """Whether it is writable and has no size limit."""
+        """Whether the volume is writable and has no size limit."""
         return not self.size_mib and not self.read_only_of
 
     @property
     def disk(self) -> str:
-        """The name of its disk. The dot distinguishes it from the nodes' disks, because node names have no dot."""
+        """The name of the volume's disk. It has a dot, unlike the names of nodes and their disks."""
         return f"volume.{self.name}"
 
     def mounted_by(self, node: str) -> bool:
@@ -114,11 +114,11 @@ class HostSpec:
     key: str = ""
     """A private key file. By default the keys of the SSH agent and of ~/.ssh are used."""
     known_hosts: str = ""
-    """By default ~/.ssh/known_hosts. An unknown host key is refused."""
+    """The file of trusted host keys, by default ~/.ssh/known_hosts. An unknown host key is refused."""
     home: str = ""
-    """The directory for the lab's files on that machine; by default below the user's home directory."""
+    """The directory for the lab's files on the host; by default below the user's home directory."""
     python: str = "python3"
-    """The Python interpreter on that machine. It runs the lab's supervisor, and is the value of `{python}`."""
+    """The Python interpreter on the host. It runs the lab's supervisor, and is the value of `{python}`."""
     inner: str = ""
     """The address that the other nodes dial, if it differs from `address`."""
 
@@ -144,7 +144,7 @@ class ClientSpec:
     port: int = 0
     """The node's port that `{address}` refers to; by default the first of its `ports`."""
     workloads: tuple[str, ...] = ("register",)
-    """Each is `NAME[:OPTION=VALUE]…`."""
+    """The workloads that the client can run, each as `NAME[:OPTION=VALUE]…`."""
     files: tuple[str, ...] = ()
     """Files on this machine that the client needs on a node. The lab copies them there."""
     directory: str = ""
@@ -216,28 +216,29 @@ class NodeSpec:
     environment: Mapping[str, str] = field(default_factory=dict, hash=False)
     """Environment variables, with placeholders in their values."""
     ports: Mapping[str, int] = field(default_factory=dict, hash=False)
-    """Its TCP ports by name. Other nodes dial the first one. Drivers whose nodes share a machine may assign other
-    numbers, so the command should use `{port}` and `{port:NAME}`.
+    """The node's TCP ports by name. Other nodes dial the first one.
+
+    Drivers whose nodes share a machine may assign other numbers, so the command should use `{port}` and `{port:NAME}`.
     """
     files: tuple[FileSpec, ...] = ()
     state: str = ""
-    """The directory of its state in a container; for a service, by default the mount point of its only volume."""
+    """The node's state directory in a container; for a service, by default the mount point of its only volume."""
     probe: str = ""
     """The name of a port that answers any request while the node runs. Faults are proven there. By default the first
     port is tried, and need not answer.
     """
     needs_peers: bool = True
-    """Whether it may need other nodes to become ready. If so, the lab does not wait for it while a fault lasts."""
+    """Whether the node may need others to become ready. If so, the lab does not wait for it while a fault lasts."""
     host: HostSpec | None = None
-    """The machine that it runs on, for the ssh driver."""
+    """The machine that the node runs on, for the ssh driver."""
     service: str = ""
-    """Its service in the compose file, if that has a different name."""
+    """The node's service in the compose file, if that has a different name."""
     workload: str = ""
-    """The owner of its pod: `statefulset/NAME` or `deployment/NAME`."""
+    """The owner of the node's pod: `statefulset/NAME` or `deployment/NAME`."""
     replica: int = 0
-    """The number of its pod in a StatefulSet."""
+    """The number of the node's pod in a StatefulSet."""
     container: str = ""
-    """Its container in the pod; by default as in `KubernetesSpec`."""
+    """The node's container in its pod; by default as in `KubernetesSpec`."""
     advertise: str = ""
     """The `host:port` that other nodes dial to reach this service; by default its name and first port."""
     label: str = ""
@@ -258,7 +259,7 @@ class NodeSpec:
 
     @property
     def port(self) -> int:
-        """Its first port; 0 if it declares none."""
+        """The node's first port; 0 if it declares none."""
         return next(iter(self.ports.values()), 0)
 
 
@@ -270,7 +271,7 @@ class TlsIdentity:
     key: str
 
     def read(self) -> str:
-        """Return the content of both. Raises BadConfig."""
+        """Return the content of the certificate and the key. Raises BadConfig."""
         import ssl  # short commands load topologies too
 
         try:

@@ -18,11 +18,11 @@ class Source:
     made_of: ClassVar[str] = "commands"
     """What the nodes are, for messages."""
     extensible: ClassVar[bool] = True
-    """Whether the lab can add nodes and volumes to them."""
+    """Whether the lab can add nodes and volumes to those of the source."""
 
     @property
     def defines_nodes(self) -> bool:
-        """Whether it names the images and commands of the nodes itself."""
+        """Whether the source itself names the images and commands of the nodes."""
         return bool(self.driver)
 
     @property
@@ -36,7 +36,7 @@ class Commands(Source):
     """Nodes that each have a `command`, which any driver but kubernetes can run."""
 
     compose_template: str = ""
-    """The file that the compose driver uses for them. Services that are not nodes are left out."""
+    """The file from which the compose driver starts the nodes. Services that are not nodes are left out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +83,7 @@ class KubernetesSpec(Source):
     namespace: str = ""
     """The name of the namespace that the run creates; by default a unique one."""
     pod_security: str = ""
-    """The Pod Security level of that namespace."""
+    """The Pod Security level of the namespace that the run creates."""
     attach: str = ""
     """An existing namespace whose pods are the nodes. They keep running when the run ends."""
     confirmed: str = ""
@@ -113,7 +113,7 @@ class KubernetesSpec(Source):
 
     @property
     def names_pods(self) -> bool:
-        """Whether it says where the pods come from."""
+        """Whether the spec says where the pods come from."""
         return bool(self.manifests or self.kustomize or self.chart or self.attach)
 
     @property

@@ -61,7 +61,7 @@ class ClientId:
     incarnation: int = 0
     """How many earlier clients in this slot ended with an unknown outcome."""
     observer: bool = False
-    """Whether it only checks the system. Its operations then do not count as progress."""
+    """Whether the client only checks the system. Its operations then do not count as progress."""
 
 
 Script = Generator[Invocation, Op, None]

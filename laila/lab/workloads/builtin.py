@@ -203,7 +203,10 @@ class Swap(RegisterWorkload):
                     known[key] = done.result
 
     def needs_more(self, ops: Sequence[Op]) -> bool:
-        """A key without a successful swap has no verdict, which in a short trial may be only chance."""
+        """Return whether a key still needs a successful swap.
+
+        A key without a successful swap has no verdict, which in a short trial may be only chance.
+        """
         swapped = {op.key for op in ops if op.op == "cas" and op.ok and op.result is True}
         return len(swapped) < self.keys and len(ops) < _OPERATIONS_FOR_A_SWAP * self.keys
 
@@ -440,7 +443,10 @@ class Peering(Limited):
         )
 
     def needs_more(self, ops: Sequence[Op]) -> bool:
-        """Both ends of every link must be observed for longer than `grace`, unless a node stays down."""
+        """Return whether more polls are needed.
+
+        Both ends of every link must be observed for longer than `grace`, unless a node stays down.
+        """
         watched = ops[-1].start - ops[0].start if ops else 0.0
         return watched < 4 * self.grace and self.judge(ops)[0].verdict is Verdict.UNKNOWN
 

@@ -125,7 +125,7 @@ class AgentNode(NodeLink):
         )
 
     def stderr_tail(self) -> str:
-        """Return the last lines of its stderr, in parentheses, for messages."""
+        """Return the last lines of the process's stderr, in parentheses, for messages."""
         lines = self._channel.stderr()[-_MAX_STDERR:].strip().splitlines()
         return f" (stderr: {' / '.join(lines[-3:])})" if lines else ""
 

@@ -22,7 +22,7 @@ from laila.system.keyring import Role
 SCHEME = b"laila link proof, version 1\0"
 PROOF_SIZE = 64
 MAX_PROOFS = 16
-"""Further proofs are ignored, because each costs a verification."""
+"""The most proofs that are read from the other side, because each costs a verification."""
 
 
 @dataclass(slots=True, repr=False)

@@ -53,7 +53,7 @@ class MemoryBudget:
         self._granted: set[Claim] = set()
         self._used: dict[_Share, int] = {}
         self._waiting: dict[Hashable, deque[_Waiter]] = {}
-        """Similar claims queue together, so that only the first of them has to be examined."""
+        """The claims that wait. Similar ones queue together, so that only the first of them has to be examined."""
 
     @property
     def used(self) -> int:

@@ -119,7 +119,7 @@ class SelectorPoller:
         self._wanted: dict[int, int] = {}
         """The events of `selectors` to watch, by descriptor."""
         self._applied: dict[int, int] = {}
-        """The same as the selector has them; without the descriptors that were unregistered since."""
+        """The events that the selector watches, by descriptor, without the descriptors that were unregistered since."""
         self._changed: set[int] = set()
         self.register(self.wake_descriptor, READ)
         forks.connected.add(self)

@@ -60,7 +60,7 @@ def _log_failure(what: str, error: BaseException, others: int = 0) -> None:
 _unread: set[weakref.ref[CallFuture]] = set()
 """The failed futures that still exist."""
 _exit_hook_pid = 0
-"""The process that logs them at its end."""
+"""The process that logs the unread failures when it exits."""
 
 
 def log_unread_failures() -> None:
@@ -116,7 +116,7 @@ class LinkFuture(Future):
 
     @property
     def progressed_at(self) -> float:
-        """The monotonic time at which its link last saw this call make progress; minus infinity if it never did."""
+        """The monotonic time at which the link last saw this call make progress; minus infinity if it never did."""
         return getattr(self, "_progressed_at", -math.inf)
 
     def abandon(self) -> None:

@@ -350,7 +350,7 @@ class MemoryApi(HtmlRepr, ABC):
         timeout: float | None = 60.0,
         **target: Unpack[Target],
     ) -> Entry:
-        """Like `update`, for asyncio and trio. `function` is an ordinary function, and runs in the calling task."""
+        """Update an entry as `update` does, in asyncio or trio. `function` is not async, and runs in this task."""
         return await run_async(self._updating(key, function, default, timeout, target))
 
     def wait_for(
@@ -396,7 +396,7 @@ class MemoryApi(HtmlRepr, ABC):
         timeout: float | None = None,
         **target: Unpack[Target],
     ) -> Entry:
-        """Like `wait_for`, for asyncio and trio. It needs no thread, and cancelling the task ends the wait."""
+        """Wait for an entry as `wait_for` does, in asyncio or trio. It needs no thread, and can be cancelled."""
         entry = await run_async(self._waiting(WAIT, key, nickname, after, timeout, target)(after))
         return _in_time(entry, nickname or key, timeout)
 
@@ -439,7 +439,7 @@ class MemoryApi(HtmlRepr, ABC):
         timeout: float | None = None,
         **target: Unpack[Target],
     ) -> AsyncIterator[Entry]:
-        """Like `watch`, for `async for` in asyncio and trio."""
+        """Yield each version of an entry as `watch` does, for `async for` in asyncio or trio."""
         return watching_async(self._waiting(NEXT, key, nickname, after, timeout, target), after)
 
     def _updating(

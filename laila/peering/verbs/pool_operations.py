@@ -48,7 +48,10 @@ def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any
 
 
 def _sorted_in_runs(keys: list[str]) -> list[str]:
-    """One `sorted` of millions of keys would hold the GIL for seconds, in which no link is served."""
+    """Sort keys in several runs.
+
+    One `sorted` of millions of keys would hold the GIL for seconds, in which no link is served.
+    """
     if len(keys) <= _RUN:
         return sorted(keys)
     return list(heapq.merge(*(sorted(keys[at : at + _RUN]) for at in range(0, len(keys), _RUN))))

@@ -68,7 +68,7 @@ class VersionedRequest(NamedTuple):
 
     @property
     def is_for_update(self) -> bool:
-        """Whether it is a read that a write will follow, and that may wait `seconds` for other such pairs."""
+        """Whether this is a read that a write will follow, and that may wait `seconds` for other such pairs."""
         return self.do == READ and self.seconds > 0
 
     def to_wire(self, pool: str | None) -> tuple[dict[str, Any], Sequence[Buffer]]:

@@ -36,7 +36,7 @@ TABLE_FRAME = struct.Struct(">QQ")
 CREDIT = struct.Struct(">Q")
 """The payload of a credit for a part of a body: the further bytes that may be sent."""
 PREVIEW = 4096
-"""Bytes of a request's envelope that follow there, so that the receiver knows the pool before it grants memory."""
+"""Bytes of a request's envelope after `TABLE_FRAME`, so that the receiver knows the pool before it grants memory."""
 
 MAX_FRAME = 64 * 1024
 MAX_CHUNK = 256 * 1024

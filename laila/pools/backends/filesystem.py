@@ -161,7 +161,7 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
         self._writer_file: BinaryIO | None = None
         """The empty file of this writer, created on the first write."""
         self._process = 0
-        """The process that created it. A forked child creates its own."""
+        """The process that created `_writer_file`. A forked child creates its own."""
         with reported(f"open the pool directory {self.path}"):
             if not self.path.is_dir() or not any(self.path.iterdir()):
                 require_mounted(self.path)

@@ -74,7 +74,7 @@ class KeyValuePool(Pool):
         super().__setattr__(name, value)
 
     def atomic(self) -> AbstractContextManager[object]:
-        """The pool's reentrant lock, for a `with` block. laila holds it during each call of the methods below."""
+        """The pool's reentrant lock, for a `with` block. laila holds it while it calls `_read`, `_write` and so on."""
         return self.__lock
 
     def probe(self) -> None:

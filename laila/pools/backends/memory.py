@@ -88,10 +88,10 @@ class MemoryBackend(Backend, Searchable, Versioned):
         self.max_bytes = max_bytes
         self._records: dict[str, Encoded] = {}
         self._versions: dict[str, str] = {}
-        """A record gets a random version when one is first asked for. A digest would keep the I/O thread busy."""
+        """The random version of each record for which one was asked. A digest would keep the I/O thread busy."""
         self._names = NameIndex()
         self._unindexed: dict[str, None] = {}
-        """Not a set, because records are indexed faster in the order in which they were written."""
+        """The keys that are not indexed yet. Not a set, because indexing is faster in the order of the writes."""
         self._nbytes = 0
         self._writing = unlocked_in_child(new_mutex())
 

@@ -259,7 +259,10 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Shared, Tagged):
         return [tagged and tagged[0] for tagged in self.read_tagged(keys)]
 
     def read_tagged(self, keys: Sequence[str]) -> list[tuple[Encoded, str] | None]:
-        """A large record may be newer than its tag, which then only fails a condition."""
+        """Return each record and its tag.
+
+        A large record may be newer than its tag, which then only fails a condition.
+        """
         encoded = encode_keys(self, keys)
         if len(encoded) > 2 and buffers.counting():
             buffers.foresee(sum(size for (size,) in self._rows(encoded, "size").values()))

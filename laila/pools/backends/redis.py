@@ -354,7 +354,10 @@ class RedisBackend(Backend, Searchable, Shared):
 
 
 def _evicts_hash(reply: RedisReply) -> bool:
-    """The `volatile-*` policies evict only keys with an expiry time, and the pool's hash has none."""
+    """Whether an eviction policy may evict the pool's hash.
+
+    The `volatile-*` policies evict only keys with an expiry time, and the pool's hash has none.
+    """
     return bool(reply.eviction) and not reply.eviction.startswith("volatile-")
 
 

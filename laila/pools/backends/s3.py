@@ -220,7 +220,7 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared, Tagged):
         self._clients: dict[bool, Any] = {}
         self._probing = threading.Lock()
         self._supported: dict[bool, _Conditions] = {}
-        """By whether objects are uploaded in parts."""
+        """The conditions that the server supports, by whether objects are uploaded in parts."""
         self._conditional_deletes: bool | None = None
         self._written_at = -math.inf
         """When the last write succeeded, unless one has failed since."""
@@ -656,7 +656,7 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared, Tagged):
         return list(results.values())
 
     def _change_each(self, change: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
-        """Like `_each`. The error says that the call may have run unless every change was refused."""
+        """Make changes in parallel. The error says that the call may have run, unless every change was refused."""
         unrefused: set[int] = set()
 
         def run(index: int) -> _Result:
@@ -836,7 +836,10 @@ def _whole_size(head: Mapping[str, Any] | None) -> int | None:
 
 
 def _is_directory(answer: Mapping[str, Any]) -> bool:
-    """SeaweedFS answers a GET of `a` with status 200 when only `a/b` exists. Unlike an empty object, it has no ETag."""
+    """Whether an answer describes a directory rather than an object.
+
+    SeaweedFS answers a GET of `a` with status 200 when only `a/b` exists. Unlike an empty object, it has no ETag.
+    """
     return not answer["ContentLength"] and not answer.get("ETag", "").strip('"')
 
 

@@ -312,7 +312,10 @@ class Database:
             self._drop_idle()
 
     def _roll_back(self, connection: _PoolDatabase, *, keep: bool) -> None:
-        """On a full disk the connection is kept: the last one removes the log's index, and a new one needs space."""
+        """Roll back a failed transaction.
+
+        On a full disk the connection is kept: the last one removes the log's index, and a new one needs space.
+        """
         with contextlib.suppress(sqlite3.Error):
             if keep and not self._closed:
                 connection.rollback()

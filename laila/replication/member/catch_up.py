@@ -36,7 +36,9 @@ _REPAIR = "repair"
 
 
 class CatchUp:
-    """`sources` returns the others' addresses, the leader's first. `install` takes a complete snapshot.
+    """Fetches what one member lacks.
+
+    `sources` returns the others' addresses, the leader's first. `install` takes a complete snapshot.
 
     Attributes:
         problem: Why the last attempt to catch up has failed, or "".
@@ -124,7 +126,10 @@ class CatchUp:
             self.unobtainable.clear()
 
     def request_snapshot(self) -> None:
-        """A member without room for the next entry asks for one too, because later entries may free that room."""
+        """Begin to copy a snapshot of the leader.
+
+        A member without room for the next entry asks for one too, because later entries may free that room.
+        """
         if (self._raft.needs_snapshot or self.stuck) and self._raft.leader_id and self._raft.leader is None:
             self._begin(_SNAPSHOT, self._receive_snapshot)
 

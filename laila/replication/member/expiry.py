@@ -141,7 +141,10 @@ class Expiry:
             del self._waiting[number]
 
     async def before_write(self, accesses: Accesses, time: float, first_index: int) -> None:
-        """Like `before_read`, but may begin at any moment. Entries before `first_index` may have rows that are due."""
+        """Wait until no row that a transaction depends on is due. Unlike `before_read`, it may begin at any moment.
+
+        Entries before `first_index` may have rows that are due.
+        """
         table = self._machine.table
         number = next(self._numbers)
         await self._until(lambda: table.header.applied.position >= first_index)

@@ -19,7 +19,7 @@ from laila.replication.storage.pages import PAGE
 from laila.replication.storage.table import ROW_OVERHEAD, Table, size_of
 
 _CHANGED_BYTES = 4 * PAGE
-"""For each write: a page of the rows, and one of each index by key, by label and of the history."""
+"""The bytes that each write changes: a page of the rows, and one of each index by key, by label and of the history."""
 _FEW_WRITES = 4
 _FEW_ROWS = 16
 
@@ -30,7 +30,7 @@ class Footprint(Struct):
     writes: int = 0
     added: int = 0
     has_ttl: bool = False
-    """Whether one of them has a time to live."""
+    """Whether one of the writes has a time to live."""
 
     @classmethod
     def of(cls, operations: Iterable[Operation]) -> Footprint:
@@ -49,7 +49,7 @@ class Footprint(Struct):
             self.added += 2 * len(operation.key)
 
     def size(self, table_size: Callable[[], int]) -> int:
-        """Return the bytes. What is added counts twice, since a checkpoint copies it from SQLite's log."""
+        """Return the bytes of disk needed. What is added counts twice: a checkpoint copies it from SQLite's log."""
         changed = self.writes * _CHANGED_BYTES
         return 2 * self.added + (changed if self.writes <= _FEW_WRITES else min(changed, table_size()))
 
@@ -102,7 +102,10 @@ def frees_space(operations: Iterable[Operation], table: Table) -> bool:
 
 
 def _size_of_put(put: Put) -> int:
-    """A key is in the row, in up to three indexes, and twice in the history. A label is in the row and in an index."""
+    """Return the bytes that a put adds.
+
+    A key is in the row, in up to three indexes, and twice in the history. A label is in the row and in an index.
+    """
     names = 6 * len(put.key) + 2 * len(put.label or b"") + 2 * len(put.keeper or b"")
     published = PAGE if put.key.startswith(FILE) else 0
     value = len(put.value or b"")

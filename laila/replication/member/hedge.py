@@ -12,7 +12,10 @@ from laila.replication import timeouts
 from laila.replication.raft.leader import Leader
 
 DELAY = 0.15 * timeouts.TICK
-"""One timer runs at a time, so a request waits for at most twice this many seconds until all followers are asked."""
+"""Seconds after which a quorum counts as late.
+
+One timer runs at a time, so a request waits for at most twice this many seconds until all followers are asked.
+"""
 
 
 class Hedge:

@@ -53,9 +53,9 @@ class Housekeeping:
         self._checkpointed = self._table.header.applied.position
         self._checkpointed_at = host.now()
         self._pending = self._unapplied_footprint()
-        """The footprint of the entries since the last checkpoint."""
+        """Bytes needed by the entries that are in the log, but not covered by the last checkpoint."""
         self._claimed = 0
-        """The same for those of them that are applied."""
+        """Bytes needed by the entries applied since the last checkpoint."""
         self._unmerged = self._table.journal_size()
         """The size of SQLite's log after the last checkpoint. Merging that into the table may take as much again."""
         self._may_shrink = False
@@ -79,7 +79,7 @@ class Housekeeping:
 
     @property
     def spare(self) -> int:
-        """The same for what the leader has accepted, which may use half of the reserve."""
+        """The bytes left for writes that the leader has already accepted, which may use half of the reserve."""
         return self.room + self._directory.reserve // 2
 
     @property
@@ -182,7 +182,7 @@ class Housekeeping:
 
     @property
     def _is_tight(self) -> bool:
-        """Whether a removal should free its space at once, at the cost of the history."""
+        """Whether so little space is free that a removal should free its own at once, at the cost of the history."""
         return self.room < 2 * history.capacity(self._total)
 
     def _measure(self) -> None:
@@ -194,7 +194,10 @@ class Housekeeping:
         return sum(map(footprint_of, self._raft.log.slice(self._table.header.applied.position + 1)))
 
     def _pages_to_give_back(self) -> int:
-        """A busy table needs its free pages again. Giving one back moves another, which takes room in SQLite's log."""
+        """Return how many unused pages a checkpoint may return to the file system.
+
+        A busy table needs its free pages again. Giving one back moves another, which takes room in SQLite's log.
+        """
         if self._table.header.applied.position > self._checkpointed and not self._is_tight:
             return 0
         return min(_SHRINK_PAGES, max(16, self.spare // (4 * PAGE)))
@@ -238,7 +241,10 @@ class Housekeeping:
         return list(self._table.database.execute("SELECT key, revision FROM unsynced_files"))
 
     def _sync_files(self) -> None:
-        """Until the published files are durable, the table lists them, and they are written again at each start."""
+        """Make the published files durable in the background.
+
+        Until the published files are durable, the table lists them, and they are written again at each start.
+        """
 
         def synced(outcome: Any) -> None:
             self._syncing_files = False

@@ -19,7 +19,7 @@ class Lag:
 
     @property
     def seconds(self) -> float:
-        """How old the last state that it has reached was at `heard_at`. Infinite until it has reached one."""
+        """The age, at `heard_at`, of the last state that the member has reached. Infinite until it has reached one."""
         return math.inf if self._current_at == -math.inf else self.heard_at - self._current_at
 
     def observe(self, news: tuple[float, int, int], applied: int) -> None:

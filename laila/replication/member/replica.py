@@ -27,7 +27,10 @@ from laila.system.keyring import Role
 log = logging.getLogger("laila.replication")
 
 _ATTEMPTS = 3
-"""At opening again at once. A damaged table is replaced with a copy of its rows, and that with an empty one."""
+"""How many times in a row opening a member is tried.
+
+A damaged table is replaced with a copy of its rows, and that with an empty one.
+"""
 
 
 class _GuardedHost:

@@ -40,7 +40,7 @@ MAX_POLLS = 10_000
 MAX_SNAPSHOTS = 32
 _POLLS = protocol.Changes, protocol.GetForUpdate
 _FEW_KEYS = 2
-"""A read of more is a task, since it may take long and have a large answer."""
+"""The most keys that are read at once. A larger read is a task, since it may take long and have a large answer."""
 _PROGRESS = 10 * timeouts.TICK
 """The seconds after which a request for long work is answered with its progress."""
 
@@ -62,7 +62,7 @@ class Requests:
         self._turns = Turns(self._table, self._tasks, host)
         self._handlers = {kind: getattr(self, f"_{kind.__struct_config__.tag}") for kind in protocol.REQUESTS}
         self._role = Role.NODE
-        """That of the request whose handler is being called."""
+        """The role of the current request."""
         self._running = Counter[tuple[Role, bool]]()
         self._is_reading = False
         self._views: list[tuple[Reply, float]] = []
@@ -218,7 +218,7 @@ class Requests:
         return self._new_snapshot(request, self._role)
 
     async def _new_snapshot(self, request: protocol.OpenSnapshot, role: Role) -> tuple[bytes, bytes, Any]:
-        """This needs no quorum, because the member that asks may be needed for one."""
+        """Open a snapshot. This needs no quorum, because the member that asks may be needed for one."""
         await self._reach(request.revision)
         leases = [lease for lease in self._retention.snapshots if lease.owner == role]
         if len(leases) >= MAX_SNAPSHOTS:
@@ -243,7 +243,10 @@ class Requests:
         return lease, lease.snapshot
 
     async def _read_snapshot(self, id: bytes, read: Callable[[Snapshot], Any]) -> Any:
-        """Only one job reads at a time. Many would compete for the GIL with the member's heartbeats."""
+        """Read from a snapshot in a job.
+
+        Only one job reads at a time. Many would compete for the GIL with the member's heartbeats.
+        """
         self._snapshot(id)
         await self._tasks.until(lambda: not self._is_reading, math.inf)
         _, snapshot = self._snapshot(id)

@@ -34,9 +34,9 @@ from laila.replication.storage.values import IncomingValue, Values
 STALLED_BYTES = 32 << 20
 """How much replaced data is kept for a member that is away or stuck, or for a reader that has paused."""
 MOVING_BYTES = 256 << 20
-"""The same for one that makes progress."""
+"""How much replaced data is kept for a member or a reader that makes progress."""
 _FULL_BYTES = 1 << 20
-"""The same for readers on a full disk. Otherwise they keep no more than the room that is left."""
+"""How much replaced data is kept for readers even on a full disk. Otherwise the limit is the room that is left."""
 MAX_WRITES = 10_000
 """The most leases of writers. Those of downloads are at most as many as the files."""
 

@@ -43,7 +43,7 @@ Decided = Callable[[Result], object]
 
 MAX_SESSIONS = 4096
 MAX_RESULTS = 1 << 16
-"""In all sessions together."""
+"""The most results of transactions that are kept, in all sessions together."""
 OPERATIONS_PER_STEP = 500
 """The operations between two pauses."""
 _RECENT_CHANGES = 10_000
@@ -130,7 +130,10 @@ class StateMachine:
         self._recent: deque[tuple[int, bytes]] = deque()
         self._recent_bytes = 0
         self._released = OrderedDict.fromkeys(table.keepers())
-        """Includes each keeper that is gone and still holds rows. Marking those rows could take any amount of disk."""
+        """The keepers whose rows may be removed.
+
+        Includes each keeper that is gone and still holds rows. Marking those rows could take any amount of disk.
+        """
         self.next_due = math.inf
         self._find_next_due()
 
@@ -223,7 +226,7 @@ class StateMachine:
     def _execute(
         self, transaction: Transaction, revision: int, time: float, decided: Decided | None
     ) -> Steps[Result]:
-        """The comparisons come first, so nothing has been written when one of them fails."""
+        """Run a transaction. The comparisons come first, so nothing has been written when one of them fails."""
         operations = self._parts(transaction) if transaction.parts else transaction.operations
         deleted = 0
         last_writes: dict[bytes, int] = {}
@@ -313,7 +316,10 @@ class StateMachine:
         self._find_next_due()
 
     def _find_next_due(self) -> None:
-        """All held rows have expired, so the first released keeper that has any stands for the others."""
+        """Find the time at which the next row is due.
+
+        All held rows have expired, so the first released keeper that has any stands for the others.
+        """
         self.next_due = self._first_deadline(None)
         while self._released:
             keeper = next(iter(self._released))

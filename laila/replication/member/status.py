@@ -114,7 +114,10 @@ def state_of(member: Member, host: Host) -> tuple[str, str]:
 
 
 def _is_full_alone(member: Member) -> bool:
-    """If all disks are full, the members stay ready, since reads and removals must still reach them."""
+    """Whether this member's disk is full while another one has room.
+
+    If all disks are full, the members stay ready, since reads and removals must still reach them.
+    """
     if member.housekeeping.room > 0:
         return False
     exchange = member.exchange

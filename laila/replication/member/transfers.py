@@ -34,7 +34,10 @@ log = logging.getLogger("laila.replication")
 
 MIN_PIECE = 64 << 10
 _FULL_PIECE = MAX_PIECE - MIN_PIECE
-"""With the rest of its request, such a piece fits into two huge pages, which are much cheaper to allocate."""
+"""The size of the largest piece.
+
+With the rest of its request, such a piece fits into two huge pages, which are much cheaper to allocate.
+"""
 LOST: Final = False
 NOT_HERE: Final = None
 """In place of a piece: the member needs that value too and has no intact copy; or it merely does not have it."""

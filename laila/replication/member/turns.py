@@ -41,7 +41,7 @@ class Turns:
         self._tasks = tasks
         self._host = host
         self._queues = OrderedDict[int, _Queue]()
-        """By the hash of the key, which may be long. A collision can only cause a conflict or a short wait."""
+        """The queues by the hash of their key, which may be long. A collision only causes a conflict or a wait."""
 
     async def take(self, key: bytes, client: bytes, seconds: float) -> None:
         """Wait for a client's turn, but at most this long. Begins and ends between transactions."""

@@ -13,7 +13,7 @@ MAX_MEMBERS = 9
 MAX_APPEND_ENTRIES = 10_000
 
 Id = Annotated[str, Meta(max_length=64)]
-"""Of a member, a store or a node."""
+"""The id of a member, a store or a node."""
 Address = Annotated[str, Meta(max_length=4096)]
 Term = Revision
 
@@ -41,7 +41,7 @@ class LogEntry(Record, frozen=True):
 
     @property
     def size(self) -> int:
-        """About its packed size in bytes."""
+        """The approximate size of the packed entry, in bytes."""
         return len(self.data) + 45 * len(self.values)
 
 

@@ -252,7 +252,10 @@ class Directory:
         self._format.write()
 
     def _require_own_host(self) -> None:
-        """A host that has lost its lock on a network volume could still write to the log. So only one ever has it."""
+        """Refuse a directory that belongs to another host.
+
+        A host that has lost its lock on a network volume could still write to the log. So only one ever has it.
+        """
         if mounts.mount_of(self.root).fstype not in mounts.NETWORK:
             return
         path = self._metadata / "host"
@@ -274,7 +277,7 @@ class Directory:
         self.identity = identity
 
     def _salvage(self) -> None:
-        """Raises TableDamaged if rows are lost."""
+        """Copy the rows of a damaged table to a new one. Raises TableDamaged if rows are lost."""
         copy = self.values.temporary()
         try:
             intact = snapshots.salvage(self._metadata / "table", copy)
@@ -357,6 +360,9 @@ class Directory:
 
 
 def _encoded(identity: Identity) -> bytes:
-    """A flipped bit must not change an id, or raise the epoch, which would make all other members drop their data."""
+    """Encode an identity with its checksum.
+
+    A flipped bit must not change an id, or raise the epoch, which would make all other members drop their data.
+    """
     fields = asdict(identity)
     return json.dumps({"identity": fields, "crc32": zlib.crc32(json.dumps(fields).encode())}).encode() + b"\n"

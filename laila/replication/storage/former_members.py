@@ -19,7 +19,10 @@ _RECORDS = "members"
 
 
 def record_of(root: Path, advertised: str) -> Path:
-    """Return the file. A node that advertises another address is not the former member. Raises BadConfig."""
+    """Return the file with a directory's former members. Raises BadConfig.
+
+    A node that advertises another address is not the former member, and gets another file.
+    """
     digest = hashlib.sha256(os.fsencode(f"{root}\0{advertised}")).hexdigest()[:32]
     return cache_home() / _RECORDS / digest
 

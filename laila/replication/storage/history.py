@@ -20,7 +20,7 @@ MAX_BYTES = 64 << 20
 MAX_KEY_BYTES = 32 << 20
 """Beyond this size of their keys, the oldest versions are dropped."""
 _DISK_SHARE = 16
-"""Neither takes more than this fraction of the disk."""
+"""Neither the values nor the keys of the history take more than this fraction of the disk."""
 _TRIM_ROWS = 20_000
 """The most rows that one call trims, so that it does not hold up heartbeats."""
 
@@ -172,5 +172,8 @@ class History:
 
 
 def _is_recent(time: float, now: float) -> bool:
-    """`time` and `now` are both this member's. One in the future shows that its clock was set back."""
+    """Whether a version is recent enough to be kept.
+
+    `time` and `now` are both this member's. One in the future shows that its clock was set back.
+    """
     return abs(now - time) <= timeouts.HISTORY

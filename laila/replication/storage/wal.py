@@ -41,9 +41,9 @@ class _Segment:
     number: int
     salt: bytes
     size: int = 0
-    """The bytes of its valid records."""
+    """The bytes of the segment's valid records."""
     highest: int = 0
-    """The highest index that was written to it."""
+    """The highest index that was written to the segment."""
 
     @property
     def name(self) -> str:
@@ -170,7 +170,7 @@ class WriteAheadLog:
         self._mark_synced()
 
     def _cut_padding(self) -> None:
-        """Only the last segment may have anything after its records."""
+        """Remove the padding of a segment. Only the last segment may have anything after its records."""
         self._file_size = self._segments[-1].size
         os.ftruncate(self._file, self._file_size)
         fdatasync(self._file)
@@ -180,7 +180,10 @@ class WriteAheadLog:
         sync_directory(self._directory)  # a gap would look like damage
 
     def _mark_synced(self) -> None:
-        """This needs no fsync of its own: an older mark, or a torn one, only proves less."""
+        """Record how far the log is durable.
+
+        This needs no fsync of its own: an older mark, or a torn one, only proves less.
+        """
         mark = _MARK.pack(self._segments[-1].number, self._segments[-1].size)
         os.pwrite(self._mark, mark + zlib.crc32(mark).to_bytes(4), 0)
 

@@ -20,7 +20,7 @@ POOL = "cluster"
 
 
 class ClusterClient(NodeClient):
-    """Every key is the nickname of an entry. It has the options of `NodeClient`.
+    """A client of the pool `cluster`, with the options of `NodeClient`. Every key is the nickname of an entry.
 
     If the node's server keeps locks, the client also acquires and releases those.
     """

@@ -29,7 +29,7 @@ from laila.selfcheck.clients.base import (
 from laila.system.files.durable_files import closing, sync_directory
 
 EXPIRY = 3600.0
-"""Seconds. Agents of a trial send no heartbeats, and must not expire while it runs."""
+"""The expiry of a trial's agents in seconds. They send no heartbeats, and must not expire while it runs."""
 _LENGTH = 512
 """The minimum size in bytes of a protected value, so that a killed writer leaves no mixture of two lengths."""
 LOCK_TIMEOUT = 4.0

@@ -138,7 +138,7 @@ def _cut_off_while_writing(session: FileServerSession, client: str) -> Iterator[
 
 @dataclass
 class _SharedLists(Workload):
-    """The key of an operation is the form of its list."""
+    """A workload on shared lists. The key of an operation is the form of its list."""
 
     name = "lists"
     summary = "every client adds texts to two lists that all of them share"

@@ -38,13 +38,13 @@ class ServerKind(NamedTuple):
     program: str
     port: int
     packages: str
-    """What provides the program."""
+    """The packages that provide the server's program."""
     client: str
     """The module with which nodes reach the server."""
     write: str
     """Selects the request with which a write to the pool takes effect, as options of a request fault."""
     lock: str = ""
-    """The same for the requests on a lock, if the server keeps locks."""
+    """Selects the requests on a lock, as options of a request fault, if the server keeps locks."""
     servers: tuple[str, ...] = (SERVER,)
 
     @property

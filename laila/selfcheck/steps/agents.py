@@ -24,7 +24,7 @@ LONG = 3600.0
 SHORT = 0.1
 """Seconds until an agent expires that falls silent."""
 _KEY = "alive"
-"""The directory of these agents."""
+"""The directory of this step's agents."""
 
 
 def clock_jumps_are_ignored(session: LailaSession) -> str:

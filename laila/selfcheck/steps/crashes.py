@@ -63,7 +63,7 @@ class CrashTimes:
 
 @dataclass
 class PeerMemory(Workload):
-    """Each entry is written once, so any other value for its id is wrong.
+    """A workload on the memory of peers. Each entry is written once, so any other value for its id is wrong.
 
     An entry's id is the `key` of its operations. Their `result` is a fingerprint, and so is the `value` of a read: the
     one that was written. Every error counts as `fail`, because this workload judges when and how a call ends.
@@ -80,7 +80,7 @@ class PeerMemory(Workload):
     """The pool to use; if empty, the first pool of each node."""
     victim: str = ""
     crash: CrashTimes | None = None
-    """None while the victim is not back."""
+    """The times of the crash; None while the victim is not back."""
     phase: str = ""
     unsent: list[str] = field(default_factory=list)
     """The ids of the writes whose errors say that they cannot have run."""
@@ -281,7 +281,10 @@ def _detection_times(
 def judge_executed(
     session: LailaSession, unsent: Sequence[str], victim: str, calls: Mapping[str, OperationResult]
 ) -> None:
-    """Callers retry calls that cannot have run, so a wrong "no" runs one twice, and a wrong "maybe" abandons it."""
+    """Check what failed calls say about whether they have run.
+
+    Callers retry calls that cannot have run, so a wrong "no" runs one twice, and a wrong "maybe" abandons it.
+    """
     when = {
         "maybe": f"that was sent to {victim} and not answered",
         "no": f"after the loss of {victim} was seen",

@@ -39,12 +39,12 @@ def store_at(session: LailaSession, node: str) -> ProgramClient:
 
 
 def op_timeout(session: LailaSession) -> float:
-    """Return the seconds that one operation of that program may take."""
+    """Return the seconds that one operation on the store may take."""
     return session.thresholds.heal_within + session.thresholds.op_timeout
 
 
 def op(session: LailaSession, host: str, name: str, **fields: Any) -> OperationResult:
-    """Run an operation of the program on a node."""
+    """Run an operation on the store, through the program on a node."""
     return session.op(store_at(session, host), name, timeout=op_timeout(session), **fields)
 
 

@@ -80,7 +80,10 @@ def _wrap(line: str, width: int) -> Iterator[str]:
 
 
 def _hanging_indent(line: str, width: int) -> int:
-    """The row of a table continues in its last column, and any other line a little to the right of its start."""
+    """Return the indent for the rest of a wrapped line.
+
+    The row of a table continues in its last column, and any other line a little to the right of its start.
+    """
     head = line[: width // 3]
     columns = [gap.end() for gap in re.finditer(r"(?<=\S)  +(?=\S)", head)]
     return columns[-1] if columns else len(head) - len(head.lstrip()) + 2

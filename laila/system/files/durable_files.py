@@ -182,7 +182,7 @@ def open_directory(path: Path | str) -> int:
 
 
 def inside(path: Path) -> contextlib.AbstractContextManager[int]:
-    """Like `open_directory`, but as a context manager that closes the descriptor."""
+    """Open a directory as `open_directory` does, and close the descriptor when the block ends."""
     return closing(open_directory(path))
 
 
@@ -206,7 +206,7 @@ def fsync(descriptor: int) -> None:
 
 
 def fdatasync(descriptor: int) -> None:
-    """Like `fsync`, but skip the file's timestamps where the system supports that."""
+    """Make an open file durable, without its timestamps where the system supports that."""
     getattr(os, "fdatasync", os.fsync)(descriptor)
     flush_drive(descriptor)
 
@@ -412,7 +412,7 @@ def write_all(descriptor: int, data: Buffer) -> None:
 
 
 def reported_unless_missing(doing: str) -> contextlib.AbstractContextManager[None]:
-    """Like `reported`, but FileNotFoundError propagates unchanged."""
+    """Translate an OSError in the block into a StorageError, except for FileNotFoundError."""
     return reported(doing, (LailaError, FileNotFoundError))
 
 

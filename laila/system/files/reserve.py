@@ -45,7 +45,7 @@ class Reserve:
             return 0
 
     def resize(self, size: int) -> None:
-        """Make it take this many bytes. Raises OSError, and then leaves it as it was."""
+        """Make the reserve take this many bytes. Raises OSError, and then leaves it as it was."""
         if self.in_own_directory:
             refuse_links(self.path.parent)
         with closing(open_shared(self.path, os.O_WRONLY | os.O_NOFOLLOW)) as descriptor:
@@ -58,7 +58,7 @@ class Reserve:
                 os.ftruncate(descriptor, reached)
 
     def refill(self, size: int) -> None:
-        """Make it take at least this many bytes, or else as large a part of them as there is room for."""
+        """Make the reserve take at least this many bytes, or else as large a part of them as there is room for."""
         present = self.size()
         for wanted in (size, size // 2, size // 4):
             with contextlib.suppress(OSError):

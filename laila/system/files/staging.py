@@ -85,7 +85,7 @@ class Changes(Protocol):
         """Rename a file of this holder to `target`."""
 
     def create(self, source: StrPath, target: StrPath, dir_fd: int | None = None) -> bool:
-        """Like `replace`, but if `target` exists, remove `source` and return False."""
+        """Rename a file of this holder to `target`. If that exists, remove `source` and return False."""
 
     def remove(self, target: StrPath, dir_fd: int | None = None) -> bool:
         """Remove a file. Return False if there is none."""

@@ -295,7 +295,7 @@ class VolumeGuard:
         self._due = 0.0
 
     def admit(self) -> None:
-        """Like `require`, for the first use. Warns once per process and volume if it has never been checked.
+        """Check a volume at its first use, as `require` does. Warns once per process if it has never been tested.
 
         Raises StorageError if the mount cannot be determined.
         """

@@ -10,7 +10,10 @@ import sys
 import time
 
 _MIN_LAZY_EXPIRY = 20.0
-"""A shorter expiry may leave no time for imports, so the keeper renews once before it reports that it is ready."""
+"""The shortest expiry for which the keeper defers its imports.
+
+A shorter expiry may leave no time for imports, so the keeper renews once before it reports that it is ready.
+"""
 _SOCKET = 0
 
 

@@ -114,7 +114,7 @@ class Failed(Exception):
 
     @property
     def advice(self) -> str:
-        """What the user can do about it."""
+        """What the user can do about the failure."""
         if isinstance(self.error, UnconfirmedError):
             return "start the standby, or remove it from synchronous_standby_names"
         if isinstance(self.error, TimeoutError):

@@ -30,8 +30,10 @@ log = logging.getLogger("laila.redis")
 Command = Sequence[str | bytes | int | float]
 
 MAX_CONNECTIONS = 2**31
-"""Each thread that waits for a lock needs a connection, and redis-py 8 allows only 100 by default. The limit that
-remains is the server's `maxclients`.
+"""The limit on connections that redis-py is given.
+
+Each thread that waits for a lock needs a connection, and redis-py 8 allows only 100 by default. The limit that remains
+is the server's `maxclients`.
 """
 _SEND_BYTES = 256 << 10
 _INFO = (("INFO", "replication"), ("INFO", "memory"))

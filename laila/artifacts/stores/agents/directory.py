@@ -111,7 +111,7 @@ class AgentDirectory(Closable):
         return [agent for agent in active if capability is None or capability in agent["capabilities"]]
 
     def agents(self) -> list[dict[str, Any]]:
-        """Like `get_active_agents`, but return every agent, whatever its status.
+        """Return every agent, whatever its status, in the form of `get_active_agents`.
 
         `status` is "active", "expired" or "gone". For a registration that cannot be used it is "untrusted", "unsigned",
         "damaged" or "rolled back", and `problem` explains why.

@@ -84,7 +84,7 @@ class Holdings:
         self.tasks: set[str] = set()
         """The tasks that were claimed, and neither finished nor released. They may have been taken over."""
         self.leases: set[str] = set()
-        """The ids of all its leases. A claim that outlives its lease still counts until it is taken over."""
+        """The ids of all leases taken here. A claim that outlives its lease still counts until it is taken over."""
         self.abandoned: dict[str, Claim | str] = {}
         """The tasks that must still be released, each with the claim or the error that could not be written."""
         self.keeper = Keeper(expiry, MAX_EXPIRIES * expiry)

@@ -55,7 +55,7 @@ _POLL_INTERVAL = 0.1  # seconds between two reads while watching
 _MAX_SKEW = 1000
 """Milliseconds by which two clocks synchronized by NTP may differ."""
 MAX_TIME = 10**14
-"""A greater value (more than three thousand years) is invalid. Names and heartbeats have room for one more digit."""
+"""The greatest valid time, over three thousand years. Names and heartbeats have room for one more digit."""
 
 
 class AgentClock:
@@ -72,7 +72,7 @@ class AgentClock:
         return self.now()
 
     def advance_to(self, value: int) -> None:
-        """A server's clock runs without the help of heartbeats."""
+        """Do nothing, because a server's clock runs without the help of heartbeats."""
 
     def settle(self, expiry: float) -> bool:
         return False
@@ -100,7 +100,10 @@ class VolumeClock(AgentClock):
         self._stopped_for = 0
         """Milliseconds for which the clock stood still, by trusted file times."""
         self._unconfirmed: int | None = None
-        """The same by file times that may be wrong; below zero when they are certainly wrong. None: it is settled."""
+        """Milliseconds for which the clock stood still, by file times that may be wrong.
+
+        Negative if they are certainly wrong, and None once the question is settled.
+        """
         self.was_stopped = False
         """Whether `settle` found that the clock stood still, and moved it forward here by file times."""
         self.own_heartbeat: Callable[[], Callable[[], None] | None] = lambda: None

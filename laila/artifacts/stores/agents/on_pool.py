@@ -40,7 +40,7 @@ _LEASES = "leases"
 _KEPT = "kept"
 _MAX_REMEMBERED = 10_000
 _MIN_SURVEY = 8
-"""For fewer new tasks, asking about each one is as cheap as asking about all."""
+"""The fewest new tasks for which asking about all at once is cheaper than asking about each."""
 _SURVEY_FACTOR = 12
 """Workers ask about all new tasks again once their lost races have cost this fraction of the time that takes."""
 
@@ -60,7 +60,7 @@ class PoolStorage(AgentStorage):
         self.logs = _TaskRows(table)
 
     def require(self) -> None:
-        """Each request reports that by itself."""
+        """Do nothing, because each request reports by itself that the pool is unreachable."""
 
     def advance(self) -> int:
         return self.clock.now()
@@ -131,7 +131,7 @@ class _HeartbeatRows:
 
 @dataclass
 class _LeaseRenewal:
-    """Runs in a keeper, which connects at its first renewal."""
+    """Renews a lease from a keeper process, which connects to the pool at its first renewal."""
 
     opener: Callable[[], Table]
     name: str
@@ -177,14 +177,17 @@ def records_in(row: StoredRow) -> list[bytes]:
 
 
 class _TaskRows(TaskLogs):
-    """What it remembers only saves requests: a write that rests on a wrong guess fails its condition."""
+    """The logs of tasks, as rows of a table.
+
+    What it remembers only saves requests: a write that rests on a wrong guess fails its condition.
+    """
 
     def __init__(self, table: Table) -> None:
         self._table = table
         self._new: set[str] = set()
         """The tasks of the last survey that had no row."""
         self._taken: set[str] = set()
-        """Those of them that others have claimed since."""
+        """The tasks that were new at the last survey, and that others have claimed since."""
         self._claimed: dict[str, list[Record]] = {}
         self._survey_credit = 0.0
         self._is_crowded = False

@@ -104,7 +104,7 @@ class _HeartbeatFiles:
 
 
 class _FileChange:
-    """Without the lock, it can only write a first registration."""
+    """A change of a registration's file. Without the lock, it can only write a first registration."""
 
     def __init__(self, files: AgentFiles, agent_id: str, hold: FencedHold | None) -> None:
         self.fence = 0 if hold is None else hold.fence

@@ -121,7 +121,7 @@ class Signatures:
         return _sign(self.signer, title, name, text)
 
     def sign_cached(self, title: str, name: str, text: str) -> bytes:
-        """Like `sign`, but return the same bytes for a recent text, until the secret is rotated."""
+        """Return a signed file with one text. A recent text gets the same bytes, until the secret is rotated."""
         return _sign_cached(self.signer, self.signer.certificate, title, name, text)
 
     def own_signer(self) -> tuple[str, str]:

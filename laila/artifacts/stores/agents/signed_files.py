@@ -140,7 +140,7 @@ class AgentFiles(StoreDirectory):
         return None if data is None else self.signatures.verify(data, str(path), untrusted_ok=untrusted_ok)
 
     def read_bytes(self, path: str, *, max_size: int = MAX_FILE, expected: bool = False) -> bytes | None:
-        """Like `read`, but return the file's bytes without verifying them."""
+        """Return the bytes of the file at `path` without verifying them, or None if there is none."""
         try:
             if self.mount.one_kernel:
                 return _read_bytes(path, max_size)
@@ -169,7 +169,7 @@ class AgentFiles(StoreDirectory):
         return FencedHold(self, claimed)
 
     def try_lock(self, purpose: str, path: Path) -> FencedHold | None:
-        """Like `lock`, but return None instead of waiting if the lock is held."""
+        """Acquire the lock for replacing `path`, or return None if it is held."""
         claimed = self.locking.claim(SUMMARY, path, purpose, lambda: _fence(self, path), wait=False)
         return None if claimed is None else FencedHold(self, claimed)
 
@@ -246,7 +246,7 @@ class FencedHold(Closable):
             self.publish(file, path, check)
 
     def publish(self, file: AtomicWrite, path: Path, check: Callable[[], None] = lambda: None) -> None:
-        """Like `replace`, with a file that has already been written."""
+        """Durably replace a file with one that has already been written. Raises like `replace`."""
         self._files.require()
         self.check(path)
         check()
@@ -291,7 +291,7 @@ def _fence(files: AgentFiles, path: Path) -> int:
 
 
 def _link(path: Path, new: Path) -> bool | None:
-    """`add_name`; None when the file system has no hard links. Raises StorageError."""
+    """Give a file a second name, and return whether that was free; None without hard links. Raises StorageError."""
     with reported(f"publish {new}"):
         try:
             return add_name(path, new)

@@ -87,7 +87,7 @@ class Contents:
 
     @property
     def digest(self) -> str:
-        """The digest of its file; empty when there is none."""
+        """The digest of the summary's file; empty when there is none."""
         return "" if self.signed is None else self.signed.digest
 
 

@@ -53,7 +53,7 @@ class Record:
 
     @property
     def is_void(self) -> bool:
-        """Whether it only takes up a place in its log."""
+        """Whether the record only takes up a place in its log."""
         return self.data.startswith((_VOID, _TOMBSTONE))
 
 

@@ -74,7 +74,7 @@ class StoredResult:
     signed_by: str | None = None
     error: ArtifactError | None = None
     has_other_secret: bool = False
-    """Whether it is intact and untrusted, and its signer has a certificate."""
+    """Whether the result is intact and untrusted, and its signer has a certificate."""
 
     def describe(self) -> dict[str, Any]:
         """Return a dict with a superset of the keys that public MAIF programs use."""

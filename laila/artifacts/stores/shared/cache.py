@@ -144,7 +144,7 @@ class Cache:
             return None
 
     def find(self, digest: str, trust: TrustSet) -> Artifact | None:
-        """Like `get`, for a caller that knows only the version's digest."""
+        """Load a version from its copy as `get` does, for a caller that knows only the version's digest."""
         with contextlib.suppress(OSError, ArtifactError):
             head = read_head(self._path(digest))
             head.require(trust)

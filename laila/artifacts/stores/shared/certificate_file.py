@@ -32,7 +32,7 @@ from laila.system.keyring import Keyring
 _NOT_OURS = ("lost+found", ".snapshot")
 """Directories of the file system itself, which nodes cannot read or cannot write."""
 _OF_AGENTS = (".clock", ".logs")
-"""These are in the `agents` and `results` of a directory of agents, whose certificates cover both."""
+"""Subdirectories that mark the `agents` and `results` of a directory of agents, whose certificates cover both."""
 
 
 class CertificateFile:

@@ -58,7 +58,10 @@ from laila.system.files.reserve import is_full
 _PORTION = 64 << 10
 """Bytes that are set aside for a removal on a full volume: for its lock, its directories and its tombstone."""
 _PORTIONS = 4
-"""They are released one at a time, because another process may take one before the removal can use it."""
+"""The number of portions in the reserve.
+
+They are released one at a time, because another process may take one before the removal can use it.
+"""
 RESERVE = _PORTIONS * _PORTION
 
 

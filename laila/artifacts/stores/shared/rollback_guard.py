@@ -72,7 +72,7 @@ class RollbackGuard:
         self._prepare = prepare
         self._existing = existing
         self._highest: dict[str, HighWaterMark] = {}
-        """Outlasts the directory, and stands in for it on a full disk."""
+        """The highest versions in memory, which outlast the directory and stand in for it on a full disk."""
         self._resets: dict[str, str] = {}
         self._applied_restore = 0
         self._mutex = unlocked_in_child(threading.Lock())

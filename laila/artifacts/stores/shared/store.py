@@ -186,7 +186,7 @@ class SharedArtifactStore(Closable):
         return self._versions.load(name)
 
     def load_cached(self, name: str) -> Artifact:
-        """Like `load`, but use the verified copy in the local cache if there is one.
+        """Return the latest version of an artifact, from the verified copy in the local cache if there is one.
 
         The result is never stale, because the number of the latest version is always read from the volume.
         """

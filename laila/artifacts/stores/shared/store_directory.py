@@ -239,9 +239,9 @@ def _key(root: Path, mount: Mount) -> str:
 
 
 SETTLE_TIME = 0.05
-"""Seconds: several steps of the clock that file times come from."""
+"""Seconds until a file's times show any further change: several steps of the clock that they come from."""
 COARSE_SETTLE_TIME = 2.5
-"""The same where file times are whole seconds, or pairs of them."""
+"""Seconds until a file's times show any further change, where they have a resolution of one or two seconds."""
 _stat_fields = attrgetter("st_dev", "st_ino", "st_size", "st_mode", "st_ctime_ns", "st_mtime_ns")
 
 
@@ -257,7 +257,7 @@ class Fingerprint:
 
     @classmethod
     def of(cls, status: os.stat_result, *, now: float | None = None) -> Fingerprint:
-        """Build one from a fresh `lstat` result. `now` is in seconds since the epoch, by the file system's clock."""
+        """Take the fingerprint of a fresh `lstat` result. `now` is Unix time by the file system's clock."""
         age = (time.time() if now is None else now) - status.st_ctime
         coarse = status.st_ctime_ns % 1_000_000_000 == 0
         unsettled = min(max(0.0, (COARSE_SETTLE_TIME if coarse else SETTLE_TIME) - age), COARSE_SETTLE_TIME)

@@ -69,11 +69,11 @@ class VersionReader:
         return note_origin(self._read(name, self.load_once), self._directory.key, name)
 
     def load_cached(self, name: str) -> Artifact:
-        """Like `load`, but from the cache if it has that version."""
+        """Return the latest version, from the cache if it is there. Raises like `load`."""
         return note_origin(self._read(name, self._load_from_cache), self._directory.key, name)
 
     def head(self, name: str) -> Head:
-        """Like `load`, but read and verify only the head."""
+        """Read and verify only the head of the latest version. Raises like `load`."""
         return self._read(name, self.head_once)
 
     def exists(self, name: str) -> bool:
@@ -86,7 +86,7 @@ class VersionReader:
     # -- one attempt -------------------------------------------------------------------------------------
 
     def load_once(self, name: str) -> Artifact:
-        """Like `load`, but a single attempt that never waits. OSError is not converted."""
+        """Load the latest version in a single attempt that never waits. OSError is not converted."""
         path = self._directory.artifact(name)
         if path.stat().st_size > READ_UP_TO:
             # `Artifact.load` would map it, and truncating a mapped file on the volume kills this process.

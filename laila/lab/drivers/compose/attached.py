@@ -56,7 +56,10 @@ class AttachedContainers(ContainerSource):
         record(self._driver, original_states=states)
 
     def release(self) -> list[str]:
-        """A container that its owner has removed in the meantime is not a failure."""
+        """Restore the containers to their original state, and return the failures.
+
+        A container that its owner has removed in the meantime is not a failure.
+        """
         failures = []
         for name, original in self._driver.run.facts.get("original_states", {}).items():
             try:
@@ -156,7 +159,10 @@ class RunningProject(AttachedContainers):
         return containers[0] if containers else None
 
     def containers(self) -> dict[str, Any]:
-        """Services that are not nodes are included. Further replicas have the names of their containers."""
+        """Return the project's containers by name.
+
+        Services that are not nodes are included. Further replicas have the names of their containers.
+        """
         by_node = super().containers()
         client = self._nodes.engine.client
         labels = [f"{PROJECT_LABEL}={project_of(self._topology).attach}", f"{ONE_OFF_LABEL}=False"]

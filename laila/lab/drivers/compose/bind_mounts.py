@@ -150,7 +150,7 @@ class BindSources:
         return True
 
     def _copy_in_engine(self, image: str, source: str, path: Path) -> str:
-        """Like `_copy`, for a source that the engine sees. It can read the files of other users."""
+        """Have the engine copy a source that it sees. Unlike `_copy`, it can read the files of other users."""
         inside = f"/source{path}"
         with self._container(image, Mount(inside, source, type="bind", read_only=True)) as container:
             self._put(image, _archive([_directory(str(path.parent).lstrip("/") or ".")]))

@@ -63,7 +63,10 @@ class CommandAccess(Capability):
         }
 
     def _is_shared(self) -> bool:
-        """An engine on another machine has only a copy of the directory."""
+        """Whether the services see this machine's directory.
+
+        An engine on another machine has only a copy of the directory.
+        """
         (self.directory / "probe").touch()
         container = self._project.container(next(iter(self._project.services)))
         try:

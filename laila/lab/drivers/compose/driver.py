@@ -121,7 +121,7 @@ class ComposeDriver(Driver):
         self._source.start(name)
 
     def wait_ready(self, name: str, timeout: float = READY_TIMEOUT) -> None:
-        """The node's health check may allow more than `timeout` seconds."""
+        """Wait until a node is ready. Its health check may allow more than `timeout` seconds."""
         self._source.wait_ready(name, timeout)
 
     def stop(self, name: str, grace: float = 10.0) -> int:
@@ -140,7 +140,7 @@ class ComposeDriver(Driver):
         return self._nodes.exit_status(name)
 
     def main_pid(self, name: str) -> int:
-        """The pid is unknown if the node shares the pid namespace of another container."""
+        """Return the pid of a node's main process; 0 if it shares the pid namespace of another container."""
         attrs = self._nodes.get(name).attrs
         mode = str(attrs["HostConfig"].get("PidMode")).partition(":")[0]
         return {"host": int(attrs["State"]["Pid"]), "container": 0}.get(mode, 1)

@@ -26,7 +26,7 @@ from laila.system.line_channel import LocalProgram, run_to_end
 PROJECT_LABEL = "com.docker.compose.project"
 SERVICE_LABEL = "com.docker.compose.service"
 NEEDS_LABEL = "com.docker.compose.depends_on"
-"""Its value is `SERVICE:CONDITION:RESTART` for each dependency, joined by commas."""
+"""The label that lists a service's dependencies, each as `SERVICE:CONDITION:RESTART`, joined by commas."""
 STARTED = "service_started"
 HEALTHY = "service_healthy"
 COMPLETED = "service_completed_successfully"

@@ -62,14 +62,20 @@ def condition_met(
 
 
 def _lacks_program(health: dict[str, Any]) -> bool:
-    """A service may install the program as it starts, so the engine must have given up too."""
+    """Whether a health check fails because its program is missing.
+
+    A service may install the program as it starts, so the engine must have given up too.
+    """
     return health.get("Status") == "unhealthy" and bool(
         _NO_PROGRAM.search((health.get("Log") or [{}])[-1].get("Output", ""))
     )
 
 
 def _is_healthy(container: Any) -> bool:
-    """A pause marks a container as unhealthy until its next check. If that is far off, its last result counts."""
+    """Whether a container passes its health check.
+
+    A pause marks a container as unhealthy until its next check. If that is far off, its last result counts.
+    """
     check = container.attrs["Config"].get("Healthcheck") or {}
     health = _health(container)
     if health.get("Status") == "unhealthy" and not health.get("FailingStreak"):

@@ -93,7 +93,9 @@ class OwnedServices(ContainerSource):
     # -- one node
 
     def start(self, name: str) -> None:
-        """The first start waits for the node's dependencies, and meanwhile starts everything that can be started.
+        """Start a node.
+
+        The first start waits for the node's dependencies, and meanwhile starts everything that can be started.
 
         The first start of the last node also starts the remaining services.
         """
@@ -111,7 +113,7 @@ class OwnedServices(ContainerSource):
         self._restart_sidecars(service)
 
     def wait_ready(self, name: str, timeout: float) -> None:
-        """A node that exits during the wait is restarted if its policy says so."""
+        """Wait until a node is ready. If it exits meanwhile, it is restarted if its policy says so."""
         began = time.monotonic()
         service = service_of(self._topology, name)
         is_first = name not in self._were_ready
@@ -144,7 +146,7 @@ class OwnedServices(ContainerSource):
                 time.sleep(POLL_INTERVAL)
 
     def restart_by_policy(self, name: str) -> bool:
-        """No hooks run, as in a restart by the engine."""
+        """Restart an exited node if its policy says so. No hooks run, as in a restart by the engine."""
         policy = self._project.services[service_of(self._topology, name)].get(compose_file.RESTART, "no")
         if name in self._held_down:
             return False
@@ -158,7 +160,7 @@ class OwnedServices(ContainerSource):
         return True
 
     def stop(self, name: str, grace: float) -> int:
-        """The node's `pre_stop` hooks run first."""
+        """Stop a node, after running its `pre_stop` hooks."""
         self._hold_down(name)
         service = service_of(self._topology, name)
 

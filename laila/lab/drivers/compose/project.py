@@ -64,7 +64,7 @@ class ComposeProject:
         self._host_reference = ""
         """Why the project keeps its fixed host ports; empty if they are moved."""
         self._container_ids: dict[str, str] = {}
-        """By service. Looking up an id is several times faster than searching by labels."""
+        """The id of each service's container. Looking it up is several times faster than searching by labels."""
 
     def create(self) -> None:
         """Create all networks, volumes and containers."""
@@ -86,7 +86,10 @@ class ComposeProject:
             self._engine.request("fill the clock volume", lambda: container.put_archive(CLOCKS_DIR, library))
 
     def _create_containers(self, table: Table) -> None:
-        """A campaign judges the code, so its images are built again: one that exists may be older than its sources."""
+        """Have compose create the containers.
+
+        A campaign judges the code, so its images are built again: one that exists may be older than its sources.
+        """
         action = f"create the project {self.name}"
         preparation = self._topology.preparation
         if preparation.relayed and not preparation.is_built:
@@ -130,7 +133,7 @@ class ComposeProject:
 
     @cached_property
     def services(self) -> dict[str, Any]:
-        """Those of them that have a container: all but those of providers, and those that only a command starts."""
+        """The services that have a container: all except providers and those that only a command starts."""
         others = [
             name for name, service in self.all_services.items() if service.keys() & {"provider", "profiles"}
         ]

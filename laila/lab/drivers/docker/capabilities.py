@@ -102,7 +102,10 @@ class ContainerAgents(Agents):
 
     @cached_property
     def launcher(self) -> AgentLauncher:
-        """Created on first use, so that an invalid LAILA_LAB_AGENTS affects only the faults that need agents."""
+        """The launcher of fault agents.
+
+        It is created on first use, so that an invalid LAILA_LAB_AGENTS affects only the faults that need agents.
+        """
         return AgentLauncher(self._nodes.engine)
 
     def open(self, name: str) -> LineChannel:
@@ -129,7 +132,10 @@ class ContainerPackets(Packets):
         self._subnets: dict[str, frozenset[IPv4Network]] = {}
 
     def why_unusable(self) -> str:
-        """Rules in a network namespace that a node shares would also cut off other services, or this machine."""
+        """Say why packet rules cannot be used; empty if they can.
+
+        Rules in a network namespace that a node shares would also cut off other services, or this machine.
+        """
         for name in self._nodes.driver.topology.names:
             if (mode := self._network_mode(name)).startswith(NO_OWN_NETWORK):
                 return (
@@ -151,7 +157,10 @@ class ContainerPackets(Packets):
             )
 
     def test_ips(self, name: str) -> tuple[str, ...]:
-        """The engine's proxy and masquerading use a gateway's address. Plain DNAT keeps any address of the sender."""
+        """Return the source addresses that the test's packets may have.
+
+        The engine's proxy and masquerading use a gateway's address. Plain DNAT keeps any address of the sender.
+        """
         self.require_test_links()
         if self._nodes.engine.job is not None:
             self._nodes.connect_job(name)  # this may give it another address
@@ -211,7 +220,7 @@ class ContainerRelays(Relays):
         ]
 
     def forwards_from_inside(self, name: str) -> bool:
-        """Rootless podman does; seen with 6.1.1."""
+        """Whether connections to a published port come from the node's own address, as in rootless podman 6.1.1."""
         return self._is_rootless_podman and bool(
             self._nodes.get(name).attrs["HostConfig"].get("PortBindings")
         )
@@ -240,7 +249,10 @@ class ContainerRelays(Relays):
 
 
 class ContainerAddressChanges(AddressChanges):
-    """An engine gives a container the lowest free address, and takes a chosen one only in a configured subnet."""
+    """Gives a container new addresses by occupying its old ones.
+
+    An engine gives a container the lowest free address, and takes a chosen one only in a configured subnet.
+    """
 
     def __init__(self, nodes: NodeContainers, launcher: AgentLauncher) -> None:
         self._nodes = nodes

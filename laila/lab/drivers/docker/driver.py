@@ -251,14 +251,20 @@ class DockerDriver(Driver):
         )
 
     def _command_options(self, name: str) -> dict[str, Any]:
-        """The node's command replaces the image's entrypoint, unless the image already ends up running it."""
+        """Return the options that make a container run the node's command.
+
+        The node's command replaces the image's entrypoint, unless the image already ends up running it.
+        """
         argv = launch.command(self.topology, name, launch.Layout(FILES_DIR, self.peer_address))
         config = self._engine.client.images.get(self.topology.image_of(name)).attrs["Config"]
         default = [*(config.get("Entrypoint") or ()), *(config.get("Cmd") or ())]
         return {} if default[-len(argv) :] == argv else {"entrypoint": argv, "command": []}
 
     def _files_volume(self, node: NodeSpec) -> str:
-        """Nodes with the same files share a volume, because filling one takes a container."""
+        """Return the volume with a node's files.
+
+        Nodes with the same files share a volume, because filling one takes a container.
+        """
         first = next(other for other in self.topology.all_nodes if other.files == node.files)
         return f"files-{first.name}"
 
@@ -286,7 +292,7 @@ class DockerDriver(Driver):
         return mounts
 
     def _security_options(self, name: str) -> dict[str, Any]:
-        """A container has no privileges, except for FUSE mounts if the node has a network volume."""
+        """Return the options that leave a container no privileges, except for the FUSE mount of a network volume."""
         tmpfs = {"/tmp": "size=64m,mode=1777"}  # noqa: S108  the container's own tmpfs
         options: dict[str, Any] = {"read_only": True, "tmpfs": tmpfs, "security_opt": ["no-new-privileges"]}
         if self.topology.network_volume_of(name) is None:

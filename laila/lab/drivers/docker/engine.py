@@ -129,7 +129,10 @@ def no_cgroups_reason(client: Any) -> str:
 
 
 def is_rootless(info: Mapping[str, Any]) -> bool:
-    """Docker reports this among its security options, and podman in a separate field."""
+    """Whether the engine runs without root.
+
+    Docker reports this among its security options, and podman in a separate field.
+    """
     return bool(info.get("Rootless")) or "name=rootless" in str(info.get("SecurityOptions"))
 
 

@@ -76,7 +76,7 @@ class NodeContainers:
         return container
 
     def recent(self, name: str) -> Any | None:
-        """Like `find`, but ask the engine only now and then about a running container on this machine.
+        """Find a node's container, but ask the engine only now and then about one that runs on this machine.
 
         The watches of a trial ask so often that this took half of a campaign's processor time.
         """
@@ -262,7 +262,10 @@ class ContainerFiles(Files):
         return data
 
     def write(self, name: str, path: str, data: bytes) -> None:
-        """An existing file keeps its owner and mode. A new file belongs to the topology's `user`, if it has one."""
+        """Write a file in a node's state directory.
+
+        An existing file keeps its owner and mode. A new file belongs to the topology's `user`, if it has one.
+        """
         target = self._absolute(name, path)
         container = self._nodes.get(name)
         parent, _, file = target.rpartition("/")
@@ -281,7 +284,7 @@ class ContainerFiles(Files):
         self._engine.request(f"write {path} of {name}", put)
 
     def exec_offline(self, name: str, argv: Sequence[str], *, timeout: float = 30.0) -> Output:
-        """The program runs in a temporary container with the node's image and volumes."""
+        """Run a program in a temporary container with the node's image and volumes."""
         container = self._nodes.get(name)
         directory = self.state_path(name)
         if not containers.on_volume(container, directory):

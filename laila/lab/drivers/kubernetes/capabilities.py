@@ -48,13 +48,16 @@ class PodPackets(Packets):
         return self._pods.ips(name)
 
     def require_test_links(self) -> None:
-        """They need no more than the links between nodes."""
+        """Do nothing: faults on the test's links need no more than those between nodes."""
 
     def test_ips(self, name: str) -> tuple[str, ...]:
         return pod_status.ips(self._clients.get()) if self._clients else ()
 
     def forwarded_ports(self, name: str) -> tuple[int, ...]:
-        """The declared ports count too, because the test may first ask for one during a fault."""
+        """Return the ports at which the test's connections arrive.
+
+        The declared ports count too, because the test may first ask for one during a fault.
+        """
         ports = self._forwards.ports(name) | set(self._topology.node(name).ports.values())
         if (client := self._topology.client) and client.port:
             ports.add(client.port)
@@ -131,7 +134,10 @@ class PodAgents(Agents):
         return LineChannel(self._machines.helpers.spawn(helper, argv))
 
     def can_reach(self, name: str) -> bool:
-        """A pod keeps its network, and the rules in it, while its container is down."""
+        """Whether the node's network exists.
+
+        A pod keeps its network, and the rules in it, while its container is down.
+        """
         pod = self._pods.find(name)
         if pod is None or not pod_status.ips(pod):
             return False

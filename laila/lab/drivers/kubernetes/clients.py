@@ -63,7 +63,7 @@ class ClientPod(Clients):
         return self._helpers.ensure(_PURPOSE, self._create, files)
 
     def get(self) -> Any:
-        """Like `ensure`, but return the pod itself."""
+        """Return the clients' pod, starting it if necessary. Raises LabError."""
         if (pod := self._pods.named(self.ensure())) is None:
             raise LabError("the pod of the clients has just been deleted")
         return pod

@@ -142,7 +142,7 @@ class Cluster:
             raise LabError(f"{self.where} does not answer ({error_summary(error)}): {_REMEDY}") from error
 
     def find(self, action: str, request: Callable[..., T], *args: Any, **kwargs: Any) -> T | None:
-        """Like `request`, but returns None if the object does not exist."""
+        """Ask the API server for an object, and return None if it does not exist. Raises like `request`."""
         try:
             return self.request(action, request, *args, **kwargs)
         except LabError as error:
@@ -288,7 +288,7 @@ class PodProgram(Program):
         return STDOUT, b""
 
     def wait(self, timeout: float) -> bool:
-        """The exit is noticed only while the program's output is being read."""
+        """Wait for the program's exit code. The exit is noticed only while the program's output is being read."""
         return self._ended.wait(timeout)
 
     def code(self) -> int:

@@ -36,7 +36,7 @@ class _Hold:
 
 
 class PodContainers(Restarts):
-    """Methods that `Driver` has too behave as documented there."""
+    """Starts, stops and pauses the nodes' containers. Methods that `Driver` has too behave as documented there."""
 
     def __init__(self, driver: Driver, pods: NodePods, machines: MachineHelpers) -> None:
         self._driver = driver
@@ -145,7 +145,7 @@ class PodContainers(Restarts):
             raise
 
     def stop(self, name: str, grace: float) -> int:
-        """With a `grace` of 0, the container gets only SIGKILL."""
+        """Stop a node's container. With a `grace` of 0, the container gets only SIGKILL."""
         require_state(self._driver, name, ALIVE, "stop" if grace else "kill")
         return int(self._hold(name, "stop", grace))
 
@@ -193,7 +193,7 @@ class PodContainers(Restarts):
 
 
 class PodSignals(Killing, Pausing):
-    """Both need the helpers."""
+    """Killing and pausing the containers of pods, both of which need the helper pods."""
 
     def __init__(self, containers: PodContainers, machines: MachineHelpers) -> None:
         self._containers = containers

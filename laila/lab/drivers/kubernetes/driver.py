@@ -213,12 +213,12 @@ class KubernetesDriver(Driver):
     # -- nodes
 
     def start(self, name: str) -> None:
-        """The node may already be running, because the cluster starts pods by itself."""
+        """Start a node. It may already be running, because the cluster starts pods by itself."""
         with starting_node(self):
             self._containers.start(name)
 
     def wait_ready(self, name: str, timeout: float = 60.0) -> None:
-        """The time that the pod's probes allow is added to `timeout`."""
+        """Wait until a node's pod is ready. The time that the pod's probes allow is added to `timeout`."""
         self._containers.wait_ready(name, timeout)
 
     def stop(self, name: str, grace: float = 10.0) -> int:
@@ -258,7 +258,7 @@ class KubernetesDriver(Driver):
         return node.advertise or format_address(self.pods.dns_name(name) or self.pods.ips(name)[0], node.port)
 
     def reach(self, name: str, port: int) -> str:
-        """The address is a port of this process, and stays the same when the node gets another pod."""
+        """Return a port of this process that leads to a node. It stays the same when the node gets another pod."""
         require_state(self, name, ALIVE, "reach")
         return self._forwards.address(name, port)
 
@@ -294,7 +294,7 @@ class PodShells(Shells):
 
 
 class PodFiles(Files):
-    """Files are reached with the programs of the node's image, and only while its container exists."""
+    """Files in pods. They are reached with the programs of the node's image, and only while its container exists."""
 
     def __init__(self, driver: Driver, pods: NodePods) -> None:
         super().__init__(driver)

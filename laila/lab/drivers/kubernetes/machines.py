@@ -31,7 +31,7 @@ PROCESS_AGENT = ("python3", program.OPTIONS, f"{DIRECTORY}/{program.ARCHIVE}", p
 POLICY_PERMISSIONS = tuple((verb, "networking.k8s.io", "networkpolicies") for verb in ("list", "create"))
 _IMAGE = f"laila-faults:{TAG}"
 _CAPABILITIES = ["KILL", "SYS_PTRACE", "SYS_ADMIN", "NET_ADMIN", "NET_RAW"]
-"""SYS_ADMIN enters a network namespace. Older versions of iptables need NET_RAW."""
+"""The Linux capabilities of a helper. SYS_ADMIN enters a network namespace. Older versions of iptables need NET_RAW."""
 _POD_SECURITY = "violates PodSecurity"
 
 

@@ -24,7 +24,7 @@ RUN_LABEL = "laila.lab/run"
 MODE_LABEL = "laila.lab/mode"
 CONTROLLER = "laila.lab/controller"
 HOME = "laila.lab/home"
-"""CONTROLLER and HOME are annotations, because labels do not allow such values."""
+"""The annotation with the id of the run's registry. Labels do not allow such values, nor those of CONTROLLER."""
 ENFORCE = "pod-security.kubernetes.io/enforce"
 REMOVAL_TIMEOUT = 120.0
 _DEFINITION = "CustomResourceDefinition"

@@ -139,7 +139,10 @@ class PodPlacement(Pods):
             self._disown_replicas(workload)
 
     def _disown_replicas(self, workload: str) -> None:
-        """Give up the field, or else the next server-side apply of another count (Helm 4) fails with a conflict."""
+        """Give up the ownership of a workload's `replicas` field.
+
+        Otherwise the next server-side apply of another count (Helm 4) fails with a conflict.
+        """
         for index, entry in enumerate(self._call("read", workload).metadata.managed_fields or ()):
             if entry.manager == _SCALE_MANAGER:
                 path = f"/metadata/managedFields/{index}"
@@ -167,7 +170,10 @@ class PodPlacement(Pods):
             self.cordon(machine)  # it has changed since it was read
 
     def cordoned(self) -> tuple[str, ...]:
-        """A user who may not list machines cannot have cordoned any, so that is not an error."""
+        """Return the machines that this run has cordoned.
+
+        A user who may not list machines cannot have cordoned any, so that is not an error.
+        """
         try:
             listed = self._cluster.request("list its machines", self._cluster.core.list_node).items
         except LabError as error:

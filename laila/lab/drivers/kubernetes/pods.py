@@ -120,7 +120,7 @@ class NodePods:
         return f"{spec.hostname}.{spec.subdomain}" if service and service.spec.cluster_ip == "None" else ""
 
     def denied(self, permissions: Iterable[Permission]) -> str:
-        """Like `Cluster.denied`, in this namespace. Cached."""
+        """Say which of these permissions the user lacks in this namespace; empty if none. Cached."""
         if (key := tuple(permissions)) not in self._denied:
             self._denied[key] = self.cluster.denied(key, self.namespace)
         return self._denied[key]

@@ -26,7 +26,10 @@ head -c {MAX_SDK_OUTPUT + 1} <"$file"
 
 
 class PodSdkOutput(SdkOutput):
-    """A node's container has the name of the node, and a sidecar the name `NODE/CONTAINER`."""
+    """Reads the output of the Antithesis SDK from pods.
+
+    A node's container has the name of the node, and a sidecar the name `NODE/CONTAINER`.
+    """
 
     def __init__(self, driver: Driver, pods: NodePods) -> None:
         self._driver = driver

@@ -28,12 +28,12 @@ class Usage:
     """The resource usage and limits of a running node and the programs on it. A limit of 0 means unlimited."""
 
     memory: int
-    """Bytes."""
+    """The memory in use, in bytes."""
     pids: int
-    """Processes and threads."""
+    """The number of processes and threads."""
     memory_limit: int = 0
     swap_limit: int = 0
-    """Memory and swap together."""
+    """The limit on memory and swap together."""
     pids_limit: int = 0
 
 

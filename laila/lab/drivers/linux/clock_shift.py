@@ -23,7 +23,7 @@ from laila.lab.topology import Topology
 
 LIBRARY = "clockshift.so"
 VARIABLE = "LAILA_LAB_CLOCK"
-"""The environment variable that names the file."""
+"""The environment variable that names the file with a node's clock shift."""
 FACT = "clocks"
 """The key in the run's record that says why clocks cannot be shifted; its value is empty if they can."""
 MACHINES = {"x86_64": "amd64", "aarch64": "arm64"}

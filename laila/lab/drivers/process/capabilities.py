@@ -56,7 +56,7 @@ class ProcessDisks(Disks):
 
 
 class ProcessDiskThrottling(DiskThrottling):
-    """Of the programs on a node, only those that start after the limit is set are limited."""
+    """Slows down a node's writes. Programs on the node are limited only if they start after the limit is set."""
 
     def __init__(self, driver: Driver, state_disks: StateDisks) -> None:
         self._driver = driver
@@ -75,7 +75,10 @@ class ProcessDiskThrottling(DiskThrottling):
 
 
 class ProcessLimits(ResourceLimits):
-    """A node with a memory limit gets no swap. Only the programs on it that start after a limit count towards it."""
+    """Limits the memory and the processes of a node through its control group.
+
+    A node with a memory limit gets no swap. Only the programs on it that start after a limit count towards it.
+    """
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver

@@ -170,7 +170,7 @@ class ProcessDriver(HostedDriver):
         return NodeAddress(LOOPBACK, self._ports(name))
 
     def peer_address(self, name: str, seen_from: str = "") -> str:
-        """Programs on a node dial that node directly.
+        """Return the address that other nodes dial. Programs on a node dial that node directly.
 
         Without `seen_from`, this is the port for unknown clients. Every rule between the node and any other node
         applies to it.

@@ -101,7 +101,7 @@ class NodePorts:
         self.forwarders: list[Forwarder] = []
         self._reserved = [reserve() for _ in range(ports)]
         self.ports = [port_of(sock) for sock in self._reserved]
-        """The ports that are reserved for it. Other nodes are forwarded to the first."""
+        """The ports that are reserved for the node. Other nodes are forwarded to the first."""
 
     def poll(self) -> None:
         """Check whether the node listens, and repeat the check until it does."""
@@ -136,7 +136,7 @@ class Forwarding(enum.Enum):
 
     OPEN = "open"
     CLOSED = "shut"
-    """They are refused: the node does not listen, or a rule refuses them."""
+    """New connections are refused, because the node does not listen or a rule says so."""
     BLACKHOLE = "hole"
     """Packets between the two nodes are dropped, so connection attempts get no response. A client that keeps waiting
     is connected by the kernel's retransmissions once the rule ends. This is a listener whose backlog is full: it has
@@ -265,7 +265,7 @@ class ProxyRule:
     name: str
     pairs: frozenset[tuple[str, str]]
     owner: object
-    """The control client with which it ends."""
+    """The control client with which the rule ends."""
     drop: bool = False
     delay_ms: float = 0.0
     jitter_ms: float = 0.0
@@ -273,9 +273,9 @@ class ProxyRule:
     reset: bool = False
     refuse: bool = False
     connections: int = 0
-    """The number of connections that it has affected."""
+    """The number of connections that the rule has affected."""
     _watched: list[tuple[Pair, End, int]] = field(default_factory=list)
-    """The ends of the nodes' own connections whose bytes it affects, and the bytes that had arrived there before."""
+    """The affected ends of the nodes' own connections, and the bytes that had arrived there before the rule."""
 
     def watch(self, forwarder: Forwarder, connection: RelayedConnection) -> None:
         """Count a connection at a listener that the rule touches."""

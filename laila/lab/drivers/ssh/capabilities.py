@@ -32,7 +32,7 @@ class SshAgents(Agents):
         return LineChannel(host.agent(root, connections, mounts=host.privileges()["mounts"]))
 
     def can_reach(self, name: str) -> bool:
-        """Faults are applied to the node's machine, which outlives the node."""
+        """Whether the node was ever started: faults are applied to its machine, which outlives the node."""
         return self._driver.state(name) is not NodeState.ABSENT
 
 
@@ -55,7 +55,7 @@ class SshPackets(Packets):
             raise Unsupported(reason)
 
     def ips(self, name: str) -> tuple[str, ...]:
-        """These are the addresses to which other nodes resolve its name, and those from which it dials them."""
+        """Return the addresses to which other nodes resolve a node's name, and those from which it dials them."""
         if name not in self._ips:
             others = [other for other in self._topology.names if other != name]
             targets = [ip for other in others for ip in self._resolve(other, seen_from=name)]

@@ -167,7 +167,7 @@ class SshDriver(HostedDriver):
     # -- nodes
 
     def address(self, name: str) -> NodeAddress:
-        """This is the address that this machine uses. Peers may use another: see `peer_address`."""
+        """Return a node's address as this machine uses it. Peers may use another: see `peer_address`."""
         return NodeAddress(self._hosts.spec(name).address, self._ports(name))
 
     def peer_address(self, name: str, seen_from: str = "") -> str:

@@ -54,5 +54,5 @@ def _matches(names: str, host: str) -> bool:
 
 
 def _glob(pattern: str, host: str) -> bool:
-    """`fnmatch` would take the brackets of `[host]:port` for a set of characters."""
+    """Match a pattern with `*` and `?`. `fnmatch` would take the brackets of `[host]:port` for a set of characters."""
     return re.fullmatch(re.escape(pattern).replace(r"\*", ".*").replace(r"\?", "."), host) is not None

@@ -109,7 +109,7 @@ class PodFault(Fault):
     actions: ClassVar[tuple[PodAction, ...]]
     """What the user must be allowed to do."""
     all_by_default: ClassVar[bool] = False
-    """Without named nodes, it affects all that have a pod, and not a random one."""
+    """Whether the fault affects all nodes that have a pod, rather than a random one, if none is named."""
     caution: ClassVar[str] = ""
     """Why the lab never chooses this fault by itself."""
 
@@ -191,7 +191,7 @@ class PodFault(Fault):
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        """The cluster replaces the pods by itself."""
+        """Do nothing, because the cluster replaces the pods by itself."""
 
     def prove_healed(self) -> str:
         """Wait until every node has a ready pod. Raises Unrecovered."""

@@ -67,7 +67,10 @@ class Drain(PodFault, kind="drain"):
         return tuple(dict.fromkeys((*self.nodes, *neighbors)))
 
     def _disrupt(self) -> None:
-        """A new pod that fits on no other machine waits for the healing, and so do the evictions that it blocks."""
+        """Cordon the machines, and evict the nodes' pods.
+
+        A new pod that fits on no other machine waits for the healing, and so do the evictions that it blocks.
+        """
         self.save_facts(machines=list(self._machines))
         for machine in self._machines:
             self._pods.cordon(machine)
@@ -153,7 +156,7 @@ class VolumeLoss(PodFault):
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        """A deletion cannot be revoked, so those that have begun are completed. The other claims stay."""
+        """Complete the deletions of claims that have begun, since they cannot be revoked. The other claims stay."""
         pods = driver.require(Pods)
         claims = [VolumeClaim(**claim) for claim in facts.get("claims", ())]
         if claims and any(pods.exists(node.workload) for node in driver.topology.nodes):

@@ -121,7 +121,10 @@ class RequestFault(Fault):
         )
 
     def _actual_port(self) -> int:
-        """The link proxy forwards only the first port of a node, to which it has assigned another number."""
+        """Return the selected port as the proxy knows it.
+
+        The link proxy forwards only the first port of a node, to which it has assigned another number.
+        """
         proxied = not unsupported_reason(self.driver, Links)
         return 0 if proxied and self.port == self.driver.topology.node(self.server).port else self.port
 

@@ -179,7 +179,7 @@ class Duplicate(RequestFault, kind="duplicate"):
         return RuleStatus(**self._interception.call(self.at, command, rule=f"{self.id} hold", **arguments))
 
     def _conduct(self) -> None:
-        """The two relays are in different containers, so the lab tells each when the other is ready."""
+        """Tell the two relays of a duplicate when the other is ready, since they are in different containers."""
         try:
             if not self._until(lambda: self._poll().stage):
                 return
@@ -198,7 +198,9 @@ class Duplicate(RequestFault, kind="duplicate"):
             self._error = error
 
     def _wait_for_the_second(self, lead: float) -> str:
-        """Other work makes calls too. So the second gets only about twice as long as the first took to get there.
+        """Wait for the second request to reach the held call.
+
+        Other work makes calls too, so it gets only about twice as long as the first request took to get there.
 
         A longer hold would make the server's own timeouts fail the one that waits for a lock.
         """
@@ -261,7 +263,7 @@ class _KillOnMessage(RequestFault):
         self.driver.topology.check_nodes(str(spec), [self._victim])
         self.nodes = (self._victim,)
         self.termination: Termination | None = None
-        """The SIGTERM that it has sent, once the node has exited."""
+        """The SIGTERM that the fault has sent, once the node has exited."""
         self._processes = NodeProcesses(self)
         self._healing = threading.Event()
         self._killer = threading.Thread(target=self._kill_on_hit, name=f"kill {self._victim}", daemon=True)

@@ -23,7 +23,7 @@ from laila.lab.remote.fault_agent.system import (
 
 HOLD = "-j NFQUEUE"
 LONGEST_QUEUE = 0.4
-"""Seconds."""
+"""Seconds that a packet may queue on a link with limited bandwidth. One that would wait longer is dropped."""
 
 
 class QueueProcess(subprocess.Popen[str]):
@@ -59,7 +59,10 @@ class PacketQueue:
     ACCEPT = 1
 
     def __init__(self, number: int, *, whole: bool) -> None:
-        """With `whole`, packets may be as large as the sender created them, instead of being split for the network."""
+        """Bind to the queue.
+
+        With `whole`, packets may be as large as the sender created them, instead of being split for the network.
+        """
         self.number = number
         self.link = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 12)  # NETLINK_NETFILTER
         self.link.setsockopt(270, 5, 1)  # NETLINK_NO_ENOBUFS: an overflow is accepted, not lost

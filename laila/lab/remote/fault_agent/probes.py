@@ -18,7 +18,7 @@ from laila.lab.remote.fault_agent.system import (
 )
 
 BURST_RATE = 4000.0
-"""Datagrams per second."""
+"""The datagrams per second that a burst sends."""
 PROBE_PORTS = range(64900, 64964)
 """The ports of sinks, by which rules distinguish any agent's probes from the system's packets. They are above Linux's
 ephemeral range (32768 to 60999 by default)."""

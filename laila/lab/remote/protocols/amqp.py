@@ -157,7 +157,10 @@ class AmqpReader(Reader):
         self._end(call)
 
     def _confirm(self, number: int, method: Any, length: int) -> None:
-        """One confirmation may stand for several messages. It is split if any of them is to fail."""
+        """Handle a publisher confirm.
+
+        One confirmation may stand for several messages. It is split if any of them is to fail.
+        """
         unconfirmed = self._channels[number].unconfirmed
         last = method.delivery_tag
         tags = [tag for tag in unconfirmed if tag == last or (method.multiple and (tag < last or not last))]

@@ -193,7 +193,10 @@ def template(text: str) -> str:
 
 
 def _masked(match: re.Match[str]) -> str:
-    """A random token has many letters of either case, and its parts between - and _ may lack a digit."""
+    """Return `*` if a word looks like a random token, and otherwise the word.
+
+    A random token has many letters of either case, and its parts between - and _ may lack a digit.
+    """
     word = match[0]
     rarer_case = min(sum(map(str.isupper, word)), sum(map(str.islower, word))) / len(word)
     return "*" if rarer_case >= (1 / 3 if word.isalpha() else 1 / 6) else word

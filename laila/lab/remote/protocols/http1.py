@@ -36,7 +36,7 @@ class _Message:
         self.head: h11.Request | h11.Response | None = None
         self.complete = False
         self.content = bytearray()
-        """The part of its body that the last `read` has found."""
+        """The part of the message's body that the last `read` has found."""
         self._fed = 0
 
     def read(self, unread: bytearray) -> int:

@@ -75,7 +75,7 @@ class _Frame(NamedTuple):
     stream: int
     payload: bytes
     length: int
-    """Its bytes on the wire."""
+    """The number of bytes that the frame takes on the wire."""
 
     @property
     def data(self) -> bytes:
@@ -137,7 +137,10 @@ def _opening() -> bytes:
 
 
 def _add_to_copy(call: OpenCall, frame: _Frame, headers: Headers) -> None:
-    """The copy is sent before its server's settings are known, so it keeps to the default sizes."""
+    """Add a frame to the copy of a request.
+
+    The copy is sent before its server's settings are known, so it keeps to the default sizes.
+    """
     if call.copy is None:
         return
     ends = frame.flags & _END_STREAM

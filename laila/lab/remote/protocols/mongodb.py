@@ -66,7 +66,7 @@ _OUTCOMES = {
 }
 _CONFLICT = {"code": 112, "codeName": "WriteConflict", "errorLabels": ["TransientTransactionError"]}
 _TIME_LIMIT = {"code": 262, "codeName": "ExceededTimeLimit"}
-"""Drivers may retry after this error, and unlike others it does not make them look for a new primary."""
+"""The error for an exceeded time limit. Drivers may retry after it, without looking for a new primary."""
 
 
 def _decode(body: bytes) -> tuple[int, Document]:
@@ -101,7 +101,10 @@ def _shape(value: Any) -> Any:
 
 
 def _fingerprint(kind: str, command: Document) -> str:
-    """The fields that an update sets vary with its data, so only its operators count."""
+    """Return the fingerprint of a command.
+
+    The fields that an update sets vary with its data, so only its operators count.
+    """
     statement = command[f"{kind}s"][0] if kind in ("update", "delete") else command
     query = [_shape(statement[part]) for part in ("q", "query", "filter", "pipeline") if part in statement]
     change = statement.get("u", statement.get("update"))

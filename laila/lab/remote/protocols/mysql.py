@@ -35,7 +35,7 @@ _COMPRESS, _SSL, _DEPRECATE_EOF, _OPTIONAL_METADATA, _ZSTD, _ATTRIBUTES = (
     1 << n for n in (5, 11, 24, 25, 26, 27)
 )
 _CACHE_METADATA = 1 << 36
-"""MariaDB's capabilities continue in bytes that MySQL reserves."""
+"""MariaDB's capability to cache result metadata. Its flag lies in bytes that MySQL reserves."""
 _IN_TRANSACTION = 1
 _MORE_RESULTS = 8
 _HAS_CURSOR = 64
@@ -56,7 +56,7 @@ _TRANSIENT = (1020, 1205, 1290, 1317, 1927)
 _DIALECT = re.compile(rf"(?s)(?P<comment>{MYSQL_COMMENT})|{MYSQL_STRING}|`(?P<name>[^`]*)`|\b0x\w+")
 
 Parser = Generator[None, bytes, None]
-"""Is sent the payloads of a reply, and returns after the last one."""
+"""A generator that is sent the payloads of a reply, and returns after the last one."""
 
 
 def _packet(sequence: int, payload: bytes) -> bytes:
@@ -299,7 +299,7 @@ class MySqlReader(Reader):
         return affected
 
     def _note_count(self, call: OpenCall, count: int) -> None:
-        """The status is written like PostgreSQL's command tag."""
+        """Record a call's number of rows, with a status in the form of PostgreSQL's command tag."""
         call.status = call.verb
         call.outcome = Outcome.OK
         if call.verb.lower() in PROCEDURE_VERBS:

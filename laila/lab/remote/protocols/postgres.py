@@ -96,7 +96,10 @@ class PostgresReader(Reader):
         self._portals: dict[bytes, tuple[sql.Statement, bytes]] = {}
         """The description and the text of each statement."""
         self._last_bind = b""
-        """Its parameters belong to the next call, even if a Flush comes between the two, as from pg8000."""
+        """The latest Bind message.
+
+        Its parameters belong to the next call, even if a Flush comes between the two, as from pg8000.
+        """
         self._session = sql.SqlSession()
 
     def _read_request(self, unread: bytearray) -> bool:

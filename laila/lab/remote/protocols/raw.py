@@ -20,7 +20,10 @@ HEAD = 160
 
 
 class RawReader(Reader):
-    """A call's text is the beginning of its request, and its context that of the previous request."""
+    """Reads an unknown protocol.
+
+    A call's text is the beginning of its request, and its context that of the previous request.
+    """
 
     protocol = Protocol.UNKNOWN
 

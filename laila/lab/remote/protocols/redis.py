@@ -40,7 +40,7 @@ _SETUP = {
     "MULTI",
 }
 _UNPAIRED = {"SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE", "MONITOR", "SYNC", "PSYNC", "REPLCONF"}
-"""After these, replies no longer correspond to commands."""
+"""The commands after which replies no longer correspond to commands."""
 _WITHOUT_KEY = {"ACL", "CONFIG", "ECHO", "FUNCTION", "MIGRATE", "SCRIPT", "XREAD", "XREADGROUP"}
 _KINDS = {
     Write.ADDITIVE: re.compile(r"[HZ]?(IN|DE)CR\w*|APPEND|LINSERT"),
@@ -49,7 +49,10 @@ _KINDS = {
     Write.EXPIRING: re.compile(r"[HP]?[GS]ETEX|H?P?EXPIRE(AT)?"),
     Write.NONE: re.compile(r"B?[LRSZ]M?POP\w*|B?LMOVE|X(ACK\w*|DEL\w*|READGROUP|(AUTO)?CLAIM)"),
 }
-"""Taking a message from a queue and acknowledging it are no writes: they are a part of its delivery."""
+"""The kind of write of each command.
+
+Taking a message from a queue and acknowledging it are no writes: they are a part of its delivery.
+"""
 _PRECEDENCE = (
     Write.ADDITIVE,
     Write.SUBMISSION,
@@ -64,7 +67,7 @@ _WRITING_OPTIONS = {
     **{verb: {b"STORE", b"STOREDIST"} for verb in ("SORT", "GEORADIUS", "GEORADIUSBYMEMBER")},
     "BITFIELD": {b"SET", b"INCRBY"},
 }
-"""These commands have the flag `write`, but only read without one of these options."""
+"""The commands that have the flag `write`, but write only with one of these options."""
 _OUTCOMES = {
     **dict.fromkeys(
         (b"LOADING", b"READONLY", b"BUSY", b"TRYAGAIN", b"CLUSTERDOWN", b"MASTERDOWN"), Outcome.UNAVAILABLE
@@ -196,7 +199,10 @@ class RedisReader(Reader):
         self._learned: dict[str, Write] = {}
 
     def _read_request(self, unread: bytearray) -> bool:
-        """The commands of a transaction that arrive together are one message, so that a fault hits all of them."""
+        """Handle the client's next message.
+
+        The commands of a transaction that arrive together are one message, so that a fault hits all of them.
+        """
         start = 0
         end = 0
         call = None

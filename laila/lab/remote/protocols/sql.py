@@ -30,7 +30,7 @@ _OUTCOMES = {
     **dict.fromkeys(("08", "40", "53", "57", "55P03", "25006"), Outcome.UNAVAILABLE),
     **dict.fromkeys(("58", "XX"), Outcome.SERVER_ERROR),
 }
-"""By SQLSTATE, or by its class."""
+"""The outcome of an error, by its SQLSTATE or the class of that code."""
 _LITERAL = re.compile(rf"(?sx) {QUOTED_TEXT} | \$\d+ | (?<![A-Za-z\d])\d+(?:\.\d+)? | \d{{3,}}")
 _LIST = re.compile(r"[(\[][?,\s-]*[)\]](?:\s*,\s*\([?,\s-]*\))*")
 _TABLE_CHANGE = re.compile(r"(?i)\b(?:create|alter|drop)\s+table\b")
@@ -168,7 +168,7 @@ class SqlSession:
         return call
 
     def _context(self) -> str:
-        """A transaction is known by its writes, because its reads vary with the state of caches."""
+        """Identify the open transaction by its writes, because its reads vary with the state of caches."""
         writes = [name for name, part in self._transaction.items() if part.writes or name in self._counted]
         names = writes or list(self._transaction)
         return f"{names[-1]} in {fingerprint(str(sorted(names)))}" if len(names) > 1 else "".join(names)

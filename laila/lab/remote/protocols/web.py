@@ -91,7 +91,7 @@ def note_body(call: OpenCall) -> None:
 
 
 def _decompressed(body: bytearray) -> bytearray:
-    """Some servers send `deflate` without its header (RFC 9110, 8.4.1.2)."""
+    """Decompress a body. Some servers send `deflate` without its header (RFC 9110, 8.4.1.2)."""
     for window in (_WITH_ANY_HEADER, _WITHOUT_HEADER):
         with suppress(zlib.error):
             return bytearray(zlib.decompressobj(window).decompress(body, MAX_BODY))
