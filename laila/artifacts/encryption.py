@@ -4,8 +4,8 @@ An encrypted item is stored as a BINA block, and signed like any other. So every
 the key, and none mistakes the ciphertext for text. The format's flag "encrypted" is not set: it names no cipher and no
 key, and earlier releases of laila refuse a file that has it.
 
-The key of encrypted items does not come from the cluster's secret. A cluster changes that secret, and the items would
-become unreadable. The key comes from the writer's identity, or from a secret that the caller gives.
+The key comes from the writer's identity, or from a secret that the caller gives. The cluster's secret would not do,
+because the items would become unreadable when it is rotated.
 """
 
 from __future__ import annotations

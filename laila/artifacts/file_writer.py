@@ -1,14 +1,11 @@
 """Write a file from blocks: hash, chain, sign, and write every byte once.
 
-Existing blocks that the same key signed are copied unchanged. Small files are built in memory and written with one
-call. A large block is written first and signed in place, because its signature covers it in one piece. Meanwhile
-another core hashes it.
+Existing blocks that the same key signed are copied unchanged, after the footer and the Merkle root have been verified,
+so that no damage is signed. Small files are built in memory and written with one call. A large block is written first
+and signed in place, because its signature covers it in one piece. Meanwhile another core hashes it.
 
 A file is written under a temporary name, in the directory where it will be published: by fsync, rename, and fsync of
 the directory. A crash at any instruction leaves the old version or the new one.
-
-Old blocks keep their signatures when the key is the same. The footer and the Merkle root are verified first, so damage
-is not signed.
 """
 
 from __future__ import annotations

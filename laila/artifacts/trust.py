@@ -2,14 +2,12 @@
 
 The key in a file shows which key signed it, but not whether to trust it.
 
-Renewed key certificates preserve trust in signatures made under an earlier cluster secret. A certificate is
-the authority's signature for a signer's public key, and is stored in the signed file. Changing the secret changes the
-authority. Existing files cannot be signed again, as their writers may be gone. So a program that knows the new secret
-certifies the keys that are trusted under the old one, and stores the new certificates beside the signed files. Each
-certificate can be verified by itself, so they may come from any source. The old secret can certify no further keys.
-
-A new secret is a new authority. Signers get new certificates beside their files; nothing is re-signed, because a copy
-with a new signature would win over a save in flight.
+Renewed key certificates preserve trust in signatures made under an earlier cluster secret. A certificate is the
+authority's signature for a signer's public key, and is stored in the signed file. Changing the secret changes the
+authority. Existing files cannot be signed again, as their writers may be gone, and a copy with a new signature would
+win over a save in flight. So a program that knows the new secret certifies the keys that are trusted under the old one,
+and stores the new certificates beside the signed files. Each certificate can be verified by itself, so they may come
+from any source. The old secret can certify no further keys.
 """
 
 from __future__ import annotations

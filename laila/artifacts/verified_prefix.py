@@ -5,9 +5,8 @@ and identity as one that passed verification, and its blocks and provenance begi
 checks of those bytes would give the same result again. Verification then resumes after them. Every byte is still read
 and hashed, and the header, the footer and the trust in the signer are checked for each file.
 
-A long history is remembered, not compacted. MAIF's provenance must describe every block from the first, and dropping
-entries would drop who added what. Verification resumes after a prefix that is recognized by the hash of its bytes. The
-Merkle root would not do: it covers neither the signatures nor the provenance.
+The Merkle root could not identify a prefix, because it covers neither the signatures nor the provenance. Nor can a long
+history be compacted: MAIF's provenance must describe every block from the first, and records who added what.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ names too. The signed message begins with the first line, so that nothing else t
 artifact, can pass for a summary.
 
 The file is not a tar archive. That would add about a kilobyte to each entry, and tar accepts an archive that is cut
-between two members. One signature at the end covers everything, including the unsigned entries.
+between two members.
 """
 
 from __future__ import annotations

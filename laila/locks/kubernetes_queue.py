@@ -13,8 +13,7 @@ token. A member changes its `beat` to show that it is alive; the times are for p
 
 The fencing token is the object's resourceVersion at which the writer took its turn.
 
-No other machine's clock is trusted. A member of the queue is dead when its heartbeat has not changed for a whole lease
-by the reader's own monotonic clock.
+A member is dead when its beat has not changed for a whole lease by the reader's own monotonic clock.
 """
 
 from __future__ import annotations

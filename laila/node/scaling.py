@@ -3,9 +3,8 @@
 The number comes from the StatefulSet's scale subresource, which Helm, kustomize and `kubectl scale` all set. A missing
 pod is never a reason to remove a member: only that number is. Every node reads it, and the leader acts on it.
 
-Nodes read the StatefulSet's scale from the API. A number in a ConfigMap or a variable would miss `kubectl scale` and
-kustomize's `replicas:`, and DNS cannot tell a pod that was removed from one that is Pending. The price is a token that
-may read one number.
+A number in a ConfigMap or a variable would miss some of those changes, and DNS cannot tell a pod that was removed from
+one that is Pending. The price of asking the API is a token that may read one number.
 """
 
 from __future__ import annotations

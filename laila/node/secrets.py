@@ -2,10 +2,8 @@
 
 While the node has several secrets, it certifies the signers in its replicas, pools and volumes under each. A secret
 that leaves the files admits no link from then on. But signatures are checked against it until one more pass has
-certified the last signers, so that the versions stored until then stay readable even if a round was skipped.
-
-A retired secret verifies signatures until one more pass has certified their signers. So a running node loses no data
-when someone simply overwrites the file.
+certified the last signers, so that the versions stored until then stay readable even if someone skips a round, or
+simply overwrites the file.
 """
 
 from __future__ import annotations

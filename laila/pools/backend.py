@@ -212,7 +212,7 @@ class BatchRemoving(ABC):
 
     @abstractmethod
     def remove_unchanged(self, records: Mapping[str, Encoded]) -> int:
-        """Like `remove_if` for one or more records. Return how many were removed."""
+        """Remove one or more records, except those replaced since they were read. Return how many were removed."""
 
 
 class Versioned(ABC):
@@ -333,7 +333,7 @@ def remove_if(backend: Backend, key: str, record: Encoded) -> bool:
 
 
 def remove_unchanged(backend: Backend, records: Mapping[str, Encoded], *, in_batch: bool = True) -> int:
-    """Like `remove_if` for one or more records. Return how many were removed."""
+    """Remove one or more records, except those replaced since they were read. Return how many were removed."""
     if in_batch and isinstance(backend, BatchRemoving):
         return backend.remove_unchanged(records)
     removed = 0

@@ -10,12 +10,12 @@ returned, do not affect it. A record is the codec's encoding of one of these lis
 
 The timestamp is a string for a variable with a history, and a Unix time for all other entries. `history` is true if the
 variable names no bound of its own, so that the pool keeps the one that it has. The pool also sets `expires` when it
-stores the record, so that no client's clock has a say; in an entry it is always `MAX_TIME`.
+stores the record, as Redis and etcd do, or else a writer with a slow clock would replace a live entry with an expired
+one. In an entry, `expires` is always `MAX_TIME`.
 
 An entry's time, deadline and bound are in its record, not in the backend. So every pool, cache and copy has them
-without a new schema. The pool fills in the deadline when it stores the record, as Redis and etcd do: when the writer
-did, a slow clock replaced a live entry with an expired one. Manifests and `==` ignore the deadline, and the time of a
-plain constant, so that equal constants still share their storage.
+without a new schema. Manifests and `==` ignore the deadline, and the time of a plain constant, so that equal constants
+still share their storage.
 
 In a record that a manifest has stored, the kind ends with its `Origin`. A plain `memorize` overwrites that, and so
 takes the entry away from the manifest without a lookup. Digests ignore the origin, and an `Entry` has none.

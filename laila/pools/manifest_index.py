@@ -22,10 +22,10 @@ A plain `memorize` takes no lock, so an entry is judged by one record, and remov
 `store` writes its list, waits for a removal that is running, and only then writes the entries. A removal takes the lock
 before it reads the lists. So it either sees the new list, or has ended before the entries are written.
 
-A manifest names its entries by digest, and a pool keeps a copy of those whose id may get other content. To refuse the
-other content would stop every resumed run, and cost each plain `memorize` a lookup. A pool has one list of keys for
-each manifest instead of a counter for each entry: a counter needs a compare-and-swap for each entry of a data set, and
-a crash leaves it permanently wrong.
+Without the copies, a pool would have to refuse other content for an id that a manifest names. That would stop every
+resumed run, and cost each plain `memorize` a lookup. A pool has one list of keys for each manifest instead of a counter
+for each entry: a counter needs a compare-and-swap for each entry of a data set, and a crash leaves it permanently
+wrong.
 """
 
 from __future__ import annotations

@@ -10,10 +10,10 @@ That swap also lists the next number as pending, so most writes need only one. S
 next write drops them from the index, and adopts pending ones that exist, so a writer that dies leaks nothing.
 
 A manifest pins a version before it reads the index, and a writer changes the index before it looks for pins. So either
-the version stays, or the manifest is refused. The index also holds the bound, for versions that name none.
+the version stays, or the manifest is refused.
 
-A variable is stored twice: under its id, and as a numbered version. So batches, caches and `pool[key]` find the latest
-one without an index. The price is a second copy; `history=False` avoids it.
+The copy under the plain id lets batches, caches and `pool[key]` find the latest version without the index. With
+`history=False` it is the only one.
 
 A history keeps the versions that were stored last, not the highest ones. Otherwise a program that starts again at 0
 would lose each version as it writes it. A variable that was stored without a bound keeps having none.

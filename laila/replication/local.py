@@ -4,9 +4,8 @@ A process takes a *turn*: it locks the directories, delivers the members' messag
 unlocks them. The lock files say who had the last turn. If that was another process, the members are opened again, and
 one is elected at once.
 
-Programs take turns on directories, and run the members in the calling thread. That needs no port, background thread or
-wait for an election. The price is that a program opens the members again after another one's turn, and that a file
-system which hangs blocks the call beyond its timeout.
+This needs no port and no background thread. The price is that a file system which hangs blocks the call beyond its
+timeout.
 """
 
 from __future__ import annotations

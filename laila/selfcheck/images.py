@@ -66,7 +66,7 @@ def pip_secrets(directory: Path) -> list[str]:
 def _pip_configuration() -> dict[str, str]:
     """Return this machine's settings for pip.
 
-    The variables are read separately, because they also count in an environment that has no pip.
+    Environment variables are read separately, because they also count in an environment that has no pip.
     """
     listing = supervisor.run_program([sys.executable, "-m", "pip", "config", "list"], 120).stdout
     settings = dict(re.findall(r"^(?:global|install)\.(\S+?)='(.*)'$", listing.replace("\\n", " "), re.M))

@@ -3,8 +3,8 @@
 The work calls `checkpoint()` between steps. That tells the caller that the work is advancing, so that it keeps waiting,
 and it stops the work once the caller has gone.
 
-Reads and calls of services end when their caller has gone, between two pieces of their work. A write to a pool that has
-arrived is done, because a program need not wait for its writes.
+Reads and calls of services are stopped in this way. A write that has reached its pool is not, because a program need
+not wait for its writes.
 """
 
 from __future__ import annotations

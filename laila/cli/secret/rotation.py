@@ -1,10 +1,8 @@
 """The three rounds of a rotation. Processes in neighboring rounds accept each other, so each round waits for all.
 
 There is no record of progress besides the secrets themselves. A new secret ends with a tag that names its predecessor,
-so any machine can tell from a pair which round it is, and continue.
-
-A new secret ends with a tag of the old one. Rounds 1 and 2 would otherwise look alike, and resuming would need a
-journal that every operator's machine and secret store shares.
+so any machine can tell from a pair which round it is, and continue. Without the tag, rounds 1 and 2 would look alike,
+and resuming would need a journal that every operator's machine and secret store shares.
 """
 
 from __future__ import annotations

@@ -8,10 +8,8 @@ second looks for an order of all exclusive holds that a lock with fencing tokens
 tokens, and then searches (`laila.lab.checkers.wing_gong`) within bounds. If it cannot decide, the verdict is unknown.
 
 A lock in a Jepsen history is held until it is released, as in Knossos. In a run of the lab, a hold counts only until
-the holder's last response, because the lab kills clients. Both kinds of hold go to the same checker.
-
-A hold of a lock whose release was never answered lasts only as long as the client is known to have lived. Anything else
-would wrongly blame the lock.
+the holder's last response, because the lab kills clients, and a longer hold would wrongly blame the lock. Both kinds of
+hold go to the same checker.
 """
 
 from __future__ import annotations

@@ -4,12 +4,10 @@
 enqueued once. A dequeue with unknown outcome may have taken one message, unless the queue delivers at least once: then
 it must deliver that message again. A message may come late, so it is lost only if the clients have waited for it.
 
-Unanswered dequeues are frequent while a queue is down, which is just when it loses messages. So they always prevent an
-illegal verdict, but allow an ok verdict only if the history supports them: see `_why_excuse_is_weak`.
-
-Excuses are counted, and never give ok by themselves. Calling every excused history unknown would fail a correct queue
-whenever a kill meets a dequeue. So the queue starts with a backlog, and is ok only if some message survived each
-outage.
+Unanswered dequeues are frequent while a queue is down, which is just when it loses messages. They always prevent an
+illegal verdict. But calling every such history unknown would fail a correct queue whenever a kill meets a dequeue. So
+these excuses are counted, the queue starts with a backlog, and the verdict is ok only if some message survived each
+outage: see `_why_excuse_is_weak`.
 """
 
 from __future__ import annotations

@@ -1,13 +1,12 @@
 """The optional interfaces of drivers. `Driver.require(Clocks)` returns one, or raises `Unsupported`.
 
 Whether a driver supports a capability can depend on the machine and the topology, and can change in `Driver.prepare`:
-disks, for example, need root and loop devices, and formatting them can still fail. Unless stated otherwise, `name` is
-the name of a node, and methods raise LabError on failure.
+disks, for example, need root and loop devices, and formatting them can still fail. So `require` checks at every call.
+Unless stated otherwise, `name` is the name of a node, and methods raise LabError on failure.
 
 A driver has more optional interfaces than there are groups of faults. `Agents`, `Packets` and `Mounts` are separate,
-because a machine can have one without the others, and so are `Disks`, `StateDisks` and `DiskThrottling`. `require`
-checks at every call, because `prepare` can change the answer. Files are an object that every driver has
-(`driver.files`).
+because a machine can have one without the others, and so are `Disks`, `StateDisks` and `DiskThrottling`. Files are an
+object that every driver has (`driver.files`).
 """
 
 from __future__ import annotations

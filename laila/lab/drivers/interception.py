@@ -4,10 +4,9 @@ A container's relay stays until the lab closes, because ending it would break th
 its node restarts, a new one begins just after the node. It would have to reset the connections that came in between,
 which is a fault that nobody has declared. So to the other nodes, the node's address stays silent until then.
 
-Request faults intercept at the server, with the link proxy's relay. One redirect there covers other containers,
-published ports and the test, and no address in the user's configuration changes. It begins just after the node, and
-until then the other nodes drop their SYNs to it, so that no connection has to be reset. Patterns are globs, because a
-regular expression could stall every connection of the node.
+Requests are intercepted at the server, because one redirect there covers other containers, published ports and the
+test, and no address in the user's configuration changes. Patterns are globs, because a regular expression could stall
+every connection of the node.
 """
 
 from __future__ import annotations

@@ -4,14 +4,12 @@ Healing restores the good bytes, unless the system has changed or removed the da
 
 Standard programs (sh, dd, sha256sum …) change the files in place, so the inode, owner and modification time stay the
 same, as after a disk error. A file is read and written through one descriptor, so a replacement that the system has
-created meanwhile is not touched. The node need not be running.
+created meanwhile is not touched. For a stopped container the scripts run in a temporary one, because the engine's
+archive API replaces whole files.
 
 Only a region of a file is compared, so that a log may keep growing: `span` bytes from the offset `from`, or everything
 up to the end if there is no `span`. The damage begins at the offset `at`. `.laila-lab-kept/FAULT/NUMBER/` in the node's
 state directory holds these numbers (`place`), the file's `path`, and the region before and after (`good`, `bad`).
-
-Damage is compared in a region of the file, not by the digest of all of it, so that a log may grow meanwhile. The same
-scripts run for a stopped container in a temporary one, because the engine's archive API replaces whole files.
 """
 
 from __future__ import annotations

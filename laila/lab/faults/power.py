@@ -4,12 +4,12 @@ This applies to the nodes' own disks, and to volumes whose nodes all lose power.
 before their data is on disk. Every other directory that the nodes mount is reported, with the reason why it keeps its
 data.
 
-The nodes are frozen together while clients write, so that they send nothing more. Then their disks are cut off at once,
-and only then are the nodes killed. For the proof, test files are written to each disk just before. When the disk is
-mounted again, the data written with fsync must be intact, and the data written without fsync must be gone.
+The nodes are frozen together while clients write, so that they send nothing more. Then their file systems are stopped
+at once (`EXT4_IOC_SHUTDOWN`, without the journal), and only then are the nodes killed.
 
-Power loss stops the node's file system at once (`EXT4_IOC_SHUTDOWN`, without the journal) while the nodes are frozen.
-The test file that is fsynced is written two seconds before, because an fsync also flushes the writes of others.
+For the proof, test files are written to each disk beforehand. When the disk is mounted again, the data written with
+fsync must be intact, and the rest must be gone. That fsync comes two seconds early, because it also flushes the writes
+of others.
 """
 
 from __future__ import annotations

@@ -2,11 +2,8 @@
 
 A restarted container has a new network, perhaps a different address, new mounts and a new control group, and a
 restarted process is neither paused nor limited. So an active fault is reapplied: immediately if this process starts the
-node, and otherwise as soon as the restart is noticed. In the meantime the node runs without the fault, and the proof
-reports for how long.
-
-A fault follows restarts by being applied again, from a second thread or from the start itself. The engine has no hook
-between a container's new namespaces and its first instruction, so the gap is measured and reported.
+node, and otherwise as soon as the restart is noticed. The engine has no hook between a container's new namespaces and
+its first instruction, so the node runs without the fault in the meantime, and the proof reports for how long.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """Porcupine's key-value model: strings with `get`, `put` and `append`, judged by search for each key.
 
 `put` and `append` have their string in `value`, and `get` has it in `result`. Every key begins with the empty string.
-No workload has these operations; they only come from files.
+These operations come only from files, which is why the model is not in `checkers/`.
 
-The key-value model is in `history/`, not in `checkers/`, because only files have its operations. It treats all strings
-that no get can show as one state, or else the search would try every order of concurrent appends.
+All strings that no get can show count as one state, or else the search would try every order of concurrent appends.
 """
 
 from __future__ import annotations

@@ -6,15 +6,13 @@ clock is used only where it is known to be the same clock. `what` is one of:
 - `invoke`: an operation of a workload's client (`laila.lab.checkers.operations`).
 - `workload`: the options of a workload.
 - `end`: the last line of a history with workloads. Their lines announce it, so a file without it is incomplete.
+  A history that another program wrote announces none, and needs none.
 - `assertion`: an assertion inside a service (`laila.lab.history.assertions`).
 - `op`: an operation issued by a step.
 - The kind of an event: step, up, link, lost, kill, refused, role, role-end, note.
 
 Events are flushed immediately, and operations within FLUSH_INTERVAL seconds, because thousands of system calls per
 second would slow the clients down. A killed controller therefore loses at most that interval.
-
-A history of the lab announces its last line. So a killed run is known from the file alone, and a history that another
-program wrote needs no such line.
 """
 
 from __future__ import annotations

@@ -7,12 +7,10 @@ actions leaves a *holder* behind, which is the tracer of the container's process
 - The exit of a traced process is reported to its tracer first. The holder does not collect it, so the container
   runtime does not learn of it, and the kubelet does not restart the container. Its sockets and locks are gone.
 
-The kernel ends both when the holder exits for any reason, so a crash cannot leave a container paused or down.
+Unlike SIGSTOP and the freezer, tracing ends when the holder exits for any reason, so a crash cannot leave a container
+paused or down.
 
-It prints its result as JSON, or an error on stderr.
-
-Kill and pause use ptrace. A tracer that does not collect an exit keeps the kubelet from restarting the container, so
-`kill` lasts as it does with every other driver. Unlike SIGSTOP and the freezer, tracing ends with the helper.
+The program prints its result as JSON, or an error on stderr.
 """
 
 from __future__ import annotations

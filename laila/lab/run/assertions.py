@@ -4,8 +4,7 @@ A process reports only the first success and the first failure of an assertion, 
 lab has collected since it started. Most SDKs truncate their file when a process starts. The files are therefore read
 before the lab starts a node, and polled for the processes that something else starts. Polling also dates the lines.
 
-Each history repeats all assertions since the lab started. A process reports a failure only once, so its silence in a
-later run proves nothing. They are not operations, because no client waited for them.
+In a history, assertions are not operations, because no client waited for them.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
-"""The clients of a trial. Each is a program that speaks JSON lines or a Python object with `invoke`, and runs a
-workload's script until the trial ends, even if the client or its node fails.
+"""The clients of a trial.
+
+Each is a program that speaks JSON lines or a Python object with `invoke`, and runs a workload's script until the trial
+ends, even if the client or its node fails.
 
 After an unknown outcome the client continues under a new name, so that each name in the history stands for a process
 that does one thing at a time. A program that has exited is restarted once its node is running.

@@ -4,8 +4,7 @@ Each private key is derived from the secret by itself, so none reveals the secre
 private key of its role, and the public keys with which it verifies nodes and signers. The Helm chart derives the same
 credentials in `_credentials.tpl`.
 
-A credential is the key of another authority. TLS then proves the role, and a signer's certificate stays one signature.
-Link proofs are signatures too: with a shared key, an application could prove a node's new secret.
+With an authority for each role, TLS itself proves the role, and a signer's certificate stays one signature.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ link outlives a rotation if both sides follow it, and ends when the last secret 
 handshake decides the other side's role, and only proofs of that role count. A proof is a signature, so that a
 credential can verify those of a node but cannot make them.
 
-A link proves a new secret in place. Reconnecting would cut calls in flight, and would not show that a program *accepts*
-a secret that it does not use yet. The proofs are also the evidence that ends a round.
+Reconnecting instead would cut calls in flight, and would not show that a program *accepts* a secret that it does not
+use yet. The proofs are also the evidence that ends a round.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@
     length kind  flags  zero      request id
 
 `length` counts the payload. Numbers are big-endian. Frames other than BODY frames are small (MAX_FRAME) and are parsed
-whole; the payload of a BODY frame is up to MAX_CHUNK and is streamed into the buffer where it will stay.
+whole; the payload of a BODY frame is up to MAX_CHUNK.
 
 A body is sent in chunks and never copied in between: chunks are views of the sender's buffers, and are received into
 the buffers where the value will stay. A body that is in a file moves in blocks instead, through a `Source` or a `Sink`.

@@ -3,8 +3,7 @@
 A time to live begins at the interval's end, and a row expires when the interval's beginning has reached its deadline.
 So a wrong clock can delay expiry, and never hastens it. With all of three members up, both ends are the middle clock.
 
-Expiry follows the clocks of a quorum, not the leader's. Otherwise one member with a fast clock would delete live
-entries as soon as it was elected. The price is late expiry while the clocks that answer disagree.
+With only the leader's clock, a member whose clock is fast would delete live entries as soon as it was elected.
 """
 
 from __future__ import annotations

@@ -1,10 +1,8 @@
 """Moves large values: from a client to the leader, from there to the other members, and back to a client.
 
 A member pulls what it lacks from any member that has it: the values that a client is about to write, those that the log
-or a snapshot names, and those that are damaged here. Jobs read and write the files, so the member's thread never waits.
-
-Members pull large values and snapshots. The leader then keeps no state for a transfer, and the same code serves a
-write, a member that catches up, and a repair.
+or a snapshot names, and those that are damaged here. So one mechanism serves all three, and the leader keeps no state
+for a transfer. Jobs read and write the files, so the member's thread never waits.
 """
 
 from __future__ import annotations

@@ -5,8 +5,7 @@ cover the pages in the write-ahead log (findings/sqlite-cksumvfs-skips-the-wal.s
 last bytes of each page, which the file format reserves for that purpose, both in the database and in its log. SQLite
 itself always sees zeros there, so the checksums of its own frames hold. Other programs can read a cleanly closed table.
 
-The table uses APSW, not the standard library's `sqlite3`, which cannot have a VFS. The checksums must be below SQLite
-to cover its indexes, and its own extension skips the write-ahead log (`findings/sqlite-cksumvfs-skips-the-wal.sh`).
+This needs APSW, because the standard library's `sqlite3` cannot have a VFS.
 """
 
 from __future__ import annotations

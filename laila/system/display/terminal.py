@@ -1,9 +1,7 @@
 """Fit the lab's text to a terminal. The commands, the progress display and the pytest plugin all print through here.
 
-Messages are written without regard to their length, and reports and `--json` keep them as they are.
-
-Text is fitted to the terminal where it is printed. Exceptions, reports and JSON keep whole messages and real keys, so
-that programs can match them.
+Text is fitted only when it is printed. Exceptions, reports and `--json` keep whole messages and real keys, so that
+programs can match them.
 """
 
 from __future__ import annotations

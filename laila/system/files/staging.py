@@ -22,12 +22,9 @@ A request that is sent again also fails if its first copy was executed and only 
 `revoked` tell a late holder which of the two happened.
 
 An SMB server may refuse to replace a file that a client has open. Linux then removes that file and renames again, which
-can fail too, and the file is lost. So on SMB a holder first *displaces* the old file into its staging directory. If it
-stops before the new one is in place, its successor puts the old one back. A reader that finds no file there must read
-again under the lock.
-
-On SMB the old file is moved away first. A rename over a file that is open elsewhere can delete it
-(`findings/smb-rename-over-open-file.sh`). The price is that a reader who finds no file must take the lock.
+can fail too, and the file is lost (findings/smb-rename-over-open-file.sh). So on SMB a holder first *displaces* the old
+file into its staging directory. If it stops before the new one is in place, its successor puts the old one back. A
+reader that finds no file there must read again under the lock.
 """
 
 from __future__ import annotations

@@ -1,14 +1,11 @@
 """Requests to Redis or Valkey through redis-py, for locks and pools.
 
-A server's role and its eviction policy can change at any time, and it tells no client. So every request starts with
-two INFO commands in the same round trip. INFO is used instead of CONFIG GET because hosted services disable CONFIG.
+A server's role and its eviction policy can change at any time, and it tells no client. So every request starts with two
+INFO commands in the same round trip, which cost about 50 µs. INFO is used instead of CONFIG GET because hosted services
+disable CONFIG. A server that forbids INFO, as the common ACL rule `-@dangerous` does, is used with a warning.
 
 After a failover, the address leads to the new primary, but open connections still lead to the old one. So all
 connections are replaced when one of them fails or reaches a replica.
-
-Every Redis request carries two `INFO` commands. Role and eviction policy can change at any time, without notice. In the
-same round trip they cost about 50 µs. A server that forbids `INFO` is used with a warning, because the common ACL rule
-`-@dangerous` forbids it on servers that are otherwise suitable.
 """
 
 from __future__ import annotations

@@ -1,12 +1,10 @@
 """The compose driver: nodes are services of a compose project, or containers that someone else has started.
 
-The driver has containers, which it operates like the docker driver, and a `ContainerSource`, which decides where they
-come from and how they start. Services that are not nodes are started as soon as their dependencies are ready, and are
-left alone afterwards.
+A `ContainerSource` decides where the containers come from and how they start. Services that are not nodes are started
+as soon as their dependencies are ready, and are left alone afterwards.
 
-The docker and compose drivers share objects, not a base class. Each has a `RunEngine` and `NodeContainers`, and the
-compose driver has a `ContainerSource`. The process and ssh drivers do share `HostedDriver`, because they differ only in
-how they reach a machine.
+The docker and compose drivers share objects, not a base class. Each has a `RunEngine` and `NodeContainers`. The process
+and ssh drivers do share `HostedDriver`, because they differ only in how they reach a machine.
 """
 
 from __future__ import annotations

@@ -4,9 +4,8 @@ A run normally publishes on free ports, so that it can run next to the user's ow
 on a fixed port would then reach that stack. So if the file refers to the host, the run keeps the fixed ports, and fails
 if one of them is in use. The search errs towards keeping them: a false positive only costs a refusal to start.
 
-A compose file that refers to its host keeps its fixed ports. To redirect them, rules would have to be in a container
-before its first process starts, or in the host's firewall. To keep them always would forbid every run alongside the
-user's own stack.
+Redirecting the ports instead would need rules in a container before its first process starts, or in the host's
+firewall.
 """
 
 from __future__ import annotations

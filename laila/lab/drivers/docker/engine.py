@@ -23,8 +23,8 @@ NODE_LABEL = "laila.lab.node"
 MODE_LABEL = "laila.lab.mode"
 CONTROLLER_LABEL = "laila.lab.controller"
 JOB_LABEL = "laila.lab.job"
-ONE_OFF_LABEL = "com.docker.compose.oneoff"
 """The id of the container in which the controller runs, if that is a container of this engine."""
+ONE_OFF_LABEL = "com.docker.compose.oneoff"
 NO_OWN_NETWORK = ("host", "none", "container:", "service:")
 """The network modes in which a container has no network of its own."""
 

@@ -1,10 +1,8 @@
 """The recipe of the fault image: Python and iptables.
 
-A base may have neither iptables nor a package manager that works. The context therefore includes this machine's
-iptables, which a Docker engine on Linux depends on. With its own loader and libraries it runs on any base.
-
-The fault image falls back to a copy of the host's iptables. Docker depends on it, so it exists where no mirror does.
-Debian's package comes first, because scanners recognize it.
+Debian's package of iptables is preferred, because scanners recognize it. But a base may have no package manager that
+works. As a fallback, the context includes this machine's iptables, which a Docker engine on Linux depends on. With its
+own loader and libraries it runs on any base.
 """
 
 from __future__ import annotations

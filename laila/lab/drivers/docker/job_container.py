@@ -1,7 +1,6 @@
 """The container in which the lab itself runs, when it uses the engine through a mounted socket, as in a CI job.
 
-The nodes are then sibling containers. The lab reaches them only on networks that its container has joined, and the
-engine cannot see the lab's files (see `compose.bind_mounts`).
+The nodes are then sibling containers, and the engine cannot see the lab's files (see `compose.bind_mounts`).
 
 A job's container joins the network of the nodes, instead of using published ports as testcontainers does. Then every
 port is reachable, even on internal networks, and a test needs no change for CI.

@@ -3,9 +3,9 @@
 The lab's own containers share one volume, with a file for each service. It is on none of the lab's disks, so it
 survives a power loss. Nothing runs in a container to read it, so the container may be paused, dead, or without a shell.
 
-The output of the Antithesis SDK is polled from regular files. A pipe would lose no line when a process truncates it,
-but Go's SDK turns itself off if it cannot truncate, and a pipe without a reader blocks the service. Every service gets
-the volume, because an image does not show whether it uses the SDK.
+The files are polled. A pipe would lose no line when a process truncates it, but Go's SDK turns itself off if it cannot
+truncate, and a pipe without a reader blocks the service. Every service gets the volume, because an image does not show
+whether it uses the SDK.
 """
 
 from __future__ import annotations

@@ -1,10 +1,7 @@
 """The kubernetes driver: nodes are the pods of a chart or manifests that it installs, or of an existing namespace.
 
-The pods run as their manifests say, and the cluster starts and restarts them. Whatever else the lab needs in the
-cluster runs in helper pods.
-
-On Kubernetes the lab builds no workloads. Probes, budgets and hooks decide whether data survives, so it runs the user's
-manifests, through `helm` and `kubectl`.
+Probes, budgets and hooks decide whether data survives, so the lab runs the user's own manifests, through `helm` and
+`kubectl`. The cluster starts and restarts the pods. Whatever else the lab needs there runs in helper pods.
 """
 
 from __future__ import annotations

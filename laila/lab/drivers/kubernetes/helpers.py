@@ -1,14 +1,13 @@
 """The lab's own pods in the nodes' namespace. They remove themselves if the lab dies.
 
 Each is the pod of a Job that the cluster deletes as soon as it has finished. Its first process only counts the seconds
-since the lab's last heartbeat. Programs run next to it, as with `kubectl exec`.
+since the lab's last heartbeat. Programs run next to it, as with `kubectl exec`. The Jobs own whatever else the lab
+adds, so that is deleted with them.
 
 Faults come from one helper pod per machine, not from debug containers. Both need the privileged Pod Security level. But
 the roles `edit` and `admin` may not add debug containers, a debug container stays in its pod's spec, it cannot send
 SIGKILL to PID 1, and it dies with the container whose processes it sees. The price is a pod that is as powerful as root
 on its machine.
-
-Helpers are Jobs with a heartbeat, and own what else the lab adds. So the cluster itself cleans up after a crash.
 """
 
 from __future__ import annotations

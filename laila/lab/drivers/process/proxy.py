@@ -9,8 +9,7 @@ directory, and exits when that file is removed.
 Control clients send JSON lines, `{"id", "op", …}` → `{"id", "ok", "result" | "error"}`. A rule ends with the connection
 that set it, unless it has its own duration (`seconds`).
 
-Plain processes keep their link proxy. A network namespace for each node and the fault agent would replace it, but they
-need root and iptables. The proxy gives network faults to any user.
+A network namespace and a fault agent for each node could replace the proxy, but would need root and iptables.
 """
 
 from __future__ import annotations
