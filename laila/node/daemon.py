@@ -30,7 +30,7 @@ from laila.node.logs import LinkLog
 from laila.node.pools import SERVED_KINDS, PoolConfig, default_max_bytes, open_pool
 from laila.node.replicas import ServedReplica
 from laila.node.secrets import NodeSecrets
-from laila.node.server_monitor import PATIENCE, ServerMonitor
+from laila.node.server_monitor import SERVER_PROBE_TIMEOUT, ServerMonitor
 from laila.node.settings import ListenAddress
 from laila.node.spools import add_spools
 from laila.node.status import NodeStatus, routes, write_problem
@@ -175,7 +175,7 @@ class Daemon:
     def _monitor_servers(self, policy: Policy) -> None:
         names = [pool.name for pool in self.config.pools if pool.kind in SERVED_KINDS]
         self.state.monitors = {name: ServerMonitor(policy.memory.pools[name]) for name in names}
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + SERVER_PROBE_TIMEOUT
         for monitor in self.state.monitors.values():
             self._undo.callback(monitor.close)
             monitor.probed.wait(deadline - time.monotonic())  # so that a node that logs "ready" usually is

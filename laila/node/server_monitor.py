@@ -16,7 +16,7 @@ log = logging.getLogger("laila.node")
 
 INTERVAL = 2.0
 """Seconds between two probes."""
-PATIENCE = 5.0
+SERVER_PROBE_TIMEOUT = 5.0
 """Seconds after which a probe that is still running counts as failed."""
 COUNT_WAIT = 0.25
 """Seconds in which a server that works must count the pool. Otherwise a page shows the last count."""
@@ -41,8 +41,8 @@ class ServerMonitor:
     def problem(self) -> str | None:
         """Return why the pool cannot be used, or None."""
         since = self._probing_since
-        if self._problem is None and since is not None and time.monotonic() - since > PATIENCE:
-            return f"{self._server} has not completed a write in {PATIENCE:g} s; check it, and the network"
+        if self._problem is None and since is not None and time.monotonic() - since > SERVER_PROBE_TIMEOUT:
+            return f"{self._server} has not completed a write in {SERVER_PROBE_TIMEOUT:g} s; check it, and the network"
         return self._problem
 
     def usage(self) -> tuple[int | None, int | None]:
