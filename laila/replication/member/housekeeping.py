@@ -1,4 +1,23 @@
-"""Keeps a member's directory in step with its table: checkpoints, the log's length, published files and free space."""
+"""Keeps a member's directory in step with its table: checkpoints, the log's length, published files and free space.
+
+The file system's free space overstates what a member can store, because entries take more disk after they are logged.
+The *footprint* of an entry estimates what it needs until the next checkpoint has ended (footprint.py). The *reserve*
+is a part of the disk that is kept free for removals. All measures are in bytes:
+
+    _disk_free                 what the file system had free beyond the reserve, when it was last asked
+    _logged_bytes              the footprints of the entries that the last checkpoint does not cover
+    _applied_bytes             the part of `_logged_bytes` whose entries have been applied
+    _unmerged_bytes            what the last checkpoint left in SQLite's log, which has yet to be copied to the table
+    free_bytes                 _disk_free - _logged_bytes - _unmerged_bytes; the leader admits writes by this number
+    free_bytes_with_reserve    free_bytes + half of the reserve, for work that has been admitted already
+
+A committed entry cannot be refused, so there must be room to apply it. A checkpoint makes room by replacing the
+estimates with what the entries really took. One is due at once when `_logged_bytes` exceeds `free_bytes` or
+`CHECKPOINT_BYTES`, or when the next entry would not fit beside `_applied_bytes`. Otherwise checkpoints follow a timer.
+
+The disk is *low* when `free_bytes` is less than twice the capacity of the history. The history then keeps no values,
+the log keeps less for stalled members, and every tick may make a checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -52,19 +71,19 @@ class Housekeeping:
         self._exchange = exchange
         self._checkpointed = self._table.header.applied.position
         self._checkpointed_at = host.now()
-        self._pending = self._unapplied_footprint()
+        self._logged_bytes = self._unapplied_footprint()
         """Bytes needed by the entries that are in the log, but not covered by the last checkpoint."""
-        self._claimed = 0
+        self._applied_bytes = 0
         """Bytes needed by the entries applied since the last checkpoint."""
-        self._unmerged = self._table.journal_size()
+        self._unmerged_bytes = self._table.journal_size()
         """The size of SQLite's log after the last checkpoint. Merging that into the table may take as much again."""
         self._may_shrink = False
         self._syncing_files = False
         self._was_read = False
-        self._free = 0
-        self._total = 0
+        self._disk_free = 0
+        self._disk_size = 0
         self._measure()
-        directory.keep_reserve(self._free > 0)
+        directory.keep_reserve(self._disk_free > 0)
         machine.changed_files = {key: revision == FOREIGN for key, revision in self.unsynced_files()}
         self.publish()
         for index in range(self._checkpointed, raft.log.base, -1):
@@ -73,33 +92,36 @@ class Housekeeping:
                 break
 
     @property
-    def room(self) -> int:
+    def free_bytes(self) -> int:
         """The bytes that can still be stored."""
-        return self._free - self._pending - self._unmerged
+        return self._disk_free - self._logged_bytes - self._unmerged_bytes
 
     @property
-    def spare(self) -> int:
+    def free_bytes_with_reserve(self) -> int:
         """The bytes left for writes that the leader has already accepted, which may use half of the reserve."""
-        return self.room + self._directory.reserve // 2
+        return self.free_bytes + self._directory.reserve // 2
 
     @property
-    def is_pressed(self) -> bool:
+    def checkpoint_is_near(self) -> bool:
         """Whether a checkpoint is due or soon will be, because of the room that the entries take."""
-        return self._is_tight or self._pending > min(CHECKPOINT_BYTES, self.room // 2)
+        return self._disk_is_low or self._logged_bytes > min(CHECKPOINT_BYTES, self.free_bytes // 2)
 
     def wrote(self, entries: Sequence[LogEntry]) -> None:
         """Account for entries that were added to the log."""
         for entry in entries:
-            self._pending += footprint_of(entry)
-        if self._pending > self._free // 4 or self._is_tight:
+            self._logged_bytes += footprint_of(entry)
+        if self._logged_bytes > self._disk_free // 4 or self._disk_is_low:
             self._measure()
 
     def claim_room(self, entry: LogEntry) -> bool:
         """Account for an entry that is about to be applied. Return False if it fits only after a checkpoint."""
-        claimed = self._claimed + footprint_of(entry)
-        if self._claimed and claimed > self._free - self._unmerged + self._directory.reserve // 2:
+        claimed = self._applied_bytes + footprint_of(entry)
+        if (
+            self._applied_bytes
+            and claimed > self._disk_free - self._unmerged_bytes + self._directory.reserve // 2
+        ):
             return False
-        self._claimed = claimed
+        self._applied_bytes = claimed
         return True
 
     def publish(self) -> None:
@@ -132,13 +154,13 @@ class Housekeeping:
             self.republish(self._table.keys_with(values.restored.pop()))
         if tick:
             self._measure()
-            values.expire(self._host.now(), tight=self._is_tight)
+            values.expire(self._host.now(), tight=self._disk_is_low)
         applied = self._table.header.applied.position
-        if (applied > self._checkpointed and self._pending > min(CHECKPOINT_BYTES, self.room)) or (
+        if (applied > self._checkpointed and self._logged_bytes > min(CHECKPOINT_BYTES, self.free_bytes)) or (
             self._was_read and not values.snapshots
         ):
             self.checkpoint(state)
-        elif tick and (self._is_tight or self._host.now() - self._checkpointed_at >= timeouts.CHECKPOINT):
+        elif tick and (self._disk_is_low or self._host.now() - self._checkpointed_at >= timeouts.CHECKPOINT):
             self._checkpointed_at = self._host.now()
             if (
                 applied > self._checkpointed
@@ -161,9 +183,9 @@ class Housekeeping:
         log = self._raft.log
         values = self._retention
         applied = table.header.applied.position
-        rows = rows_within(self.spare, table)
+        rows = rows_within(self.free_bytes_with_reserve, table)
         values.release(table.history.trim(table.header.revision, self._host.wall(), rows))
-        values.limit_readers(self.room)
+        values.limit_readers(self.free_bytes)
         self._machine.sessions.save()
         self._was_read = bool(values.snapshots)
         self._may_shrink = table.checkpoint(is_read=self._was_read, shrink=self._pages_to_give_back())
@@ -171,23 +193,23 @@ class Housekeeping:
         self._checkpointed_at = self._host.now()
         log.compact(self._compactable(applied))
         self._wal.compact(log.base, state, log.stable)
-        self._pending = self._unapplied_footprint()
-        self._claimed = 0
-        self._unmerged = table.journal_size()
+        self._logged_bytes = self._unapplied_footprint()
+        self._applied_bytes = 0
+        self._unmerged_bytes = table.journal_size()
         values.collect()
         self._sync_files()
         self._measure()
-        if not self._is_tight:
+        if not self._disk_is_low:
             self._directory.keep_reserve(True)
 
     @property
-    def _is_tight(self) -> bool:
+    def _disk_is_low(self) -> bool:
         """Whether so little space is free that a removal should free its own at once, at the cost of the history."""
-        return self.room < 2 * history.capacity(self._total)
+        return self.free_bytes < 2 * history.capacity(self._disk_size)
 
     def _measure(self) -> None:
-        self._free, self._total = self._directory.room()
-        if self._table.history.resize(self._total, keep_values=not self._is_tight):
+        self._disk_free, self._disk_size = self._directory.room()
+        if self._table.history.resize(self._disk_size, keep_values=not self._disk_is_low):
             self._may_shrink = True
 
     def _unapplied_footprint(self) -> int:
@@ -198,9 +220,9 @@ class Housekeeping:
 
         A busy table needs its free pages again. Giving one back moves another, which takes room in SQLite's log.
         """
-        if self._table.header.applied.position > self._checkpointed and not self._is_tight:
+        if self._table.header.applied.position > self._checkpointed and not self._disk_is_low:
             return 0
-        return min(_SHRINK_PAGES, max(16, self.spare // (4 * PAGE)))
+        return min(_SHRINK_PAGES, max(16, self.free_bytes_with_reserve // (4 * PAGE)))
 
     def _replicated(self) -> int:
         leader = self._raft.leader
@@ -217,7 +239,7 @@ class Housekeeping:
         allowance = retention.allowance(self._table, moving=True)
         # Even a full disk keeps a few entries, because a snapshot needs room for a second table.
         stalled_bytes = retention.STALLED_BYTES
-        if self._is_tight:
+        if self._disk_is_low:
             stalled_bytes = min(stalled_bytes, self._directory.reserve // 8)
         in_memory = 0
         replaced = 0

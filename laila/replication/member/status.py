@@ -58,7 +58,7 @@ def status_of(member: Member, host: Host) -> dict[str, Any]:
         "lag": 0 if leader is None else max(0, leader.commit - raft.log.last),
         "rows": sum(count for count, _ in header.totals.values()),
         "bytes": header.size,
-        "room": max(0, member.housekeeping.room),
+        "room": max(0, member.housekeeping.free_bytes),
         "repairs": member.directory.repairs,
         "missing": len(member.retention.missing),
         "quarantined": sum(1 for _ in member.directory.quarantine.iterdir()),
@@ -118,7 +118,7 @@ def _is_full_alone(member: Member) -> bool:
 
     If all disks are full, the members stay ready, since reads and removals must still reach them.
     """
-    if member.housekeeping.room > 0:
+    if member.housekeeping.free_bytes > 0:
         return False
     exchange = member.exchange
     if member.raft.leader is None:
