@@ -226,7 +226,7 @@ class Expiry:
     # -- the thread --
 
     def supervise(self) -> None:
-        """Also reclaim what other processes wrote, now and until the pool is closed. A node does this."""
+        """Reclaim the expired entries of all processes, now and until the pool is closed. A node does this."""
         if self._needs_notice:
             with self._changed:
                 self._check_at = self.clock.wall()

@@ -261,7 +261,7 @@ class DockerDriver(Driver):
         return {} if default[-len(argv) :] == argv else {"entrypoint": argv, "command": []}
 
     def _files_volume(self, node: NodeSpec) -> str:
-        """Return the volume with a node's files.
+        """Return the name of the volume with a node's files.
 
         Nodes with the same files share a volume, because filling one takes a container.
         """

@@ -198,9 +198,9 @@ class Duplicate(RequestFault, kind="duplicate"):
             self._error = error
 
     def _wait_for_the_second(self, lead: float) -> str:
-        """Wait for the second request to reach the held call.
+        """Wait until the second request is answered or stops making calls, and say which.
 
-        Other work makes calls too, so it gets only about twice as long as the first request took to get there.
+        Other work makes calls too. So it gets only about twice the `lead` that the first took to reach the held call.
 
         A longer hold would make the server's own timeouts fail the one that waits for a lock.
         """
