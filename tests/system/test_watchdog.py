@@ -36,5 +36,6 @@ SETUPS = {
 
 
 @pytest.mark.parametrize("setup", SETUPS)
+@pytest.mark.real
 def test_it_expires_after_the_last_feeding_and_leaves_nothing_behind(setup: str) -> None:
     subprocess.run([sys.executable, "-c", PROGRAM.format(setup=SETUPS[setup])], check=True, timeout=60)

@@ -116,6 +116,7 @@ def test_gc_removes_a_directory_whose_first_record_was_never_written(
     assert set(lab_home.iterdir()) == {run.path, used, lab_home / "other"}
 
 
+@pytest.mark.real
 def test_a_run_is_abandoned_when_its_controller_is_dead_and_it_was_not_meant_to_stay() -> None:
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:
         controller = ProcessId.of(process.pid)
