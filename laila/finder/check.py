@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from contextlib import closing
+from dataclasses import replace
 
 from laila.errors import LabError
-from laila.finder.campaign import recordings
+from laila.finder.campaign import points, recordings
 from laila.finder.campaign.outcome import Aim, TrialOutcome
 from laila.finder.effects.case import SavedCase
 from laila.finder.effects.judge import verdicts
@@ -14,6 +15,7 @@ from laila.finder.races.experiment import TWICE, Experiment, Impossible
 from laila.finder.suite.learning import Learning
 from laila.finder.suite.trial import verdict_step
 from laila.finder.suite.trials import CommandTrials
+from laila.lab.faults.requests.names import HOLD, mismatch
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.report.result import RunResult
 from laila.lab.run.plan import Plan
@@ -32,6 +34,15 @@ def check_command(learning: Learning, plan: Plan, test: str) -> tuple[RunResult,
         return attempt.result, attempt.outcome
 
 
+def _unknown_name(learning: Learning, spec: FaultSpec) -> str:
+    """Return the names to choose from, if a duplicate names a call that no test makes."""
+    calls = [call for calls in learning.suite.calls.values() for call in calls]
+    link = replace(spec, options={})
+    on_link = {(call.name, call.context) for call in calls if points.concerns(link, call)}
+    at_hold = {(call.name, call.context) for call in calls if call.target == spec.options.get("at")}
+    return mismatch(spec.options, on_link) or mismatch(spec.options, at_hold, HOLD)
+
+
 def _check_race(trials: CommandTrials, spec: FaultSpec, aim: Aim) -> tuple[RunResult, TrialOutcome]:
     trials.lab.manual.validate([spec])
     experiment, schedule = Experiment(RerunStage(trials, spec, aim)), schedule_of(spec)
@@ -40,7 +51,7 @@ def _check_race(trials: CommandTrials, spec: FaultSpec, aim: Aim) -> tuple[RunRe
             experiment.run_alone()
         case = experiment.try_schedule(schedule)
     except Impossible as error:
-        raise LabError(f"{spec} had no effect: {error}") from error
+        raise LabError(f"{spec} had no effect: {_unknown_name(trials.learning, spec) or error}") from error
     results = list(experiment.results.values())
     outcome = TrialOutcome(
         findings=[result.finding for result in results], unjudged=list(experiment.unjudged)

@@ -32,6 +32,8 @@ _EXIT_DURATION = 0.005
 _KUBELET_PROBE = b"\r\nUser-Agent: kube-probe/"
 PORT_PROBE = b"GET / HTTP/1.0\r\nUser-Agent: laila-lab\r\n\r\n"
 """What `faults.probes.connect_probe` sends. It is not the user's traffic."""
+_MAX_NAMES = 300
+"""How many different calls a rule remembers, to explain why it has hit none."""
 _MATCH_WINDOW = 4096
 """How many earlier bytes of a request a pattern can span."""
 TICKET_WAIT = 0.1
@@ -69,6 +71,8 @@ class RequestRule:
     count: int = 1
     seen: int = 0
     """The number of requests on the rule's links."""
+    names: set[tuple[str, str]] = field(default_factory=set)
+    """The name and the context of the requests on the rule's links."""
     encrypted: int = 0
     matched: int = 0
     hits: dict[str, int] = field(default_factory=dict)
@@ -104,6 +108,7 @@ class RequestRule:
     def status(self) -> dict[str, Any]:
         return {
             "seen": self.seen,
+            "names": [] if self.hits else list(self.names),
             "encrypted": self.encrypted,
             "matched": self.matched,
             "hits": self.hits.copy(),
@@ -354,6 +359,8 @@ class Exchanges:
         rules = self._covering_rules()
         for rule in rules:
             rule.seen += 1
+            if call.name and len(rule.names) < _MAX_NAMES:
+                rule.names.add((call.name, call.context))
             rule.encrypted += self._opaque is not None
         if recording := self._rules.recordings.get(self.target):
             recording.began(

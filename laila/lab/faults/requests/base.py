@@ -19,6 +19,7 @@ from laila.lab.drivers.base import ALIVE, Driver, require_state, unsupported_rea
 from laila.lab.drivers.capabilities import Links, Relays
 from laila.lab.drivers.interception import Interception
 from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, Miss, Option, named
+from laila.lab.faults.requests.names import mismatch
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.remote.interference import LONGEST_WAIT, Action
 from laila.system.concurrency import wait_until
@@ -33,6 +34,7 @@ class RuleStatus:
     """The counts of one rule of the proxy. See `remote.exchanges.RequestRule`."""
 
     seen: int = 0
+    names: Sequence[Sequence[str]] = ()
     encrypted: int = 0
     matched: int = 0
     hits: Mapping[str, int] = field(default_factory=dict)
@@ -195,13 +197,18 @@ class RequestFault(Fault):
         return status
 
     def _why_missed(self, status: RuleStatus) -> str:
-        if status.matched >= self.nth:
+        names = mismatch(self.spec.options, status.names)
+        if status.matched >= self.nth and not names:
             return f"{status.matched} were selected, but none had what this fault needs, such as a reply"
         if not status.seen:
             return f"none was sent {self._link}; name the side that opens the connection first"
         text = f"{status.matched} of {status.seen} requests {self._link} were selected"
         if status.encrypted and (self.match or self.call):
             text += f"; the link uses TLS, so give the key in [tls.{self.server}], or select by position= or size="
+        elif self.call and not status.names:
+            text += "; the lab cannot read their protocol, so they have no names; select by match= instead"
+        elif names:
+            text += f"; {names}"
         return text
 
     def traffic(self) -> dict[tuple[str, str], int]:

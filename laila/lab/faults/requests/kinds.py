@@ -19,6 +19,7 @@ from laila.lab.faults.requests.base import (
     RequestFault,
     RuleStatus,
 )
+from laila.lab.faults.requests.names import HOLD, mismatch
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.remote.calls import Termination
 from laila.lab.remote.interference import (
@@ -154,6 +155,7 @@ class Duplicate(RequestFault, kind="duplicate"):
         self._healing = threading.Event()
         self._conductor = threading.Thread(target=self._conduct, name=f"hold at {self.at}", daemon=True)
         self._held = ""
+        self._hold_status = RuleStatus()
         self._error: LailaError | None = None
 
     def _action(self) -> Action:
@@ -188,7 +190,8 @@ class Duplicate(RequestFault, kind="duplicate"):
             began = time.monotonic()
             self._call("proceed")
             self._until(lambda: self._at_hold("status").total or self._poll().stage == COPY_ANSWERED)
-            if held := self._at_hold("status").evidence:
+            self._hold_status = self._at_hold("status")
+            if held := self._hold_status.evidence:
                 self._call("proceed")
                 ending = self._wait_for_the_second(time.monotonic() - began)
                 self._held = f"the first was held at {held.rpartition(':')[0]} {ending}"
@@ -231,10 +234,9 @@ class Duplicate(RequestFault, kind="duplicate"):
             limits = "it must be complete without a reply, and below 4 MiB, or 64 KiB in HTTP/2"
             raise FaultHadNoEffect(f"{self.spec}: {Miss.UNCOPYABLE}: {limits}", Miss.UNCOPYABLE)
         if self.hold and not self._held:
-            raise FaultHadNoEffect(
-                f"{self.spec}: {Miss.NOTHING_TO_HOLD}: {self.at} got no {self.hold} meanwhile",
-                Miss.NOTHING_TO_HOLD,
-            )
+            names = mismatch(self.spec.options, self._hold_status.names, HOLD)
+            text = f"{self.spec}: {Miss.NOTHING_TO_HOLD}: {self.at} got no {self.hold} meanwhile"
+            raise FaultHadNoEffect(f"{text}; {names}" if names else text, Miss.NOTHING_TO_HOLD)
         return "; ".join(filter(None, (proof, self._held)))
 
     def heal(self) -> None:
