@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import os
-import signal
-import subprocess
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
-from laila.errors import BadConfig, LabError
+from laila.errors import LabError
 from laila.finder.campaign.agenda import Agenda, file_name
 from laila.finder.campaign.coverage import Coverage
 from laila.finder.campaign.failures import Failures
@@ -19,6 +17,7 @@ from laila.finder.campaign.harness import Ledger, Observation
 from laila.finder.campaign.options import CampaignOptions, Scope
 from laila.finder.campaign.report import CampaignReport
 from laila.finder.command import docker_shim
+from laila.finder.command.process import CommandProcess
 from laila.finder.command.program import error_in, install_hooks
 from laila.finder.races.in_process.agents import private_directory
 from laila.finder.races.in_process.search import InProcessSearch
@@ -32,8 +31,6 @@ from laila.lab.run.signals import Interrupted, uninterruptible
 
 NAME = "in-process"
 _STEPS = {"races": "race the writing requests", "tests": "the tests", "covered": "coverage"}
-_TEARDOWN = 10.0
-"""Seconds that an interrupted runner gets to remove its test database."""
 
 
 class StandaloneSearch:
@@ -121,28 +118,14 @@ class StandaloneSearch:
         return self._search.tally.summary
 
     def _run_command(self, environment: Mapping[str, str]) -> int:
-        try:
-            with self._log.open("wb") as log:
-                process = subprocess.Popen(
-                    self._argv,
-                    env=environment,
-                    stdin=subprocess.DEVNULL,
-                    stdout=log,
-                    stderr=log,
-                    process_group=0,
-                )
-        except OSError as error:
-            raise BadConfig(f"cannot run {self._argv[0]}: {error.strerror}") from error
-        try:
-            return process.wait()
-        except KeyboardInterrupt:
-            with uninterruptible():
-                self._search.stop()
-                for number in (signal.SIGINT, signal.SIGKILL):
-                    with suppress(ProcessLookupError, subprocess.TimeoutExpired):
-                        os.killpg(process.pid, number)
-                        process.wait(_TEARDOWN)
-            raise
+        with closing(CommandProcess(self._argv, environment, self._log)) as process:
+            try:
+                return process.wait()
+            except KeyboardInterrupt:
+                with uninterruptible():
+                    self._search.stop()
+                    process.interrupt()
+                raise
 
     def _require_passed(self) -> str:
         if self._code:

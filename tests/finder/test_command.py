@@ -26,6 +26,7 @@ from laila.finder.recheck import recheck_recordings
 from laila.lab.drivers import run_registry
 from laila.lab.drivers.compose.file import detach_resources
 from laila.lab.faults.schedule import format_schedule
+from laila.system.concurrency import wait_until
 from laila.testing.topologies import load
 from tests.support.compose_projects import ROOT, need_engine
 from tests.support.effort import amount
@@ -249,6 +250,36 @@ def test_a_pull_request_tries_only_what_has_changed(campaign: Campaign, tmp_path
 def test_a_check_replays_a_fault(monkeypatch: pytest.MonkeyPatch, bug: str, code: int) -> None:
     monkeypatch.setenv("BUG", bug)
     assert main(["lab", "check", "compose.yaml", "--faults", LOSS, "--settle", "0.1", "--", *SCRIPT]) == code
+
+
+@pytest.mark.container
+@pytest.mark.thorough
+@pytest.mark.usefixtures("project")
+@pytest.mark.parametrize("fault", ["fail-request:call", "duplicate:call", "duplicate:of"])
+def test_a_check_lists_the_names_if_none_matches(capsys: pytest.CaptureFixture[str], fault: str) -> None:
+    assert (
+        main(["lab", "check", "compose.yaml", "--faults", f"{fault}=POST_/sign@test/api", "--", *SCRIPT]) == 2
+    )
+    assert "= are POST_/sign/*" in " ".join(" ".join(capsys.readouterr()).split())
+
+
+@pytest.mark.container
+@pytest.mark.thorough
+@pytest.mark.usefixtures("project")
+@pytest.mark.parametrize("way", ["env", "docker compose run tests", "docker compose exec api"])
+def test_the_tests_end_with_a_killed_lab(way: str) -> None:
+    seconds = f"300.{secrets.randbelow(10**9)}"
+
+    def is_running() -> bool:
+        return subprocess.run(["pgrep", "-fx", f"sleep {seconds}"], capture_output=True).returncode == 0
+
+    command = "lab", "races", "compose.yaml", "--", *way.split(), "sleep", seconds
+    with subprocess.Popen([sys.executable, "-m", "laila.cli.main", *command]) as lab:
+        has_started = wait_until(is_running, 120, interval=0.2)
+        lab.kill()
+    assert has_started
+    assert wait_until(lambda: not is_running(), 120, interval=0.2)
+    assert wait_until(lambda: all(run.controller.pid != lab.pid for run in run_registry.runs()), 120)
 
 
 @pytest.mark.container

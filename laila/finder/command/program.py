@@ -7,23 +7,23 @@ import json
 import os
 import shlex
 import shutil
-import signal
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Collection, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from laila.errors import BadConfig, LabError
+from laila.errors import LabError
 from laila.finder.command import docker_shim
+from laila.finder.command.process import CommandProcess
 from laila.finder.effects.recording import CommandRun, Window
 from laila.lab.drivers.compose.commands import CommandAccess
 from laila.lab.drivers.error_lines import error_lines
 from laila.lab.remote import supervisor
 from laila.lab.remote.protocols import writes
+from laila.lab.run import persistent_labs
 from laila.lab.run.lab import LabController
 
 Event = dict[str, Any]
@@ -159,24 +159,15 @@ class RunningCommand:
         self._trespass = self._entered = ""
         self._unread = b""
         with ExitStack() as stack:
+            # Tests in a container outlive the client that has started them, so a lab that dies removes its run.
+            stack.callback(persistent_labs.start_watchdog(launcher.lab.run_id).close)
             stack.callback(shutil.rmtree, directory, ignore_errors=True)
             stack.callback(self._remove_containers)
             stack.enter_context(launcher.access.guarding(self._stop_trespass))
             self._events = stack.enter_context((directory / "events").open("rb", buffering=0))
             self._orders = stack.enter_context((directory / "orders").open("ab", buffering=0))
             self.start = time.time()
-            try:
-                with output.open("wb") as file:
-                    self._process = subprocess.Popen(
-                        argv,
-                        env=environment,
-                        stdin=subprocess.DEVNULL,
-                        stdout=file,
-                        stderr=file,
-                        start_new_session=True,
-                    )
-            except OSError as error:
-                raise BadConfig(f"cannot run {argv[0]}: {error.strerror}") from error
+            self._process = stack.enter_context(closing(CommandProcess(argv, environment, output)))
             self._cleanup = stack.pop_all()
 
     @property
@@ -196,7 +187,7 @@ class RunningCommand:
             has_ended = self.has_ended
             self._read_events()
             if self._trespass:
-                self._kill()
+                self._process.kill()
                 raise Trespass(f"the command was stopped, because {self._trespass}")
             while kinds and self._taken < len(self.events):
                 self._taken += 1
@@ -231,18 +222,13 @@ class RunningCommand:
 
     def close(self) -> None:
         with self._cleanup:
-            self._kill()
-            self._process.wait()
-
-    def _kill(self) -> None:
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(self._process.pid, signal.SIGKILL)
+            self._process.kill()
 
     def _stop_trespass(self, reason: str) -> None:
         """Called in another thread, as soon as the engine tells of it."""
         self._trespass = self._trespass or reason
         with suppress(AttributeError):  # it has not started yet
-            self._kill()
+            self._process.kill()
 
     def _remove_containers(self) -> None:
         if self._launcher.uses_containers:

@@ -1,0 +1,52 @@
+"""The user's command ends with the lab, however that ends."""
+
+import os
+import select
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+
+import pytest
+
+from laila.lab.remote import proc, supervisor
+from laila.system.concurrency import wait_until
+
+pytestmark = [pytest.mark.real, pytest.mark.linux]
+RUNNER = """
+import os, subprocess
+worker = subprocess.Popen(["sleep", "300"])
+detached = subprocess.Popen(["sleep", "300"], start_new_session=True)
+keeper = subprocess.Popen(["sleep", "300"], start_new_session=True, env={"LAILA_LAB_KEEPER": "{}"})
+with open("pids", "w") as pipe:
+    print(keeper.pid, os.getpid(), worker.pid, detached.pid, file=pipe)
+worker.wait()
+"""
+
+
+def has_watchdog(lab):
+    return any(b"laila-watchdog" in proc.read(pid, "cmdline") for pid in supervisor.family_of(lab))
+
+
+def has_ended(process, seconds):
+    return bool(select.select([process], [], [], seconds)[0])
+
+
+@pytest.mark.parametrize("name", ["SIGKILL", "SIGTERM", "SIGHUP"])
+@pytest.mark.parametrize("send", [os.killpg, os.kill])
+@pytest.mark.thorough(but=["killpg-SIGKILL"])
+def test_only_a_keeper_outlives_the_lab(tmp_path, send, name):
+    os.mkfifo(tmp_path / "pids")
+    command = sys.executable, "-m", "laila.cli.main", "lab", "races", "--", sys.executable, "-Sc", RUNNER
+    with subprocess.Popen(command, cwd=tmp_path, start_new_session=True) as lab:
+        keeper, *tests = (os.pidfd_open(int(pid)) for pid in (tmp_path / "pids").read_text().split())
+        try:
+            assert wait_until(lambda: has_watchdog(lab.pid), 30), "it starts just after the command"
+            send(lab.pid, signal.Signals[name])
+            assert all(has_ended(process, 30) for process in tests)
+            assert not has_ended(keeper, 0.1)
+        finally:
+            for process in (keeper, *tests):
+                with suppress(ProcessLookupError):
+                    signal.pidfd_send_signal(process, signal.SIGKILL)
+                os.close(process)
