@@ -12,6 +12,7 @@ import socketserver
 import subprocess
 import threading
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from tests.locks.servers import PASSWORD, WAIT_TIMEOUT, DurablePostgresServer, PostgresServer
@@ -41,8 +42,11 @@ class PgBouncer(PostgresServer):
     package = "pgbouncer"
     crash = signal.SIGKILL
 
-    def __init__(self, server: PostgresServer, **settings: str | int) -> None:
+    def __init__(
+        self, server: PostgresServer, databases: Sequence[str] = ("*",), **settings: str | int
+    ) -> None:
         super().__init__()
+        self.databases = databases
         self.server, self.settings = server, settings
 
     @classmethod
@@ -57,7 +61,9 @@ class PgBouncer(PostgresServer):
         }  # fmt: skip
         (self.folder / "users").write_text(f'"laila" "{PASSWORD}"\n')
         (self.folder / "pgbouncer.ini").write_text(
-            f"[databases]\n* = host=127.0.0.1 port={self.server.port}\n[pgbouncer]\n"
+            "[databases]\n"
+            + "".join(f"{name} = host=127.0.0.1 port={self.server.port}\n" for name in self.databases)
+            + "[pgbouncer]\n"
             + "".join(f"{name} = {value}\n" for name, value in settings.items())
         )
 

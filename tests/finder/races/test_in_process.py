@@ -27,6 +27,7 @@ from laila.finder.recheck import recheck_recordings
 from laila.system.concurrency import wait_until
 from tests.finder.databases.applications import KINDS
 from tests.locks.servers import RedisServer, started
+from tests.pools.proxies import PgBouncer
 from tests.support.compose_projects import ROOT, need_engine
 from tests.support.ports import free_port
 
@@ -327,7 +328,8 @@ def test_supertest(use, races, node_modules, counters, monkeypatch, runner, sche
     assert point["read"]["text"].startswith("find:")
     assert result["reasons"] == {
         "POST /file/*": f"it changes the file {Path('file').resolve()}",
-        "POST /redis/*": f"it connects to localhost:{os.environ['REDIS_PORT']}",
+        "POST /redis/*": f"it connects to localhost:{os.environ['REDIS_PORT']} "
+        "(in the tests, mock that client, or use ioredis-mock in place of ioredis)",
     }
     assert (counters(), Path("file").read_text()) == ({"redis": 1}, "x")
     if fixed:
@@ -423,17 +425,56 @@ def test_a_copy_reaches_nothing_but_its_shadow(use, races, counters, monkeypatch
     ]
     rows = "SELECT points FROM members UNION ALL SELECT count(*) FROM direct"
     assert database.execute(rows, dbname=database.name) == [13, 1]
-    to_redis = f"it connects to 127.0.0.1:{os.environ['REDIS_PORT']}"
+    to_port = "it connects to 127.0.0.1:{} (in the tests, mock that client, or use fakeredis in place of redis)".format
+    to_redis = to_port(os.environ["REDIS_PORT"])
     assert "a mock has no answer left" in result["reasons"].pop("POST /mock")
     assert result["reasons"] == {
         **dict.fromkeys(["POST /redis", "POST /open-socket", "POST /c-socket"], to_redis),
-        "POST /libpq": f"it connects to 127.0.0.1:{database.server.port}",
-        "POST /mail": f"it connects to 127.0.0.1:{smtp.port}",
+        "POST /libpq": to_port(database.server.port),
+        "POST /mail": to_port(smtp.port),
         "POST /program": "it starts another process",
         "POST /file": "it changes the file file",
         "POST /memory": "its copy is answered with 410 instead of 200",
     }
     assert "4 routes raced, 9 not tried, 1 never written by any test" in result["sentence"]
+
+
+def test_copies_have_a_cache_of_their_own(use, races, counters):
+    use("sqlite3")
+    result = races("--", *UNITTEST, "cache_tests")
+    assert result["routes"]["raced"] == ["POST /add", "POST /flask", "POST /lock", "POST /session"]
+    reported = str([(finding["headline"], finding["other_requests"]) for finding in result["failures"]])
+    assert [name for name in result["routes"]["raced"] if name in reported] == [
+        "POST /flask",
+        "POST /session",
+    ]
+    assert "in two processes" not in str(result["remarks"]), "a lock in Redis holds between processes too"
+    assert counters() == dict.fromkeys([":1:visits", ":1:scored", "flask_cache_visits", "direct"], 1)
+
+
+@pytest.mark.thorough
+def test_the_advice_for_a_direct_client_of_redis_works(use, races, counters):
+    use("sqlite3")
+    command = "--", *UNITTEST, "cache_tests.Club.test_direct"
+    option = '"CONNECTION_POOL_KWARGS": {"connection_class": fakeredis.FakeConnection}'
+    assert f"add {option} to the OPTIONS in CACHES" in races(*command)["reasons"]["POST /direct"]
+    edit("cache_tests.py", '"OPTIONS": {}', f'"OPTIONS": {{{option}}}')
+    edit("cache_tests.py", "import plain", "import fakeredis, plain")
+    assert races(*command)["code"] == 1
+
+
+@pytest.mark.parametrize("mode", ["session", "transaction"])
+@pytest.mark.parametrize("served", ["*", "postgres"], ids=["all", "named"])
+@pytest.mark.thorough(but=["all-transaction"])
+def test_behind_pgbouncer_the_race_is_found_or_one_line_says_what_to_change(
+    use, races, monkeypatch, served, mode
+):
+    database = use("psycopg2")
+    with closing(started(PgBouncer, database.server, [database.name, served], pool_mode=mode)) as pooler:
+        monkeypatch.setenv("DATABASE_URL", f"psycopg2://laila@127.0.0.1:{pooler.port}/{database.name}")
+        result = races("--", *PLAIN)
+    advice = result["sentence"].count("PgBouncer, give them the host and port of the database server")
+    assert (result["code"], advice) == ((1, 0) if (served, mode) == ("*", "session") else (2, 1))
 
 
 def test_requests_of_several_threads_on_one_connection_keep_their_writes(use, races, monkeypatch):
@@ -559,7 +600,7 @@ def test_the_shadow_is_removed(use, races, request, driver, ending):
             assert wait_until(lambda: not processes_with(mark), 60)
         elif ending == "kill the lab":
             lab.kill()
-            assert wait_until(lambda: not database.shadows(), 60)
+            assert wait_until(lambda: not database.shadows() and not processes_with(mark), 60)
         else:
             races("--", *PLAIN)
             kill_all(mark)

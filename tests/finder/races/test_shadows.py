@@ -85,6 +85,9 @@ class Keeper:
     def query(self, database, statements):
         return query(self._connect(database), statements)
 
+    def query_once(self, database, statements):
+        return query(self._connect.__wrapped__(database), statements)
+
     def at_exit(self, database, statements):
         """The whole server is removed."""
 

@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
 ON_ENTRY: list[Callable[[], None]] = []
 """The adapters' functions that lead their libraries to the shadow."""
+CACHED: tracing.CacheEntries = {}
+"""The cache that the two workers share; see `adapters.shared_caches`."""
 _MYSQL_DRIVERS = {"pymysql.connections", "MySQLdb.connections", "aiomysql.connection"}
 _LEAVES_SHADOW = "one of its statements would reach beyond the temporary database"
 _JOIN_TIMEOUT, _JOIN_INTERVAL = 5.0, 0.05
@@ -47,6 +49,7 @@ class Worker(tracing.Trace):
         cleanup: Runs at the end of the current request.
         on_success: The functions to call before that, unless its response is an error.
         status: The status of its response; 0 until it has one.
+        has_met_cache_lock: Whether the current request has had to wait for a lock in the cache.
         threads: Those that the application's own code has started. They count as part of the request.
     """
 
@@ -55,6 +58,7 @@ class Worker(tracing.Trace):
         self.cleanup, self.status = ExitStack(), 0
         self.on_success: list[Callable[[], object]] = []
         self.threads: list[Thread] = []
+        self.has_met_cache_lock = False
         self._requests: SimpleQueue[tracing.Request] = SimpleQueue()
         self._has_stopped, self._may_go_on = Event(), Event()
         self._state, self._pauses = "done", False
@@ -114,6 +118,7 @@ class Worker(tracing.Trace):
     def send(self, request: tracing.Request, pauses: bool) -> None:
         self.statements, self.status, self._response = [], 0, {"start": tracing.now()}
         self.on_success, self.threads = [], []
+        self.has_met_cache_lock = False
         self.resume(pauses)
         self._requests.put(request)
 
@@ -133,6 +138,7 @@ class Worker(tracing.Trace):
             "state": state,
             "statements": len(self.statements),
             "waited": waited,
+            "has_met_cache_lock": self.has_met_cache_lock,
             "obstacles": guard.obstacles(),
         }
         if state != "running":
@@ -234,6 +240,11 @@ class _Copy:
 
     def reset(self, request: int) -> None:
         self._requests[request].restore()
+        CACHED.clear()
+        # The later request of a pair may use further keys, such as another user's session.
+        for number in sorted(self._requests, reverse=True):
+            if number >= request:
+                CACHED.update(self._requests[number].cached)
 
     def send(self, worker: int, request: int, pauses: bool) -> None:
         self._workers[worker].send(self._requests[request], pauses)

@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from . import kernel, processes, tracing
+from . import kernel, processes, sources, tracing
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -42,6 +42,8 @@ _FILE_CHANGES = {
 """For each audit event, the positions of each path and of its `dir_fd` (Python's "Audit events table")."""
 _WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _LOCAL_HOST = re.compile(r"localhost|[\d.]*|.*:.*")
+_MOCK = "mock that client, or use fakeredis in place of redis"
+_FAKE_CONNECTION = '"CONNECTION_POOL_KWARGS": {"connection_class": fakeredis.FakeConnection}'
 _obstacles: dict[str, None] = {}
 _is_permitted = ContextVar("laila_lab_is_permitted", default=False)
 _gate: kernel.Gate
@@ -95,7 +97,19 @@ def _connects_to(address: Any) -> str:
     shown = (
         ":".join(map(str, filter(None, address[:2]))) if isinstance(address, tuple) else os.fsdecode(address)
     )
-    return f"it connects to {shown}"
+    return f"it connects to {shown} (in the tests, {_remedy_for_caller()})"
+
+
+def _remedy_for_caller() -> str:
+    """Say how the tests can do without the connection that this thread is opening."""
+    frames = [frame for frame, _ in sources.current_frames()]
+    packages = {str(frame.f_globals.get("__name__")).partition(".")[0] for frame in frames}
+    if "redis" in packages and "django_redis" in sys.modules:
+        return f"{_MOCK}; for django-redis, add {_FAKE_CONNECTION} to the OPTIONS in CACHES"
+    django = sys.modules.get("django.core.cache")
+    if django and any(issubclass(type(frame.f_locals.get("self")), django.BaseCache) for frame in frames):
+        return 'set the BACKEND in CACHES to "django.core.cache.backends.locmem.LocMemCache"'
+    return _MOCK
 
 
 class _Auditor:

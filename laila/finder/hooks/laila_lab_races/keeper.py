@@ -26,6 +26,13 @@ class _Keeper:
             self._connections[database] = self._database.connect(database)
         return tracing.query(self._connections[database][0], statements)
 
+    def query_once(self, database: str, statements: Sequence[str]) -> Any:
+        execute, close = self._database.connect(database)
+        try:
+            return tracing.query(execute, statements)
+        finally:
+            close()
+
     def at_exit(self, database: str, statements: Sequence[str]) -> None:
         self._removal = database, statements
 
@@ -43,7 +50,7 @@ def serve(database: tracing.Database, shadow: str, directory: str) -> None:
     keeper = _Keeper(database)
     try:
         lab = link.Link("keeper", shadow=shadow, directory=directory)
-        lab.serve({name: getattr(keeper, name) for name in ("query", "at_exit", "remove")})
+        lab.serve({name: getattr(keeper, name) for name in ("query", "query_once", "at_exit", "remove")})
     finally:
         shutil.rmtree(directory, ignore_errors=True)
         keeper.remove()

@@ -111,6 +111,7 @@ def observing(describe: Callable[[], tracing.Request]) -> Iterator[Observation]:
     with link.reporting_errors("copy a request"):
         request = describe()
         request.restore = caches.save()
+        request.cached = observation.cached
     if request is None:
         yield observation
         return

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     Execute = Callable[[str], Sequence[Sequence[Any]]]
+    CacheEntries = dict[tuple[str, str], bytes | None]
+    """Pickled values by the location of their cache and their key. None stands for a miss."""
 
 POSTGRES, MYSQL, SQLITE, SMTP = "PostgreSQL", "MySQL", "SQLite", "SMTP"
 PROTOCOLS = {"postgresql": POSTGRES, "mysql": MYSQL, "mariadb": MYSQL, "sqlite": SQLITE}
@@ -82,6 +84,7 @@ class Request:
         route: Returns its path with `*` for each parameter. It is called after the request.
         routes: Lists the method and the route of everything that the application serves; "" stands for any method.
         restore: Resets the in-memory caches to their state before the request.
+        cached: The entries of shared caches that it has used, as they were before.
     """
 
     method: str
@@ -91,6 +94,7 @@ class Request:
     route: Callable[[], str]
     routes: Callable[[], Iterable[tuple[str, str]]]
     restore: Callable[[], None] = lambda: None
+    cached: CacheEntries = field(default_factory=dict)
 
 
 @dataclass
@@ -121,6 +125,7 @@ class Trace:
 
     def __init__(self) -> None:
         self.statements: list[Statement] = []
+        self.cached: CacheEntries = {}
 
     def before_write(self, database: Database, execute: Execute) -> None:
         """Called with the connection that is about to write."""

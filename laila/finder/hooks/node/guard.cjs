@@ -52,6 +52,9 @@ const refusal = (exports.refusal = function (reason) {
   return Object.assign(new Error(`laila lab has stopped a copy of the tests, because ${reason}`), {code: "EACCES"});
 });
 
+const connectsTo = (exports.connectsTo = (address) =>
+  `it connects to ${address} (in the tests, mock that client, or use ioredis-mock in place of ioredis)`);
+
 // Allows the connections and the programs that a function starts synchronously.
 const permitting = (exports.permitting = function (start) {
   const before = isPermitted;
@@ -112,7 +115,7 @@ function guardSockets() {
       return this;
     }
     if (!isPermitted && !isOwn(address)) {
-      const error = refusal(`it connects to ${address}`);
+      const error = refusal(connectsTo(address));
       this.connecting = true;
       nextTick(() => this.destroy(error));
       return this;

@@ -38,6 +38,10 @@ const commands = {
     for (const statement of statements) results.push(await connections.get(database).execute(statement));
     return results;
   },
+  async query_once({database, statements}) {
+    const {execute, close} = await connect(database);
+    return Promise.all(statements.map(execute)).finally(close);
+  },
   at_exit(message) {
     removal = message;
   },

@@ -7,7 +7,7 @@ const path = require("path");
 const {inspect} = require("util");
 const {Link, now, sleep, sqlstateOf, tell, unguardedSocket, wrap} = require("./common.cjs");
 const firstRun = require("./first-run.cjs");
-const {current} = require("./guard.cjs");
+const {connectsTo, current} = require("./guard.cjs");
 const {routeOf, routesOf} = require("./routes.cjs");
 const sources = require("./sources.cjs");
 
@@ -110,7 +110,7 @@ class Observation extends Trace {
     usualRequests ??= firstRun.records();
     const alike = usualRequests.filter((other) => other.method === method && other.route === route);
     const [server] = alike.flatMap(({servers}) => servers);
-    return this.obstacles[0] || (server ? `it connects to ${server}` : "");
+    return this.obstacles[0] || (server ? connectsTo(server) : "");
   }
 
   async report(server, request, route, status) {

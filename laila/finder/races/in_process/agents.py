@@ -88,6 +88,9 @@ class KeeperLink:
     def query(self, database: str, statements: Sequence[str]) -> list[list[Row]]:
         return self.link.query(statements, database=database)
 
+    def query_once(self, database: str, statements: Sequence[str]) -> list[list[Row]]:
+        return self.link.call("query_once", list[list[Row]], database=database, statements=statements)
+
     def at_exit(self, database: str, statements: Sequence[str]) -> None:
         self.link.call("at_exit", object, database=database, statements=statements)
 

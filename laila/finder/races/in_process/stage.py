@@ -151,6 +151,8 @@ class CopyStage:
         began = progressed = time.monotonic()
         seen = 0
         while (progress := self._poll(1, _POLL_INTERVAL)).state != "done":
+            if progress.has_met_cache_lock:
+                return None
             if progress.statements > seen:
                 seen, progressed = progress.statements, time.monotonic()
             has_waiter = self._shadow.has_waiter() if progress.waited > _POLL_INTERVAL / 4 else False

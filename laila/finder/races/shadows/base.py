@@ -100,12 +100,14 @@ class Dialect(abc.ABC):
     Attributes:
         name_query: Returns the name of the current database.
         waiter_query: Returns a row if a session in it waits for a lock; empty if the server cannot say so promptly.
+        session_query: Returns an id of the server's session; empty if no pooler shares those between clients.
         session: Prepares the lab's connection to a shadow.
         maintenance: The database from which others are created; empty if a database is a file.
     """
 
     name_query: str
     waiter_query = ""
+    session_query = ""
     session: Sequence[str] = ()
     maintenance = ""
 

@@ -51,6 +51,7 @@ class PostgresDialect(Dialect):
     waiter_query = (
         "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
     )
+    session_query = "SELECT pg_backend_pid()"
     session = (
         _configure(is_local=False),
         "SET check_function_bodies = off",

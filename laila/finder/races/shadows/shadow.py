@@ -28,6 +28,10 @@ DIALECTS: Mapping[str, type[Dialect]] = {
 }
 _NAME = re.compile(PREFIX + "[0-9a-f]{16}")
 _INSUFFICIENT_PRIVILEGE = "42501"
+_BYPASS_POOLER = (
+    "If the tests connect through a pooler such as PgBouncer, "
+    "give them the host and port of the database server itself"
+)
 Values = Mapping[str, Any]
 
 
@@ -37,6 +41,9 @@ class Keeper(typing.Protocol):
     directory: str
 
     def query(self, database: str, statements: Sequence[str]) -> list[list[Row]]: ...
+
+    def query_once(self, database: str, statements: Sequence[str]) -> list[list[Row]]:
+        """Run statements on a further connection, and close it."""
 
     def at_exit(self, database: str, statements: Sequence[str]) -> None:
         """Set the statements that it runs at its end, even if the lab is killed."""
@@ -124,8 +131,23 @@ class Shadow:
 
     def _require_connection_to(self, database: str) -> None:
         """A custom connection function or a pooler may lead to the test's own database, whatever the name."""
-        if self.keeper.query(database, [self.dialect.name_query]) != [[(database,)]]:
-            raise LabError("the connection settings do not let the lab choose the database")
+        try:
+            reached = self.keeper.query(database, [self.dialect.name_query])
+        except QueryError as error:
+            reason = _NAME.sub(f"{PREFIX}*", str(error))  # so that all attempts give one message
+            raise LabError(f"it cannot connect ({reason}). {_BYPASS_POOLER}") from error
+        if reached != [[(database,)]]:
+            raise LabError(
+                f"the connection settings do not let the lab choose the database. {_BYPASS_POOLER}"
+            )
+        if self.dialect.session_query and self._shares_sessions(database):
+            raise LabError(f"its connections share their sessions on the server. {_BYPASS_POOLER}")
+
+    def _shares_sessions(self, database: str) -> bool:
+        """A pooler in transaction mode would pass the lab's settings, such as disabled triggers, on to the copies."""
+        query = self.dialect.session_query
+        first, second = self.keeper.query(database, [query, query])
+        return first != second or [second] == self.keeper.query_once(database, [query])
 
     def _create_database(self, schema: Schema) -> None:
         dialect, query = self.dialect, partial(self.keeper.query, self.dialect.maintenance)
