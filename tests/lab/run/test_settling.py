@@ -13,6 +13,7 @@ import pytest
 
 from laila.cli import lab as cli
 from laila.cli.lab import check
+from laila.cli.lab.arguments import CheckArguments
 from laila.cli.main import Parser
 from laila.errors import BadConfig
 from laila.lab import workloads
@@ -126,10 +127,10 @@ def test_the_option_overrides_the_environment_and_the_default(monkeypatch: pytes
     assert Plan().settling_time == 12
     parser = Parser(prog="laila")
     cli.GROUP(parser.add_subparsers())
-    options = parser.parse_args(["lab", "check", "--settle", "0"])
-    assert check._trial(options) == Plan(settle=0)
+    arguments = CheckArguments.of(parser.parse_args(["lab", "check", "--settle", "0"]))
+    assert check._trial(arguments) == Plan(settle=0)
     assert Plan(settle=0).settling_time == 0
-    assert "--settle 0" in check._command(options, "check", "process", 1)
+    assert "--settle 0" in arguments.command_line()
 
 
 def test_an_invalid_settling_time_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

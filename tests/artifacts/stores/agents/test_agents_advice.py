@@ -37,6 +37,8 @@ from tests.artifacts.stores.agents.support import Nodes, flip, ids, seed_class
 from tests.support.clock import ManualClock
 from tests.support.system_calls import Stopped, failing
 
+pytestmark = pytest.mark.real  # agents start a keeper process
+
 Make = Callable[..., DistributedAgent]
 
 

@@ -33,6 +33,8 @@ from tests.support.clock import ManualClock
 from tests.support.effort import THOROUGH
 from tests.support.system_calls import Stopped
 
+pytestmark = pytest.mark.real  # agents start a keeper process
+
 Make = Callable[..., DistributedAgent]
 STOPS = {"link", "replace", "rename", "unlink", "fsync"} if THOROUGH else {"link", "replace"}
 """The system calls before which an agent is paused."""

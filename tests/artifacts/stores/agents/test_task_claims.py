@@ -29,6 +29,8 @@ from tests.artifacts.stores.agents.support import WAIT_TIMEOUT, flip, ids, seed_
 from tests.support.clock import ManualClock
 from tests.support.forked import Forked
 
+pytestmark = pytest.mark.real  # agents start a keeper process
+
 Make = Callable[..., DistributedAgent]
 Start = Callable[[str, str], Forked]
 
