@@ -11,7 +11,7 @@ from laila.finder.campaign.outcome import Aim, TrialOutcome
 from laila.finder.effects.case import SavedCase
 from laila.finder.effects.judge import verdicts
 from laila.finder.races.end_to_end.rerun import DUPLICATE, RerunStage, schedule_of
-from laila.finder.races.experiment import TWICE, Experiment, Impossible
+from laila.finder.races.experiment import TWICE, Experiment, Impossible, Unfaithful
 from laila.finder.suite.learning import Learning
 from laila.finder.suite.trial import verdict_step
 from laila.finder.suite.trials import CommandTrials
@@ -50,7 +50,7 @@ def _check_race(trials: CommandTrials, spec: FaultSpec, aim: Aim) -> tuple[RunRe
         if schedule.order == TWICE:
             experiment.run_alone()
         case = experiment.try_schedule(schedule)
-    except Impossible as error:
+    except (Impossible, Unfaithful) as error:
         raise LabError(f"{spec} had no effect: {_unknown_name(trials.learning, spec) or error}") from error
     results = list(experiment.results.values())
     outcome = TrialOutcome(

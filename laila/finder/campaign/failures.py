@@ -87,7 +87,7 @@ class Failures:
     ) -> None:
         self._only_damage = only_damage
         self._known = known
-        self._owners = _owners(topology) if topology else {}
+        self._owners = services_of(topology) if topology else {}
         self._by_cause: dict[tuple[str, str, str], Failure] = {}
         self._matched: set[str] = set()
         self._suspected: dict[Key, Failure] = {}
@@ -204,7 +204,7 @@ class Failures:
         return [pattern for pattern in self._known if pattern not in self._matched]
 
 
-def _owners(topology: Topology) -> dict[str, str]:
+def services_of(topology: Topology) -> dict[str, str]:
     """Map each node to a name that it shares with its replicas."""
     source = topology.source
     services = {}

@@ -198,5 +198,7 @@ def _mistake(trial: Handling, symptom: Symptom, write: Call, read: Call | None) 
     if trial.has_revived(write.subject):
         return Mistake.REVIVED_ROW
     is_checked = read is not None and write.subject in read.tables and (read.empty or not deletes)
+    if symptom is Symptom.VALUE and write.verb == Operation.INSERT and is_checked:
+        return Mistake.DUPLICATE_VALUE
     is_duplicate = symptom is Symptom.MORE and write.verb == Operation.INSERT and is_checked
     return Mistake.DUPLICATE_ROW if is_duplicate else Mistake.STALE_DECISION

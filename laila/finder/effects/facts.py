@@ -179,6 +179,7 @@ class Facts:
         is_read_by_request: Whether the requests of a race read the table.
         is_referenced: Whether they have written the id of its row to another table.
         is_as_if_once: Whether two copies of a request have left what one of them leaves.
+        is_duplicate: Whether two rows have got the same value in the column.
         accumulates: Whether the column grows or shrinks steadily with each request.
         varies: Whether the column gets other values in every run.
         is_background: Whether the effect has also come while no request was in progress.
@@ -197,6 +198,7 @@ class Facts:
     is_read_by_request: bool = True
     is_referenced: bool = True
     is_as_if_once: bool = False
+    is_duplicate: bool = False
     accumulates: bool = False
     varies: bool = False
     is_background: bool = False

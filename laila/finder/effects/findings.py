@@ -98,6 +98,7 @@ class Mistake(enum.Enum):
     """The kinds of race, as far as they have different remedies."""
 
     DUPLICATE_ROW = enum.auto()
+    DUPLICATE_VALUE = enum.auto()
     UNHANDLED_CONFLICT = enum.auto()
     LOST_UPDATE = enum.auto()
     REVIVED_ROW = enum.auto()

@@ -33,7 +33,9 @@ class Handling:
         self.calls = [
             call
             for call in recording.calls
-            if self._start <= call.start <= self._end and recording.roots.get(call) is not call
+            if self._start <= call.start <= self._end
+            and recording.roots.get(call) is not call
+            and call not in self.requests
         ]
 
     def name(self, call: Call) -> str:
@@ -57,7 +59,7 @@ class Handling:
             effect
             for effect in effects
             if self._start <= effect.time <= self._end
-            and (effect.call is None or effect.call is not effect.root)
+            and (effect.call is None or effect.call not in (effect.root, *self.requests))
         ]
 
     @property

@@ -73,6 +73,7 @@ def _divided(handling: Handling) -> list[list[Call]]:
             is_impossible = not request.start <= call.start <= request.end or bool(
                 last and last.end > call.start
             )
+            is_impossible |= not forwarded and call.source != request.target
             is_continued = bool(last and last.connection == call.connection)
             is_bound = bool(last and last.uncommitted and last.link == call.link)
             is_elsewhere = is_bound and not is_continued

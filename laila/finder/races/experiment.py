@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Protocol
@@ -12,7 +12,9 @@ from laila.finder.effects.findings import UNREPEATED, Assessment, Finding, Key, 
 from laila.finder.effects.handling import Handling
 from laila.finder.effects.judge import judge
 from laila.finder.effects.recording import Order, Recording
+from laila.finder.effects.state import Aspect
 from laila.finder.races.holds import Hold, holds_in
+from laila.finder.races.own_writes import Reach
 
 ALONE, TWICE, FORWARD, BACKWARD = (0,), (0, 0), (0, 1), (1, 0)
 _MAX_HOLDS = 10
@@ -68,6 +70,7 @@ class Experiment:
         results: The most severe result for each key.
         unjudged: The effects and the overlaps that could not be judged, each with the reason.
         runs: The number of runs so far.
+        reach: How far two copies have got, once a request has been raced with itself.
     """
 
     def __init__(self, stage: Stage) -> None:
@@ -77,6 +80,8 @@ class Experiment:
         self.results: dict[Key, Result] = {}
         self.unjudged: dict[str, None] = {}
         self.runs = 0
+        self.reach: Reach | None = None
+        self._trials: list[Recording] = []
 
     def race_with_itself(self) -> None:
         alone = self.run_alone()
@@ -89,12 +94,30 @@ class Experiment:
         if len(holds) > _MAX_HOLDS:
             self.unjudged[f"overlaps at the writes of {alone.names[0]} after its first {_MAX_HOLDS}"] = None
         self._overlap([Schedule(TWICE, True, hold) for hold in holds[:_MAX_HOLDS]], TWICE)
+        self.reach = Reach.of(alone, [Handling(trial, self._stage.setting) for trial in self._trials])
 
     def race_pair(self, table: str) -> None:
         """Hold each of two requests at its write to the table in which they share a row."""
-        holds = {order: holds_in(self._add_reference(order), table) for order in (FORWARD, BACKWARD)}
+        holds: dict[Order, list[Hold]] = {
+            order: holds_in(self._add_reference(order), table) for order in (FORWARD, BACKWARD)
+        }
         if not holds[FORWARD]:
             raise Impossible("the earlier request changes nothing when it is sent again")
+        self._hold_each(holds)
+
+    def race_inserts(self, table: str) -> None:
+        """Hold each of two requests at its insert into a table. Raises ChangesNothing unless both orders insert."""
+        holds: dict[Order, list[Hold]] = {}
+        for order in (FORWARD, BACKWARD):
+            holds[order] = holds_in(self._add_reference(order), table)
+            if not holds[order]:
+                raise ChangesNothing
+        try:
+            self._hold_each(holds)
+        finally:
+            self.results = {key: each for key, each in self.results.items() if _is_collision(each, table)}
+
+    def _hold_each(self, holds: Mapping[Order, Sequence[Hold]]) -> None:
         schedules = [
             Schedule(order, True, hold)
             for order in holds
@@ -122,6 +145,7 @@ class Experiment:
     def try_schedule(self, schedule: Schedule) -> Case:
         """Run a schedule, and replay it if it shows a new violation."""
         trial = self._run(schedule)
+        self._trials.append(trial)
         if not schedule.overlaps:
             self._references.append(trial)
         case, assessment = self._decide(trial)
@@ -186,3 +210,17 @@ class Experiment:
     def _run(self, schedule: Schedule) -> Recording:
         self.runs += 1
         return self._stage.run(schedule)
+
+
+def _is_collision(result: Result, table: str) -> bool:
+    """Whether two inserts have collided. Other values may differ only because they took their ids in a mixed order."""
+    key = result.finding.key
+    if key.subject != table or key.symptom is not Symptom.VALUE:
+        return key.subject == table
+    case = result.case
+    runs = [Handling(recording, case.setting) for recording in case.references]
+    return any(
+        all(len(values) < len(run.state.get(measure, ())) for run in runs if len(run.order) > 1)
+        for measure, values in Handling(case.trial, case.setting).state.items()
+        if measure.aspect is Aspect.VALUES and measure.subject == table
+    )

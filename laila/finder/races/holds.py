@@ -36,7 +36,7 @@ class Hold:
 
 
 def holds_in(handling: Handling, table: str = "") -> list[Hold]:
-    """Return the holds for the first request of a sequential run; with a table, only the first one at that."""
+    """Return the holds for the first request of a sequential run; with a table, only those at its first write."""
     request, recording = handling.requests[0], handling.recording
     effects = [
         effect
@@ -46,7 +46,9 @@ def holds_in(handling: Handling, table: str = "") -> list[Hold]:
     substantial = [effect for effect in effects if not effect.change or effect.change.is_substantial]
     if table:
         first = [effect for effect in (*substantial, *effects) if effect.target.subject == table][:1]
-        return list(_in_transaction(handling, first))[:1] if first else []
+        holds = list(_in_transaction(handling, first)) if first else []
+        reads_too = any(effect.call and effect.call.has_subquery for effect in first)
+        return holds if reads_too else holds[:1]
     transactions: dict[object, list[Effect]] = {}
     for effect in substantial or effects:
         transactions.setdefault(effect.call and recording.transactions[effect.call][0], []).append(effect)

@@ -11,6 +11,10 @@ _REMEDIES = {
         "add {unique} to {table} with the same columns and conditions as the read, and {catch}; if no constraint can "
         "say that, as for a range, {lock_parent}"
     ),
+    Mistake.DUPLICATE_VALUE: (
+        "take the value from a sequence; or add {unique} for it to {table}, and compute it again after a conflict; "
+        "or, if the rows have a parent, {lock_parent}"
+    ),
     Mistake.UNHANDLED_CONFLICT: "{catch} at the write, and answer as if the read had found the row",
     Mistake.LOST_UPDATE: "{update}; or {lock}",
     Mistake.REVIVED_ROW: "{lock}, in both requests, so that it cannot be deleted before it is saved",

@@ -10,6 +10,8 @@ from laila.finder.campaign.candidates import Candidate
 from laila.finder.campaign.harness import Ledger
 from laila.finder.races.experiment import Experiment
 from laila.finder.races.findings import Findings, ReplayLine, Review, Sighting
+from laila.finder.races.own_writes import OwnWrites, Reach
+from laila.finder.races.pairs import Footprint
 from laila.lab.run.progress import ProgressDisplay
 from laila.system.display.formatting import quantity
 
@@ -20,6 +22,7 @@ class Tally:
     A race is identified by its `Candidate`. Several candidates have the same name if a route writes in several ways.
 
     Attributes:
+        own_writes: It must be told of each request of the tests.
         raced: The names of the races that were completed.
         unjudged: The effects and the overlaps that could not be judged, each with the reason.
     """
@@ -36,7 +39,9 @@ class Tally:
         self._completed: set[str] = set()
         self._failed: set[str] = set()
         self._untried: dict[str, tuple[str, str]] = {}
+        self._reaches: dict[str, dict[str, tuple[Footprint, Reach]]] = defaultdict(dict)
         self._runs = 0
+        self.own_writes = OwnWrites()
         self.findings = Findings(ledger, replay_line, review)
         self.raced: set[str] = set()
         self.unjudged: dict[str, None] = {}
@@ -45,8 +50,7 @@ class Tally:
         self,
         candidate: Candidate,
         experiment: Experiment,
-        requests: Sequence[str],
-        test: str,
+        requests: Sequence[Footprint],
         library: str = "",
     ) -> None:
         """Collect the results of an experiment, even of an incomplete one, and announce the new violations."""
@@ -54,10 +58,14 @@ class Tally:
         coverage.seconds = time.time() - coverage.started
         self._runs += experiment.runs
         self.unjudged |= experiment.unjudged
+        names = tuple(request.name for request in requests)
+        test = requests[-1].test if requests[0].test in (None, requests[-1].test) else None
+        if experiment.reach:
+            self._reaches[names[0]][str(candidate)] = requests[0], experiment.reach
         for result in experiment.results.values():
             if not result.finding.doubt:
                 self._failed.add(str(candidate))
-            if title := self.findings.add(Sighting(result, tuple(requests), test, library, coverage.seconds)):
+            if title := self.findings.add(Sighting(result, names, test or "", library, coverage.seconds)):
                 self._progress.print(f"after {coverage.seconds:.0f} s: {title}")
 
     def note_raced(self, name: str, candidate: Candidate) -> None:
@@ -75,6 +83,17 @@ class Tally:
         """Take a race off the agenda. If it has failed or was not tried, the next search comes back to it."""
         is_open = self.has_failed(candidate) or str(candidate) in self._untried
         self._ledger.agenda.finish(candidate, passed=not is_open)
+
+    def discount_incidental_races(self) -> None:
+        """Take back each route whose own write none of its races has reached. Call this after the last race."""
+        for name in sorted(self.raced & self._reaches.keys()):
+            races = [race for candidate, race in self._reaches[name].items() if candidate in self._completed]
+            reasons = [self.own_writes.why_not_raced(*race) for race in races]
+            if reasons and all(reasons):
+                self.raced.remove(name)
+                self._ledger.coverage.races -= len(races)
+                if any(request.call.verb != "GET" for request, _ in races):
+                    self.note_untried(name, min(reasons))
 
     def has_failed(self, candidate: Candidate) -> bool:
         return str(candidate) in self._failed

@@ -9,14 +9,16 @@ from __future__ import annotations
 import math
 import shutil
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
 from laila.errors import BadConfig, LabError
 from laila.finder.campaign import points
+from laila.finder.campaign.failures import services_of
 from laila.finder.campaign.harness import TimeLimit
 from laila.finder.campaign.outcome import Aim
 from laila.finder.command.program import Launcher, RunningCommand
@@ -32,7 +34,7 @@ from laila.finder.suite.suite import Suite
 from laila.lab.faults import fault_class
 from laila.lab.faults.requests.base import RequestFault
 from laila.lab.faults.schedule import FaultSpec, Schedule
-from laila.lab.remote.calls import Control
+from laila.lab.remote.calls import Control, Pin
 from laila.lab.remote.protocols.base import as_pattern, is_named
 from laila.lab.run.lab import LabController
 from laila.lab.run.progress import ProgressDisplay
@@ -95,6 +97,7 @@ class Learning:
         self.unjudged: dict[str, None] = {}
         self._baselines: dict[Selection, Baseline | None] = {}
         self._last_failure: CommandRun | None = None
+        self._pin: Pin | None = None
         self._runs_twice = True
         self._is_new = False
         """Whether nothing has run on the current nodes."""
@@ -118,7 +121,9 @@ class Learning:
         """
         lab, recorder = self._lab, self.recorder
         recorder.keeps_history = True
-        lab.interception.keep_requests(True)
+        services = services_of(lab.topology)
+        counts = Counter(services.values())
+        lab.interception.keep_requests(True, [node for node in services if counts[services[node]] > 1])
         first = self._first_run()
         lab.interception.keep_requests(False)
         recorder.observe_idle(IDLE)
@@ -274,6 +279,25 @@ class Learning:
 
     # -- single tests
 
+    @contextmanager
+    def pinned(self, pin: Pin) -> Iterator[None]:
+        """Let all runs in this block reach the same replica. They have baselines of their own."""
+        usual = self._baselines
+        self._baselines = {selection: None for selection, known in usual.items() if known is None}
+        self._pin = pin
+        try:
+            yield
+        finally:
+            self._baselines = usual
+            self._pin = None
+            self._lab.interception.set_pin([*pin.others, pin.node], None)
+
+    def intercept(self) -> None:
+        """Prepare the relays of the current nodes for a run."""
+        self._lab.interception.begin(self._lab.topology.names)
+        if pin := self._pin:
+            self._lab.interception.set_pin([pin.node, *pin.others], pin)
+
     def choose(self, schedule: Schedule, aim: Aim) -> TrialSetup:
         """Return the cheapest way to run a test that reaches a schedule's faults; if none does, any that passes."""
         specs = [spec for turn in schedule for spec in turn]
@@ -334,7 +358,8 @@ class Learning:
     def _baseline(self, selection: Selection) -> Baseline | None:
         if selection not in self._baselines:
             self._lab.progress.set_status(f"running {selection} without faults")
-            runs = list(self.suite.runs[1:]) if selection == Selection() and not self.suite.windows else []
+            is_like_first_runs = selection == Selection() and not (self.suite.windows or self._pin)
+            runs = list(self.suite.runs[1:]) if is_like_first_runs else []
             while len(runs) < (_CHEAP_RUNS if selection.stays else _RUNS):
                 self.prepare(selection)
                 if (recording := self._run(selection)).run.passed:
@@ -350,7 +375,7 @@ class Learning:
 
     def _run(self, selection: Selection) -> Recording:
         interception = self._lab.interception
-        interception.begin(self._lab.topology.names)
+        self.intercept()
         quiet = QUIET if any(not site.is_awaited for site in self.suite.sites) else 0.0
         with self.runner.prepared(selection) as execution, self.recorder.recording():
             if execution.failed_set_up is not None:

@@ -134,7 +134,7 @@ class CommandTrials:
         """Run one trial. Unless it `judges`, it only records."""
         lab, learning = self.lab, self.learning
         learning.prepare(choice.selection)
-        lab.interception.begin(lab.topology.names)
+        learning.intercept()
         outcome = TrialOutcome(replace(aim, tests=(choice.selection.test,)))
         plan, is_shown = replace(self._plan, faults=choice.schedule), self._meanwhile is None and judges
 

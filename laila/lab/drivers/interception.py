@@ -15,7 +15,7 @@ import itertools
 import json
 import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from ipaddress import ip_address
@@ -27,7 +27,7 @@ from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Driver, record, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, Links, Packets, Relays, Unsupported
 from laila.lab.drivers.client_connection import AgentClient
-from laila.lab.remote.calls import Call
+from laila.lab.remote.calls import Call, Pin
 from laila.lab.remote.fault_agent.probes import PROBE_PORTS
 from laila.lab.remote.gate import Gate, GateStop
 from laila.system.concurrency import in_parallel
@@ -46,7 +46,7 @@ class Samples:
     """The calls that the relays have recorded.
 
     Attributes:
-        calls: By their target and their number.
+        calls: By the node whose relay has recorded them, and their number.
         gaps: The nodes to which a call may have gone unseen, each with the reason.
     """
 
@@ -72,6 +72,7 @@ class Interception:
         self._records_everything = False
         self._first_numbers = itertools.count(1, _NUMBERS_PER_RELAY)
         self._keeps_requests = False
+        self._replicas: Collection[str] = ()
         self._gates: dict[str, Gate] = {}
         self.hosts: set[str] = set()
         """The nodes in which a command runs. Their connections to themselves go through the proxy too."""
@@ -259,7 +260,7 @@ class Interception:
                 return
             for sample in answer.get("samples", ()):
                 source = sample["source"] if sample["source"] in names else ""
-                call = msgspec.convert(sample | {"source": source, "target": node}, Call)
+                call = msgspec.convert({"target": node} | sample | {"source": source}, Call)
                 samples.calls[node, call.number] = call
             if not answer.get("complete"):
                 samples.gaps[node] = "its relay has not recorded all of them"
@@ -267,23 +268,32 @@ class Interception:
                 return
         samples.gaps[node] = "they come faster than the lab can fetch them"
 
-    def keep_requests(self, keep: bool) -> None:
-        """Begin or stop keeping the test's recorded requests for `resend`. Those that are kept already stay."""
+    def keep_requests(self, keep: bool, replicas: Collection[str] = ()) -> None:
+        """Begin or stop keeping the test's recorded requests for `resend`. Those that are kept already stay.
+
+        The `replicas` also keep the requests of other nodes, such as a proxy.
+        """
         with self._lock:
+            self._replicas = replicas
             self._keeps_requests = keep
             for node in self._agents:
                 with suppress(LabError):  # it is down, and its next relay is told
                     self._send_keeping(node)
 
     def _send_keeping(self, node: str) -> None:
-        self.call(
-            node, "keep_requests", source=self._driver.topology.test_name if self._keeps_requests else None
-        )
+        topology = self._driver.topology
+        sources = [topology.test_name, *(topology.names if node in self._replicas else ())]
+        self.call(node, "keep_requests", sources=sources if self._keeps_requests else [])
 
-    def resend(self, call: Call) -> int | None:
-        """Send a kept request again, on a new connection. Return the new call's number, or None if it is not kept."""
-        number: int | None = self.call(call.target, "resend", number=call.number).get("number")
+    def resend(self, call: Call, to: str = "") -> int | None:
+        """Send a kept request again, perhaps `to` another node. Return its new number, or None if it is not kept."""
+        number: int | None = self.call(call.target, "resend", number=call.number, to=to).get("number")
         return number
+
+    def set_pin(self, nodes: Iterable[str], pin: Pin | None) -> None:
+        """Apply a pin at the current relays of its nodes, or remove it."""
+        for node in nodes:
+            self._call_if_relayed(node, "pin", pin=pin)
 
     def wait_for_reply(self, node: str, number: int, seconds: float) -> bool:
         """Wait for a call of `resend`, and return whether it has ended, with or without a reply."""
@@ -292,20 +302,20 @@ class Interception:
     def set_gate(self, node: str, mode: Gate) -> None:
         """Choose the calls to a database that wait for `admit`. The mode also applies to the node's later relays."""
         self._gates[node] = mode
-        self._call_gate(node, "set_gate", mode=mode)
+        self._call_if_relayed(node, "set_gate", mode=mode)
 
     def wait_at_gate(self, node: str, seconds: float) -> GateStop | None:
         """Wait until a call has stopped at a node's gate. Return None if none has, or if the node has no relay."""
-        if (answer := self._call_gate(node, "wait_at_gate", seconds=seconds)) is None:
+        if (answer := self._call_if_relayed(node, "wait_at_gate", seconds=seconds)) is None:
             time.sleep(min(seconds, _RETRY_DELAY))  # the caller's loop must not spin
         return msgspec.convert(answer, GateStop) if answer else None
 
     def admit(self, node: str) -> None:
         """Let all calls that wait at a node's gate go on."""
-        self._call_gate(node, "admit")
+        self._call_if_relayed(node, "admit")
 
-    def _call_gate(self, node: str, command: str, **arguments: Any) -> dict[str, Any] | None:
-        """Send a command to a node's gate. Return None if the node has no relay, as during a restart."""
+    def _call_if_relayed(self, node: str, command: str, **arguments: Any) -> dict[str, Any] | None:
+        """Send a command to the relay of a node. Return None if it has none, as during a restart."""
         if (agent := self._agents.get(node)) is None:
             return None
         try:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -125,6 +125,15 @@ class Hit:
 
     action: str
     side: str
+
+
+class Pin(NamedTuple):
+    """Makes one `node` get all of a client's calls to a port, including those that it sends to the `others`."""
+
+    client: str
+    port: int
+    node: str
+    others: Sequence[str]
 
 
 class SourceLine(NamedTuple):

@@ -126,10 +126,11 @@ class RequestCopy:
 class Duplicate(Interference):
     """Sends a request twice.
 
-    Its creator sets `copy` and `released`, which is called when the original goes on to the server.
+    Its creator sets `copy`, its `onward`, and `released`, which is called when the original goes on to the server.
     """
 
     copy: RequestCopy
+    onward: Onward
     released: Callable[[], None]
     _has_hung_up = False
     _reply_timer: asyncio.TimerHandle | None = None
@@ -186,7 +187,7 @@ class Duplicate(Interference):
         if order == BEFORE or self.action.in_steps:
             # A server with one worker, as gunicorn has by default, would wait for the original and not see the copy.
             self._hang_up()
-        await copy.connect(self.connection.onward)
+        await copy.connect(self.onward)
         if order == AFTER:
             self._let_go()
             await self._is_answered.wait()

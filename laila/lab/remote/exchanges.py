@@ -23,7 +23,7 @@ from .kept_requests import KeptRequest, KeptRequests
 from .protocols.base import REPLY, REQUEST, OpenCall, Reader, UnreadableError, is_named
 from .protocols.raw import RawReader
 from .recording import CallLog
-from .relay import End, RelayedConnection
+from .relay import End, Onward, RelayedConnection
 from .timed_gate import Lane, TimedGate
 from .tls import TlsBridge, TlsHandshake
 
@@ -125,9 +125,15 @@ class RequestRules:
 
     Args:
         is_listening: Tells whether the server of a port is alive, for a proxy that loses its network with it.
+        detour: Returns the way to the same port of another node; without a node, the way that it is given.
     """
 
-    def __init__(self, is_listening: Callable[[int], bool] = lambda port: True) -> None:
+    def __init__(
+        self,
+        is_listening: Callable[[int], bool] = lambda port: True,
+        detour: Callable[[Onward, str], Onward] = lambda onward, node: onward,
+    ) -> None:
+        self.detour = detour
         self.is_listening = is_listening
         self.rules: dict[str, RequestRule] = {}
         self.recordings: dict[str, CallLog] = {}
@@ -185,11 +191,11 @@ class RequestRules:
         self.call_numbers = itertools.count(first)
         self.connection_numbers = itertools.count(first)
 
-    def op_keep_requests(self, target: str, source: str | None) -> None:
-        self.kept.source = source
+    def op_keep_requests(self, target: str, sources: Sequence[str]) -> None:
+        self.kept.sources = sources
 
-    def op_resend(self, target: str, number: int) -> dict[str, Any]:
-        return {"number": self.kept.resend(number)}
+    def op_resend(self, target: str, number: int, to: str = "") -> dict[str, Any]:
+        return {"number": self.kept.resend(number, to, self.detour)}
 
     async def op_wait_for_reply(self, target: str, number: int, seconds: float) -> dict[str, Any]:
         return {"ended": await self.kept.has_ended(number, seconds)}
@@ -204,12 +210,14 @@ class RequestRules:
     def op_admit(self, target: str) -> None:
         self.gates[target].keeper.admit()
 
-    def record_copy(self, source: str, target: str, port: int, call: OpenCall) -> CallLog | None:
-        """Note a call that the relay sends itself, and return the recording that has it."""
+    def record_copy(self, source: str, target: str, port: int, to: str, call: OpenCall) -> CallLog | None:
+        """Note a call that the relay sends itself, perhaps `to` another node, and return the recording that has it."""
         call.number = next(self.call_numbers)
         connection = next(self.connection_numbers)
         if recording := self.recordings.get(target):
-            recording.began(call, source, port, is_selected=True, position=1, connection=connection)
+            recording.began(
+                call, source, port, is_selected=True, position=1, connection=connection, target=to or target
+            )
             recording.hit(call, "copy", REQUEST)
         return recording
 
@@ -375,7 +383,7 @@ class Exchanges:
                 encrypted=self._opaque is not None,
                 protocol=self._protocol if self._opaque else call.protocol,
             )
-            if call.copyable and call in recording and self.source() == self._rules.kept.source:
+            if call.copyable and call in recording and self.source() in self._rules.kept.sources:
                 call.copy = bytearray()
                 self._to_keep.add(call)
         if call.name:
@@ -489,13 +497,16 @@ class Exchanges:
         self._interference = interference
         if isinstance(interference, Duplicate):
             interference.copy = RequestCopy(
-                rule.earlier or call, self._copy_recorder(), is_encrypted=bool(self._bridge)
+                rule.earlier or call,
+                partial(self._copy_recorder(), rule.action.copy_to),
+                is_encrypted=bool(self._bridge),
             )
+            interference.onward = self._rules.detour(self._connection.onward, rule.action.copy_to)
             interference.released = partial(self._record_release, call)
         rule.active.add(interference)
         interference.selected()
 
-    def _copy_recorder(self) -> Callable[[OpenCall], CallLog | None]:
+    def _copy_recorder(self) -> Callable[[str, OpenCall], CallLog | None]:
         return partial(self._rules.record_copy, self.source(), self.target, self.port)
 
     def _record_release(self, call: OpenCall) -> None:

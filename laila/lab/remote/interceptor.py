@@ -20,13 +20,17 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from .calls import Pin
 from .exchanges import Exchanges, RequestRules
-from .relay import Direction, RelayedConnection
+from .fault_agent.probes import PROBE_PORTS
+from .relay import Direction, Onward, RelayedConnection
 
 CHAINS = "relayin", "relaylo", "relayout", "relayold", "relaynew"
 """The names of the interceptor's chains, by which any agent can remove them."""
 REDIRECT, REDIRECT_LOOPBACK, SOURCE_NAT, REJECT, POSTPONE = CHAINS
 _LOOPBACK = "127.0.0.1"
+_NOWHERE = "255.255.255.255"
+"""Stands for the address of a node that is down. A connection to it fails at once."""
 _FIRST_MARK = 0x4C410000
 _SO_ORIGINAL_DST = 80
 _NETLINK_HEADER = struct.Struct("=IHHII")
@@ -54,7 +58,11 @@ class Interceptor:
     ) -> None:
         self._install = install
         self._sockets = sockets
-        self._rules = RequestRules(lambda port: any(listener[1] == port for listener in sockets(True)))
+        self._rules = RequestRules(
+            lambda port: any(listener[1] == port for listener in sockets(True)), self._detour
+        )
+        self._detour_ports = itertools.cycle(PROBE_PORTS)
+        self._pin: Pin | None = None
         self._target = ""
         self._outside = ""
         self._names: Mapping[str, str] = {}
@@ -64,7 +72,8 @@ class Interceptor:
         self._has_own = False
         self._marks: dict[str, int] = {}
         self._rejected: list[str] = []
-        self._connections: set[RelayedConnection] = set()
+        self._connections: dict[RelayedConnection, str] = {}
+        """The address of each connection's client."""
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
         dual = socket.has_dualstack_ipv6()
@@ -76,7 +85,7 @@ class Interceptor:
         threading.Thread(target=self._loop.run_forever, name="relay", daemon=True).start()
 
     def execute(self, command: str, **arguments: Any) -> dict[str, Any]:
-        """Run `postpone`, `ports`, `intercept` or a command of `RequestRules`, and return its result."""
+        """Run `postpone`, `ports`, `intercept`, `pin` or a command of `RequestRules`, and return its result."""
         if command == "postpone":  # here, because the relay's thread would stand still meanwhile
             self._postpone(arguments["subnets"])
             return {}
@@ -86,6 +95,9 @@ class Interceptor:
         async def call() -> dict[str, Any]:
             if command == "intercept":
                 return self._intercept(**arguments)
+            if command == "pin":
+                self._set_pin(Pin(*arguments["pin"]) if arguments["pin"] else None)
+                return {}
             return await self._rules.serve(command, **arguments)
 
         return asyncio.run_coroutine_threadsafe(call(), self._loop).result()
@@ -185,6 +197,46 @@ class Interceptor:
         nearby = any(ipaddress.ip_address(address) in subnet for subnet in self._subnets)
         return address if nearby else self._outside
 
+    def _address_of(self, node: str, near: str) -> str:
+        """Return the address of a node that is on the same network as one of this node."""
+        own = int(ipaddress.ip_address(near))
+        addresses = [address for address, name in self._names.items() if name == node]
+        return min(addresses, key=lambda address: int(ipaddress.ip_address(address)) ^ own, default=_NOWHERE)
+
+    def _detour(self, onward: Onward, node: str) -> Onward:
+        """The other node's relay leaves connections from a probe's port alone, so a copy is recorded only here."""
+        if node in ("", self._target):
+            return onward
+        address, port = onward.target
+        return Onward((self._address_of(node, address), port), 0, next(self._detour_ports))
+
+    def _set_pin(self, pin: Pin | None) -> None:
+        """Close the connections that would go on to the wrong replica, as a server closes idle ones."""
+        before = {
+            connection: self._pinned_node(peer, connection.onward.target[1])
+            for connection, peer in self._connections.items()
+        }
+        self._pin = pin
+        for connection, peer in self._connections.copy().items():
+            if self._pinned_node(peer, connection.onward.target[1]) != before[connection]:
+                connection.close()
+
+    def _pinned_node(self, peer: str, port: int) -> str:
+        """Return the other replica to which a client's connections are passed on; empty if they stay here."""
+        pin = self._pin
+        if pin and self._target in pin.others and (self._name_of(peer), port) == (pin.client, pin.port):
+            return pin.node
+        return ""
+
+    def _client_at(self, peer: str, port: int) -> str:
+        """Return the name of a client, whose connection another replica may have passed on."""
+        name = self._name_of(peer)
+        pin = self._pin
+        return pin.client if pin and port == pin.port and name in pin.others else name
+
+    def _forget(self, connection: RelayedConnection) -> None:
+        del self._connections[connection]
+
     def _accept(self) -> None:
         try:
             client, (peer, *_) = self._listener.accept()
@@ -200,11 +252,18 @@ class Interceptor:
             client.close()
             return
         self._add_sources([peer])
-        connection = RelayedConnection(
-            client, destination, (Direction(), Direction()), self._connections.discard, mark=self._marks[peer]
-        )
-        self._connections.add(connection)
-        Exchanges(self._rules, connection, lambda: self._name_of(peer), self._target, destination[1])
+        address, port = destination
+        directions = Direction(), Direction()
+        if node := self._pinned_node(peer, port):
+            connection = RelayedConnection(
+                client, (self._address_of(node, address), port), directions, self._forget
+            )
+        else:
+            connection = RelayedConnection(
+                client, destination, directions, self._forget, mark=self._marks[peer]
+            )
+            Exchanges(self._rules, connection, lambda: self._client_at(peer, port), self._target, port)
+        self._connections[connection] = peer
         connection.pump()
 
 

@@ -52,6 +52,8 @@ class Action:
     order: str = OVERLAP
     copy_of: str = ""
     """The name of an earlier request that is copied instead of the selected one."""
+    copy_to: str = ""
+    """Another node that gets the copy."""
     in_steps: bool = False
     """Whether a copy and then its original each wait for the command `proceed`."""
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from functools import partial
 
 from .duplicates import RequestCopy
 from .protocols.base import OpenCall, UnreadableError
@@ -25,18 +26,19 @@ class KeptRequest:
     data: bytes
     onward: Onward
     is_encrypted: bool
-    record: Callable[[OpenCall], CallLog | None]
+    record: Callable[[str, OpenCall], CallLog | None]
+    """Notes a copy, given the other node that gets it, if any."""
 
 
 class KeptRequests:
     """Requests by the numbers of their calls. Without room, the oldest reads go first, and then the oldest writes.
 
     Attributes:
-        source: The client whose requests are being kept, if any.
+        sources: The clients whose requests are being kept.
     """
 
     def __init__(self) -> None:
-        self.source: str | None = None
+        self.sources: Sequence[str] = ()
         self._reads: dict[int, KeptRequest] = {}
         self._writes: dict[int, KeptRequest] = {}
         self._size = 0
@@ -49,17 +51,19 @@ class KeptRequests:
             requests = self._reads or self._writes
             self._size -= len(requests.pop(next(iter(requests))).data) + _OVERHEAD
 
-    def resend(self, number: int) -> int | None:
+    def resend(self, number: int, to: str, detour: Callable[[Onward, str], Onward]) -> int | None:
         """Begin to send a request again. Return the number of the new call, or None if the request is not kept."""
         if (request := self._writes.get(number) or self._reads.get(number)) is None:
             return None
         copy = RequestCopy(
-            OpenCall("", copy=bytearray(request.data)), request.record, is_encrypted=request.is_encrypted
+            OpenCall("", copy=bytearray(request.data)),
+            partial(request.record, to),
+            is_encrypted=request.is_encrypted,
         )
         copy.send()
         assert copy.call is not None
         new_number = copy.call.number
-        task = asyncio.create_task(_deliver(copy, request.onward))
+        task = asyncio.create_task(_deliver(copy, detour(request.onward, to)))
         self._in_flight[new_number] = task
         task.add_done_callback(lambda _: self._in_flight.pop(new_number))
         return new_number

@@ -58,10 +58,11 @@ class Direction:
 
 @dataclass(frozen=True, slots=True)
 class Onward:
-    """The target of a client's connection, and the firewall mark with which the relay dials it."""
+    """The target of a client's connection, and the firewall mark and the port from which the relay dials it."""
 
     target: tuple[str, int]
     mark: int
+    source_port: int = 0
 
     async def open(self) -> socket.socket:
         """Return a new connection to the target, which appears to come from the same client. Raises OSError."""
@@ -71,6 +72,9 @@ class Onward:
             onward.setblocking(False)
             if self.mark:
                 onward.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self.mark)
+            if self.source_port:
+                onward.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                onward.bind(("", self.source_port))
             await asyncio.get_running_loop().sock_connect(onward, self.target)
             on_error.pop_all()
         return onward

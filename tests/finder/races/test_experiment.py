@@ -21,7 +21,18 @@ from laila.finder.races.experiment import (
     Unfaithful,
 )
 from laila.finder.races.holds import Hold
-from tests.finder.effects.recordings import LOAD, MISS, ORDER, STORE, Run, reply, sent, summary, update
+from tests.finder.effects.recordings import (
+    LOAD,
+    MISS,
+    ORDER,
+    STORE,
+    Run,
+    insert,
+    reply,
+    sent,
+    summary,
+    update,
+)
 
 ONCE = [ORDER, MISS, STORE]
 CORRECT, RACY = [*ONCE, ORDER, LOAD], [ORDER, MISS, *ONCE, STORE]
@@ -143,3 +154,16 @@ def test_a_conflict_in_a_pair_is_not_judged_without_a_run_of_the_other_request_a
     experiment = Experiment(stage)
     experiment.race_pair("orders")
     assert (verdict(experiment), len(experiment.unjudged)) == ("", 1)
+
+
+@pytest.mark.parametrize(("numbers", "expected"), [((1, 1), "race-value"), ((3, 4), "")])
+@pytest.mark.parametrize("column", ["number", "tree_id"])
+def test_two_inserts_race_only_if_they_get_the_same_value(
+    column: str, numbers: tuple[int, int], expected: str
+) -> None:
+    def inserting(*values: int) -> Run:
+        return [step for value in values for step in (ORDER, LOAD, insert("orders", **{column: value}))]
+
+    experiment = Experiment(ScriptedStage([inserting(*numbers)], [inserting(1, 2)]))
+    experiment.race_inserts("orders")
+    assert verdict(experiment) == expected

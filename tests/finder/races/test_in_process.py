@@ -261,6 +261,18 @@ def test_no_write_and_no_setting_is_overlooked(use, races):
     assert result["reasons"] == {"POST /copy": "it writes to guests in a way that the lab cannot hold"}
 
 
+def test_different_inserts_are_overlapped_and_only_own_writes_count(use, races):
+    use("sqlite3")
+    result = races("--", *UNITTEST, "inserts_tests")
+    tests = {key.rpartition(":")[2]: finding["test"] for key, finding in result["found"].items()}
+    assert tests == {"teams@db": "inserts_tests.Club.test_first", "courts@db": ""}
+    assert result["routes"]["raced"] == ["POST /courts/*", "POST /lockers/*", "POST /teams/*"]
+    assert result["reasons"] == {
+        "POST /preview": "only an incidental write to zebra was raced",
+        "POST /closed": "only a request that is refused with 404 was raced",
+    }
+
+
 def test_a_request_that_never_commits_is_not_tried(use, races):
     use("sqlite3")
     edit(

@@ -93,6 +93,29 @@ def test_two_requests_that_change_one_existing_row_are_a_pair(
     assert [race.table for race in plan(*steps).races if len(race.requests) == 2] == tables
 
 
+OTHER = {"digest": 1}
+
+
+@pytest.mark.parametrize(
+    ("steps", "count"),
+    [
+        ([ORDER, LOAD, STORE, ORDER | OTHER, LOAD, STORE], 1),
+        ([ORDER, LOAD, STORE, ORDER | OTHER, LOAD, STORE] * 3, 1),
+        ([ORDER, MISS, STORE, request("POST /import"), LOAD | OTHER, STORE], 1),
+        ([ORDER, STORE | {"has_subquery": True}, ORDER | OTHER, STORE | {"has_subquery": True}], 1),
+        (["first", ORDER, MISS, STORE, "second", ORDER | OTHER, MISS, STORE], 1),
+        (["first", ORDER, LOAD, STORE, "second", ORDER | OTHER, LOAD | OTHER, STORE], 0),
+        ([ORDER, MISS, STORE, ORDER | OTHER, MISS | OTHER, STORE], 0),
+        ([ORDER, STORE, LOAD, ORDER | OTHER, STORE, LOAD], 0),
+        ([ORDER, LOAD, STORE] * 2, 0),
+    ],
+)
+def test_two_requests_that_read_a_table_and_insert_into_it_are_a_pair(
+    steps: list[Fields | str], count: int
+) -> None:
+    assert [race.table for race in plan(*steps).races if race.inserts] == ["orders"] * count
+
+
 @pytest.mark.parametrize(("write", "is_outside"), [(Write.ADDITIVE, True), (Write.EXPIRING, False)])
 def test_a_lasting_key_in_redis_is_state_outside_the_rows(write: Write, is_outside: bool) -> None:
     (race,) = plan(ORDER, STORE, redis("SET total", write)).races

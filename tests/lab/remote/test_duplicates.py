@@ -180,8 +180,8 @@ def has_ended(proxy: Proxy, number: int | None, seconds: float = 30) -> bool:
 
 def test_a_kept_request_is_sent_again_in_a_later_recording(proxy: Proxy, web: Any) -> None:
     port, web.statuses = proxy.before(web.server_port), [201, 200, 409]
-    for source in ("api", None):
-        proxy.call("keep_requests", source=source)
+    for sources in (["api"], []):
+        proxy.call("keep_requests", sources=sources)
         post(port, "/loans", body=bytes(300_000))
     kept, other = proxy.calls()
     proxy.call("record")
@@ -202,7 +202,7 @@ def test_a_kept_request_is_sent_again_in_a_later_recording(proxy: Proxy, web: An
 def test_a_chunked_upload_that_expects_100_is_sent_again(proxy: Proxy) -> None:
     head = b"PUT / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n"
     turns = {head: b"HTTP/1.1 100 Continue\r\n\r\n", b"1\r\nx\r\n0\r\n\r\n": b"HTTP/1.1 204 OK\r\n\r\n"}
-    proxy.call("keep_requests", source="api")
+    proxy.call("keep_requests", sources=["api"])
     with socket.create_server(("127.0.0.1", 0)) as listener:
         client = socket.create_connection(("127.0.0.1", proxy.before(listener.getsockname()[1])), 30)
         with client, listener.accept()[0] as server:
@@ -222,7 +222,7 @@ def test_a_chunked_upload_that_expects_100_is_sent_again(proxy: Proxy) -> None:
 
 
 def test_a_kept_grpc_call_is_sent_again(proxy: Proxy) -> None:
-    proxy.call("keep_requests", source="api")
+    proxy.call("keep_requests", sources=["api"])
     with socket.create_server(("127.0.0.1", 0)) as listener:
         near = socket.create_connection(("127.0.0.1", proxy.before(listener.getsockname()[1])), 30)
         with near, listener.accept()[0] as far:
@@ -242,7 +242,7 @@ def test_reads_and_oversized_requests_are_not_kept_in_place_of_writes(
 ) -> None:
     monkeypatch.setattr("laila.lab.remote.kept_requests.MAX_KEPT", 2500)
     monkeypatch.setattr("laila.lab.remote.protocols.base.MAX_COPY", 100)
-    proxy.call("keep_requests", source="api")
+    proxy.call("keep_requests", sources=["api"])
     for line in (b"PUT /a", b"GET /a", b"PUT /b", b"PUT /" + b"c" * 100):
         client, server = proxy.connect()
         client.sendall(line + b" HTTP/1.0\r\n\r\n")

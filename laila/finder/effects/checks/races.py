@@ -391,6 +391,7 @@ class RaceCheck:
             is_referenced=self._is_referenced(measure),
             is_read_by_request=measure.subject in self._tables_read,
             is_as_if_once=alone is not None and trial.state.get(measure) == alone.get(measure),
+            is_duplicate=measure.aspect is Aspect.DUPLICATES,
             accumulates=twice > once and (any(once) or self._is_numeric(measure, reference)),
             varies=not self._is_measurable(measure.of_column(Aspect.VALUES)),
             is_background=self._is_background(effect, measure),

@@ -15,7 +15,6 @@ import sys
 import tempfile
 import threading
 import traceback
-import zlib
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -96,12 +95,10 @@ class Worker(tracing.Trace):
     def check(self, sql: str) -> None:
         _require_allowed(sql)
 
-    def before(self, statement: tracing.Statement, parameters: Any) -> None:
+    def before(self, statement: tracing.Statement) -> None:
         if self._state == "done":
             guard.refuse("a thread uses the database after the response")
         statement.stack = sources.lines_in(sources.current_frames())
-        with tracing.untraced():
-            statement.digest = zlib.crc32(ascii((statement.text, parameters)).encode())
         is_effect = statement.writes or statement.protocol == tracing.SMTP
         if self._pauses and (is_effect or statement.text.upper().startswith("COMMIT")):
             with self._holding:

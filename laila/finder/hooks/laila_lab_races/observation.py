@@ -36,7 +36,7 @@ class Observation(tracing.Trace):
         self._link: link.Link | None = None
         self._is_finished = False
 
-    def before(self, statement: tracing.Statement, parameters: Any) -> None:
+    def before(self, statement: tracing.Statement) -> None:
         if self._is_finished:  # a task that the request has started
             self.statements.clear()
         else:

@@ -7,8 +7,9 @@ import json
 import re
 import sys
 import threading
+import zlib
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -133,7 +134,7 @@ class Trace:
     def check(self, sql: str) -> None:
         """Called with the full text of each statement. It may raise to stop it."""
 
-    def before(self, statement: Statement, parameters: Any) -> None:
+    def before(self, statement: Statement) -> None:
         """Called before each statement. It may block."""
 
     def count(self, statement: Statement, cursor: Any) -> None:
@@ -146,7 +147,9 @@ class Trace:
         self.check(statement.text)
         statement.text = statement.text[:_MAX_STATEMENT]
         self.statements.append(statement)
-        self.before(statement, parameters)
+        with untraced(), suppress(Exception):  # the `repr` of a parameter must not fail the test
+            statement.digest = zlib.crc32(ascii((statement.text, parameters)).encode())
+        self.before(statement)
         statement.start = now()
         try:
             yield

@@ -1,4 +1,4 @@
-"""Picks the requests to race from one run of a command: each new kind of write, and pairs that change the same row."""
+"""Picks the requests to race from one run of a command: each new kind of write, and pairs that can meet."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 from laila.finder.campaign.outcome import version_of
 from laila.finder.effects.case import Setting
@@ -14,12 +15,21 @@ from laila.finder.effects.names import general_name
 from laila.finder.effects.recording import Background, Recording
 from laila.finder.effects.rows import Operation, RowChange
 from laila.finder.effects.writes import Effect, Target, effects_of
-from laila.finder.races.pairs import MAX_PARTNERS, RowIdentity, existing_rows, shared_table, written_rows
+from laila.finder.races.pairs import (
+    Footprint,
+    RowIdentity,
+    existing_rows,
+    partners_of,
+    shared_table,
+    written_rows,
+)
 from laila.lab.remote.calls import Call, Protocol, Write
 
 AFTERMATH = 0.25
 """Seconds after its reply within which a request without effects may still begin to write."""
 _MAX_IN_SET_UP = 2
+_LOOKBACK = 500
+"""How many earlier writing requests are considered for a pair."""
 _MAX_ALIKE = 3
 """How many requests are raced that have the same route and the same effects, but make different calls."""
 
@@ -43,6 +53,17 @@ class Request:
     @property
     def changes(self) -> list[RowChange]:
         return [effect.change for effect in self.effects if effect.change and effect.change.is_substantial]
+
+    @cached_property
+    def footprint(self) -> Footprint:
+        forwarded = {call for call in self.calls if call.name == self.call.name}
+        writes = dict.fromkeys(
+            effect.call for effect in self.effects if effect.call and effect.call not in forwarded
+        )
+        # An ORM that saves an unchanged object can overwrite a newer one too.
+        saved = written_rows(_all_changes(self) if self.call.write else self.changes, Operation.UPDATE)
+        changed = existing_rows(self.changes).keys()
+        return Footprint(self.name, self.test, self.call, self.calls, list(writes), saved, changed)
 
     @property
     def kind(self) -> tuple[str, ...]:
@@ -75,15 +96,17 @@ class Request:
 
 @dataclass(frozen=True, eq=False)
 class RecordedRace:
-    """One request to overlap with itself, or two that change the same row of `table`.
+    """One request to overlap with itself, or two that meet in `table`.
 
     Attributes:
         version: A checksum that changes with the code which handles the requests.
+        inserts: Whether the two meet at an insert, and not at a row.
     """
 
     requests: tuple[Request, ...]
     version: str
     table: str = ""
+    inserts: bool = False
 
     def __str__(self) -> str:
         return " with ".join(request.name for request in self.requests)
@@ -103,6 +126,7 @@ class RacePlan:
 
     Attributes:
         races: In the order of their first requests.
+        footprints: Of all requests whose effects are surely their own.
         without_effect: The names of the writing requests that have changed nothing in any test.
         probes: One of each of those, if a row has changed soon after its reply. It may work after replying.
     """
@@ -116,7 +140,8 @@ class RacePlan:
             self._caused[root] += [] if call is root else [call]
         requests = list(self._requests())
         writing = list(filter(self._may_write, requests))
-        races = [*self._distinct([(request,) for request in writing]), *self._distinct(list(_pairs(writing)))]
+        races = [*self._distinct([(request,) for request in writing]), *self._pairs(writing)]
+        self.footprints = [request.footprint for request in requests if request.is_exclusive]
         self.races = sorted(races, key=lambda race: race.requests[0].call.start)
         self.without_effect = sorted(
             {request.name for request in requests if request.call.write}
@@ -169,6 +194,25 @@ class RacePlan:
         is_unseen |= any(other.target in self._recording.row_gaps for other in calls)
         return not calls or is_unseen or any(effect.call not in forwarded for effect in request.effects)
 
+    def _pairs(self, requests: Sequence[Request]) -> list[RecordedRace]:
+        at_rows = []
+        at_inserts: dict[str, RecordedRace] = {}
+        for position, later in enumerate(requests):
+            earlier = requests[max(0, position - _LOOKBACK) : position]
+            for index, insertion in partners_of(later.footprint, [other.footprint for other in earlier]):
+                pair = earlier[index], later
+                if insertion is None:
+                    at_rows.append(pair)
+                else:
+                    version = version_of(
+                        [str(insertion), *(request.name for request in pair), *self._calls_of(pair)]
+                    )
+                    at_inserts.setdefault(version, RecordedRace(pair, version, insertion.table, inserts=True))
+        return [*self._distinct(at_rows), *at_inserts.values()]
+
+    def _calls_of(self, requests: Iterable[Request]) -> set[str]:
+        return {general_name(call, self._patterns) for request in requests for call in request.calls}
+
     def _distinct(self, groups: Sequence[tuple[Request, ...]]) -> Iterator[RecordedRace]:
         """Of equal requests, take one in the body of a test, which can also be raced by running that test again."""
         seen: dict[object, set[str]] = defaultdict(set)
@@ -177,8 +221,7 @@ class RacePlan:
             groups, key=lambda group: (group[-1].test is None, not group[-1].is_exclusive)
         ):
             kinds = tuple(request.kind for request in requests)
-            names = {general_name(call, self._patterns) for request in requests for call in request.calls}
-            version = version_of([str(kinds), *names])
+            version = version_of([str(kinds), *self._calls_of(requests)])
             limit = _MAX_ALIKE if len(requests) == 1 and requests[0].is_exclusive else 1
             if version in seen[kinds] or len(seen[kinds]) >= limit:
                 continue
@@ -215,32 +258,9 @@ def _may_cause(request: Call, effect: Effect) -> bool:
     return bool(request.write) or not effect.root.write
 
 
-def _saved_rows(request: Request) -> set[RowIdentity]:
-    """Return the rows that a request updates. An ORM that saves an unchanged object can overwrite a newer one too."""
-    return written_rows(_all_changes(request), Operation.UPDATE)
-
-
 def _created_rows(request: Request) -> set[RowIdentity]:
     return written_rows(request.changes, Operation.INSERT) - existing_rows(request.changes).keys()
 
 
 def _all_changes(request: Request) -> list[RowChange]:
     return [effect.change for effect in request.effects if effect.change]
-
-
-def _pairs(requests: Sequence[Request]) -> Iterator[tuple[Request, Request]]:
-    """Pair each request with the latest earlier ones that have updated one of its rows."""
-    updaters: dict[RowIdentity, list[Request]] = defaultdict(list)
-    for later in requests:
-        rows = existing_rows(later.changes).keys()
-        candidates = {earlier for row in rows for earlier in updaters[row][-MAX_PARTNERS:]}
-        partners = [
-            earlier
-            for earlier in sorted(candidates, key=lambda request: -request.call.start)
-            if earlier.call.digest != later.call.digest
-            and later.test is not None
-            and earlier.test == later.test
-        ]
-        yield from ((earlier, later) for earlier in partners[:MAX_PARTNERS])
-        for row in _saved_rows(later) if later.call.write else written_rows(later.changes, Operation.UPDATE):
-            updaters[row].append(later)

@@ -6,12 +6,16 @@ one has already taken effect when its copy overlaps the later one, which may nee
 
 from __future__ import annotations
 
+import itertools
+from collections.abc import Sequence
 from dataclasses import replace
 
 from laila.finder.campaign import points
 from laila.finder.campaign.outcome import Aim
 from laila.finder.effects.case import Setting
+from laila.finder.effects.handling import Handling
 from laila.finder.effects.recording import Recording, Sending
+from laila.finder.races.end_to_end.replicas import NeedsItsReplica, subjects_written_by
 from laila.finder.races.end_to_end.rewind import BLOCKED_AFTER
 from laila.finder.races.experiment import BACKWARD, FORWARD, TWICE, Impossible, Schedule
 from laila.finder.races.holds import Hold
@@ -41,9 +45,18 @@ def schedule_of(spec: FaultSpec) -> Schedule:
 
 
 class RerunStage:
-    """The stage for the request that a `duplicate` fault selects. Raises LabError if its test is flaky."""
+    """The stage for the request that a `duplicate` fault selects. Raises LabError if its test is flaky.
 
-    def __init__(self, trials: CommandTrials, spec: FaultSpec, aim: Aim) -> None:
+    Args:
+        names: The test's own names for the request or the pair, if the fault selects them behind a proxy.
+    """
+
+    def __init__(self, trials: CommandTrials, spec: FaultSpec, aim: Aim, names: Sequence[str] = ()) -> None:
+        self._names = names
+        self._turns = itertools.cycle(
+            (AFTER, BEFORE) if spec.options.get("order") == AFTER else (BEFORE, AFTER)
+        )
+        """When a copy for another replica is sent in the sequential runs."""
         self._trials, self._aim = trials, aim
         options = {name: value for name, value in spec.options.items() if name not in _OF_SCHEDULE}
         self._choice = trials.learning.choose(((replace(spec, options=options),),), aim)
@@ -67,18 +80,41 @@ class RerunStage:
         if hold and hold.table:
             with self._trials.learning.recorder.rows.delaying(hold.node, hold.table, BLOCKED_AFTER):
                 return self.run(replace(schedule, hold=None))
-        spec = replace(self._spec, options={**self._spec.options, **_options(schedule)})
+        options = {**self._spec.options, **_options(schedule)}
+        if "to" in options and schedule == Schedule(TWICE):
+            options["order"] = next(self._turns)
+        spec = replace(self._spec, options=options)
         for _ in range(2):
             attempt = self._trials.run(self._choice._replace(schedule=((spec,),)), self._aim, judges=False)
             problem = attempt.missed or attempt.error
             if not problem and (sending := self._sending(attempt.outcome.recording, schedule)):
-                return replace(attempt.outcome.recording, sending=sending)
+                recording = self._with_sending(attempt.outcome.recording, sending)
+                if "to" in options and options.get("order") == BEFORE:
+                    self._require_handled(Handling(recording, self.setting))
+                return recording
             if problem and not self._trials.learning.needs_new_nodes:
                 break
             self._trials.learning.needs_new_nodes = (
                 True  # an earlier trial may have left data that misleads the test
             )
         raise Impossible(problem or _OFF_COURSE)
+
+    def _with_sending(self, recording: Recording, sending: Sending) -> Recording:
+        calls = list(recording.calls)
+        if self._names:
+            for number, index in zip(sending.order, sending.calls, strict=True):
+                calls[index] = replace(calls[index], name=self._names[number])
+        return replace(recording, calls=tuple(calls), sending=sending)
+
+    def _require_handled(self, run: Handling) -> None:
+        """A copy that comes first to another replica must get at least as far as the original does afterwards."""
+        copy, original = run.requests
+        is_refused = original.succeeded and not copy.succeeded
+        is_idle = subjects_written_by(original.target, run.calls) and not subjects_written_by(
+            copy.target, run.calls
+        )
+        if is_refused or is_idle:
+            raise NeedsItsReplica
 
     def _alone(self, schedule: Schedule) -> Recording:
         """Return a run without faults. In those, the earlier request of a pair never comes at this point."""
@@ -89,7 +125,7 @@ class RerunStage:
         if len(selected) < nth:
             raise Impossible(_OFF_COURSE)
         index = selected[nth - 1]
-        return replace(recording, sending=Sending(schedule.order, (index,), recording.calls[index].end))
+        return self._with_sending(recording, Sending(schedule.order, (index,), recording.calls[index].end))
 
     def _sending(self, recording: Recording, schedule: Schedule) -> Sending | None:
         """Return None unless a request was copied, after those before it had got their usual replies."""

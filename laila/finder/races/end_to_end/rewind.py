@@ -12,6 +12,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -21,11 +22,12 @@ from laila.finder.command.recorder import Recorder
 from laila.finder.command.row_log import Entry
 from laila.finder.effects.case import Setting
 from laila.finder.effects.handling import NO_REPLY, Handling
-from laila.finder.effects.recording import CommandRun, Recording, Sending
+from laila.finder.effects.recording import CommandRun, Order, Recording, Sending
 from laila.finder.effects.rows import Operation, RowChange
 from laila.finder.effects.state import state_after
 from laila.finder.effects.writes import Target, effects_of
 from laila.finder.races.end_to_end.planning import AFTERMATH, Request, is_self_evident, written_targets
+from laila.finder.races.end_to_end.replicas import Delivery, NeedsItsReplica, subjects_written_by
 from laila.finder.races.experiment import ALONE, FORWARD, ChangesNothing, Impossible, Schedule, Unfaithful
 from laila.finder.races.holds import Hold
 from laila.lab.faults.base import Miss
@@ -42,7 +44,7 @@ _QUIET = 0.05
 _UNDO_ATTEMPTS = 4
 _RULE = "race hold"
 _Sent = tuple[str, int]
-"""The node that has got a request, and its number there."""
+"""The node whose relay has sent a request, and its number there."""
 
 
 class NeedsEarlierResult(Exception):
@@ -90,32 +92,35 @@ class Rewinder:
         if self.rows.gaps():
             self.rows.watch()
 
-    def run(self, requests: Sequence[Call], schedule: Schedule, *, quiet: float) -> Recording:
-        """Send requests, wait until nothing has been written for `quiet` seconds, and undo their rows."""
+    def run(self, deliveries: Sequence[Delivery], schedule: Schedule, *, quiet: float) -> Recording:
+        """Send requests in this order, wait until nothing has been written for `quiet` seconds, and undo their rows."""
         self._check_time()
         self._undo_late_changes()
-        start, calls = time.time(), [requests[number] for number in schedule.order]
+        start = time.time()
         try:
             if schedule.overlaps:
-                sent = self._overlap(calls[0], calls[1], schedule.hold)
+                sent = self._overlap(deliveries[0], deliveries[1], schedule.hold)
             else:
-                sent = self._send_sequentially(calls, schedule.hold, quiet)
+                sent = self._send_sequentially(deliveries, schedule.hold, quiet)
             self._recorder.wait_until_quiet(quiet)
         finally:
             self._undo(entries := self.rows.take())
         end = time.time()
-        recording = self._recorder.assemble(
-            CommandRun(start, end), self._interception.take_recorded(), entries
-        )
-        indexes = {(call.target, call.number): index for index, call in enumerate(recording.calls)}
-        if not all(key in indexes for key in sent):
+        samples = self._interception.take_recorded()
+        if not all(key in samples.calls for key in sent):
             raise Unfaithful("its service has stopped")
-        sending = Sending(schedule.order, tuple(indexes[key] for key in sent), end, schedule.overlaps)
+        for key, delivery in zip(sent, deliveries, strict=True):
+            original = delivery.request.call  # a proxy may have stood in between
+            samples.calls[key] = replace(samples.calls[key], source=original.source, name=original.name)
+        recording = self._recorder.assemble(CommandRun(start, end), samples, entries)
+        indexes = tuple(recording.calls.index(samples.calls[key]) for key in sent)
+        sending = Sending(schedule.order, indexes, end, schedule.overlaps)
         return replace(recording, sending=sending)
 
-    def send_copy(self, request: Request) -> tuple[Request, Sequence[RowChange]]:
+    def send_copy(self, delivery: Delivery) -> tuple[Request, Sequence[RowChange]]:
         """Send a request that has taken effect already. Return it with the status to expect now, and its changes."""
-        recording = self.run([request.call], Schedule(ALONE), quiet=0.0)
+        request = delivery.request
+        recording = self.run([delivery], Schedule(ALONE), quiet=0.0)
         (copy,) = Handling(recording, self.setting).requests
         if copy.succeeded:  # such as 200 for "found", after 201 for "created"
             request = replace(request, call=replace(request.call, status=copy.status))
@@ -156,10 +161,10 @@ class Rewinder:
             }
         self.setting = replace(self.setting, late=tuple(self._late))
 
-    def _send(self, call: Call) -> _Sent:
-        if (number := self._interception.resend(call)) is None:
+    def _send(self, delivery: Delivery) -> _Sent:
+        if (number := self._interception.resend(delivery.entry, delivery.node)) is None:
             raise Unfaithful(Miss.UNCOPYABLE)
-        return call.target, number
+        return delivery.entry.target, number
 
     def _has_ended(self, sent: _Sent, seconds: float = _POLL_INTERVAL) -> bool:
         return self._interception.wait_for_reply(*sent, seconds)
@@ -169,24 +174,26 @@ class Rewinder:
         while not self._has_ended(sent, _SLOW_REPLY):
             self._check_time()
 
-    def _send_sequentially(self, calls: Sequence[Call], hold: Hold | None, quiet: float) -> list[_Sent]:
+    def _send_sequentially(
+        self, deliveries: Sequence[Delivery], hold: Hold | None, quiet: float
+    ) -> list[_Sent]:
         if hold is None:
-            sent = [self._send(calls[0])]
+            sent = [self._send(deliveries[0])]
         else:
             with self._holding(hold) as is_reached:
-                sent = [self._send_until(calls[0], is_reached)]
+                sent = [self._send_until(deliveries[0], is_reached)]
                 time.sleep(self._held_for)
         self._wait_for_reply(sent[0])
-        for call in calls[1:]:
+        for delivery in deliveries[1:]:
             self._recorder.wait_until_quiet(quiet)
             self.rows.compare_states()
-            sent.append(self._send(call))
+            sent.append(self._send(delivery))
             self._wait_for_reply(sent[-1])
         return sent
 
-    def _send_until(self, call: Call, is_reached: Callable[[], bool]) -> _Sent:
+    def _send_until(self, delivery: Delivery, is_reached: Callable[[], bool]) -> _Sent:
         """Send a request, and wait until it has reached its hold."""
-        began, sent = time.monotonic(), self._send(call)
+        began, sent = time.monotonic(), self._send(delivery)
         while not is_reached():
             if self._has_ended(sent):
                 raise Impossible(Miss.NOTHING_TO_HOLD)
@@ -194,7 +201,7 @@ class Rewinder:
                 self._check_time()
         return sent
 
-    def _overlap(self, first: Call, second: Call, hold: Hold | None) -> list[_Sent]:
+    def _overlap(self, first: Delivery, second: Delivery, hold: Hold | None) -> list[_Sent]:
         if hold is None:
             sent = [self._send(first), self._send(second)]
         else:
@@ -256,13 +263,19 @@ def _commit_time(entry: Entry, recording: Recording) -> float:
 class RewindStage:
     """The stage for the requests of one race, at the rewinder's current position.
 
+    Args:
+        deliveries: Those of the two requests of a pair, or of two copies of one request.
+
     Attributes:
         missing: The tables that the request has changed in the test, but not here.
     """
 
-    def __init__(self, rewinder: Rewinder, requests: Sequence[Request]) -> None:
-        self._rewinder, self._requests = rewinder, requests
-        self._quiet = None if requests[0].effects else AFTERMATH
+    def __init__(self, rewinder: Rewinder, deliveries: Sequence[Delivery]) -> None:
+        self._rewinder = rewinder
+        self._deliveries = deliveries
+        self._requests = list(dict.fromkeys(delivery.request for delivery in deliveries))
+        self._quiet = None if self._requests[0].effects else AFTERMATH
+        self._sequential_runs = Counter[Order]()
         self._alone: Handling | None = None
         self.missing: list[str] = []
 
@@ -274,17 +287,38 @@ class RewindStage:
         return not hold.table or self._rewinder.rows.can_hold(hold.node)
 
     def run(self, schedule: Schedule) -> Recording:
-        calls = [request.call for request in self._requests]
-        recording = self._rewinder.run(calls, schedule, quiet=_QUIET if self._quiet is None else self._quiet)
+        deliveries = self._deliveries_for(schedule)
+        recording = self._rewinder.run(
+            deliveries, schedule, quiet=_QUIET if self._quiet is None else self._quiet
+        )
         handling = Handling(recording, self.setting)
         if self._quiet is None:  # most requests have done their work when they reply
             is_late = any(_ends_after(effect.call, handling) for effect in handling.effects if effect.call)
             self._quiet = 2 * _QUIET if is_late else 0.0
         if not schedule.overlaps and schedule.order[0] == 0:
-            self._require_same_statuses(handling)
-        if schedule == Schedule(ALONE) and len(calls) == 1:
-            self._require_same_effects(handling)
+            try:
+                self._require_same_statuses(handling)
+                if schedule == Schedule(ALONE) and len(self._requests) == 1:
+                    self._require_same_effects(handling)
+            except (Unfaithful, NeedsEarlierResult, ChangesNothing) as error:
+                if any(delivery.is_moved for delivery in deliveries):
+                    raise NeedsItsReplica from error
+                raise
+        if schedule == Schedule(FORWARD) and (moved := deliveries[1]).is_moved:
+            usual = subjects_written_by(moved.entry.target, moved.request.calls)
+            if usual - subjects_written_by(moved.node, handling.calls):
+                raise NeedsItsReplica
         return recording
+
+    def _deliveries_for(self, schedule: Schedule) -> Sequence[Delivery]:
+        """In sequential runs, the replicas of two copies take turns at being first."""
+        if len(self._requests) > 1:
+            return [self._deliveries[number] for number in schedule.order]
+        if schedule.overlaps:
+            return self._deliveries
+        is_swapped = self._sequential_runs[schedule.order] % 2
+        self._sequential_runs[schedule.order] += 1
+        return (self._deliveries[::-1] if is_swapped else self._deliveries)[: len(schedule.order)]
 
     def _require_same_statuses(self, handling: Handling) -> None:
         copies = handling.requests if handling.order == FORWARD else handling.requests[:1]

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
+from dataclasses import replace
+from functools import partial
+from typing import TypeVar
 
 from laila.errors import BadConfig, LabError
 from laila.finder.campaign.candidates import Candidate
+from laila.finder.campaign.failures import services_of
 from laila.finder.campaign.harness import Ledger, OutOfTime
 from laila.finder.campaign.options import Scope
 from laila.finder.campaign.outcome import Aim
-from laila.finder.races.end_to_end.planning import RacePlan, RecordedRace
+from laila.finder.campaign.points import InjectionPoint
+from laila.finder.races.end_to_end.planning import RacePlan, RecordedRace, Request
+from laila.finder.races.end_to_end.replicas import Delivery, NeedsItsReplica, Replicas
 from laila.finder.races.end_to_end.rerun import DUPLICATE, RerunStage
 from laila.finder.races.end_to_end.rewind import NeedsEarlierResult, Rewinder, RewindStage
 from laila.finder.races.experiment import ChangesNothing, Experiment, Impossible, Stage, Unfaithful
@@ -19,10 +25,12 @@ from laila.finder.races.findings import ReplayLine
 from laila.finder.races.tally import Tally
 from laila.finder.suite.trials import CommandTrials
 from laila.lab.faults.base import Miss
+from laila.lab.remote.calls import Pin
 from laila.lab.remote.protocols.base import as_pattern, is_named
 from laila.lab.report import run_folder
 from laila.lab.run.steps import StepContext
 
+S = TypeVar("S", bound=Stage)
 _MAX_ROWS = 2000
 """A request that changes more takes seconds for each trial."""
 _TOO_LARGE = f"it changes more than {_MAX_ROWS:,} rows (name it with --request to try it)"
@@ -62,6 +70,11 @@ class EndToEndSearch:
         """The races whose test must run again, each with the reason."""
         self._tally = Tally(ledger, self._learning.launcher.lab.progress, replay_line)
         self._is_selection = bool(scope.requests)
+        self._replicas = Replicas(services_of(self._learning.launcher.lab.topology))
+        self._on_one_replica: dict[str, str] = {}
+        """The names of the races whose two requests may have reached the same replica, each with the reason."""
+        for footprint in self._plan.footprints:
+            self._tally.own_writes.note(footprint)
 
     @property
     def candidates(self) -> list[Candidate]:
@@ -72,6 +85,7 @@ class EndToEndSearch:
         untried = [
             f"the races of {', '.join(names)}, because {why}" for why, names in self._tally.reasons.items()
         ]
+        untried += [f"{name} on two replicas, because {why}" for name, why in self._on_one_replica.items()]
         return [*untried, *self._tally.unjudged]
 
     def remarks(self) -> list[str]:
@@ -79,6 +93,8 @@ class EndToEndSearch:
         left = sum(map(self._ledger.agenda.is_open, self.candidates))
         if left:
             remarks = [f"The races are incomplete: {left} of {len(self._candidates)} are left."]
+        elif self._on_one_replica:
+            remarks = ["The races are incomplete: not all were tried on two different replicas."]
         elif self._candidates:
             remarks = [
                 f"The races are complete{', apart from those not judged' if self._tally.untried else ''}."
@@ -97,6 +113,8 @@ class EndToEndSearch:
         finally:
             run_folder.save_logs(self._ledger.directory, self._learning.launcher.lab.driver)
             self._tally.findings.publish()
+            if not self._is_selection:  # the user may be asking for the race of a middleware
+                self._tally.discount_incidental_races()
         return self._tally.summary
 
     def _try_all(self) -> None:
@@ -153,15 +171,15 @@ class EndToEndSearch:
             learning.needs_new_nodes = True
 
     def _try_by_undo(self, rewinder: Rewinder, race: RecordedRace) -> None:
-        if race.needs_copy:
-            self._try_with_a_copy(rewinder, race)
+        if race.inserts or race.needs_copy:
+            (self._try_inserts if race.inserts else self._try_with_a_copy)(rewinder, race)
             self._finish(race)
             return
         request = race.requests[0]
         rewinder.go_to(request.call.start)
-        stage = RewindStage(rewinder, race.requests)
         try:
-            self._try(race, stage)
+            if missing := self._try_apart(race, race.requests, partial(RewindStage, rewinder)).missing:
+                self._slow[race] = f"after an undo it does not change {missing[0]}"
         except NeedsEarlierResult:
             self._try_with_a_copy(rewinder, race)
         except Unfaithful as error:
@@ -170,8 +188,6 @@ class EndToEndSearch:
         except ChangesNothing:
             if request.call.write:
                 self._slow[race] = "after an undo it has no effect"
-        if stage.missing:
-            self._slow[race] = f"after an undo it does not change {stage.missing[0]}"
         if race in self._plan.probes:
             self._slow.pop(race, None)
             if str(race) in self._tally.raced:
@@ -183,19 +199,28 @@ class EndToEndSearch:
         """Overlap the later request of a pair with a copy of the earlier one, which has taken effect already."""
         rewinder.go_to(race.requests[-1].call.start)
         try:
-            copy, changes = rewinder.send_copy(race.requests[0])
+            copy, changes = rewinder.send_copy(self._replicas.as_in_test(race.requests[0]))
             # If the copy creates a row of its own or is refused, the two requests cannot meet at a row.
             if not race.needs_copy or race.shares_a_row_with(changes):
-                self._try(race, RewindStage(rewinder, (copy, race.requests[-1])))
+                self._try_apart(race, (copy, race.requests[-1]), partial(RewindStage, rewinder))
         except (NeedsEarlierResult, Unfaithful, ChangesNothing):
             self._note_untried(race, "the later request needs the result of the earlier one")
+
+    def _try_inserts(self, rewinder: Rewinder, race: RecordedRace) -> None:
+        """Two requests cannot meet at an insert unless both can make it before one of them."""
+        for request in race.requests:
+            rewinder.go_to(request.call.start)
+            with suppress(NeedsEarlierResult, Unfaithful, ChangesNothing):
+                self._try_apart(race, race.requests, partial(RewindStage, rewinder))
+                return
 
     # -- the slow way
 
     def _rerun(self, race: RecordedRace) -> None:
         self._ledger.limit.check()
         request, suite, why = race.requests[-1], self._learning.suite, self._slow[race]
-        point = suite.point_of(request.call)
+        entry = self._replicas.as_in_test(request).entry
+        point = suite.point_of(entry)
         test = request.test if suite.windows else ""
         if test is None or point is None:
             self._note_untried(race, f"{why}, and only a set-up or a teardown sends it")
@@ -203,22 +228,60 @@ class EndToEndSearch:
             self._note_untried(race, Miss.UNCOPYABLE)
         else:
             self._context.progress.print(f"{race}: {why}, so its test runs again for each trial")
-            earlier = [
-                call for call in suite.calls[test] if point.selects(call) and call.start < request.call.start
-            ]
-            options = {"of": as_pattern(race.requests[0].name)} if len(race.requests) > 1 else {}
-            aim = Aim((test,), occurrence=len(earlier))
-            self._try(race, RerunStage(self._trials, point.fault(DUPLICATE, **options), aim))
+            others = self._replicas.beside(entry.target)
+            with (
+                self._learning.pinned(Pin(entry.source, entry.port, entry.target, others))
+                if others
+                else nullcontext()
+            ):
+                self._try_apart(race, [request], partial(self._rerun_stage, race, test, point))
         self._finish(race)
 
-    # -- results
+    def _rerun_stage(
+        self, race: RecordedRace, test: str, point: InjectionPoint, deliveries: Sequence[Delivery]
+    ) -> RerunStage:
+        """The test's own request takes the first delivery, and the copy the second."""
+        original, copy = deliveries
+        nodes = original.node, *self._replicas.beside(original.node)
+        occurrence = sum(
+            point.selects(replace(call, target=original.node))
+            for call in self._learning.suite.calls[test]
+            if call.target in nodes and call.start < original.entry.start
+        )
+        options = {"to": copy.node} if copy.is_moved else {}
+        if len(race.requests) > 1:
+            earlier = self._replicas.as_in_test(race.requests[0]).entry
+            options["of"] = as_pattern(self._learning.suite.name_of(earlier))
+        is_behind_proxy = original.entry is not original.request.call
+        names = [request.name for request in race.requests] if is_behind_proxy else []
+        return RerunStage(
+            self._trials, point.fault(DUPLICATE, **options), Aim((test,), occurrence=occurrence), names
+        )
+
+    # -- both ways
+
+    def _try_apart(
+        self, race: RecordedRace, requests: Sequence[Request], stage_for: Callable[[Sequence[Delivery]], S]
+    ) -> S:
+        """Run the experiment on different replicas, or else on those of the test. Return the stage that has run it."""
+        try:
+            self._try(race, stage := stage_for(self._replicas.apart(requests)))
+        except NeedsItsReplica as error:
+            deliveries = [self._replicas.as_in_test(request) for request in (requests[0], requests[-1])]
+            self._try(race, stage := stage_for(deliveries))
+            self._on_one_replica[str(race)] = str(error)
+        if services := self._replicas.out_of_reach(race.requests):
+            self._on_one_replica[str(race)] = f"another service chooses the replica of {services[0]}"
+        return stage
 
     def _try(self, race: RecordedRace, stage: Stage) -> None:
         """Run the experiment. If its stage turns out to be unfaithful, its findings are void."""
         self._context.set_status(f"race {self._ledger.coverage.races + 1} of {len(self._candidates)}: {race}")
         experiment = Experiment(stage)
         try:
-            if len(race.requests) > 1:
+            if race.inserts:
+                experiment.race_inserts(race.table)
+            elif len(race.requests) > 1:
                 experiment.race_pair(race.table)
             else:
                 experiment.race_with_itself()
@@ -231,8 +294,8 @@ class EndToEndSearch:
         self._note(race, experiment)
 
     def _note(self, race: RecordedRace, experiment: Experiment) -> None:
-        names = [request.name for request in race.requests]
-        self._tally.note_experiment(self._candidates[race], experiment, names, race.requests[-1].test or "")
+        requests = [request.footprint for request in race.requests]
+        self._tally.note_experiment(self._candidates[race], experiment, requests)
 
     def _note_untried(self, race: RecordedRace, reason: str) -> None:
         self._tally.note_untried(str(race), reason, self._candidates[race])

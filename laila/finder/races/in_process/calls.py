@@ -11,7 +11,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from laila.finder.effects.rows import Operation
 from laila.finder.races.in_process.messages import Exchange, Response, Statement
+from laila.finder.races.pairs import Footprint
 from laila.lab.remote.calls import Call, Control, Outcome, Protocol, Write
 from laila.lab.remote.protocols import mysql, sql, web
 from laila.lab.remote.protocols.base import OpenCall, fingerprint, template
@@ -46,6 +48,12 @@ class TestRequest:
     @functools.cached_property
     def writes(self) -> list[Call]:
         return effective_writes(self.statements)
+
+    @functools.cached_property
+    def footprint(self) -> Footprint:
+        saved = {call.subject for call in self.writes if call.verb == Operation.UPDATE}
+        changed = {call.subject for call in self.writes if call.verb != Operation.INSERT}
+        return Footprint(self.call.name, self.test, self.call, self.statements, self.writes, saved, changed)
 
 
 def effective_writes(calls: Sequence[Call]) -> list[Call]:

@@ -1,4 +1,4 @@
-"""Decides, while the tests run, which of their requests are raced: each new kind of write, and pairs within a test."""
+"""Decides, while the tests run, which of their requests are raced: each new kind of write, and pairs that can meet."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from laila.finder.campaign.outcome import Aim, version_of
 from laila.finder.effects.facts import TableUsage, usage_of
 from laila.finder.effects.rows import Operation
 from laila.finder.races.in_process.calls import TestRequest
-from laila.finder.races.pairs import MAX_PARTNERS
+from laila.finder.races.pairs import Insertion, partners_of
 from laila.finder.races.shadows.base import Snapshot
 from laila.lab.remote.calls import Call
 
@@ -44,11 +44,12 @@ class Kind:
 
 @dataclass(frozen=True, eq=False)
 class InProcessRace:
-    """One request or two, and the rows before each."""
+    """One request or two, the rows from which they may be sent, and the insert at which two meet."""
 
     kind: Kind
     requests: Sequence[TestRequest]
     snapshots: Sequence[Snapshot]
+    insertion: Insertion | None = None
 
     def __str__(self) -> str:
         return " with ".join(request.call.name for request in self.requests)
@@ -81,19 +82,29 @@ class Planner:
 
     def races_of(self, process: int, request: TestRequest, snapshot: Snapshot) -> Iterator[InProcessRace]:
         earlier = self._earlier[process]
-        if earlier and (
-            earlier[-1][0].test != request.test or earlier[-1][1].schema.checksum != snapshot.schema.checksum
-        ):
+        if earlier and earlier[-1][1].schema.checksum != snapshot.schema.checksum:
             earlier.clear()
-        partners = [(other, rows) for other, rows in earlier if _may_share_a_row(other, request)]
+        kept = [each for each in earlier if request.exchange.number - each[0].exchange.number <= _KEPT]
         earlier.append((request, snapshot))
         yield self._race([request], [snapshot])
-        for other, rows in partners[-MAX_PARTNERS:]:
-            yield self._race([other, request], [rows, snapshot])
+        partners = partners_of(request.footprint, [other.footprint for other, _ in kept])
+        # A request of another test comes last, because without its mocks the guard may stop the whole copy.
+        for index, insertion in sorted(
+            partners, key=lambda partner: kept[partner[0]][0].test != request.test
+        ):
+            other, rows = kept[index]
+            yield self._race([other, request], [rows, snapshot], insertion)
 
-    def _race(self, requests: Sequence[TestRequest], snapshots: Sequence[Snapshot]) -> InProcessRace:
+    def _race(
+        self,
+        requests: Sequence[TestRequest],
+        snapshots: Sequence[Snapshot],
+        insertion: Insertion | None = None,
+    ) -> InProcessRace:
         key: tuple[object, ...] = tuple(map(_signature, requests))
-        if len(requests) == 1 and _reads_and_updates(requests[0]):
+        if insertion:
+            key = insertion, *sorted(_inserting_code(request, insertion.table) for request in requests)
+        elif len(requests) == 1 and _reads_and_updates(requests[0]):
             key += (self._variant(key, requests[0].call.digest),)
         if key not in self._kinds:
             code = [str(request.exchange.source_checksum) for request in requests]
@@ -101,7 +112,7 @@ class Planner:
             version = version_of([str(key), *code, *names, str(snapshots[0].schema.checksum)])
             name = " with ".join(request.call.name for request in requests)
             self._kinds[key] = Kind(Candidate((), "race", name, Aim(version=version)))
-        return InProcessRace(self._kinds[key], requests, snapshots)
+        return InProcessRace(self._kinds[key], requests, snapshots, insertion)
 
     def _variant(self, key: object, digest: int) -> int:
         """Number the first few bodies of a kind. Any further one counts as the first."""
@@ -117,6 +128,11 @@ def _reads_and_updates(request: TestRequest) -> bool:
     return bool(request.call.write and read & updated)
 
 
+def _inserting_code(request: TestRequest, table: str) -> tuple[str, ...]:
+    reads = {f"{read.name} {read.stack}" for read in request.footprint.reads_before_inserts[table]}
+    return request.call.name, *sorted(reads)
+
+
 def _signature(request: TestRequest) -> tuple[str, ...]:
     """A write by a GET is a side effect, such as a row that is created on first use, and any route may have it."""
     call, written = request.call, {write.subject for write in request.writes}
@@ -126,10 +142,3 @@ def _signature(request: TestRequest) -> tuple[str, ...]:
     before = request.statements[: request.statements.index(request.writes[-1])]
     checks = {f"{read.subject} {read.empty} {read.stack[:1]}" for read in before if read.subject in written}
     return call.name, call.status, call.write, *sorted(writes | checks)
-
-
-def _may_share_a_row(earlier: TestRequest, later: TestRequest) -> bool:
-    if earlier.call.digest == later.call.digest or later.exchange.number - earlier.exchange.number > _KEPT:
-        return False
-    updated = {call.subject for call in earlier.writes if call.verb == Operation.UPDATE}
-    return any(call.subject in updated and call.verb != Operation.INSERT for call in later.writes)

@@ -113,6 +113,8 @@ class InProcessSearch:
                     f"The rest of the suite has turned {quantity(demoted, 'early finding')} into a suspicion."
                 )
                 self._remarks[remark] = None
+            if not self._scope.requests:  # the user may be asking for the race of a middleware
+                self.tally.discount_incidental_races()
             self._ledger.coverage.routes = self._routes.details() if self.has_requests else {}
 
     @property
@@ -206,6 +208,7 @@ class InProcessSearch:
     def _note(self, request: TestRequest) -> None:
         with self._changed:
             self._planner.note(request)
+            self.tally.own_writes.note(request.footprint)
             self._routes.note_request(request)
             self._has_statements |= bool(request.statements)
             if request.exchange.response.status < HTTPStatus.BAD_REQUEST:
@@ -360,6 +363,8 @@ class InProcessSearch:
             if len(race.requests) == 1:
                 shadow.load(race.snapshots[0])
                 experiment.race_with_itself()
+            elif race.insertion:
+                experiment = _race_inserts(shadow, stage, race.snapshots, race.insertion.table)
             else:
                 experiment.race_pair(_load_for_pair(shadow, stage, race))
         except ChangesNothing:
@@ -378,9 +383,9 @@ class InProcessSearch:
 
     def _collect(self, race: InProcessRace, experiment: Experiment, blind_spot: str, library: str) -> None:
         candidate = race.kind.candidate
-        names = [request.call.name for request in race.requests]
+        requests = [request.footprint for request in race.requests]
         with self._changed:
-            self.tally.note_experiment(candidate, experiment, names, race.requests[-1].test, library)
+            self.tally.note_experiment(candidate, experiment, requests, library)
             race.kind.is_settled = self.tally.has_failed(candidate) or not blind_spot
             if race.kind.is_settled:
                 self.tally.note_raced(str(race), candidate)
@@ -392,7 +397,10 @@ class InProcessSearch:
         with self._changed:
             for race in races:
                 if not (race.kind.is_settled or self._is_stopping):
-                    self.tally.note_untried(str(race), reason, race.kind.candidate)
+                    if (
+                        not race.insertion or race.insertion.is_same_test
+                    ):  # no test has sent the others together
+                        self.tally.note_untried(str(race), reason, race.kind.candidate)
                     self.tally.finish(race.kind.candidate)
 
 
@@ -421,6 +429,17 @@ def _intended_changes(alone: Recording) -> Sequence[RowChange]:
     if alone.own[0].write:
         return alone.changes
     return [change for change in alone.changes if not (change.new and all(map(is_time, change.new.values())))]
+
+
+def _race_inserts(shadow: Shadow, stage: CopyStage, snapshots: Sequence[Snapshot], table: str) -> Experiment:
+    """Race two requests from the first rows at which both can insert. Raises ChangesNothing if there are none."""
+    for snapshot in snapshots:
+        shadow.load(snapshot)
+        with suppress(Unfaithful, ChangesNothing):
+            experiment = Experiment(stage)
+            experiment.race_inserts(table)
+            return experiment
+    raise ChangesNothing
 
 
 def _load_for_pair(shadow: Shadow, stage: CopyStage, race: InProcessRace) -> str:

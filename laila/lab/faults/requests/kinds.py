@@ -10,7 +10,8 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any, ClassVar
 
 from laila.errors import BadConfig, LailaError
-from laila.lab.drivers.base import ALIVE, Driver
+from laila.lab.drivers.base import ALIVE, Driver, unsupported_reason
+from laila.lab.drivers.capabilities import Links
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, Miss, Option
 from laila.lab.faults.probes import KILLED, exit_message
 from laila.lab.faults.process_faults import IGNORED, NodeProcesses, main_program, restart_exited
@@ -141,6 +142,7 @@ class Duplicate(RequestFault, kind="duplicate"):
 
     order = Option(OVERLAP, f"when the copy is sent: {', '.join(ORDERS)}")
     of = Option("", "send a copy of the latest earlier request with this name instead")
+    to = Option("", "send the copy to this other node, such as a replica")
     hold = Option("", "hold the first of the two at this call, until the second has finished or waits")
     hold_after = Option("", "hold only a call that follows this one in its transaction")
     at = Option("", "the node that gets the call to hold")
@@ -151,7 +153,9 @@ class Duplicate(RequestFault, kind="duplicate"):
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
-        self.driver.topology.check_nodes(str(spec), [self.at] if self.at else [])
+        self.driver.topology.check_nodes(str(spec), [node for node in (self.at, self.to) if node])
+        if self.to and not unsupported_reason(self.driver, Links):
+            raise BadConfig(f"{spec}: to=NODE needs nodes in containers; leave it out, or use such a driver")
         self._healing = threading.Event()
         self._conductor = threading.Thread(target=self._conduct, name=f"hold at {self.at}", daemon=True)
         self._held = ""
@@ -163,7 +167,9 @@ class Duplicate(RequestFault, kind="duplicate"):
             raise BadConfig(f"{self.spec}: order must be one of {', '.join(ORDERS)}")
         if bool(self.hold) != bool(self.at) or (self.hold and self.order != OVERLAP):
             raise BadConfig(f"{self.spec}: write hold=CALL together with at=NODE, and without order")
-        return Action("duplicate", REQUEST, order=self.order, copy_of=self.of, in_steps=bool(self.hold))
+        return Action(
+            "duplicate", REQUEST, order=self.order, copy_of=self.of, copy_to=self.to, in_steps=bool(self.hold)
+        )
 
     @classmethod
     def prepare(cls, context: FaultContext, spec: FaultSpec) -> None:

@@ -1,0 +1,120 @@
+"""Decides whether the race of a request has reached the write for which its route exists.
+
+A write is *incidental* if the request would have made it on another route too: a middleware's session or log, or a row
+that is created on first use. All writes of a refused request are incidental. The others are the route's *own*. Only the
+whole suite shows which are which, so this is decided after the last race.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from laila.finder.effects.conventions import is_bookkeeping
+from laila.finder.effects.facts import Facts, Role, is_named_by
+from laila.finder.effects.findings import Symptom
+from laila.finder.effects.handling import Handling
+from laila.finder.effects.rows import Operation
+from laila.finder.races.pairs import Footprint
+from laila.lab.remote.calls import Call, SourceLine
+
+
+@dataclass(frozen=True, slots=True)
+class Reach:
+    """How far the copies of a request have got, in subjects such as tables.
+
+    Attributes:
+        written: The subjects that one copy changes.
+        bookkeeping: Those of them that look like a log, a session or a time of last use.
+        unreached: Those of them that the second copy never even reads, because it is answered with `refusal`.
+    """
+
+    written: frozenset[str]
+    bookkeeping: frozenset[str]
+    unreached: frozenset[str]
+    refusal: str
+
+    @classmethod
+    def of(cls, alone: Handling, twice: Sequence[Handling]) -> Reach:
+        """Compare a run of one copy with the runs of two, both sequential and overlapping."""
+        effects = {effect.call.subject: effect for effect in alone.effects if effect.call}
+        roles = [Role.of(effect, alone.recording, alone.names[0], {}) for effect in effects.values()]
+        facts = Facts(Symptom.MORE, alone.recording, siblings=roles)
+        bookkeeping = (name for name, role in zip(effects, roles, strict=True) if is_bookkeeping(role, facts))
+        refusals = [{call.status for call in run.requests} - {alone.requests[0].status} for run in twice]
+        unreached = (
+            subject
+            for subject in effects
+            if all(refusals) and all(_uses(run, subject) <= _uses(alone, subject) for run in twice)
+        )
+        return cls(
+            frozenset(effects), frozenset(bookkeeping), frozenset(unreached), min(refusals[0], default="")
+        )
+
+
+def _uses(run: Handling, subject: str) -> int:
+    return sum(subject in (call.subject, *call.tables) for call in run.calls)
+
+
+class _Writer(NamedTuple):
+    """A kind of request that sends some statement from these lines, and all subjects that it writes to."""
+
+    route: str
+    stack: tuple[SourceLine, ...]
+    subjects: frozenset[str]
+    is_read: bool
+    is_refused: bool
+
+
+class OwnWrites:
+    """Learns from all requests of the tests which writes are incidental."""
+
+    def __init__(self) -> None:
+        self._writers: dict[str, set[_Writer]] = defaultdict(set)
+        """By the name of a statement."""
+        self._routes: set[str] = set()
+
+    def note(self, request: Footprint) -> None:
+        subjects = frozenset(write.subject for write in request.writes)
+        is_read = request.call.verb == "GET"
+        if request.writes:
+            self._routes.add(request.name)
+        for write in request.writes:
+            self._writers[write.name].add(
+                _Writer(request.name, write.stack, subjects, is_read, request.is_refused)
+            )
+
+    def why_not_raced(self, request: Footprint, reach: Reach) -> str:
+        """Return a clause that says why a race does not count for its route; empty if it does."""
+        if request.is_refused:
+            return f"only a request that is refused with {request.call.status} was raced"
+        writes = [write for write in request.writes if write.subject in reach.written]
+        if not writes or not all(write.subject for write in writes):
+            return ""  # its statements cannot be read, as with TLS
+        own = {write.subject for write in writes if not self._is_incidental(write, request, reach)}
+        if not own:
+            return f"only an incidental write to {min(write.subject for write in writes)} was raced"
+        if own <= reach.unreached:
+            return f"a second copy is refused with {reach.refusal} before it gets to {min(own)}"
+        return ""
+
+    def _is_incidental(self, write: Call, request: Footprint, reach: Reach) -> bool:
+        if is_named_by(write.subject, request.name):
+            return False
+        writers = self._writers[write.name]
+        if write.subject in reach.bookkeeping and {writer.route for writer in writers} == self._routes:
+            return True
+        if request.call.verb == "GET" and write.subject in request.reads_before_inserts:
+            return True
+        others = [writer for writer in writers if writer.route != request.name]
+        if any(other.is_read and other.stack[:1] == write.stack[:1] for other in others):
+            return True
+        # A view's own write has the view among its lines, so the same lines on another route are a middleware's.
+        alike = [other for other in others if other.stack == write.stack]
+        subjects = {call.subject for call in request.writes}
+        routes = {other.route for other in alike if other.is_refused or other.subjects - subjects}
+        if routes and (write.stack or (write.verb == Operation.INSERT and len(routes) > 1)):
+            return True
+        return any(writer.route == request.name and writer.subjects > subjects for writer in writers)

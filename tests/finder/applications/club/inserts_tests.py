@@ -1,0 +1,58 @@
+"""Inserts that compute a value, and routes whose only raced write is not their own."""
+
+import unittest
+
+from plain import app, execute
+
+
+@app.before_request
+def note_call():
+    execute("INSERT INTO zebra VALUES (1)")
+
+
+def store(table, name, value):
+    execute(f"INSERT INTO {table} VALUES ('{name}', {value}) ON CONFLICT DO NOTHING")
+    return ""
+
+
+@app.post("/teams/<name>")
+def team(name):
+    [[last]] = execute("SELECT coalesce(max(tree_id), 0) FROM teams")
+    return store("teams", name, last + 1)
+
+
+@app.post("/courts/<name>")
+def court(name):
+    [[count]] = execute("SELECT count(*) FROM courts")
+    return store("courts", name, count + 1)
+
+
+@app.post("/lockers/<name>")
+def locker(name):
+    return store("lockers", name, "(SELECT count(*) FROM lockers)")
+
+
+@app.post("/preview")
+def preview():
+    return ""
+
+
+@app.post("/closed")
+def closed():
+    return "", 404
+
+
+class Club(unittest.TestCase):
+    def post(self, *paths):
+        for table in ("teams", "courts", "lockers"):
+            execute(f"CREATE TABLE IF NOT EXISTS {table} (name text PRIMARY KEY, tree_id int)")
+            execute(f"DELETE FROM {table}")
+        execute("CREATE TABLE IF NOT EXISTS zebra (value int)")
+        for path in paths:
+            app.test_client().post(path)
+
+    def test_first(self):
+        self.post("/teams/red", "/teams/blue", "/courts/north", "/lockers/a", "/lockers/b")
+
+    def test_second(self):
+        self.post("/courts/south", "/preview", "/closed")
