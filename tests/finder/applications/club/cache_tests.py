@@ -52,6 +52,15 @@ def lock(request):
         return score()
 
 
+def busy(request):
+    """Only an overlap uses the counter, so the copies do not have it."""
+    if not cache.add("busy", 1):
+        return HttpResponse(cache.incr("refusals"), status=409)
+    response = score()
+    cache.delete("busy")
+    return response
+
+
 def direct(request):
     django_redis.get_redis_connection("locks").incr("direct")
     return score()
@@ -63,7 +72,7 @@ def with_flask():
     return plain.score()
 
 
-urlpatterns = [path(view.__name__, view) for view in (session, add, lock, direct)]
+urlpatterns = [path(view.__name__, view) for view in (session, add, lock, busy, direct)]
 
 
 class Club(unittest.TestCase):
@@ -84,6 +93,10 @@ class Club(unittest.TestCase):
 
     def test_lock(self):
         Client().post("/lock")
+
+    def test_busy(self):
+        cache.set("refusals", 1)
+        Client().post("/busy")
 
     def test_direct(self):
         Client().post("/direct")

@@ -19,7 +19,7 @@ from fnmatch import fnmatchcase
 from time import sleep as pause  # bound now, because tests replace it
 from typing import TYPE_CHECKING, Any
 
-from .. import copies, tracing
+from .. import copies, guard, tracing
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -49,7 +49,7 @@ def _hook(module: Any, stand_in: type[_StandIn]) -> None:
         if "fakeredis" not in repr(settings):  # `caches` resets that, and it knows every command
             backend.laila_lab_location = stand_in.location_of(backend, settings)
 
-    for name, kind in inspect.getmembers(module, inspect.isclass):
+    for name, kind in vars(module).items():
         if name.endswith("Cache") and kind.__module__ == module.__name__:
             tracing.wrap(kind, "__init__", create)
             get = kind.get
@@ -122,7 +122,9 @@ class _StandIn:
         return True
 
     def _delete(self, key: Any, version: Any = None) -> bool:
-        return copies.CACHED.pop(self._address(key, version), None) is not None
+        existed = self._has(key, version)
+        copies.CACHED[self._address(key, version)] = None
+        return existed
 
     def _delete_matching(self, pattern: str) -> int:
         own = [address for address in copies.CACHED if address[0] == self._backend.laila_lab_location]
@@ -163,6 +165,8 @@ class _DjangoCache(_StandIn):
         return self._delete(key, version) if has_expired else self._has(key, version)
 
     def incr(self, key: Any, delta: int = 1, version: Any = None) -> Any:
+        if self._address(key, version) not in copies.CACHED:  # the real cache may have it, and raise no error
+            guard.refuse("its copy counts under a key of the cache that its test's request has not used")
         if not self._has(key, version):
             raise ValueError(f"Key '{key}' not found")
         self._put(key, value := self._get(key, version=version) + delta, version)
