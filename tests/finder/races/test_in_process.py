@@ -462,9 +462,7 @@ def test_copies_have_a_cache_of_their_own(use, races, counters):
     ]
     assert "in two processes" not in str(result["remarks"]), "a lock in Redis holds between processes too"
     assert "counts under a key of the cache" in result["reasons"]["POST /busy"]
-    assert counters() == dict.fromkeys(
-        [":1:visits", ":1:refusals", ":1:scored", "flask_cache_visits", "direct"], 1
-    )
+    assert counters() == dict.fromkeys([":1:visits", ":1:refusals", "flask_cache_visits", "direct"], 1)
 
 
 @pytest.mark.thorough

@@ -43,7 +43,11 @@ def session(request):
 
 
 def add(request):
-    return score() if cache.add("scored", 1) else HttpResponse(status=409)
+    if not cache.add("scoring", 1):
+        return HttpResponse(status=409)
+    response = score()
+    cache.delete("scoring")
+    return response
 
 
 def lock(request):
@@ -54,10 +58,9 @@ def lock(request):
 
 def busy(request):
     """Only an overlap uses the counter, so the copies do not have it."""
-    if not cache.add("busy", 1):
-        return HttpResponse(cache.incr("refusals"), status=409)
-    response = score()
-    cache.delete("busy")
+    response = add(request)
+    if response.status_code == 409:
+        cache.incr("refusals")
     return response
 
 
