@@ -242,7 +242,7 @@ class PostgresServer(Server):
     user = "postgres"
     crash = signal.SIGQUIT
     fsync = "off"
-    _archive: ClassVar[bytes] = b""
+    _archives: ClassVar[dict[str | None, bytes]] = {}
 
     @classmethod
     def program(cls) -> str | None:
@@ -267,18 +267,21 @@ class PostgresServer(Server):
             self.initialize()
         super().start()
 
+    def initial_password(self) -> str:
+        return _scram_verifier(PASSWORD)
+
     def initialize(self) -> None:
         """Make the data directory. `initdb` takes a second of processor time, so later servers get a copy.
 
         The group `postgres` keeps them in one process.
         """
         secret = self.folder / "secret"
-        secret.write_text(_scram_verifier(PASSWORD))
+        secret.write_text(self.initial_password())
         if identity := self.credentials():
             for path in (self.folder, secret):
                 os.chown(path, identity["user"], identity["group"])
-        if PostgresServer._archive:
-            subprocess.run(["tar", "-x"], input=PostgresServer._archive, check=True, cwd=self.folder)
+        if archive := self._archives.get(self.program()):
+            subprocess.run(["tar", "-x"], input=archive, check=True, cwd=self.folder)
             return
         subprocess.run(
             [
@@ -288,7 +291,7 @@ class PostgresServer(Server):
             ],
             check=True, cwd=self.folder, capture_output=True, timeout=WAIT_TIMEOUT, **identity,
         )  # fmt: skip
-        PostgresServer._archive = subprocess.check_output(["tar", "-c", "data"], cwd=self.folder)
+        self._archives[self.program()] = subprocess.check_output(["tar", "-c", "data"], cwd=self.folder)
 
     def answers(self) -> bool:
         import psycopg

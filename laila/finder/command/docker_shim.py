@@ -239,6 +239,7 @@ def race_variables(directory: str, test: str) -> dict[str, str]:
     return {
         "LAILA_LAB_RACES": f"{directory}/{RACE_SOCKET}",
         "LAILA_LAB_RACES_TEST": test,
+        "LAILA_LAB_PYTHON": sys.executable,
         "LAILA_LAB_SESSION": "",
     }
 

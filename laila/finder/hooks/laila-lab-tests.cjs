@@ -104,9 +104,10 @@ function prepareRaces(isIsolated) {
   if (isIsolated) {
     removeOptions(
       /^(--(coverage(\.enabled)?|bail|runInBand|forceExit|detectOpenHandles|watchman|(no-)?file-parallelism)|-i)$/,
-      /^(--(maxWorkers|testTimeout|hookTimeout|outputFile|reporters?)|-w)$/,
+      /^(--(maxWorkers|testTimeout|hookTimeout|outputFile|cacheDirectory|reporters?)|-w)$/,
     );
     addOptions("--testTimeout=60000", "--bail=0", ...ISOLATED_OPTIONS[runner]);
+    if (runner === "jest") addOptions(`--cacheDirectory=${require("./node/files.cjs").jestCache()}`);
   }
   if (file) selectFile(file);
 }

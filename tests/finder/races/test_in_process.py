@@ -9,6 +9,7 @@ import secrets
 import shlex
 import shutil
 import signal
+import sqlite3
 import subprocess
 import sys
 from contextlib import ExitStack, closing, suppress
@@ -26,9 +27,10 @@ from laila.cli.main import main
 from laila.finder.recheck import recheck_recordings
 from laila.system.concurrency import wait_until
 from tests.finder.databases.applications import KINDS
-from tests.locks.servers import RedisServer, started
+from tests.locks.servers import PASSWORD, PostgresServer, RedisServer, started
 from tests.pools.proxies import PgBouncer
 from tests.support.compose_projects import ROOT, need_engine
+from tests.support.conda_forge import conda_program
 from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.real, pytest.mark.linux, pytest.mark.xdist_group("in-process races")]
@@ -56,9 +58,24 @@ def unavailable(reason):
     (pytest.fail if os.environ.get("CI") else pytest.skip)(reason)
 
 
+def from_conda(package, version, program):
+    found = conda_program(package + version.replace(".", ""), f"{package}={version}", program)
+    return found or unavailable(f"{package} {version} cannot be installed from conda-forge")
+
+
+class OldestPostgres(PostgresServer):
+    @classmethod
+    def program(cls):
+        return from_conda("postgresql", "13", "postgres")
+
+    def initial_password(self):
+        return PASSWORD  # its initdb cuts off a verifier
+
+
 @pytest.fixture(scope="module")
 def servers():
     classes = {"redis": RedisServer, **{kind: server for kind, (server, _) in KINDS.items()}}
+    classes["postgres13"] = OldestPostgres
     with ExitStack() as stack:
         yield functools.cache(lambda kind: stack.enter_context(closing(started(classes[kind]))))
 
@@ -112,7 +129,7 @@ def use(servers, tmp_path, monkeypatch):
         kind = kind or ("mariadb" if "mysql" in scheme else "mongodb" if scheme == "mongodb" else "postgres")
         if scheme.startswith("sqlite"):
             return monkeypatch.setenv("DATABASE_URL", f"{scheme}:///:memory:")
-        databases.append(database := Database(servers(kind), kind))
+        databases.append(database := Database(servers(kind), kind.removesuffix("13")))
         monkeypatch.setenv("DATABASE_URL", f"{scheme}://{database.address}")
         return database
 
@@ -244,6 +261,21 @@ def test_a_driver_without_an_orm(use, races, driver):
 
 
 @pytest.mark.thorough
+def test_the_oldest_python_and_postgres(use, races, monkeypatch):
+    python = from_conda("python", "3.8", "python")
+    packages = "django", "djangorestframework", "flask", "psycopg2-binary", "pymysql", "sqlalchemy", "webtest"
+    packages += "asyncpg", "httpx", "starlette", "pytest"
+    subprocess.run([python, "-m", "pip", "install", "-qq", *packages], check=True, timeout=600)
+    use("postgresql", "postgres13")
+    result = races("--", python, "-m", "pytest", "flask_tests.py", "asyncpg_tests.py")
+    assert result["reasons"] == {}
+    assert result["found"].keys() == {*RACES_OF_ALCHEMY, "race-value:asyncpg_tests.score:members@db"}
+    monkeypatch.chdir("django_club")
+    result = races("--", python, *DJANGO[1:])
+    assert (result["reasons"], result["found"].keys()) == ({}, RACES_OF_DJANGO.keys())
+
+
+@pytest.mark.thorough
 def test_pools_helpers_branches_and_overrides(use, races):
     use("postgresql")
     result = races("--", *UNITTEST, "styles_tests")
@@ -372,6 +404,66 @@ def test_nothing_passes_silently_or_leaves_the_guard_in_node(use, races, node_mo
         "POST /link": "changes the file",
     }
     assert all(reason in result["reasons"][name] for name, reason in reasons.items()), result["reasons"]
+
+
+@pytest.mark.parametrize(
+    ("runner", "has_python"),
+    [
+        ("jest", True),
+        ("jest", False),
+        ("vitest run --globals --pool=threads", True),
+        ("vitest run --globals", False),
+    ],
+)
+@pytest.mark.thorough(but=["jest"])
+def test_native_code_changes_no_file(use, races, node_modules, monkeypatch, runner, has_python):
+    use("postgresql")
+    monkeypatch.chdir(Path("node").rename("jest_project"))  # named like jest's cache, which may be written
+    Path("node_modules").symlink_to(node_modules)
+    subprocess.run(["gcc", "-shared", "-fPIC", "-w", "-o", "addon.node", "addon.c"], check=True)
+    command = from_conda("nodejs", "22", "node"), *f"node_modules/.bin/{runner}".split()
+    environment = [] if has_python else ["LAILA_LAB_PYTHON=/missing", "PATH=/missing"]
+    result = races("--", "env", *environment, *command, "--testTimeout=60000", "native.test")
+
+    databases = "early", "late", "thread"
+    files = "append", "kept", "shell"
+    for name in databases:
+        with closing(sqlite3.connect(name)) as jobs:
+            assert jobs.execute("SELECT count(*) FROM jobs").fetchone() == (1,)
+    assert [Path(name).read_text() for name in files] == ["x"] * 3
+    assert not Path("fifo").exists()
+    is_confined = not any("did not cover" in remark for remark in result["remarks"])
+    if has_python and not is_confined:
+        unavailable("this kernel lacks Landlock or seccomp")
+    assert (result["routes"]["raced"], is_confined) == (["POST /harmless"], has_python)
+    for name in (*databases, *files):
+        reason = f"it changes the file {Path(name).resolve()}" if has_python else "with python3 installed"
+        assert reason in result["reasons"][f"POST /{name}"]
+
+
+@pytest.mark.parametrize(
+    ("version", "runner", "scheme", "kind"),
+    [
+        ("22", "jest", "postgresql", "postgres"),
+        ("18", "jest", "mongodb", "mongodb"),
+        ("18", "vitest run --globals", "postgresql", "postgres13"),
+    ],
+)
+@pytest.mark.thorough(but=["22"])
+def test_a_response_waits_for_its_races(use, races, node_modules, monkeypatch, version, runner, scheme, kind):
+    use(scheme, kind)
+    monkeypatch.chdir("node")
+    Path("../node_modules").symlink_to(node_modules)
+    Path("config/node_modules").mkdir(parents=True)  # Vite compiles the configuration into this directory
+    Path("config/vitest.config.mjs").write_text("export default {test: {hookTimeout: 60000}};")
+    options = [] if runner == "jest" else ["--config=config/vitest.config.mjs"]
+    command = from_conda("nodejs", version, "node"), *f"../node_modules/.bin/{runner}".split(), *options
+    result = races("--", *command, "--testTimeout=60000", "responses.test")
+    assert "supertest(app.server)" in result["reasons"].pop("POST /inject")
+    paths = "callback", "compressed", "events", "fastify/*", "flushed", "stream"
+    assert (result["reasons"], result["routes"]["raced"]) == ({}, [f"POST /{path}" for path in paths])
+    assert sum(1 + len(finding["other_requests"]) for finding in result["failures"]) == len(paths)
+    assert {finding["write"]["function"] for finding in result["failures"]} == {"score"}
 
 
 @pytest.mark.thorough

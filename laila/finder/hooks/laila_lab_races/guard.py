@@ -40,7 +40,6 @@ _FILE_CHANGES = {
     "os.utime": ((0, 3),),
 }
 """For each audit event, the positions of each path and of its `dir_fd` (Python's "Audit events table")."""
-_WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _LOCAL_HOST = re.compile(r"localhost|[\d.]*|.*:.*")
 _MOCK = "mock that client, or use fakeredis in place of redis"
 _FAKE_CONNECTION = '"CONNECTION_POOL_KWARGS": {"connection_class": fakeredis.FakeConnection}'
@@ -118,7 +117,7 @@ class _Auditor:
 
     def __call__(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open":
-            if arguments[2] & _WRITING:
+            if arguments[2] & kernel.WRITING:
                 self._check_file(arguments[0])
         elif event in _FILE_CHANGES:
             if not (event == "os.mkdir" and Path(os.fsdecode(arguments[0])).is_dir()):

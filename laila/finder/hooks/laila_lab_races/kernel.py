@@ -13,18 +13,20 @@ import mmap
 import os
 import re
 import select
+import signal
 import socket
 import struct
 import sys
 from contextlib import contextmanager, suppress
 from io import FileIO
+from pathlib import Path
 from threading import get_native_id
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from . import processes
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
 
 class _SystemCalls(NamedTuple):
@@ -33,18 +35,30 @@ class _SystemCalls(NamedTuple):
     sendto: int
     sendmsg: int
     sendmmsg: int
+    on_files: dict[str, int]
 
 
 _SYSTEM_CALLS = {
-    "x86_64": _SystemCalls(317, 42, 44, 46, 307),
-    "aarch64": _SystemCalls(277, 203, 206, 211, 269),
-}
+    "x86_64": _SystemCalls(317, 42, 44, 46, 307, {
+        "openat": 257, "truncate": 76, "fchmodat": 268, "mkdirat": 258, "unlinkat": 263, "renameat": 264,
+        "open": 2, "creat": 85, "chmod": 90, "mkdir": 83, "unlink": 87, "rmdir": 84, "rename": 82,
+    }),
+    "aarch64": _SystemCalls(277, 203, 206, 211, 269, {
+        "openat": 56, "truncate": 45, "fchmodat": 53, "mkdirat": 34, "unlinkat": 35, "renameat": 38,
+    }),
+}  # fmt: skip
+_RELATIVE_TO_DESCRIPTOR = "openat", "fchmodat", "mkdirat", "unlinkat", "renameat"
+_FOLLOWING_LINKS = "openat", "open", "creat", "truncate", "fchmodat", "chmod"
+_OPEN_FLAGS_OFFSETS = {"open": 24, "openat": 32}
+WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+_PATH_MAX = 4096
+_SET_PARENT_DEATH_SIGNAL = 1
 _SET_NO_NEW_PRIVS, _MAP_FIXED = 38, 0x10
 _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
 _QUERY_VERSION = _PATH_BENEATH = 1
 _EXECUTE, _WRITE_FILE, _CREATE_AND_REMOVE, _REFER, _TRUNCATE = 1, 2, 0x1FF0, 1 << 13, 1 << 14
 _SET_MODE_FILTER, _NEW_LISTENER, _CONTINUE = 1, 8, 1
-_LOAD, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
+_LOAD, _JUMP_IF_EQUAL, _JUMP_IF_ANY_BIT, _RETURN = 0x20, 0x15, 0x45, 0x06
 _ALLOW, _NOTIFY = 0x7FFF0000, 0x7FC00000
 _RECEIVE, _SEND = 0xC0502100, 0xC0182101
 _NUMBER_OFFSET, _SIXTH_ARGUMENT_OFFSET = 0, 56
@@ -83,6 +97,61 @@ class Gate:
                 yield _address(raw)
 
 
+class FileSupervisor:
+    """Holds the usual system calls that change a file, in this thread and in its later children, until `run` answers.
+
+    `may_change` gets an absolute path, and whether the call follows a symbolic link at its end. Raises OSError if the
+    kernel cannot supervise system calls.
+    """
+
+    def __init__(self, may_change: Callable[[Path, bool], bool]) -> None:
+        self._may_change = may_change
+        self._names = {number: name for name, number in _system_calls().on_files.items()}
+        program = [(_LOAD, 0, 0, _NUMBER_OFFSET)]
+        for number, name in self._names.items():
+            branch = [(_RETURN, 0, 0, _NOTIFY)]
+            if offset := _OPEN_FLAGS_OFFSETS.get(name):
+                branch = [
+                    (_LOAD, 0, 0, offset),
+                    (_JUMP_IF_ANY_BIT, 0, 1, WRITING),
+                    *branch,
+                    (_RETURN, 0, 0, _ALLOW),
+                ]
+            program += [(_JUMP_IF_EQUAL, 0, len(branch), number), *branch]
+        self._listener = _install_filter([*program, (_RETURN, 0, 0, _ALLOW)])
+
+    def run(self) -> None:
+        while True:
+            _answer(self._listener, self._allows)
+
+    def _allows(self, thread: int, number: int, arguments: Sequence[int]) -> bool:
+        name = self._names[number]
+        if name not in _RELATIVE_TO_DESCRIPTOR:
+            arguments = -1, arguments[0], -1, arguments[1]
+        try:
+            paths = [_path_in(thread, *arguments[:2])]
+            if name in ("rename", "renameat"):
+                paths.append(_path_in(thread, *arguments[2:4]))
+        except (OSError, OverflowError):
+            return True  # Landlock still decides
+        exists = os.path.lexists(paths[0])
+        if name in (("mkdir", "mkdirat") if exists else ("unlink", "unlinkat", "rmdir")):
+            return True  # it changes nothing, and its caller expects the kernel's own error
+        return all(self._may_change(path, name in _FOLLOWING_LINKS) for path in paths)
+
+
+def _path_in(thread: int, descriptor: int, pointer: int) -> Path:
+    """Read a path from a thread's memory. A negative descriptor stands for its working directory."""
+    with FileIO(f"/proc/{thread}/mem") as memory:
+        path = os.pread(memory.fileno(), _PATH_MAX, pointer).partition(b"\0")[0]
+    parent = "cwd" if ctypes.c_int(descriptor).value < 0 else f"fd/{descriptor}"
+    return Path(os.path.realpath(f"/proc/{thread}/{parent}"), os.fsdecode(path))
+
+
+def end_with_parent() -> None:
+    _call(_libc.prctl, _SET_PARENT_DEATH_SIGNAL, signal.SIGKILL)
+
+
 def confine(directory: str) -> tuple[Gate, list[str]]:
     """Allow writes only in a directory, and connections only through a gate. Also return what stays unguarded."""
     if not sys.platform.startswith("linux"):
@@ -90,10 +159,9 @@ def confine(directory: str) -> tuple[Gate, list[str]]:
     _unshare_memory()
     gate = Gate()
     guards: dict[str, Callable[[], None]] = {
-        "files": lambda: _restrict_files(directory),
+        "files": lambda: restrict_files([directory]),
         "sockets": lambda: _restrict_sockets(gate),
     }
-    _libc.prctl(_SET_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0)))
     gaps = []
     for name, install in guards.items():
         try:
@@ -126,7 +194,9 @@ def _unshare_memory() -> None:
         ctypes.memmove(start, content, len(content))
 
 
-def _restrict_files(directory: str) -> None:
+def restrict_files(directories: Sequence[str], *, allows_programs: bool = False) -> None:
+    """Allow writes only beneath some directories. Raises OSError if the kernel has no Landlock."""
+    _call(_libc.prctl, _SET_NO_NEW_PRIVS, 1, 0, 0, 0)
     version = _call(_libc.syscall, _CREATE_RULESET, None, 0, _QUERY_VERSION)
     writes = (
         _WRITE_FILE
@@ -134,20 +204,42 @@ def _restrict_files(directory: str) -> None:
         | (_REFER if version >= 2 else 0)
         | (_TRUNCATE if version >= 3 else 0)
     )
-    handled = struct.pack("Q", writes | _EXECUTE)
+    handled = struct.pack("Q", writes if allows_programs else writes | _EXECUTE)
     ruleset = _call(_libc.syscall, _CREATE_RULESET, handled, len(handled), 0)
-    for path, allowed in ((directory, writes), (os.devnull, _WRITE_FILE)):
+    for path, allowed in {**dict.fromkeys(directories, writes), os.devnull: _WRITE_FILE}.items():
         rule = struct.pack("=Qi", allowed, os.open(path, os.O_RDONLY))
         _call(_libc.syscall, _ADD_RULE, ruleset, _PATH_BENEATH, rule, 0)
     _call(_libc.syscall, _RESTRICT_SELF, ruleset, 0)
 
 
-def _restrict_sockets(gate: Gate) -> None:
-    """Landlock knows only ports, and the test's own database has the same port as its shadow."""
+def _system_calls() -> _SystemCalls:
     system = os.uname()
     calls = _SYSTEM_CALLS.get(system.machine)
     if calls is None or tuple(map(int, re.findall(r"\d+", system.release)[:2])) < (5, 5):
         raise OSError(errno.ENOSYS, "this kernel cannot continue a supervised system call")
+    return calls
+
+
+def _install_filter(program: Sequence[tuple[int, int, int, int]]) -> int:
+    """Install a seccomp filter, and return the descriptor on which its notifications arrive."""
+    code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *instruction) for instruction in program))
+    header = struct.pack("HP", len(program), ctypes.addressof(code))
+    _call(_libc.prctl, _SET_NO_NEW_PRIVS, 1, 0, 0, 0)
+    return _call(_libc.syscall, _system_calls().seccomp, _SET_MODE_FILTER, _NEW_LISTENER, header)
+
+
+def _answer(listener: int, allows: Callable[[int, int, Sequence[int]], bool]) -> None:
+    """Continue or refuse the next system call. `allows` gets its thread, its number and its arguments."""
+    with suppress(FileNotFoundError, InterruptedError):  # a signal has interrupted the call
+        fcntl.ioctl(listener, _RECEIVE, notification := bytearray(_NOTIFICATION.size))
+        cookie, thread, _, number, _, _, *arguments = _NOTIFICATION.unpack(notification)
+        verdict = (0, _CONTINUE) if allows(thread, number, arguments) else (-errno.EACCES, 0)
+        fcntl.ioctl(listener, _SEND, struct.pack("QqiI", cookie, 0, *verdict))
+
+
+def _restrict_sockets(gate: Gate) -> None:
+    """Landlock knows only ports, and the test's own database has the same port as its shadow."""
+    calls = _system_calls()
     program = [
         (_LOAD, 0, 0, _NUMBER_OFFSET),
         (_JUMP_IF_EQUAL, 5, 0, calls.connect),
@@ -159,10 +251,8 @@ def _restrict_sockets(gate: Gate) -> None:
         (_RETURN, 0, 0, _NOTIFY),
         (_RETURN, 0, 0, _ALLOW),
     ]
-    code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *instruction) for instruction in program))
-    header = struct.pack("HP", len(program), ctypes.addressof(code))
     memory = os.open("/proc/self/mem", os.O_RDONLY)
-    listener = _call(_libc.syscall, calls.seccomp, _SET_MODE_FILTER, _NEW_LISTENER, header)
+    listener = _install_filter(program)
     # A thread would deadlock, because psycopg connects while it holds the GIL.
     if not processes.detached_fork(listener, memory, gate.writer):
         try:
@@ -174,24 +264,25 @@ def _restrict_sockets(gate: Gate) -> None:
 
 def _supervise(listener: int, memory: int, calls: _SystemCalls, gate: Gate) -> None:
     """Answer for each system call, until the copy has ended and so the pipe is broken."""
+
+    def allows(thread: int, number: int, arguments: Sequence[int]) -> bool:
+        if number == calls.connect:
+            pointer, length = arguments[1:3]
+        elif number == calls.sendto:
+            pointer, length = arguments[4:6]
+        else:
+            pointer, length = _MESSAGE_NAME.unpack(os.pread(memory, _MESSAGE_NAME.size, arguments[1]))
+        if pointer and not gate.is_open_for(thread):
+            address = os.pread(memory, min(length, _ADDRESS_SIZE), pointer)
+            os.write(gate.writer, address.ljust(_ADDRESS_SIZE, b"\0"))
+            return False
+        return True
+
     poll = select.poll()
     poll.register(listener, select.POLLIN)
     poll.register(gate.writer, 0)
     while poll.poll() == [(listener, select.POLLIN)]:
-        with suppress(FileNotFoundError, InterruptedError):  # a signal has interrupted the call
-            fcntl.ioctl(listener, _RECEIVE, notification := bytearray(_NOTIFICATION.size))
-            cookie, thread, _, number, _, _, *arguments = _NOTIFICATION.unpack(notification)
-            if number == calls.connect:
-                pointer, length = arguments[1:3]
-            elif number == calls.sendto:
-                pointer, length = arguments[4:6]
-            else:
-                pointer, length = _MESSAGE_NAME.unpack(os.pread(memory, _MESSAGE_NAME.size, arguments[1]))
-            verdict = 0, _CONTINUE
-            if pointer and not gate.is_open_for(thread):
-                verdict, address = (-errno.EACCES, 0), os.pread(memory, min(length, _ADDRESS_SIZE), pointer)
-                os.write(gate.writer, address.ljust(_ADDRESS_SIZE, b"\0"))
-            fcntl.ioctl(listener, _SEND, struct.pack("QqiI", cookie, 0, *verdict))
+        _answer(listener, allows)
 
 
 def _address(raw: bytes) -> Any:

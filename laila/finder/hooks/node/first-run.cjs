@@ -1,13 +1,14 @@
-// Notes which requests the tests send and which servers each one uses, and starts the isolated run afterwards.
+// Notes which requests the tests send and which servers and files each one uses, then starts the isolated run.
 "use strict";
 
 const {AsyncLocalStorage} = require("async_hooks");
 const {spawnSync} = require("child_process");
-const {appendFileSync, existsSync, mkdtempSync, readFileSync, realpathSync} = require("fs");
+const {appendFileSync, mkdtempSync, realpathSync} = require("fs");
 const http = require("http");
 const net = require("net");
 const path = require("path");
 const {addressOf, withoutAgent, wrap} = require("./common.cjs");
+const {linesOf, watchOpenFiles} = require("./files.cjs");
 const {routeOf} = require("./routes.cjs");
 
 const DRIVER = /\/node_modules\/(pg|mongodb)\//;
@@ -21,10 +22,16 @@ function note(record) {
   }
 }
 
-exports.records = function () {
-  const file = path.join(directory, "first-run");
-  return existsSync(file) ? readFileSync(file, "utf8").trim().split("\n").map(JSON.parse) : [];
-};
+exports.records = () => linesOf(path.join(directory, "first-run")).map(JSON.parse);
+
+function noteWhenAnswered(request, response, {servers = [], isInjected = false}) {
+  const {method, url} = request;
+  const changedFiles = watchOpenFiles();
+  response.once("finish", () => {
+    const route = routeOf(request, url);
+    note({method, route, status: response.statusCode, servers: [...servers], files: changedFiles(), isInjected});
+  });
+}
 
 function observeRequests() {
   const used = new AsyncLocalStorage();
@@ -40,13 +47,15 @@ function observeRequests() {
   wrap(http.Server.prototype, "emit", (emit, args) => {
     if (args[0] !== "request") return emit(...args);
     const [, request, response] = args;
-    const {method, url} = request;
     const servers = new Set();
     wrap(request, "emit", (emitOnRequest, event) => used.run(servers, () => emitOnRequest(...event)));
-    response.once("finish", () => {
-      note({method, route: routeOf(request, url), status: response.statusCode, servers: [...servers]});
-    });
+    noteWhenAnswered(request, response, {servers});
     return used.run(servers, () => emit(...args));
+  });
+  // Fastify's `inject` gives its response a stream in the place of a connection.
+  wrap(http.ServerResponse.prototype, "assignSocket", function (assign, [socket]) {
+    if (!socket.server && this.req?.url) noteWhenAnswered(this.req, this, {isInjected: true});
+    return assign(socket);
   });
 }
 

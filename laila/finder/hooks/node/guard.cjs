@@ -1,24 +1,33 @@
 // Keeps the isolated run from everything but its shadows, its own servers and its temporary directory.
-// This protects from accidents; it is not a sandbox for hostile code, and it cannot see into a native addon.
+// The kernel guards the files of native code (`laila_lab_races.launcher`); where it cannot, such code is refused.
+// This protects from accidents; it is not a sandbox for hostile code.
 "use strict";
 
 const {AsyncLocalStorage} = require("async_hooks");
 const childProcess = require("child_process");
 const dgram = require("dgram");
 const fs = require("fs");
+const {isBuiltin, syncBuiltinESMExports} = require("module");
 const net = require("net");
 const os = require("os");
 const path = require("path");
-const {fileURLToPath} = require("url");
+const url = require("url");
 const workerThreads = require("worker_threads");
 const {addressOf, wrap} = require("./common.cjs");
+const {linesOf, refusedList} = require("./files.cjs");
 const {checksumOf} = require("./sources.cjs");
 
 const DIRECTORY = process.env.LAILA_LAB_RUN_DIRECTORY;
-const RUNNER_FILES = /\/node_modules\/\.(vite|vite-temp|vitest|cache)(\/|$)|\.timestamp-[\w-]+\.mjs$|\/jest_\w+(\/|$)/;
+const WRITABLE = process.env.LAILA_LAB_WRITABLE.split("\n");
+const IS_CONFINED = Boolean(process.env.LAILA_LAB_CONFINED);
+const COMPILED_CONFIGURATION = /\.[cm]?[jt]s\.timestamp-[\w-]+(\.mjs)?$/;
 const RUNNER_PROGRAMS =
   /\/(vitest|tinypool|jest-worker|mongodb-memory-server-core)\/|(^|\/)(esbuild|find|mongod[\w.-]*)$/;
-const ADDONS_WITH_IO = /query.engine|libpq|sqlite|rdkafka|oracledb|zeromq|zmq|grpc|level|lmdb|duckdb|odbc|couchbase/i;
+const ADDONS_WITH_SOCKETS = /query.engine|libpq|libsql|rdkafka|oracledb|zeromq|zmq|grpc|duckdb|odbc|couchbase/i;
+// These belong to the runners and their compilers, or hash passwords.
+const ADDONS_WITHOUT_DATA =
+  /^(@(rollup|rolldown|swc|unrs|oxc-\w+)|fsevents|lightningcss[\w-]*|(@node-rs\/)?(bcrypt|argon2)[\w-]*)\//;
+const CLASSES_WITH_FILES = {"node:sqlite": ["DatabaseSync", "Database"], "node:wasi": ["WASI"]};
 // These read BSON, in which a type precedes the name of each field, and a length each string and each document.
 const MONGODB_OUTPUT = /(?:\x03\$merge|\x03\$out|\x02mapReduce)\0.*\x02db\0.{4}(?!laila_shadow_)/s;
 const MONGODB_ADMINISTRATION = new RegExp(
@@ -46,11 +55,16 @@ let isPermitted = false;
 // The request in progress, which has `obstacles`.
 const current = (exports.current = new AsyncLocalStorage());
 
-const refusal = (exports.refusal = function (reason) {
+// Notes why something is stopped, and returns the error for its caller.
+function refusal(reason, {isOfFile = false} = {}) {
   if (current.getStore()) current.getStore().obstacles.push(reason);
-  else fs.appendFileSync(path.join(DIRECTORY, "refused"), reason + "\n");
+  else fs.appendFileSync(isOfFile ? refusedList(DIRECTORY) : path.join(DIRECTORY, "refused"), reason + "\n");
   return Object.assign(new Error(`laila lab has stopped a copy of the tests, because ${reason}`), {code: "EACCES"});
-});
+}
+
+exports.refusal = refusal;
+exports.refusedChanges = () => linesOf(refusedList(DIRECTORY));
+exports.gaps = () => (IS_CONFINED ? [] : ["files"]);
 
 const connectsTo = (exports.connectsTo = (address) =>
   `it connects to ${address} (in the tests, mock that client, or use ioredis-mock in place of ioredis)`);
@@ -79,6 +93,7 @@ const isTemporaryServer = (exports.isTemporaryServer = (address) => fs.existsSyn
 function noteTemporaryServer(child, words) {
   const valueOf = (option) => words[words.indexOf(option) + 1];
   if (protectedPath(valueOf("--dbpath"))) throw refusal("it starts mongod outside the temporary directory");
+  if (!words.includes("--nounixsocket")) words.push("--nounixsocket"); // it would create that in /tmp
   const marker = markerOf(`localhost:${valueOf("--port")}`);
   fs.writeFileSync(marker, "");
   child.once("exit", () => fs.rmSync(marker, {force: true}));
@@ -173,11 +188,28 @@ function guardPrograms() {
       return Reflect.construct(Worker, [file, {...options, env}], subclass);
     },
   });
+}
+
+function guardNativeCode() {
+  function refuse(name) {
+    const reason = `it uses ${name}, whose files can be guarded only on Linux with Landlock and with python3 installed`;
+    throw refusal(reason, {isOfFile: true});
+  }
+
   wrap(process, "dlopen", (open, args) => {
     const addon = args[1].split("/node_modules/").at(-1);
-    if (ADDONS_WITH_IO.test(addon)) throw refusal(`it loads ${addon}, which the guard cannot see into`);
+    if (ADDONS_WITH_SOCKETS.test(addon)) throw refusal(`it loads ${addon}, whose connections the guard cannot see`);
+    if (!IS_CONFINED && !ADDONS_WITHOUT_DATA.test(addon)) refuse(addon);
     return open(...args);
   });
+  if (IS_CONFINED) return;
+  if (`${process.execArgv} ${process.env.NODE_OPTIONS}`.includes("--localstorage-file")) refuse("localStorage");
+  for (const [name, classes] of Object.entries(CLASSES_WITH_FILES)) {
+    const builtin = isBuiltin?.(name) ? require(name) : {};
+    for (const key of classes.filter((each) => each in builtin)) {
+      builtin[key] = new Proxy(builtin[key], {construct: () => refuse(name)});
+    }
+  }
 }
 
 // Resolves the symbolic links in a path whose end need not exist.
@@ -189,14 +221,20 @@ function realPath(file, followsLast = true) {
 // Returns the absolute path of a file that must not change, and otherwise "".
 function protectedPath(file, followsLast) {
   if (!(typeof file === "string" || Buffer.isBuffer(file) || file?.href)) return ""; // it is open already
-  const absolute = realPath(path.resolve(file.href ? fileURLToPath(file.href) : String(file)), followsLast);
-  return absolute.startsWith(DIRECTORY + path.sep) || absolute === os.devNull || RUNNER_FILES.test(absolute)
-    ? ""
-    : absolute;
+  const absolute = realPath(path.resolve(file.href ? url.fileURLToPath(file.href) : String(file)), followsLast);
+  const isWritable = WRITABLE.some((directory) => (absolute + path.sep).startsWith(directory + path.sep));
+  return isWritable || absolute === os.devNull ? "" : absolute;
+}
+
+// Vite writes its compiled configuration into the project, and imports it from there.
+function divert(file) {
+  const isDiverted = typeof file === "string" && COMPILED_CONFIGURATION.test(file) && protectedPath(file);
+  return isDiverted ? path.join(DIRECTORY, path.basename(file)) : file;
 }
 
 // Returns an error unless a call may go on. A file that is only appended to is taken for a log, and is left out.
 function checkFiles(name, args) {
+  args[0] = divert(args[0]);
   let positions = FILE_CHANGES[name];
   if (name === "open" || name === "appendFile") {
     const flags = name === "open" ? args[1] : "a";
@@ -206,10 +244,11 @@ function checkFiles(name, args) {
   }
   const followsLast = !["unlink", "rm", "rename", "lchown"].includes(name);
   const file = positions.map((position) => protectedPath(args[position], followsLast)).find(Boolean);
-  return file && !(name === "mkdir" && fs.existsSync(file)) && refusal(`it changes the file ${file}`);
+  return file && !(name === "mkdir" && fs.existsSync(file)) && refusal(`it changes the file ${file}`, {isOfFile: true});
 }
 
 function guardFiles() {
+  wrap(url, "pathToFileURL", (convert, [file, ...rest]) => convert(divert(file), ...rest));
   for (const name of [...Object.keys(FILE_CHANGES), "open", "appendFile"]) {
     const guarded = (refuse) => (change, args) => {
       const error = checkFiles(name, args);
@@ -225,5 +264,6 @@ exports.install = function () {
   guardSockets();
   guardPrograms();
   guardFiles();
-  require("module").syncBuiltinESMExports();
+  guardNativeCode();
+  syncBuiltinESMExports();
 };

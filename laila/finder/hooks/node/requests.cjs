@@ -4,10 +4,11 @@
 const {writeFileSync} = require("fs");
 const http = require("http");
 const path = require("path");
+const {clearTimeout, setImmediate, setTimeout} = require("timers"); // bound now, because tests replace timers
 const {inspect} = require("util");
 const {Link, now, sleep, sqlstateOf, tell, unguardedSocket, wrap} = require("./common.cjs");
 const firstRun = require("./first-run.cjs");
-const {connectsTo, current} = require("./guard.cjs");
+const {connectsTo, current, gaps, refusedChanges} = require("./guard.cjs");
 const {routeOf, routesOf} = require("./routes.cjs");
 const sources = require("./sources.cjs");
 
@@ -47,6 +48,7 @@ class Trace {
   constructor() {
     Object.assign(this, {statements: [], obstacles: [], sites: [], pending: 0, isFinished: false});
     this.start = now();
+    this.earlierRefusals = refusedChanges().length;
     this.queue = Promise.resolve();
   }
 
@@ -88,6 +90,7 @@ class Trace {
       seen = this.statements.length;
     }
     this.isFinished = true;
+    this.obstacles.push(...refusedChanges().slice(this.earlierRefusals));
   }
 }
 
@@ -105,12 +108,16 @@ class Observation extends Trace {
     await this.link.serve();
   }
 
-  // A client that cannot connect here may only queue its commands, so the first run tells which servers are needed.
+  // A client that cannot connect here may only queue its commands, and SQLite opens a refused file for reading instead.
+  // So the first run tells which servers and files a request needs.
   obstacleFor(method, route) {
     usualRequests ??= firstRun.records();
     const alike = usualRequests.filter((other) => other.method === method && other.route === route);
     const [server] = alike.flatMap(({servers}) => servers);
-    return this.obstacles[0] || (server ? connectsTo(server) : "");
+    if (server) this.obstacles.push(connectsTo(server));
+    const changes = alike.flatMap(({files}) => files).map((file) => `it changes the file ${file}`);
+    this.obstacles.push(...refusedChanges().filter((change) => changes.includes(change)));
+    return this.obstacles[0] || "";
   }
 
   async report(server, request, route, status) {
@@ -182,7 +189,7 @@ class Worker extends Trace {
 function commandsFor(server, test) {
   const obstacles = [];
   return {
-    enter: () => [],
+    enter: gaps,
     routes: ({request}) => routesOf(earlier.get(request).application),
     reset: () => writeFileSync(HEARTBEAT, "trial"),
     send({worker, request, pauses}) {
@@ -205,6 +212,48 @@ function commandsFor(server, test) {
   };
 }
 
+// Keeps a response from its client until `beforeEnd` has finished, while the application sees it as sent. The headers
+// or the last chunk may be all that a test waits for, so while `mayBeRaced` is true, those are kept back too.
+function holdResponse(response, mayBeRaced, beforeEnd) {
+  const held = [];
+  let timer;
+  let ending;
+
+  function release() {
+    for (const send of held.splice(0)) send();
+  }
+
+  function hold(send) {
+    if (!response.headersSent) response.writeHead(response.statusCode); // later middleware checks that
+    // A stream of events may never end.
+    if (!held.length) timer = setTimeout(release, 1000 * LONGEST_AFTERMATH).unref();
+    held.push(send);
+  }
+
+  wrap(response, "flushHeaders", (flush) => (mayBeRaced() ? hold(flush) : flush()));
+  wrap(response, "write", (write, [chunk, ...rest]) => {
+    if (!mayBeRaced()) return write(chunk, ...rest);
+    const callback = typeof rest.at(-1) === "function" && rest.pop();
+    const copy = Buffer.from(chunk, ...rest);
+    hold(() => write(copy));
+    // Like a socket, this makes a fast producer pause; an endless one would never let the timer fire.
+    setImmediate(() => {
+      if (callback) callback();
+      response.emit("drain");
+    });
+    return false;
+  });
+  wrap(response, "end", (end, args) => {
+    hold(() => end(...args));
+    clearTimeout(timer);
+    // Without this, Fastify would call the handler although a hook has answered.
+    Object.defineProperty(response, "writableEnded", {value: true, configurable: true});
+    ending ??= beforeEnd();
+    ending.then(release);
+    return response;
+  });
+}
+
 function observe(server, request, response) {
   const observation = new Observation();
   const saved = {method: request.method, url: request.url, headers: {...request.headers}, chunks: []};
@@ -218,22 +267,12 @@ function observe(server, request, response) {
     if (args[0]) saved.chunks.push(args[0]);
     return push(...args);
   });
-  wrap(response, "write", (write, args) => {
-    // With a length, the client would not wait for the end, and its test would go on during the races.
-    if (observation.link && !response.headersSent) response.removeHeader("content-length");
-    return write(...args);
-  });
-  let reported;
-  wrap(response, "end", (end, args) => {
+  const mayBeRaced = () => saved.method !== "GET" || Boolean(observation.link);
+  holdResponse(response, mayBeRaced, async () => {
     saved.application = request.app;
     const report = () => observation.report(server, saved, routeOf(request, saved.url), response.statusCode);
-    if (!response.headersSent) response.writeHead(response.statusCode); // later middleware checks that
-    reported ??= current.run(undefined, report).catch((error) => tell("problem", {text: `the agent raised ${error}`}));
-    reported.then(() => {
-      inProgress.delete(observation);
-      end(...args);
-    });
-    return response;
+    await current.run(undefined, report).catch((error) => tell("problem", {text: `the agent raised ${error}`}));
+    inProgress.delete(observation);
   });
   return observation;
 }

@@ -23,8 +23,11 @@ function noteMounts(owner, isWanted) {
   });
 }
 
-channels.subscribe?.("tracing:fastify.request.handler:start", ({request, route}) =>
-  patterns.set(request.raw, () => route.url),
+channels.subscribe?.("fastify.initialization", ({fastify}) =>
+  fastify.addHook("onRequest", (request, _reply, done) => {
+    patterns.set(request.raw, () => request.routeOptions?.url);
+    done();
+  }),
 );
 
 exports.hookKoa = function (Koa) {
