@@ -13,6 +13,12 @@ repos:
         entry: .venv/bin/ruff format --force-exclude
         language: system
         types: [python]
+      - id: javascript
+        name: JavaScript
+        entry: .venv/bin/python tools/lib/lint-javascript
+        language: system
+        files: ^laila/.*\.([cm]?js|html)$
+        pass_filenames: false
       - id: mypy
         name: types
         entry: .venv/bin/mypy

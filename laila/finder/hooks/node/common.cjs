@@ -54,7 +54,7 @@ class Link {
 
   // Answers these commands. Returns the name of the first other one, or "" when the lab hangs up.
   async serve(commands = {}) {
-    for (let message; (message = await this.receive());) {
+    for (let message = await this.receive(); message; message = await this.receive()) {
       if (!commands[message.do]) return message.do;
       try {
         this.send({result: await commands[message.do](message)});

@@ -53,7 +53,7 @@ const mongoServers = new Set();
 let isPermitted = false;
 
 // The request in progress, which has `obstacles`.
-const current = (exports.current = new AsyncLocalStorage());
+const current = new AsyncLocalStorage();
 
 // Notes why something is stopped, and returns the error for its caller.
 function refusal(reason, {isOfFile = false} = {}) {
@@ -62,15 +62,14 @@ function refusal(reason, {isOfFile = false} = {}) {
   return Object.assign(new Error(`laila lab has stopped a copy of the tests, because ${reason}`), {code: "EACCES"});
 }
 
-exports.refusal = refusal;
 exports.refusedChanges = () => linesOf(refusedList(DIRECTORY));
 exports.gaps = () => (IS_CONFINED ? [] : ["files"]);
 
-const connectsTo = (exports.connectsTo = (address) =>
-  `it connects to ${address} (in the tests, mock that client, or use ioredis-mock in place of ioredis)`);
+const connectsTo = (address) =>
+  `it connects to ${address} (in the tests, mock that client, or use ioredis-mock in place of ioredis)`;
 
 // Allows the connections and the programs that a function starts synchronously.
-const permitting = (exports.permitting = function (start) {
+exports.permitting = function (start) {
   const before = isPermitted;
   isPermitted = true;
   try {
@@ -78,23 +77,22 @@ const permitting = (exports.permitting = function (start) {
   } finally {
     isPermitted = before;
   }
-});
+};
 
-const canonical = (exports.canonical = (address) =>
-  address.replace(/^(127\.0\.0\.1|0\.0\.0\.0|\[?::1?\]?):/, "localhost:"));
+const canonical = (address) => address.replace(/^(127\.0\.0\.1|0\.0\.0\.0|\[?::1?\]?):/, "localhost:");
 
 // MongoDB's driver connects at any time, so its servers are open, and each message is checked instead.
 exports.allowMongoServer = (address) => mongoServers.add(canonical(address));
 
 // mongodb-memory-server starts a server for this run alone. A file tells the run's other processes of it.
 const markerOf = (address) => path.join(DIRECTORY, `mongod-${checksumOf(canonical(address))}`);
-const isTemporaryServer = (exports.isTemporaryServer = (address) => fs.existsSync(markerOf(address)));
+const isTemporaryServer = (address) => fs.existsSync(markerOf(address));
 
 function noteTemporaryServer(child, words) {
-  const valueOf = (option) => words[words.indexOf(option) + 1];
-  if (protectedPath(valueOf("--dbpath"))) throw refusal("it starts mongod outside the temporary directory");
+  const valueAfter = (option) => words[words.indexOf(option) + 1];
+  if (protectedPath(valueAfter("--dbpath"))) throw refusal("it starts mongod outside the temporary directory");
   if (!words.includes("--nounixsocket")) words.push("--nounixsocket"); // it would create that in /tmp
-  const marker = markerOf(`localhost:${valueOf("--port")}`);
+  const marker = markerOf(`localhost:${valueAfter("--port")}`);
   fs.writeFileSync(marker, "");
   child.once("exit", () => fs.rmSync(marker, {force: true}));
 }
@@ -259,6 +257,8 @@ function guardFiles() {
     wrap(fs.promises, name, guarded(Promise.reject.bind(Promise)));
   }
 }
+
+Object.assign(exports, {canonical, connectsTo, current, isTemporaryServer, refusal});
 
 exports.install = function () {
   guardSockets();

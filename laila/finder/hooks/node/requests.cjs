@@ -15,9 +15,11 @@ const sources = require("./sources.cjs");
 const {ClientRequest} = http; // bound now, because nock replaces it
 const HEARTBEAT = path.join(process.env.LAILA_LAB_RUN_DIRECTORY, "heartbeat");
 const WORKER_HEADER = "x-laila-lab-worker";
-const [KEPT, MAX_BODY, MAX_STATEMENT] = [20, 1 << 16, 20000];
-// Seconds without a statement after which a request's work is taken to be done, and the longest wait for that.
-const [QUIET, LONGEST_AFTERMATH] = [0.005, 2];
+const KEPT = 20;
+const MAX_BODY = 1 << 16;
+const MAX_STATEMENT = 20000;
+const QUIET = 0.005; // seconds without a statement after which a request's work is taken to be done
+const LONGEST_AFTERMATH = 2; // seconds to wait for the rest of a request's work
 const RUNNER_TIMER = /\/(jest-circus|jest-jasmine2|@vitest\/runner)\//;
 const TEST_TIMEOUT = 60_000; // milliseconds
 const earlier = new Map();
@@ -46,7 +48,11 @@ function currentTest() {
 // The statements of one request.
 class Trace {
   constructor() {
-    Object.assign(this, {statements: [], obstacles: [], sites: [], pending: 0, isFinished: false});
+    this.statements = [];
+    this.obstacles = [];
+    this.sites = [];
+    this.pending = 0;
+    this.isFinished = false;
     this.start = now();
     this.earlierRefusals = refusedChanges().length;
     this.queue = Promise.resolve();
@@ -132,7 +138,9 @@ class Observation extends Trace {
       obstacle: this.obstacleFor(request.method, route),
     };
     if (!this.link) return tell("read", {exchange});
-    earlier.set((exchange.number = count++), request).delete(exchange.number - KEPT);
+    exchange.number = count++;
+    earlier.set(exchange.number, request);
+    earlier.delete(exchange.number - KEPT);
     this.link.send({result: exchange});
     if ((await this.link.serve()) !== "fork") return;
     this.link.send({result: now()});
@@ -152,8 +160,14 @@ class Worker extends Trace {
 
   resume(pauses) {
     if (this.state === "done") return;
-    Object.assign(this, {pauses, state: "running"});
-    this.stopped = new Promise((resolve) => (this.stop = (state) => resolve((this.state = state))));
+    this.pauses = pauses;
+    this.state = "running";
+    this.stopped = new Promise((resolve) => {
+      this.stop = (state) => {
+        this.state = state;
+        resolve();
+      };
+    });
     this.goOn?.();
   }
 

@@ -16,8 +16,8 @@ function fileOf({server, name}) {
   return path.join(DIRECTORY, `shadow-${checksumOf(`${guard.canonical(server)}/${name}`)}`);
 }
 
-const existing = (exports.existing = (database) =>
-  existsSync(fileOf(database)) ? readFileSync(fileOf(database), "utf8") : null);
+const existing = (database) => (existsSync(fileOf(database)) ? readFileSync(fileOf(database), "utf8") : null);
+exports.existing = existing;
 
 // Returns the name of a database's shadow, which begins as a copy of `source`. `access` has the driver's file and its
 // options. This blocks, because `MongoClient.db` is synchronous.

@@ -10,7 +10,8 @@ const {existsSync, readFileSync} = require("fs");
 const path = require("path");
 
 const ROOT = process.env.LAILA_LAB_RACES_ROOT || process.cwd();
-const [DEPTH, MAX_LINES] = [40, 4];
+const DEPTH = 40;
+const MAX_LINES = 4;
 const origins = new WeakMap();
 
 function fileOf(site) {
@@ -50,7 +51,8 @@ exports.caller = () =>
     .find((file) => file && !file.startsWith(__dirname)) || "";
 
 exports.followWhile = function (isWanted) {
-  createHook({init: (id, type, trigger, resource) => isWanted() && origins.set(resource, exports.ownSites())}).enable();
+  const init = (_id, _type, _trigger, resource) => isWanted() && origins.set(resource, exports.ownSites());
+  createHook({init}).enable();
 };
 
 // Returns the file, the line and the function. Only the runner's formatter of stacks knows its source maps.

@@ -2,8 +2,8 @@
 "use strict";
 
 (function () {
-  const [first, ...others] = data.causes,
-    leading = result.steps[data.finding.step];
+  const [first, ...others] = data.causes;
+  const leading = result.steps[data.finding.step];
   if (leading && (leading.explanation || leading.evidence.length)) $("finding").append(problemCard(leading));
   if (first) {
     const heading = data.finding.sentence.includes(first.headline) ? null : el("h3", {}, first.headline);
@@ -49,20 +49,23 @@
       ["Node", cause.answered],
       ["Fault", cause.fault],
       ["Log", log],
-      ...(failures.length ? [] : cause.fault_logs).map((one) => [`Log of ${one.node}`, one.lines.length && el("pre", {}, one.lines.join("\n"))]),
+      ...(failures.length ? [] : cause.fault_logs).map((one) => [
+        `Log of ${one.node}`,
+        one.lines.length && el("pre", {}, one.lines.join("\n")),
+      ]),
       ...totals,
     ].filter(([, content]) => content);
   }
 
   function explain(cause) {
-    const at = timeScale(cause.rows),
-      bad = cause.rows.find((row) => row.offender),
-      list = el("ol", {class: "operations"});
+    const at = timeScale(cause.rows);
+    const bad = cause.rows.find((row) => row.offender);
+    const list = el("ol", {class: "operations"});
     for (const row of cause.rows) {
-      const open = row.to === null,
-        from = at(row.from),
-        to = open ? 100 : at(row.to),
-        reading = /^\S+ (reads|lists|loads|gets)\b/.test(row.text);
+      const open = row.to === null;
+      const from = at(row.from);
+      const to = open ? 100 : at(row.to);
+      const reading = /^\S+ (reads|lists|loads|gets)\b/.test(row.text);
       const bar = el("div", {
         class: `bar ${open ? "open" : row.outcome === "fail" ? "fail" : reading ? "reads" : ""}`,
         style: `left:${from}%;width:${Math.max(0.6, to - from)}%`,
@@ -82,9 +85,9 @@
         ),
       );
     }
-    const from = Math.min(...cause.rows.map((row) => row.from)),
-      to = Math.max(...cause.rows.map((row) => row.to ?? row.from)),
-      scale = at.linear ? "Drawn to scale" : "In chronological order, not to scale";
+    const from = Math.min(...cause.rows.map((row) => row.from));
+    const to = Math.max(...cause.rows.map((row) => row.to ?? row.from));
+    const scale = at.linear ? "Drawn to scale" : "In chronological order, not to scale";
     return [
       el("p", {}, cause.text + "."),
       list,
@@ -98,14 +101,14 @@
     const times = [...new Set(rows.flatMap((row) => (row.to === null ? [row.from] : [row.from, row.to])))].sort(
       (a, b) => a - b,
     );
-    const gaps = times.slice(1).map((t, i) => t - times[i]),
-      all = gaps.reduce((a, b) => a + b, 0),
-      min = Math.min(...gaps);
-    const linear = !gaps.length || min / all > 0.02,
-      widths = gaps.map((gap) => (linear ? gap : 0.4 + Math.log10(1 + gap / min))),
-      sum = widths.reduce((a, b) => a + b, 0) || 1;
-    const place = new Map(),
-      room = rows.some((row) => row.to === null) ? 86 : 96;
+    const gaps = times.slice(1).map((t, i) => t - times[i]);
+    const all = gaps.reduce((a, b) => a + b, 0);
+    const min = Math.min(...gaps);
+    const linear = !gaps.length || min / all > 0.02;
+    const widths = gaps.map((gap) => (linear ? gap : 0.4 + Math.log10(1 + gap / min)));
+    const sum = widths.reduce((a, b) => a + b, 0) || 1;
+    const place = new Map();
+    const room = rows.some((row) => row.to === null) ? 86 : 96;
     let x = 2;
     times.forEach((t, i) => {
       place.set(t, x);

@@ -1,12 +1,12 @@
 // The data of the run, and helpers that format values and build elements.
 "use strict";
 
-const data = JSON.parse(document.getElementById("data").textContent),
-  result = data.result,
-  campaign = result.summary.details.campaign ?? {},
-  failures = campaign.failures ?? [];
-const $ = (id) => document.getElementById(id),
-  MARK = {ok: "✔", failed: "✘", illegal: "✘", error: "!", skipped: "–", unknown: "?"};
+const data = JSON.parse(document.getElementById("data").textContent);
+const result = data.result;
+const campaign = result.summary.details.campaign ?? {};
+const failures = campaign.failures ?? [];
+const $ = (id) => document.getElementById(id);
+const MARK = {ok: "✔", failed: "✘", illegal: "✘", error: "!", skipped: "–", unknown: "?"};
 const formatSeconds = (t) =>
   t < 10 ? t.toFixed(2) + " s" : t < 600 ? t.toFixed(1) + " s" : `${Math.floor(t / 60)} min ${Math.floor(t % 60)} s`;
 const formatExact = (t) => t.toFixed(4) + " s";
@@ -37,4 +37,6 @@ $("facts").textContent = [
   formatSeconds(result.seconds),
   data.when,
   result.nodes.length && `seed ${result.seed}`,
-].filter(Boolean).join("  ·  ");
+]
+  .filter(Boolean)
+  .join("  ·  ");

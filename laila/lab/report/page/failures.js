@@ -2,16 +2,16 @@
 "use strict";
 
 (function () {
-  const ROW = 34,
-    TOP = 58,
-    WIDTH = 540,
-    MARGIN = 46,
-    CHARACTER = 6.7,
-    TITLES = ["With the fault", "A similar operation without faults"];
+  const ROW = 34;
+  const TOP = 58;
+  const WIDTH = 540;
+  const MARGIN = 46;
+  const CHARACTER = 6.7;
+  const TITLES = ["With the fault", "A similar operation without faults"];
 
   failures.forEach((failure, index) => {
-    const title = ({known: "Known: ", warning: "Warning: "}[failure.status] ?? "") + failure.headline,
-      card = el("details", {class: "card why failure"}, el("summary", {}, title), ...explain(failure));
+    const title = ({known: "Known: ", warning: "Warning: "}[failure.status] ?? "") + failure.headline;
+    const card = el("details", {class: "card why failure"}, el("summary", {}, title), ...explain(failure));
     card.open = index === 0 && !failure.accepted;
     $("failures").append(card);
   });
@@ -20,9 +20,15 @@
     $("failures").append(el("details", {class: "card failure suspicion"}, title, ...explain(suspicion)));
   }
   if (campaign.not_masked?.length) {
-    const title = el("summary", {}, `Not masked: ${campaign.not_masked.length}`),
-      text = el("p", {}, "These faults reached the command as an error, and it passed again after them. This is not a bug.");
-    $("failures").append(el("details", {class: "card failure"}, title, text, el("pre", {}, campaign.not_masked.join("\n"))));
+    const title = el("summary", {}, `Not masked: ${campaign.not_masked.length}`);
+    const text = el(
+      "p",
+      {},
+      "These faults reached the command as an error, and it passed again after them. This is not a bug.",
+    );
+    $("failures").append(
+      el("details", {class: "card failure"}, title, text, el("pre", {}, campaign.not_masked.join("\n"))),
+    );
   }
 
   // The sentence of an ok verdict has these already.
@@ -30,12 +36,22 @@
     $("failures").append(el("div", {class: "card"}, ...campaign.remarks.map((remark) => el("p", {}, remark))));
 
   if (campaign.routes?.raced) {
-    const {raced, pairs, reasons, never_written: unwritten, skipped} = campaign.routes,
-      untried = Object.entries(reasons).flatMap(([reason, names]) => names.map((name) => `${name}: ${reason}`)),
-      groups = {Raced: [...raced, ...pairs], "Not tried": untried, "Never written by any test": unwritten, Skipped: skipped};
+    const {raced, pairs, reasons, never_written: unwritten, skipped} = campaign.routes;
+    const untried = Object.entries(reasons).flatMap(([reason, names]) => names.map((name) => `${name}: ${reason}`));
+    const groups = {
+      Raced: [...raced, ...pairs],
+      "Not tried": untried,
+      "Never written by any test": unwritten,
+      Skipped: skipped,
+    };
     for (const [title, lines] of Object.entries(groups).filter(([, lines]) => lines.length))
       $("failures").append(
-        el("details", {class: "card failure routes"}, el("summary", {}, `${title}: ${lines.length}`), el("pre", {}, lines.join("\n"))),
+        el(
+          "details",
+          {class: "card failure routes"},
+          el("summary", {}, `${title}: ${lines.length}`),
+          el("pre", {}, lines.join("\n")),
+        ),
       );
   }
 
@@ -44,11 +60,11 @@
   }
 
   function explain(failure) {
-    const {broken = [], healthy = [], faults = [], lanes: order = [], titles = TITLES} = failure.diagram,
-      keys = [failure.key, ...(failure.other_keys ?? [])],
-      calls = [...broken, ...healthy],
-      ends = calls.flatMap((call) => [call.source, call.target]),
-      lanes = [...new Set([...order, ...ends, ...faults.flatMap((one) => one.nodes)])];
+    const {broken = [], healthy = [], faults = [], lanes: order = [], titles = TITLES} = failure.diagram;
+    const keys = [failure.key, ...(failure.other_keys ?? [])];
+    const calls = [...broken, ...healthy];
+    const ends = calls.flatMap((call) => [call.source, call.target]);
+    const lanes = [...new Set([...order, ...ends, ...faults.flatMap((one) => one.nodes)])];
     const facts = [
       ["Accepted", failure.accepted],
       ["Read", source(failure.read)],
@@ -76,12 +92,7 @@
     ].filter(([, content]) => content);
     return [
       el("p", {}, failure.violation),
-      el(
-        "div",
-        {class: "diagrams"},
-        figure(titles[0], broken, faults, lanes),
-        figure(titles[1], healthy, [], lanes),
-      ),
+      el("div", {class: "diagrams"}, figure(titles[0], broken, faults, lanes), figure(titles[1], healthy, [], lanes)),
       el("dl", {}, ...facts.flatMap(([name, content]) => [el("dt", {}, name), el("dd", {}, content)])),
     ];
   }
@@ -96,8 +107,8 @@
   // A reply follows its request even if the two have the same time.
   function messages(calls) {
     return calls.flatMap((call) => {
-      const effect = (side) => (call.side === side ? call.effect : ""),
-        found = [];
+      const effect = (side) => (call.side === side ? call.effect : "");
+      const found = [];
       if (call.start !== null)
         found.push({at: call.start, from: call.source, to: call.target, text: call.label, effect: effect("request")});
       if (call.end !== null) {
@@ -110,9 +121,9 @@
 
   function figure(title, calls, faults, lanes) {
     if (!calls.length) return null;
-    const rows = [...messages(calls), ...faults].sort((a, b) => a.at - b.at),
-      height = TOP + ROW * rows.length,
-      x = (name) => MARGIN + ((WIDTH - 2 * MARGIN - 40) * lanes.indexOf(name)) / Math.max(1, lanes.length - 1) + 40;
+    const rows = [...messages(calls), ...faults].sort((a, b) => a.at - b.at);
+    const height = TOP + ROW * rows.length;
+    const x = (name) => MARGIN + ((WIDTH - 2 * MARGIN - 40) * lanes.indexOf(name)) / Math.max(1, lanes.length - 1) + 40;
     const picture = shape("svg", {viewBox: `0 0 ${WIDTH} ${height}`, role: "img", "aria-label": title});
     for (const name of lanes)
       picture.append(
@@ -130,18 +141,18 @@
   }
 
   function label(text, middle, y) {
-    const fits = Math.floor((WIDTH - 60) / CHARACTER),
-      shown = text.length > fits ? `${text.slice(0, fits - 1)}…` : text,
-      half = (shown.length * CHARACTER) / 2;
+    const fits = Math.floor((WIDTH - 60) / CHARACTER);
+    const shown = text.length > fits ? `${text.slice(0, fits - 1)}…` : text;
+    const half = (shown.length * CHARACTER) / 2;
     return shape("text", {x: Math.min(WIDTH - half, Math.max(60 + half, middle)), y}, shown, shape("title", {}, text));
   }
 
   function arrow(row, x, y) {
-    const from = x(row.from),
-      stops = /^(dropped|held|cut)/.test(row.effect),
-      to = stops ? from + 0.7 * (x(row.to) - from) : x(row.to),
-      back = to - 7 * Math.sign(to - from),
-      head = stops ? `M${to - 5} ${y - 5}l10 10m0 -10l-10 10` : `M${back} ${y - 4}L${to} ${y}L${back} ${y + 4}`;
+    const from = x(row.from);
+    const stops = /^(dropped|held|cut)/.test(row.effect);
+    const to = stops ? from + 0.7 * (x(row.to) - from) : x(row.to);
+    const back = to - 7 * Math.sign(to - from);
+    const head = stops ? `M${to - 5} ${y - 5}l10 10m0 -10l-10 10` : `M${back} ${y - 4}L${to} ${y}L${back} ${y + 4}`;
     return shape(
       "g",
       {class: `message ${row.reply ? "reply" : ""} ${row.effect ? "broken" : ""}`},

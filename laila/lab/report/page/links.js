@@ -20,23 +20,23 @@
         row.append(el("td", {class: "self"}));
         continue;
       }
-      const spans = lane.sees[peer.name] || [],
-        last = spans[spans.length - 1];
+      const spans = lane.sees[peer.name] || [];
+      const last = spans[spans.length - 1];
       if (!last) {
         row.append(el("td", {class: "bad"}, el("b", {}, "never")));
         continue;
       }
-      const good = last.ended !== "lost",
-        parts = spans
-          .flatMap((span, index) => [
-            (index ? "reconnected " : "connected ") + formatSeconds(span.from),
-            span.ended === "lost"
-              ? "lost " + formatSeconds(span.to)
-              : span.ended === "died"
-                ? "went down " + formatSeconds(span.to)
-                : null,
-          ])
-          .filter(Boolean);
+      const good = last.ended !== "lost";
+      const parts = spans
+        .flatMap((span, index) => [
+          (index ? "reconnected " : "connected ") + formatSeconds(span.from),
+          span.ended === "lost"
+            ? "lost " + formatSeconds(span.to)
+            : span.ended === "died"
+              ? "went down " + formatSeconds(span.to)
+              : null,
+        ])
+        .filter(Boolean);
       const text =
         parts.length > 6
           ? [...parts.slice(0, 3), `${plural(parts.length - 5, "more change")}`, ...parts.slice(-2)]

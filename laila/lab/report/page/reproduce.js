@@ -8,7 +8,7 @@
     let done = true;
     try {
       await navigator.clipboard.writeText(result.command);
-    } catch (refused) {
+    } catch {
       getSelection().selectAllChildren($("command"));
       done = document.execCommand("copy");
     }

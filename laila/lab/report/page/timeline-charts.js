@@ -1,15 +1,15 @@
 // Throughput and latency over time, under the shading of all faults. They follow the timeline's range and filters.
 "use strict";
 
-const CHART_HEIGHT = 72,
-  CHART_GAP = 22,
-  MIN_LATENCY = 1e-6;
+const CHART_HEIGHT = 72;
+const CHART_GAP = 22;
+const MIN_LATENCY = 1e-6;
 const requests = Uint32Array.from(ops.start.keys()).filter(isRequest);
 
 function layoutCharts(top) {
   if (!requests.length) return {top, bottom: top};
-  const throughput = top + 8,
-    latency = throughput + CHART_HEIGHT + CHART_GAP;
+  const throughput = top + 8;
+  const latency = throughput + CHART_HEIGHT + CHART_GAP;
   return {top, throughput, latency, bottom: latency + CHART_HEIGHT + 4};
 }
 
@@ -17,25 +17,25 @@ function layoutCharts(top) {
 function measure() {
   const count = firstAfter(requests, timeline.to) - firstAfter(requests, timeline.from);
   // An interval needs several requests for its rate and its percentiles to mean anything.
-  const min = (timeline.to - timeline.from) / Math.max(4, Math.min(plotWidth() / 5, count / 5)),
-    power = 10 ** Math.floor(Math.log10(min)),
-    width = [1, 2, 5, 10].map((n) => n * power).find((n) => n >= min),
-    intervals = [];
+  const min = (timeline.to - timeline.from) / Math.max(4, Math.min(plotWidth() / 5, count / 5));
+  const power = 10 ** Math.floor(Math.log10(min));
+  const width = [1, 2, 5, 10].map((n) => n * power).find((n) => n >= min);
+  const intervals = [];
   for (let n = Math.floor(timeline.from / width); n * width < timeline.to; n++)
     intervals.push(measureInterval(n * width, (n + 1) * width));
   return intervals;
 }
 
 function measureInterval(from, to) {
-  const rates = [0, 0, 0],
-    durations = [];
+  const rates = [0, 0, 0];
+  const durations = [];
   for (const i of requests.subarray(firstAfter(requests, from), firstAfter(requests, to))) {
     if (!matches[i]) continue;
     rates[ops.outcome[i]] += ops.weight[ops.outcome[i]] / (to - from);
     if (ops.outcome[i] === OK) durations.push(Math.max(MIN_LATENCY, ops.end[i] - ops.start[i]));
   }
-  const sorted = Float64Array.from(durations).sort(),
-    percentile = (share) => sorted[Math.ceil(share * sorted.length) - 1];
+  const sorted = Float64Array.from(durations).sort();
+  const percentile = (share) => sorted[Math.ceil(share * sorted.length) - 1];
   return {from, to, rates, median: percentile(0.5), p99: percentile(0.99)};
 }
 
@@ -51,8 +51,8 @@ function drawCharts(ctx) {
   ctx.fillRect(0, place.top - PAD / 2 - 2, geometry.width, 1);
   clipToPlot(ctx);
   for (const top of [place.throughput, place.latency]) shadeFaults(ctx, top);
-  const rates = drawThroughput(ctx, place.throughput),
-    latencies = drawLatency(ctx, place.latency);
+  const rates = drawThroughput(ctx, place.throughput);
+  const latencies = drawLatency(ctx, place.latency);
   ctx.restore();
   labelChart(ctx, place.throughput, "throughput", rates, []);
   labelChart(ctx, place.latency, "latency", latencies, [
@@ -93,9 +93,9 @@ function drawThroughput(ctx, top) {
 function drawLatency(ctx, top) {
   const measured = timeline.intervals.filter((one) => one.median);
   if (!measured.length) return ["", ""];
-  const low = Math.floor(Math.log10(Math.min(...measured.map((one) => one.median)))),
-    high = Math.floor(Math.log10(Math.max(...measured.map((one) => one.p99)))) + 1,
-    yOf = (t) => top + (CHART_HEIGHT * (high - Math.log10(t))) / (high - low);
+  const low = Math.floor(Math.log10(Math.min(...measured.map((one) => one.median))));
+  const high = Math.floor(Math.log10(Math.max(...measured.map((one) => one.p99)))) + 1;
+  const yOf = (t) => top + (CHART_HEIGHT * (high - Math.log10(t))) / (high - low);
   ctx.fillStyle = colours.line;
   for (let power = low; power <= high; power++)
     ctx.fillRect(geometry.left, Math.round(yOf(10 ** power)), plotWidth(), 1);
@@ -139,9 +139,9 @@ function labelChart(ctx, top, title, [highest, lowest], series) {
 function chartsAt(t) {
   const found = timeline.intervals?.find((one) => one.from <= t && t < one.to);
   if (!found) return null;
-  const width = found.to - found.from,
-    [ok, refused, open] = found.rates.map(formatRate),
-    during = data.faults.filter((one) => one.from <= t && t <= one.healed).map((one) => one.spec);
+  const width = found.to - found.from;
+  const [ok, refused, open] = found.rates.map(formatRate);
+  const during = data.faults.filter((one) => one.from <= t && t <= one.healed).map((one) => one.spec);
   return {
     lines: [
       `${formatTick(found.from, width)} to ${formatTick(found.to, width)}`,

@@ -1,18 +1,18 @@
 // Draws the timeline: a histogram while there are too many operations to tell apart, otherwise a row per client.
 "use strict";
 
-const canvas = $("plot"),
-  AXIS = 22,
-  STEPS = 20,
-  LINE = 15,
-  BAR = 9,
-  PEER_ROW = 12,
-  PAD = 12,
-  MAX_FAULT_LABELS = 12;
-let colours = {},
-  hatch = null,
-  geometry = null,
-  ratio = 1;
+const canvas = $("plot");
+const AXIS = 22;
+const STEPS = 20;
+const LINE = 15;
+const BAR = 9;
+const PEER_ROW = 12;
+const PAD = 12;
+const MAX_FAULT_LABELS = 12;
+const colours = {};
+let hatch = null;
+let geometry = null;
+let ratio = 1;
 
 function readTheme() {
   const style = getComputedStyle(document.documentElement);
@@ -39,8 +39,8 @@ function readTheme() {
     "role",
   ])
     colours[name] = style.getPropertyValue("--" + name).trim();
-  const tile = document.createElement("canvas"),
-    ctx = tile.getContext("2d");
+  const tile = document.createElement("canvas");
+  const ctx = tile.getContext("2d");
   tile.width = tile.height = 8;
   ctx.strokeStyle = colours.fault;
   ctx.lineWidth = 1.4;
@@ -56,18 +56,18 @@ function readTheme() {
 
 // Computes the geometry in CSS pixels. It changes only with the width of the page.
 function layout() {
-  const width = canvas.parentNode.clientWidth,
-    gutter = width < 640 ? 0 : 132,
-    steps = result.steps.some((step) => step.seconds > 0) ? STEPS : 0;
+  const width = canvas.parentNode.clientWidth;
+  const gutter = width < 640 ? 0 : 132;
+  const steps = result.steps.some((step) => step.seconds > 0) ? STEPS : 0;
   const roles = layoutRoles(AXIS + steps + 10);
   let y = roles.bottom;
   const places = lanes.map((lane) => {
-    const seen = peerRows(lane),
-      height = lane.rows.length ? Math.max(46, Math.min(156, lane.rows.length * 13)) : 0,
-      refused = lane.refused.length ? PEER_ROW : 0;
-    const life = y + 4 + LINE * Math.max(1, ...lane.faults.map((fault) => fault.level + 1)),
-      marks = life + BAR + 6,
-      work = marks + (lane.affected.length ? MARK_ROW : 0);
+    const seen = peerRows(lane);
+    const height = lane.rows.length ? Math.max(46, Math.min(156, lane.rows.length * 13)) : 0;
+    const refused = lane.refused.length ? PEER_ROW : 0;
+    const life = y + 4 + LINE * Math.max(1, ...lane.faults.map((fault) => fault.level + 1));
+    const marks = life + BAR + 6;
+    const work = marks + (lane.affected.length ? MARK_ROW : 0);
     const place = {
       top: y,
       life,
@@ -83,10 +83,20 @@ function layout() {
     y = place.bottom + PAD;
     return place;
   });
-  const overview = $("overview"),
-    charts = layoutCharts(y);
+  const overview = $("overview");
+  const charts = layoutCharts(y);
   ratio = Math.min(2, window.devicePixelRatio || 1);
-  geometry = {width, left: gutter, right: 10, height: charts.bottom + 4, places, roles, charts, steps, head: AXIS + steps};
+  geometry = {
+    width,
+    left: gutter,
+    right: 10,
+    height: charts.bottom + 4,
+    places,
+    roles,
+    charts,
+    steps,
+    head: AXIS + steps,
+  };
   for (const [one, height] of [
     [canvas, geometry.height],
     [overview, 44],
@@ -128,8 +138,8 @@ const plotWidth = () => geometry.width - geometry.left - geometry.right;
 const xOf = (t) => geometry.left + (plotWidth() * (t - timeline.from)) / (timeline.to - timeline.from);
 const timeAt = (x) => timeline.from + ((x - geometry.left) / plotWidth()) * (timeline.to - timeline.from);
 function tickStep(span) {
-  const min = span / Math.max(3, plotWidth() / 105),
-    power = 10 ** Math.floor(Math.log10(min));
+  const min = span / Math.max(3, plotWidth() / 105);
+  const power = 10 ** Math.floor(Math.log10(min));
   return (
     (min > 20
       ? [30, 60, 120, 300, 600, 1200, 1800, 3600, 7200, 14400, 43200, 86400]
@@ -144,9 +154,9 @@ function formatTick(t, step) {
 }
 
 function draw() {
-  const began = performance.now(),
-    ctx = canvas.getContext("2d"),
-    g = geometry;
+  const began = performance.now();
+  const ctx = canvas.getContext("2d");
+  const g = geometry;
   ctx.setTransform(ratio, 0, 0, ratio, 0, 0);
   ctx.fillStyle = colours.card;
   ctx.fillRect(0, 0, g.width, g.height);
@@ -189,8 +199,8 @@ const FONT = (size, weight) =>
   `${weight || 400} ${size}px system-ui, -apple-system, "Segoe UI", Roboto, "DejaVu Sans", sans-serif`;
 
 function drawAxis(ctx) {
-  const g = geometry,
-    step = tickStep(timeline.to - timeline.from);
+  const g = geometry;
+  const step = tickStep(timeline.to - timeline.from);
   ctx.textAlign = "center";
   ctx.fillStyle = colours.soft;
   ctx.strokeStyle = colours.line;
@@ -200,8 +210,8 @@ function drawAxis(ctx) {
     const x = Math.round(xOf(n * step)) + 0.5;
     ctx.moveTo(x, AXIS - 4);
     ctx.lineTo(x, g.height);
-    const text = formatTick(n * step, step),
-      half = ctx.measureText(text).width / 2;
+    const text = formatTick(n * step, step);
+    const half = ctx.measureText(text).width / 2;
     ctx.fillText(text, Math.min(g.width - half - 1, Math.max(half + 1, x)), 13);
   }
   ctx.stroke();
@@ -212,9 +222,9 @@ function drawSteps(ctx) {
   const fill = {ok: colours.ok, failed: colours.failed, error: colours.unknown, skipped: colours.line};
   ctx.textAlign = "center";
   for (const step of result.steps) {
-    const from = Math.max(geometry.left, xOf(step.began)),
-      to = Math.min(geometry.width, xOf(step.began + step.seconds)),
-      width = Math.max(1, to - from - 1);
+    const from = Math.max(geometry.left, xOf(step.began));
+    const to = Math.min(geometry.width, xOf(step.began + step.seconds));
+    const width = Math.max(1, to - from - 1);
     if (to < geometry.left || from > geometry.width) continue;
     ctx.globalAlpha = step.state === "ok" ? 0.15 : 0.4;
     ctx.fillStyle = fill[step.state];
@@ -227,10 +237,10 @@ function drawSteps(ctx) {
 
 function drawFaults(ctx, lane, place) {
   for (const fault of lane.faults) {
-    const from = xOf(fault.from),
-      to = xOf(fault.to),
-      healed = xOf(fault.healed),
-      height = place.bottom - place.top + 4;
+    const from = xOf(fault.from);
+    const to = xOf(fault.to);
+    const healed = xOf(fault.healed);
+    const height = place.bottom - place.top + 4;
     if (healed < geometry.left || from > geometry.width) continue;
     ctx.fillStyle = colours.fault;
     ctx.globalAlpha = 0.1;
@@ -252,9 +262,9 @@ function drawLabels(ctx, lane, place) {
   ctx.textAlign = "left";
   const free = [];
   const one = (text, t, to, colour, level) => {
-    const width = ctx.measureText(text).width,
-      x = Math.max(xOf(t), geometry.left) + 3,
-      y = place.top + level * LINE;
+    const width = ctx.measureText(text).width;
+    const x = Math.max(xOf(t), geometry.left) + 3;
+    const y = place.top + level * LINE;
     if (xOf(to) < geometry.left || x > geometry.width - 4 || x < (free[level] || 0)) return;
     ctx.fillStyle = colours.card;
     ctx.globalAlpha = 0.85;
@@ -270,8 +280,8 @@ function drawLabels(ctx, lane, place) {
     ctx.font = FONT(11, 600);
   }
   // Among many faults, a label that is wider than its own would seem to name the next ones too.
-  const shown = lane.faults.filter((fault) => fault.healed >= timeline.from && fault.from <= timeline.to),
-    fits = (fault) => ctx.measureText(fault.label).width < xOf(fault.healed) - xOf(fault.from);
+  const shown = lane.faults.filter((fault) => fault.healed >= timeline.from && fault.from <= timeline.to);
+  const fits = (fault) => ctx.measureText(fault.label).width < xOf(fault.healed) - xOf(fault.from);
   const captions = (shown.length > MAX_FAULT_LABELS ? shown.filter(fits) : shown).map((fault) => [
     fault.label.replace("-9", "−9"),
     fault.from,
@@ -302,9 +312,9 @@ function drawUptime(ctx, lane, place) {
     ctx.fillText("the test's own process", geometry.left + 4, place.life + BAR);
   }
   lane.life.forEach((span, index) => {
-    const from = xOf(span.from),
-      to = xOf(span.to),
-      next = lane.life[index + 1];
+    const from = xOf(span.from);
+    const to = xOf(span.to);
+    const next = lane.life[index + 1];
     ctx.fillStyle = lane.extra ? colours.extra : colours.alive;
     ctx.fillRect(from, place.life, Math.max(2, to - from), BAR);
     if (!span.ended || span.ended === "stopped") return;
@@ -325,8 +335,8 @@ function visible(lane) {
 
 // Whether the visible operations can be told apart: each gets four pixels of its row, or there are only a few.
 function fewEnoughForBars() {
-  const rows = lanes.reduce((sum, lane) => sum + lane.rows.length, 0),
-    max = Math.max(60, Math.min(20000, (plotWidth() * rows) / 4));
+  const rows = lanes.reduce((sum, lane) => sum + lane.rows.length, 0);
+  const max = Math.max(60, Math.min(20000, (plotWidth() * rows) / 4));
   let count = 0;
   for (const lane of lanes) {
     const [first, last] = visible(lane);
@@ -341,17 +351,17 @@ function fewEnoughForBars() {
 
 // Counts the operations in each column by outcome. Columns are aligned to round times, so they do not flicker.
 function histogram() {
-  const span = timeline.to - timeline.from,
-    min = (span / plotWidth()) * 3,
-    power = 10 ** Math.floor(Math.log10(min)),
-    width = [1, 2, 5, 10].map((n) => n * power).find((n) => n >= min);
-  const begin = Math.floor(timeline.from / width),
-    size = Math.floor(timeline.to / width) - begin + 1;
-  let up = 1,
-    down = 0;
+  const span = timeline.to - timeline.from;
+  const min = (span / plotWidth()) * 3;
+  const power = 10 ** Math.floor(Math.log10(min));
+  const width = [1, 2, 5, 10].map((n) => n * power).find((n) => n >= min);
+  const begin = Math.floor(timeline.from / width);
+  const size = Math.floor(timeline.to / width) - begin + 1;
+  let up = 1;
+  let down = 0;
   const counts = lanes.map((lane) => {
-    const own = [OK, REFUSED, OPEN].map(() => new Uint32Array(size)),
-      last = firstAfter(lane.list, timeline.to);
+    const own = [OK, REFUSED, OPEN].map(() => new Uint32Array(size));
+    const last = firstAfter(lane.list, timeline.to);
     for (let at = firstAfter(lane.list, begin * width); at < last; at++) {
       const i = lane.list[at];
       if (matches[i] && isRequest(i))
@@ -375,20 +385,20 @@ function histogram() {
 }
 
 function drawColumns(ctx, bins, number) {
-  const place = geometry.places[number],
-    base = Math.round(place.work + place.height * bins.share),
-    up = base - place.work,
-    down = place.work + place.height - base - 1;
+  const place = geometry.places[number];
+  const base = Math.round(place.work + place.height * bins.share);
+  const up = base - place.work;
+  const down = place.work + place.height - base - 1;
   if (!place.height) return;
-  const [ok, refused, open] = bins.counts[number],
-    width = Math.max(1, xOf((bins.begin + 1) * bins.width) - xOf(bins.begin * bins.width) - 0.6);
-  const one = Math.min(up / Math.sqrt(bins.up), bins.down ? down / Math.sqrt(bins.down) : Infinity),
-    height = (count) => (count ? Math.max(2, one * Math.sqrt(count)) : 0);
+  const [ok, refused, open] = bins.counts[number];
+  const width = Math.max(1, xOf((bins.begin + 1) * bins.width) - xOf(bins.begin * bins.width) - 0.6);
+  const one = Math.min(up / Math.sqrt(bins.up), bins.down ? down / Math.sqrt(bins.down) : Infinity);
+  const height = (count) => (count ? Math.max(2, one * Math.sqrt(count)) : 0);
   for (let bin = 0; bin < bins.size; bin++) {
-    const x = xOf((bins.begin + bin) * bins.width),
-      bad = refused[bin] + open[bin],
-      fall = height(bad),
-      share = bad ? Math.max(refused[bin] ? 2 : 0, (fall * refused[bin]) / bad) : 0;
+    const x = xOf((bins.begin + bin) * bins.width);
+    const bad = refused[bin] + open[bin];
+    const fall = height(bad);
+    const share = bad ? Math.max(refused[bin] ? 2 : 0, (fall * refused[bin]) / bad) : 0;
     if (ok[bin]) {
       const rise = height(ok[bin]);
       ctx.fillStyle = colours.op;
@@ -416,12 +426,12 @@ function drawRuleTicks(ctx, lane, place) {
 
 function drawBars(ctx, lane, place) {
   if (!place.height) return;
-  const [first, last] = visible(lane),
-    height = Math.max(2, place.row - 2),
-    colour = [colours.op, colours.refused, colours.open],
-    withLabels = place.row >= 11;
+  const [first, last] = visible(lane);
+  const height = Math.max(2, place.row - 2);
+  const colour = [colours.op, colours.refused, colours.open];
+  const withLabels = place.row >= 11;
   ctx.fillStyle = colours.faint;
-  lane.rows.forEach((row, n) =>
+  lane.rows.forEach((_row, n) =>
     ctx.fillRect(geometry.left, place.work + n * place.row + place.row / 2, geometry.width, 1),
   );
   ctx.font = FONT(9.5, 600);
@@ -429,10 +439,10 @@ function drawBars(ctx, lane, place) {
   for (let at = first; at < last; at++) {
     const i = lane.list[at];
     if (!matches[i] || ops.until[i] < timeline.from) continue;
-    const from = Math.max(geometry.left - 5, xOf(ops.start[i])),
-      to = Math.min(geometry.width + 5, xOf(ops.until[i])),
-      y = place.work + ops.row[i] * place.row + 1,
-      width = Math.max(1.2, to - from - 0.9);
+    const from = Math.max(geometry.left - 5, xOf(ops.start[i]));
+    const to = Math.min(geometry.width + 5, xOf(ops.until[i]));
+    const y = place.work + ops.row[i] * place.row + 1;
+    const width = Math.max(1.2, to - from - 0.9);
     ctx.fillStyle = colour[ops.outcome[i]];
     if (affectedAs.has(i)) ctx.fillStyle = colours.lost;
     else if (isRule(i) && ops.outcome[i] === OK) ctx.fillStyle = colours.soft;
@@ -460,12 +470,12 @@ function drawOpenBar(ctx, x, y, width, height) {
 }
 
 function drawBarLabel(ctx, i, x, y, width, height) {
-  const kind = ops.kinds[ops.kind[i]],
-    value = ops.texts[ops.value[i]],
-    answer = ops.outcome[i] === OK ? ops.texts[ops.answer[i]] : "?";
-  const from = Math.max(x, geometry.left),
-    room = width - (from - x) - 6,
-    main = answer ? " → " + answer : " " + value;
+  const kind = ops.kinds[ops.kind[i]];
+  const value = ops.texts[ops.value[i]];
+  const answer = ops.outcome[i] === OK ? ops.texts[ops.answer[i]] : "?";
+  const from = Math.max(x, geometry.left);
+  const room = width - (from - x) - 6;
+  const main = answer ? " → " + answer : " " + value;
   // Values start with the name of their client, so the end is the part worth showing.
   const shorter = kind.op.endsWith("()") ? [formatCall(i)] : [kind.op + main, `${kind.op} …${main.slice(-7)}`];
   for (const text of [formatCall(i) + (answer ? " → " + answer : ""), ...shorter, kind.op])
@@ -502,14 +512,14 @@ function outlineCauses(ctx) {
   if (timeline.mode !== "bars") return;
   for (const cause of data.causes)
     for (const row of cause.rows) {
-      const number = lanes.findIndex((lane) => lane.name === row.node),
-        place = geometry.places[number],
-        name = row.client.replace(/[#:].*$/, "");
+      const number = lanes.findIndex((lane) => lane.name === row.node);
+      const place = geometry.places[number];
+      const name = row.client.replace(/[#:].*$/, "");
       if (number < 0 || !place.height) continue;
       const at = lanes[number].rows.findIndex((one) => name === one.name || name === `${row.node}/${one.name}`);
-      const x = xOf(row.from),
-        width = Math.max(3, xOf(row.to ?? Math.min(data.end, row.from + 0.05)) - x),
-        y = place.work + Math.max(0, at) * place.row;
+      const x = xOf(row.from);
+      const width = Math.max(3, xOf(row.to ?? Math.min(data.end, row.from + 0.05)) - x);
+      const y = place.work + Math.max(0, at) * place.row;
       ctx.strokeStyle = row.offender ? colours.failed : colours.ink;
       ctx.lineWidth = row.offender ? 3 : 2;
       ctx.strokeRect(x - 1.5, y - 0.5, width + 3, place.row + 1);
@@ -558,8 +568,7 @@ function drawGutter(ctx, bins) {
         g.left - 14,
       ),
     );
-    if (lane.refused.length)
-      ctx.fillText("refuses a peer", g.left - 10, place.bottom - PEER_ROW + 7, g.left - 14);
+    if (lane.refused.length) ctx.fillText("refuses a peer", g.left - 10, place.bottom - PEER_ROW + 7, g.left - 14);
   });
 }
 
@@ -575,12 +584,12 @@ const invalidOps = (function () {
 
 function drawInvalidOps(ctx) {
   invalidOps.forEach((bad, index) => {
-    const number = lanes.findIndex((lane) => lane.name === bad.node),
-      x = xOf(bad.at),
-      g = geometry;
+    const number = lanes.findIndex((lane) => lane.name === bad.node);
+    const x = xOf(bad.at);
+    const g = geometry;
     if (x < g.left - 1 || x > g.width) return;
-    const place = g.places[Math.max(0, number)],
-      y = place.life + BAR / 2;
+    const place = g.places[Math.max(0, number)];
+    const y = place.life + BAR / 2;
     ctx.strokeStyle = colours.failed;
     ctx.lineWidth = 1;
     ctx.setLineDash([4, 4]);
@@ -602,9 +611,9 @@ function drawInvalidOps(ctx) {
     ctx.fillText("!", x, y + 4.5);
     if (index) return;
     ctx.font = FONT(11, 700);
-    const text = "first invalid operation",
-      width = ctx.measureText(text).width + 8,
-      left = Math.max(g.left, Math.min(x - width / 2, g.width - width));
+    const text = "first invalid operation";
+    const width = ctx.measureText(text).width + 8;
+    const left = Math.max(g.left, Math.min(x - width / 2, g.width - width));
     ctx.fillStyle = colours.failed;
     ctx.fillRect(left, g.head - 2, width, 15);
     ctx.fillStyle = colours.card;
@@ -616,19 +625,19 @@ function drawInvalidOps(ctx) {
 // The overview of the whole run is cached until the filters change.
 let overviewCache = null;
 function drawOverview() {
-  const one = $("overview"),
-    ctx = one.getContext("2d"),
-    g = geometry,
-    at = (t) => g.left + (plotWidth() * t) / timeline.whole;
+  const one = $("overview");
+  const ctx = one.getContext("2d");
+  const g = geometry;
+  const at = (t) => g.left + (plotWidth() * t) / timeline.whole;
   if (!overviewCache || timeline.filtersChanged || overviewCache.width !== one.width) {
     overviewCache = document.createElement("canvas");
     overviewCache.width = one.width;
     overviewCache.height = one.height;
     timeline.filtersChanged = false;
-    const paint = overviewCache.getContext("2d"),
-      size = Math.max(1, Math.floor(plotWidth() / 2)),
-      good = new Uint32Array(size),
-      bad = new Uint32Array(size);
+    const paint = overviewCache.getContext("2d");
+    const size = Math.max(1, Math.floor(plotWidth() / 2));
+    const good = new Uint32Array(size);
+    const bad = new Uint32Array(size);
     for (let i = 0; i < ops.n; i++)
       if (matches[i] && isRequest(i))
         (ops.outcome[i] === OK ? good : bad)[Math.min(size - 1, Math.floor((ops.start[i] / timeline.whole) * size))] +=
@@ -644,9 +653,9 @@ function drawOverview() {
       paint.fillRect(at(fault.from), 0, Math.max(1.5, at(fault.to) - at(fault.from)), 44);
     paint.globalAlpha = 1;
     for (let bin = 0; bin < size; bin++) {
-      const up = (n) => (n ? Math.max(1, (38 * n) / max) : 0),
-        h = up(good[bin]),
-        b = up(bad[bin]);
+      const up = (n) => (n ? Math.max(1, (38 * n) / max) : 0);
+      const h = up(good[bin]);
+      const b = up(bad[bin]);
       paint.fillStyle = colours.op;
       paint.fillRect(g.left + bin * 2, 44 - h, 1.5, h);
       paint.fillStyle = colours.refused;
@@ -661,8 +670,8 @@ function drawOverview() {
   ctx.clearRect(0, 0, one.width, one.height);
   ctx.drawImage(overviewCache, 0, 0);
   ctx.setTransform(ratio, 0, 0, ratio, 0, 0);
-  const from = at(timeline.from),
-    to = at(timeline.to);
+  const from = at(timeline.from);
+  const to = at(timeline.to);
   ctx.fillStyle = colours.card;
   ctx.globalAlpha = 0.65;
   ctx.fillRect(g.left, 0, from - g.left, 44);

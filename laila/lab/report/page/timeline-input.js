@@ -2,10 +2,10 @@
 "use strict";
 
 (function () {
-  const overviewCanvas = $("overview"),
-    tooltip = $("tip");
-  let scheduled = false,
-    selection = null;
+  const overviewCanvas = $("overview");
+  const tooltip = $("tip");
+  let scheduled = false;
+  let selection = null;
   const requestPaint = () => {
     if (!scheduled) {
       scheduled = true;
@@ -20,8 +20,8 @@
     draw();
     drawOverview();
     if (selection) shadeSelection();
-    const span = timeline.to - timeline.from,
-      whole = span > timeline.whole * 0.9999;
+    const span = timeline.to - timeline.from;
+    const whole = span > timeline.whole * 0.9999;
     $("span").textContent = whole
       ? `all ${formatSeconds(timeline.whole)}`
       : span < 0.1
@@ -51,8 +51,8 @@
   addEventListener("beforeprint", reset);
   addEventListener("afterprint", reset);
 
-  const step = (share) => timeline.pan((timeline.to - timeline.from) * share),
-    middle = () => (timeline.from + timeline.to) / 2;
+  const step = (share) => timeline.pan((timeline.to - timeline.from) * share);
+  const middle = () => (timeline.from + timeline.to) / 2;
   $("zoom").append(
     makeButton("−", {"aria-label": "zoom out", title: "zoom out (−)", class: "back"}, () => timeline.zoom(2, middle())),
     makeButton("+", {"aria-label": "zoom in", title: "zoom in (+)"}, () => timeline.zoom(0.5, middle())),
@@ -64,11 +64,11 @@
   if (data.faults.length) $("zoom").append(makeButton("Next fault", {title: "jump to the next fault (f)"}, nextFault));
 
   function showInvalid(bad) {
-    const cause = data.causes.find((one) => one.at === bad.at),
-      times = cause ? cause.rows.flatMap((row) => (row.to === null ? [row.from] : [row.from, row.to])) : [bad.at];
-    const from = Math.min(...times),
-      to = Math.max(...times),
-      pad = Math.max(0.003, (to - from) * 0.2);
+    const cause = data.causes.find((one) => one.at === bad.at);
+    const times = cause ? cause.rows.flatMap((row) => (row.to === null ? [row.from] : [row.from, row.to])) : [bad.at];
+    const from = Math.min(...times);
+    const to = Math.max(...times);
+    const pad = Math.max(0.003, (to - from) * 0.2);
     timeline.show(from - pad, to + pad);
     showDetails([bad.text, cause ? cause.text : "", `at ${formatExact(bad.at)}, ${bad.node}`]);
   }
@@ -77,8 +77,8 @@
   function nextFault() {
     if (!data.faults.length) return;
     fault = (fault + 1) % data.faults.length;
-    const one = data.faults[fault],
-      duration = one.healed - one.from;
+    const one = data.faults[fault];
+    const duration = one.healed - one.from;
     timeline.show(one.from - 0.4 * duration, one.healed + 0.4 * duration);
     showDetails(describeFault(one));
   }
@@ -105,9 +105,9 @@
   // -- hit testing
 
   function hitTest(x, y) {
-    const t = timeAt(x),
-      near = ((timeline.to - timeline.from) / plotWidth()) * 4,
-      g = geometry;
+    const t = timeAt(x);
+    const near = ((timeline.to - timeline.from) / plotWidth()) * 4;
+    const g = geometry;
     if (y < g.head && y > AXIS - 2) {
       const found = result.steps.find((one) => one.began <= t && t <= one.began + one.seconds);
       return found && {lines: [`${found.title}: ${found.state}`, found.detail, formatSeconds(found.seconds)]};
@@ -116,9 +116,9 @@
     if (y >= g.charts.top) return chartsAt(t);
     const number = g.places.findIndex((place) => y >= place.top - 4 && y <= place.bottom + 4);
     if (number < 0) return null;
-    const lane = lanes[number],
-      place = g.places[number],
-      bad = invalidOps.find((one) => one.node === lane.name && Math.abs(one.at - t) < near * 2.5);
+    const lane = lanes[number];
+    const place = g.places[number];
+    const bad = invalidOps.find((one) => one.node === lane.name && Math.abs(one.at - t) < near * 2.5);
     if (bad && y < place.work) return {lines: [bad.text, `at ${formatExact(bad.at)}`], bad};
     if (y >= place.marks && y < place.work) {
       const found = affectedAt(lane, t, near);
@@ -137,11 +137,11 @@
   function operationAt(lane, place, number, t, y, near) {
     if (timeline.mode === "bars") {
       const row = lane.rows[Math.min(lane.rows.length - 1, Math.floor((y - place.work) / place.row))];
-      let best = -1,
-        min = near;
+      let best = -1;
+      let min = near;
       for (let index = firstAfter(row.list, t + near) - 1; index >= 0; index--) {
-        const i = row.list[index],
-          off = Math.max(0, ops.start[i] - t, t - ops.until[i]);
+        const i = row.list[index];
+        const off = Math.max(0, ops.start[i] - t, t - ops.until[i]);
         if (matches[i] && off < min) {
           best = i;
           min = off;
@@ -151,15 +151,15 @@
       }
       return best < 0 ? null : {lines: describeOperation(best), op: best};
     }
-    const bins = timeline.bins,
-      bin = Math.floor(t / bins.width) - bins.begin,
-      [ok, refused, open] = bins.counts[number].map((own) => own[bin] || 0);
+    const bins = timeline.bins;
+    const bin = Math.floor(t / bins.width) - bins.begin;
+    const [ok, refused, open] = bins.counts[number].map((own) => own[bin] || 0);
     if (!ok && !refused && !open) return null;
     const during = lane.faults
-        .filter((one) => one.from <= t && t <= one.healed)
-        .map((one) => one.label)
-        .join(", "),
-      from = (bins.begin + bin) * bins.width;
+      .filter((one) => one.from <= t && t <= one.healed)
+      .map((one) => one.label)
+      .join(", ");
+    const from = (bins.begin + bin) * bins.width;
     return {
       lines: [
         `${lane.name}, ${formatTick(from, bins.width)} to ${formatTick(from + bins.width, bins.width)}`,
@@ -170,8 +170,8 @@
   }
 
   function peerAt(lane, place, t, y) {
-    const [peer, spans] = place.seen[Math.floor((y - place.peersTop) / PEER_ROW)],
-      span = spans.find((one) => one.from <= t && t <= one.to);
+    const [peer, spans] = place.seen[Math.floor((y - place.peersTop) / PEER_ROW)];
+    const span = spans.find((one) => one.from <= t && t <= one.to);
     return {
       lines: [
         span
@@ -200,8 +200,8 @@
     tooltip.hidden = !found;
     if (!found) return;
     tooltip.textContent = found.lines.filter(Boolean).join("\n");
-    const width = tooltip.offsetWidth,
-      top = canvas.offsetTop + y + 18;
+    const width = tooltip.offsetWidth;
+    const top = canvas.offsetTop + y + 18;
     tooltip.style.left = Math.max(0, Math.min(x + 12, geometry.width - width)) + "px";
     tooltip.style.top = top + "px";
   }
@@ -209,7 +209,7 @@
   function pick(x, y) {
     const found = hitTest(x, y);
     timeline.picked = found && found.op !== undefined ? found.op : -1;
-    if (found && found.bad) showInvalid(found.bad);
+    if (found?.bad) showInvalid(found.bad);
     else if (found) showDetails(found.lines.filter(Boolean));
     else $("picked").textContent = hint();
     requestPaint();
@@ -256,8 +256,8 @@
   const up = (event) => {
     pointers.delete(event.pointerId);
     if (!drag) return;
-    const [x, y] = local(event),
-      {far, moves, x: from} = drag;
+    const [x, y] = local(event);
+    const {far, moves, x: from} = drag;
     if (!pointers.size) drag = null;
     selection = null;
     if (event.type === "pointercancel") return;
@@ -272,18 +272,18 @@
   canvas.addEventListener("dblclick", (event) => timeline.zoom(0.25, timeAt(local(event)[0])));
 
   function pinch(id, x) {
-    const [other] = [...pointers].filter(([one]) => one !== id).map(([, at]) => at),
-      before = Math.abs(pointers.get(id) - other),
-      after = Math.abs(x - other);
+    const [other] = [...pointers].filter(([one]) => one !== id).map(([, at]) => at);
+    const before = Math.abs(pointers.get(id) - other);
+    const after = Math.abs(x - other);
     drag.far = true;
     if (before > 8 && after > 8) timeline.zoom(before / after, timeAt((x + other) / 2));
     pointers.set(id, x);
   }
 
   function shadeSelection() {
-    const ctx = canvas.getContext("2d"),
-      from = Math.min(...selection),
-      to = Math.max(...selection);
+    const ctx = canvas.getContext("2d");
+    const from = Math.min(...selection);
+    const to = Math.max(...selection);
     ctx.fillStyle = colours.op;
     ctx.globalAlpha = 0.18;
     ctx.fillRect(from, geometry.head, to - from, geometry.height);
@@ -296,8 +296,8 @@
   canvas.addEventListener(
     "wheel",
     (event) => {
-      const sideways = Math.abs(event.deltaX) > Math.abs(event.deltaY) || event.shiftKey,
-        size = event.deltaMode === 1 ? 30 : 1;
+      const sideways = Math.abs(event.deltaX) > Math.abs(event.deltaY) || event.shiftKey;
+      const size = event.deltaMode === 1 ? 30 : 1;
       if (sideways)
         timeline.pan((((event.deltaX || event.deltaY) * size) / plotWidth()) * (timeline.to - timeline.from));
       else if (event.ctrlKey || event.metaKey || document.activeElement === canvas)
@@ -320,10 +320,10 @@
       ),
     );
   overviewCanvas.addEventListener("pointerdown", (event) => {
-    const t = place(event),
-      edge = (timeline.whole / plotWidth()) * 6,
-      span = timeline.to - timeline.from,
-      whole = span > timeline.whole * 0.999;
+    const t = place(event);
+    const edge = (timeline.whole / plotWidth()) * 6;
+    const span = timeline.to - timeline.from;
+    const whole = span > timeline.whole * 0.999;
     overviewCanvas.setPointerCapture(event.pointerId);
     if (whole || event.shiftKey) overviewDrag = {fixed: t};
     else if (Math.abs(t - timeline.from) < edge) overviewDrag = {fixed: timeline.to};
@@ -353,8 +353,8 @@
     if (!list.length) return;
     const now =
       timeline.picked < 0 ? firstAfter(list, timeline.from) - (by < 0 ? 0 : 1) : list.indexOf(timeline.picked);
-    const i = list[Math.max(0, Math.min(list.length - 1, now + by))],
-      span = Math.min(timeline.to - timeline.from, Math.max(0.02, (ops.until[i] - ops.start[i]) * 20));
+    const i = list[Math.max(0, Math.min(list.length - 1, now + by))];
+    const span = Math.min(timeline.to - timeline.from, Math.max(0.02, (ops.until[i] - ops.start[i]) * 20));
     timeline.picked = i;
     showDetails(describeOperation(i));
     if (ops.start[i] < timeline.from || ops.start[i] > timeline.to || timeline.mode !== "bars")
@@ -389,8 +389,8 @@
 
   // -- legend
 
-  const key = (style, text) => el("span", {}, el("i", {style}), text),
-    some = (test) => data.lanes.some(test);
+  const key = (style, text) => el("span", {}, el("i", {style}), text);
+  const some = (test) => data.lanes.some(test);
   $("legend").append(
     ...[
       some((lane) => lane.life.length) && key("background:var(--alive)", "node is up"),

@@ -1,18 +1,18 @@
 // The timeline's state: operations as typed arrays, their lanes and rows, the visible range and the filters.
 "use strict";
 
-const OK = 0,
-  REFUSED = 1,
-  OPEN = 2,
-  MIN_SPAN = 2e-5;
+const OK = 0;
+const REFUSED = 1;
+const OPEN = 2;
+const MIN_SPAN = 2e-5;
 
 const ops = (function () {
-  const raw = data.ops,
-    n = raw.start.length,
-    start = new Float64Array(n),
-    end = new Float64Array(n),
-    outcome = new Uint8Array(n),
-    kind = Uint32Array.from(raw.kind);
+  const raw = data.ops;
+  const n = raw.start.length;
+  const start = new Float64Array(n);
+  const end = new Float64Array(n);
+  const outcome = new Uint8Array(n);
+  const kind = Uint32Array.from(raw.kind);
   let clock = 0;
   for (let i = 0; i < n; i++) {
     clock += raw.start[i];
@@ -48,17 +48,17 @@ const ops = (function () {
   };
 })();
 
-const isRequest = (i) => ops.kinds[ops.kind[i]].category === "request",
-  isRule = (i) => ops.kinds[ops.kind[i]].category === "rule";
+const isRequest = (i) => ops.kinds[ops.kind[i]].category === "request";
+const isRule = (i) => ops.kinds[ops.kind[i]].category === "rule";
 
 // The operations that checkers list as affected, including those that sampling left out of `ops`.
 const affected = data.affected.flatMap((group) => group.ops.map((op) => ({...op, noun: group.noun})));
 
 // By index in `ops`: the noun for an affected operation, such as "lost write".
 const affectedAs = (function () {
-  const key = (client, start) => `${client} ${Math.round(start * 1e6)}`,
-    nouns = new Map(affected.map((op) => [key(op.client, op.start), op.noun])),
-    found = new Map();
+  const key = (client, start) => `${client} ${Math.round(start * 1e6)}`;
+  const nouns = new Map(affected.map((op) => [key(op.client, op.start), op.noun]));
+  const found = new Map();
   for (let i = 0; nouns.size && i < ops.n; i++) {
     const noun = nouns.get(key(ops.kinds[ops.kind[i]].client, ops.start[i]));
     if (noun) found.set(i, noun);
@@ -96,8 +96,8 @@ const lanes = (function () {
   for (const lane of found) {
     const tracks = new Map();
     for (const i of lane.list) {
-      const name = ops.kinds[ops.kind[i]].row,
-        own = tracks.get(name) || tracks.set(name, []).get(name);
+      const name = ops.kinds[ops.kind[i]].row;
+      const own = tracks.get(name) || tracks.set(name, []).get(name);
       let index = own.findIndex((track) => track.end <= ops.start[i]);
       if (index < 0) index = own.length < 8 ? own.push({name, end: 0, list: []}) - 1 : own.length - 1;
       own[index].end = ops.outcome[i] === OPEN ? ops.start[i] : ops.end[i];
@@ -119,8 +119,8 @@ const lanes = (function () {
 
 // The index of the first operation in the list that starts at or after the given time.
 function firstAfter(list, time) {
-  let low = 0,
-    height = list.length;
+  let low = 0;
+  let height = list.length;
   while (low < height) {
     const middle = (low + height) >> 1;
     if (ops.start[list[middle]] < time) low = middle + 1;
@@ -149,8 +149,8 @@ const timeline = {
       });
   },
   zoom(factor, at) {
-    const span = Math.min(this.whole, Math.max(MIN_SPAN, (this.to - this.from) * factor)),
-      share = (at - this.from) / (this.to - this.from);
+    const span = Math.min(this.whole, Math.max(MIN_SPAN, (this.to - this.from) * factor));
+    const share = (at - this.from) / (this.to - this.from);
     this.show(at - share * span, at - share * span + span);
   },
   pan(seconds) {
@@ -164,16 +164,16 @@ const timeline = {
 
 // An operation with its argument: "write 17", or "place(order=17)" in a user's workload.
 function formatCall(i) {
-  const name = ops.kinds[ops.kind[i]].op,
-    value = ops.texts[ops.value[i]];
+  const name = ops.kinds[ops.kind[i]].op;
+  const value = ops.texts[ops.value[i]];
   if (name.endsWith("()")) return `${name.slice(0, -2)}(${value})`;
   return value ? `${name} ${value}` : name;
 }
 
 function describeOperation(i) {
-  const kind = ops.kinds[ops.kind[i]],
-    answer = ops.texts[ops.answer[i]],
-    open = ops.end[i] === Infinity;
+  const kind = ops.kinds[ops.kind[i]];
+  const answer = ops.texts[ops.answer[i]];
+  const open = ops.end[i] === Infinity;
   const what = isRule(i) ? `rule ${kind.op} (${kind.key})` : formatCall(i) + (kind.key ? " of " + kind.key : "");
   const outcomeText = [answer || "done", `refused: ${answer}`, `outcome unknown: ${answer || "no response"}`][
     ops.outcome[i]
@@ -189,13 +189,13 @@ function describeOperation(i) {
 }
 
 (function filters() {
-  const place = (kind) => kind.client.replace(/[#:].*$/, ""),
-    collator = new Intl.Collator("en", {numeric: true}).compare;
-  const by = {workload: (kind) => kind.workload, operation: (kind) => kind.op, key: (kind) => kind.key, client: place},
-    outcomes = [true, true, true];
+  const place = (kind) => kind.client.replace(/[#:].*$/, "");
+  const collator = new Intl.Collator("en", {numeric: true}).compare;
+  const by = {workload: (kind) => kind.workload, operation: (kind) => kind.op, key: (kind) => kind.key, client: place};
+  const outcomes = [true, true, true];
   for (const [name, of] of Object.entries(by)) {
-    const values = [...new Set(ops.kinds.map(of))].filter(Boolean).sort(collator),
-      select = $("by-" + name);
+    const values = [...new Set(ops.kinds.map(of))].filter(Boolean).sort(collator);
+    const select = $("by-" + name);
     select.append(el("option", {value: ""}, `all ${name}s`), ...values.map((value) => el("option", {value}, value)));
     select.hidden = values.length < 2;
     select.addEventListener("change", apply);
@@ -229,22 +229,22 @@ function describeOperation(i) {
   else apply();
 
   function apply() {
-    const text = $("by-text").value.trim().toLowerCase(),
-      has = (word) => word.toLowerCase().includes(text);
+    const text = $("by-text").value.trim().toLowerCase();
+    const has = (word) => word.toLowerCase().includes(text);
     const kinds = ops.kinds.map((kind) =>
       Object.entries(by).every(([name, of]) => !$("by-" + name).value || of(kind) === $("by-" + name).value),
     );
     const named = ops.kinds.map(
-        (kind) => !text || has(kind.op) || has(kind.key) || has(kind.client) || has(kind.workload),
-      ),
-      textMatches = ops.texts.map(has);
+      (kind) => !text || has(kind.op) || has(kind.key) || has(kind.client) || has(kind.workload),
+    );
+    const textMatches = ops.texts.map(has);
     let count = 0;
     for (let i = 0; i < ops.n; i++) {
-      const kind = ops.kind[i],
-        isMatch =
-          kinds[kind] &&
-          outcomes[ops.outcome[i]] &&
-          (named[kind] || textMatches[ops.value[i]] || textMatches[ops.answer[i]]);
+      const kind = ops.kind[i];
+      const isMatch =
+        kinds[kind] &&
+        outcomes[ops.outcome[i]] &&
+        (named[kind] || textMatches[ops.value[i]] || textMatches[ops.answer[i]]);
       matches[i] = isMatch ? 1 : 0;
       if (isMatch) count++;
     }

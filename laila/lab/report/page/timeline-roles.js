@@ -27,9 +27,9 @@ function drawRoles(ctx) {
     }
     ctx.font = FONT(11, 600);
     for (const span of row.spans.filter((one) => one.to >= timeline.from && one.from <= timeline.to)) {
-      const x = xOf(Math.max(span.from, timeline.from)),
-        width = Math.max(2, xOf(Math.min(span.to, timeline.to)) - x),
-        label = [`${row.node} is ${row.role}`, row.node].find((text) => ctx.measureText(text).width + 8 < width);
+      const x = xOf(Math.max(span.from, timeline.from));
+      const width = Math.max(2, xOf(Math.min(span.to, timeline.to)) - x);
+      const label = [`${row.node} is ${row.role}`, row.node].find((text) => ctx.measureText(text).width + 8 < width);
       ctx.fillStyle = colours.role;
       ctx.fillRect(x, row.top, width, ROLE_ROW - 2);
       ctx.fillStyle = colours.card;
@@ -39,8 +39,8 @@ function drawRoles(ctx) {
 }
 
 function roleAt(t, y, near) {
-  const row = geometry.roles.rows.find((one) => one.top <= y && y < one.top + ROLE_ROW),
-    span = row?.spans.find((one) => one.from - near <= t && t <= one.to + near);
+  const row = geometry.roles.rows.find((one) => one.top <= y && y < one.top + ROLE_ROW);
+  const span = row?.spans.find((one) => one.from - near <= t && t <= one.to + near);
   if (!span) return null;
   return {
     lines: [

@@ -4,8 +4,8 @@
 (function () {
   const place = $("shared");
   if (data.volume) {
-    const v = data.volume,
-      marks = {ok: ["✔", "s-ok"], bad: ["✘", "s-failed"], unknown: ["?", "s-error"], note: ["·", "s-skipped"]};
+    const v = data.volume;
+    const marks = {ok: ["✔", "s-ok"], bad: ["✘", "s-failed"], unknown: ["?", "s-error"], note: ["·", "s-skipped"]};
     const proofs = el(
       "table",
       {class: "proofs"},
