@@ -134,7 +134,7 @@ class Failures:
         patterns = [
             pattern
             for pattern in self._known
-            if (finding and pattern == str(finding.key))
+            if (finding and finding.key.matches(pattern))
             or any(fnmatchcase(text, f"*{pattern}*") for text in texts)
         ]
         self._matched.update(patterns)

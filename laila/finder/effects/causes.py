@@ -1,28 +1,20 @@
 """The cause of a race in the application's source: a read, and the write that relied on it.
 
+The function that *decides* is the innermost one that leads to both. Helpers that only read or only write lie below it.
+If it is a generic helper itself, the nearest caller that names the data decides. No rule depends on a function's name.
 Only a recording from within the application's process has source lines.
 """
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
+from itertools import dropwhile
 
 from laila.finder.effects.findings import Cause, Mistake, Symptom
 from laila.finder.effects.handling import Handling
 from laila.finder.effects.rows import Operation, is_number
-from laila.lab.remote.calls import Call, Control, Outcome, SourceLine
-
-_PLUMBING = re.compile(
-    r"_*a?(?:save|save_base|delete|commit|flush|execute|exec|query|send|run|wrapper|inner)_*"
-)
-"""Functions through which all of an application's writes may pass. The mistake is then in their caller."""
-_HELPER = re.compile(
-    r"(?:^|_)(?:save|commit|flush|persist|execute|send|mail|email|notify)(?:_|$)"
-    r"|(?:^|_)(?:add|create|insert|update|store|write|put|remove|get|load|find|fetch)$"
-)
-"""Functions that are probably like that, if their caller has both the read and the write."""
+from laila.lab.remote.calls import Call, Caller, Control, Outcome, SourceLine
 
 
 def cause_in(
@@ -34,59 +26,112 @@ def cause_in(
     is_overwritten: bool = False,
 ) -> Cause | None:
     """Return the cause of a difference in a table or a kind of call; without a subject, that of an error."""
-    if not any(call.stack for call in trial.calls) or not (write := _write_behind(trial, symptom, subject)):
+    if not any(call.stack for call in trial.calls):
+        return None
+    if not (write := _write_behind(trial, sequential, symptom, subject)):
         return None
     is_lost = is_overwritten and write.verb == Operation.UPDATE
     read = _stale_read(trial, sequential, write, is_lost=is_lost)
-    if not (stack := write.stack or (read.stack if read else ())):
-        return None
     read_stack = read.stack if read else ()
-    # A line that sends both statements is a helper, unless the two calls differ nowhere, as in `get_or_create`.
-    shared = next(
-        (at for at, lines in enumerate(zip(stack, read_stack, strict=False)) if len(set(lines)) > 1), 0
+    callers = list(write.callers or map(Caller, write.stack))
+    if read_stack and all(caller.is_generic and caller.is_around_view for caller in callers):
+        callers = [
+            Caller(line, is_generic=True) for line in read_stack
+        ]  # it only stores what the view has queued
+    if not callers:
+        return None
+    other_reads = [call.stack for call in _reads_before(trial, write) if call.subject == write.subject]
+    junction, line = _deciding_lines(callers, [read_stack, *other_reads])
+    request = trial.recording.roots[write]
+    return Cause(
+        Mistake.LOST_UPDATE if is_lost else _mistake(trial, symptom, write, read),
+        write.subject,
+        line,
+        _reading_line(read_stack, line),
+        trial.name(request)
+        if request.write
+        else request.verb,  # one GET is raced for all that have its write
+        junction,
+        (*read_stack[:1], *write.stack[:1]),
     )
-    stack, read_stack = stack[shared:], read_stack[shared:]
-    line = _telling_line(stack, set(map(_function_of, read_stack)))
-    if len(read_stack) > 1 and _is_class(read_stack[0]) and _function_of(read_stack[1]) == _function_of(line):
-        read_stack = read_stack[1:]  # the writer has called an inherited method, such as `get_object`
-    read_line = _telling_line(read_stack, {_function_of(line)}) if read_stack else None
-    mistake = Mistake.LOST_UPDATE if is_lost else _mistake(trial, symptom, write, read)
-    return Cause(mistake, write.subject, line, read_line, trial.name(trial.recording.roots[write]))
+
+
+def _deciding_lines(
+    callers: Sequence[Caller], reads: Sequence[Sequence[SourceLine]]
+) -> tuple[SourceLine, SourceLine]:
+    """Return `Cause.junction` and `Cause.write`, given the stacks of the stale read and of its substitutes."""
+    view_class = next((caller.line for caller in callers if _is_class(caller.line)), None)
+    functions = [caller for caller in callers if not _is_class(caller.line)]
+    if not functions:
+        return callers[0].line, callers[0].line
+    junction = next(filter(None, (_junction(functions, stack) for stack in reads)), None)
+    if junction is None:  # a dependency, middleware or a generic view has read the data, and has passed it in
+        candidates = [
+            caller
+            for caller in reversed(functions)
+            if not caller.calls_super or (view_class and caller.line.file == view_class.file)
+        ]
+    else:
+        depth = functions.index(junction)
+        if not all(caller.is_generic or caller.calls_super for caller in functions[:depth]):
+            return junction.line, junction.line  # it chooses the data by choosing that callee
+        candidates = functions[depth:]
+    line = next((caller.line for caller in candidates if not caller.is_generic), None)
+    if line is None:
+        line = next((caller for caller in reversed(functions) if not caller.calls_super), functions[-1]).line
+        if view_class and line.file != view_class.file:
+            line = view_class
+    return junction.line if junction else line, line
+
+
+def _junction(callers: Sequence[Caller], read_stack: Sequence[SourceLine]) -> Caller | None:
+    """Return the caller of a write at which its stack parts from that of a read."""
+    writing = list(reversed(callers))
+    reading = [line for line in reversed(read_stack) if not _is_class(line)]
+    # After an `await`, a stack of Node may lack its outer frames.
+    if _function_of(writing[0].line) in map(_function_of, reading):
+        reading = list(dropwhile(lambda line: _function_of(line) != _function_of(writing[0].line), reading))
+    elif reading:
+        writing = list(dropwhile(lambda each: _function_of(each.line) != _function_of(reading[0]), writing))
+    junction = None
+    for caller, line in zip(writing, reading, strict=False):
+        if caller.line != line:
+            return caller if _function_of(caller.line) == _function_of(line) else junction
+        if not caller.calls_super:
+            junction = caller
+    return junction
+
+
+def _reading_line(stack: Sequence[SourceLine], write: SourceLine) -> SourceLine | None:
+    """Return the line of a read in the function that decides; if it has none, the innermost line."""
+    lines = [line for line in stack if _function_of(line) == _function_of(write)] or stack
+    return lines[0] if lines else None
 
 
 def _function_of(line: SourceLine) -> tuple[str, str]:
     return line.file, line.function
 
 
-def _telling_line(stack: Sequence[SourceLine], partners: Collection[tuple[str, str]]) -> SourceLine:
-    """Return the innermost line that does more than pass a call on. The class of a generic view is the last resort."""
-    has_partner = any(
-        _function_of(line) in partners and not _PLUMBING.fullmatch(_name_of(line)) for line in stack
-    )
-    for line in stack:
-        if _is_class(line):
-            break
-        name = _name_of(line)
-        is_helper = has_partner and (_HELPER.search(name) or "mail" in line.file.rpartition("/")[2])
-        if _function_of(line) in partners or not (is_helper or _PLUMBING.fullmatch(name)):
-            return line
-    return stack[0]
-
-
-def _name_of(line: SourceLine) -> str:
-    return line.function.rpartition(".")[2]
-
-
 def _is_class(line: SourceLine) -> bool:
-    return _name_of(line)[:1].isupper()
+    """Whether a line stands for a generic view, which runs no code of the project."""
+    return line.file.endswith(".py") and line.function.rpartition(".")[2][:1].isupper()
 
 
 def _calls_of(trial: Handling, request: Call | None) -> list[Call]:
     return [call for call in trial.calls if trial.recording.roots.get(call) is request]
 
 
-def _write_behind(trial: Handling, symptom: Symptom, subject: str) -> Call | None:
+def _write_behind(
+    trial: Handling, sequential: Sequence[Handling], symptom: Symptom, subject: str
+) -> Call | None:
     """Return a write of the request that has failed, or else of the one that has written last."""
+    writes = [call for call in trial.calls if call.write]
+    if symptom is Symptom.ERROR and any(call.outcome is Outcome.UNAVAILABLE for call in writes):
+        # Either request may be the victim of a deadlock, so the last write up to the hold stands for it.
+        first = _calls_of(trial, trial.requests[0])
+        if held := next((call for call in first if call.hit), None):
+            writes = [call for call in first if call.write and call.start <= held.start][-1:]
+    usual = {call.stack for run in sequential for call in run.calls}
     writers = set(trial.recording.writers.values())
     last = max(
         (call for call in trial.calls if call.write and call.subject == subject),
@@ -97,18 +142,24 @@ def _write_behind(trial: Handling, symptom: Symptom, subject: str) -> Call | Non
     loser = next(failed, trial.recording.roots[last] if last else trial.requests[0])
     own = _calls_of(trial, loser)
 
+    def is_error_handling(call: Call) -> bool:
+        has_failed = loser.has_error or any(other.has_error and other.start < call.start for other in own)
+        return has_failed and not call.has_error and call.stack not in usual
+
     def rank(call: Call) -> tuple[bool, ...]:
         return (
+            not is_error_handling(call),
             subject in (call.subject, call.name),
             call.has_error == (symptom is Symptom.ERROR),
             symptom is Symptom.MORE and call.verb == Operation.INSERT,
+            not any(caller.is_around_view for caller in call.callers) or bool(subject),
             call in own,
             call.start > trial.requests[-1].start,
             symptom is Symptom.ERROR and call.rows == 0,
             call in writers,
         )
 
-    return max((call for call in trial.calls if call.write), key=rank, default=None)
+    return max(writes, key=rank, default=None)
 
 
 def _stale_read(

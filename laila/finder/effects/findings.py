@@ -65,23 +65,36 @@ class Key(NamedTuple):
 
     Attributes:
         requests: The test's request, or two that overlap; none if the test writes by itself. If the source of a race
-            is known, the function that has its write takes their place, so that all its routes share one key.
+            is known, the function that decides on its write takes their place.
         subject: The table, or the call that is the effect.
         node: The node that has the subject.
+        scope: If a function takes the place of the requests, the request that has called it, and the counters that
+            have lost an update. A known race in shared code must not hide a new one.
     """
 
     symptom: Symptom
     requests: tuple[str, ...]
     subject: str = ""
     node: str = ""
+    scope: tuple[str, ...] = ()
+
+    @property
+    def general(self) -> Key:
+        """The key without its scope, which stands for all routes of its function."""
+        return self._replace(scope=())
+
+    def matches(self, name: str) -> bool:
+        """Whether a user's name is this key, with or without its scope."""
+        return name in (str(self), str(self.general))
 
     def is_among(self, names: Collection[str]) -> bool:
         """Whether one of the user's names is this key, or its subject such as `payments` or `INSERT_payments`."""
-        return str(self) in names or as_pattern(self.subject) in names
+        return any(map(self.matches, names)) or as_pattern(self.subject) in names
 
     def __str__(self) -> str:
         parts = self.symptom, "+".join(map(as_pattern, self.requests)), as_pattern(self.subject)
-        return ":".join(filter(None, parts)) + (f"@{self.node}" if self.node else "")
+        general = ":".join(filter(None, parts)) + (f"@{self.node}" if self.node else "")
+        return ":".join([general, *map(as_pattern, self.scope)])
 
 
 class Doubt(NamedTuple):
@@ -108,21 +121,35 @@ class Mistake(enum.Enum):
 
 
 class Cause(NamedTuple):
-    """The line that writes to a table, and the line whose read was out of date by then."""
+    """The place of a race in the source.
+
+    Attributes:
+        write: The line that decides on a write to the table.
+        read: The line whose read was out of date by then.
+        request: The name of the request that runs them.
+        junction: The innermost line that leads to the write from a function that also leads to the read. It differs
+            from `write` if that function is a generic helper.
+        statements: The innermost lines that send the read and the write.
+    """
 
     mistake: Mistake
     table: str
     write: SourceLine
     read: SourceLine | None
     request: str
+    junction: SourceLine
+    statements: tuple[SourceLine, ...]
+
+    @property
+    def helpers(self) -> list[SourceLine]:
+        """The lines that send the statements, unless `read` and `write` do so themselves."""
+        return [line for line in dict.fromkeys(self.statements) if line not in (self.read, self.write)]
 
     @property
     def place(self) -> str:
-        """The function that writes, or for an anonymous one its request. Unlike a line, it survives unrelated edits."""
-        if not self.write.function:
-            return self.request
+        """The function that decides, or the module of an anonymous one. Unlike a line, it survives unrelated edits."""
         module = self.write.file.rpartition(".")[0].replace("/", ".").lstrip(".")
-        return f"{module}.{self.write.function.replace('.<locals>', '')}"
+        return f"{module}.{self.write.function.replace('.<locals>', '')}".rstrip(".")
 
 
 @dataclass(frozen=True, slots=True)

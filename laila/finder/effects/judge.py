@@ -44,7 +44,7 @@ def _after_replays(finding: Finding, replays: Collection[set[object]]) -> Findin
 
 def _outcome(finding: Finding) -> object:
     """Return what a replay must show again. Which call fails may vary, as with the victim of a deadlock."""
-    return Symptom.ERROR if finding.key.symptom is Symptom.ERROR else finding.key
+    return Symptom.ERROR if finding.key.symptom is Symptom.ERROR else finding.key.general
 
 
 def strictly(findings: Iterable[Finding], strict: Collection[str]) -> list[Finding]:
@@ -69,5 +69,5 @@ def gaps_in(recording: Recording) -> list[str]:
 
 
 def verdicts(findings: Iterable[Finding]) -> dict[str, str]:
-    """Return `SavedCase.verdicts`."""
-    return {str(finding.key): finding.doubt.name if finding.doubt else "" for finding in findings}
+    """Return `SavedCase.verdicts`. A case has its own requests, so its keys need no scope."""
+    return {str(finding.key.general): finding.doubt.name if finding.doubt else "" for finding in findings}

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from operator import attrgetter
 
 from laila.finder.campaign.harness import Ledger
 from laila.finder.effects.findings import Finding, Key, Mistake
@@ -46,18 +47,25 @@ class Sighting:
     def name(self) -> str:
         return " with ".join(self.requests)
 
+    @property
+    def table(self) -> str:
+        """The table or the call that differs; empty if only a reply does, and the source is unknown."""
+        if cause := self.finding.cause:
+            return cause.table
+        return self.finding.key.subject if self.finding.key.node else ""
 
-@dataclass(eq=False)
-class _Group:
-    """The sightings of one cause."""
-
-    sightings: list[Sighting]
-    identities: set[object]
-
-    def absorb(self, others: Sequence[_Group]) -> None:
-        for other in others:
-            self.sightings += other.sightings
-            self.identities |= other.identities
+    @property
+    def rank(self) -> tuple[object, ...]:
+        """Sorts the most telling sighting of a cause first, in whichever order the races have ended."""
+        return (
+            not self.finding.damages_data,
+            self.mistake is not Mistake.DUPLICATE_ROW,  # its remedy includes that for an unhandled conflict
+            len(self.requests),
+            not self.table,
+            self.finding.key,
+            self.requests,
+            self.test,
+        )
 
 
 class Findings:
@@ -75,60 +83,34 @@ class Findings:
         """Note a sighting. Return its title if it is a new violation, as far as the tests have run."""
         self._sightings.append(sighting)
         result = sighting.result
-        if result.finding.doubt or result.finding.key in self._announced:
+        if result.finding.doubt or result.finding.key.general in self._announced:
             return ""
         finding = self._review(result).finding
         if finding.doubt or self._ledger.failures.acceptance(finding, finding.title):
             return ""
-        self._announced.add(result.finding.key)
+        self._announced.add(result.finding.key.general)
         return f"{finding.title} ({finding.cause.write})" if finding.cause else finding.title
 
     def publish(self) -> int:
         """Bring the findings in the ledger up to date. Return how many of the announced ones are now in doubt."""
-        by_key: dict[Key, list[Sighting]] = defaultdict(list)
-        for sighting in self._sightings:
-            sighting = replace(sighting, result=self._review(sighting.result))
-            by_key[sighting.finding.key].append(sighting)
-        causes: list[_Group] = []
-        for sightings in by_key.values():
-            proven = [each for each in sightings if not each.finding.doubt]
-            group = _Group(proven or sightings, self._identities(proven[0]) if proven else set())
-            if related := [other for other in causes if other.identities & group.identities]:
-                related[0].absorb([*related[1:], group])
-                causes = [other for other in causes if other not in related[1:]]
-            else:
-                causes.append(group)
+        reviewed = [replace(each, result=self._review(each.result)) for each in self._sightings]
+        proven = {each.finding.key.general for each in reviewed if not each.finding.doubt}
+        by_status: dict[tuple[bool, bool], list[Sighting]] = defaultdict(list)
+        for sighting in reviewed:
+            finding = sighting.finding
+            if not (finding.doubt and finding.key.general in proven):
+                is_accepted = bool(self._ledger.failures.acceptance(finding, finding.title))
+                by_status[bool(finding.doubt), is_accepted].append(sighting)
+        causes = [group for status in sorted(by_status) for group in by_cause(by_status[status])]
         failures = self._ledger.failures
         others = [finding for finding in failures.races if finding not in self._published]
-        self._published = [self._report(group.sightings) for group in causes]
+        self._published = list(map(self._report, causes))
         failures.races = others + self._published
-        return sum(all(each.finding.doubt for each in by_key[key]) for key in self._announced)
-
-    def _identities(self, sighting: Sighting) -> set[object]:
-        """Two violations have the same cause if they share one of these."""
-        finding = sighting.finding
-        if (cause := finding.cause) is None:
-            return set()
-        identities: list[object] = []
-        if cause.read:
-            identities.append((cause.read, cause.write, cause.table))
-        if cause.mistake is Mistake.UNHANDLED_CONFLICT:  # each line must handle its own, whatever the table
-            identities.append(cause.write)
-        elif cause.mistake is Mistake.DUPLICATE_ROW:  # one constraint stops all writers
-            identities.append((cause.read, cause.table))
-        elif cause.read:  # one lock protects everything that the request does afterwards
-            identities.append((cause.read, cause.request))
-        is_accepted = bool(self._ledger.failures.acceptance(finding, finding.title))
-        return {(identity, is_accepted) for identity in identities}
+        return len(self._announced - proven)
 
     def _report(self, sightings: Sequence[Sighting]) -> ReportedFinding:
         keys = {each.finding.key for each in sightings}
-        worst = [each for each in sightings if each.finding.damages_data] or sightings
-        # The remedy for a duplicate row includes that for an unhandled conflict.
-        duplicates = [each for each in worst if each.mistake is Mistake.DUPLICATE_ROW]
-        best = min(
-            duplicates or worst, key=lambda each: (len(self._keys_near(each) - keys), len(each.requests))
-        )
+        best = sightings[0]
         options = [word for name in dict.fromkeys(best.requests) for word in ("--request", name)]
         if best.test and best.library:  # end-to-end tests all run anyway
             options += ["--test", best.test]
@@ -149,3 +131,55 @@ class Findings:
             for other in self._sightings
             if set(other.requests) <= set(sighting.requests) and not other.finding.doubt
         }
+
+
+def by_cause(sightings: Iterable[Sighting]) -> list[list[Sighting]]:
+    """Group the sightings that one fix would remove. The groups and their members are sorted by rank."""
+    rank = attrgetter("rank")
+    linked: dict[frozenset[object], list[Sighting]] = {}
+    for sighting in sightings:
+        identities = frozenset(_identities(sighting))
+        members = [sighting]
+        for related in [other for other in linked if other & identities]:
+            identities |= related
+            members += linked.pop(related)
+        linked[identities] = sorted(members, key=rank)
+    # A mere consequence joins one cause. As a link, it would merge the causes of two different requests.
+    causes: list[list[Sighting]] = []
+    for group in sorted(linked.values(), key=lambda group: group[0].rank):
+        for cause in causes:
+            if all(any(_follows_from(each, other) for other in cause) for each in group):
+                cause.extend(group)
+                break
+        else:
+            causes.append(group)
+    return causes
+
+
+def _identities(sighting: Sighting) -> Iterator[object]:
+    """Yield values of which two sightings share at least one if they have the same cause."""
+    finding = sighting.finding
+    yield finding.key
+    if (cause := finding.cause) is None:
+        yield "requests", sighting.requests, sighting.table
+        return
+    yield "function", cause.place if cause.write.function else cause.write, cause.table
+    yield "helper", cause.junction, cause.table
+    yield "write", cause.write, cause.junction
+    if cause.read is None or cause.mistake is Mistake.UNHANDLED_CONFLICT:
+        return
+    if cause.mistake is Mistake.DUPLICATE_ROW:  # one constraint stops all writers
+        yield "check", cause.statements[0], cause.table
+    else:  # one lock protects everything that the request does afterwards
+        yield "read", cause.read, cause.request
+
+
+def _follows_from(sighting: Sighting, other: Sighting) -> bool:
+    """Whether a sighting only shows the race of a more telling one in another way."""
+    if not set(other.requests) <= set(sighting.requests):
+        return False
+    if sighting.finding.cause is None:
+        return sighting.table in ("", other.table)
+    if sighting.mistake is Mistake.DEADLOCK:
+        return sighting.table == other.table
+    return len(other.requests) > 1 and sighting.table == other.table  # the same pair, in the other order

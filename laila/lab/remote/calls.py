@@ -147,6 +147,21 @@ class SourceLine(NamedTuple):
         return f"{self.file}:{self.line}"
 
 
+class Caller(NamedTuple):
+    """A line that leads to a write.
+
+    Attributes:
+        is_generic: Whether its function leaves the choice of the data to its callers, as `update(id, values)` does.
+        calls_super: Whether its function overrides a method, and calls that.
+        is_around_view: Whether it runs before or after the view, as in middleware.
+    """
+
+    line: SourceLine
+    is_generic: bool = False
+    calls_super: bool = False
+    is_around_view: bool = False
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class Call:
     """A request that carries work, and its reply. Times are in seconds since the epoch.
@@ -181,6 +196,7 @@ class Call:
         exception: The class of the exception with which a request has ended, if the lab was in its process.
         stack: The application's lines that have raised that, or have sent a statement; the innermost first.
         load_stack: If it saves an object of Django's ORM, the `stack` of the query that has loaded that object.
+        callers: The stack of a write in Python; with SQLAlchemy, that of the change which the write flushes.
     """
 
     source: str
@@ -223,6 +239,7 @@ class Call:
     exception: str = ""
     stack: tuple[SourceLine, ...] = ()
     load_stack: tuple[SourceLine, ...] = ()
+    callers: tuple[Caller, ...] = ()
 
     @property
     def link(self) -> str:

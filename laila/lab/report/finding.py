@@ -67,6 +67,7 @@ class ReportedFinding:
         other_schedules: Further schedules that show the same cause.
         other_requests: Further requests that show the same cause.
         read: The line whose result was out of date at `write`.
+        helpers: The lines to which `read` and `write` leave their statements, each as `file:line`.
         rows: The changed rows, beside those of a sequential run.
         calls: The calls around the fault, in one line.
         output: The output of `test`, if that has failed.
@@ -92,6 +93,7 @@ class ReportedFinding:
     other_requests: tuple[str, ...] = ()
     read: SourceExcerpt | None = None
     write: SourceExcerpt | None = None
+    helpers: tuple[str, ...] = ()
     rows: str = ""
     calls: str = ""
     remedy: str = ""
@@ -121,6 +123,7 @@ class ReportedFinding:
         facts = {
             "read": self.read,
             "write": self.write,
+            "through": ", ".join(self.helpers),
             "rows": self.rows,
             "fault": self.fault,
             "calls": self.calls,

@@ -55,9 +55,9 @@ def test_without_a_convention_there_is_a_false_alarm(
     [
         ("linkding/1", Mistake.DUPLICATE_ROW, "bookmarks.py:21", "bookmarks.py:35"),
         ("linkding/2", Mistake.LOST_UPDATE, "routes.py:36", "bookmarks.py:63"),
-        ("spirit/1", Mistake.UNHANDLED_CONFLICT, "forms.py:24", "views.py:17"),
-        ("spirit/2", Mistake.LOST_UPDATE, "managers.py:75", "views.py:65"),
-        ("spirit/3", Mistake.STALE_DECISION, "views.py:94", "models.py:114"),
+        ("spirit/1", Mistake.UNHANDLED_CONFLICT, "views.py:16", "views.py:17"),
+        ("spirit/2", Mistake.LOST_UPDATE, "views.py:61", "views.py:65"),
+        ("spirit/3", Mistake.STALE_DECISION, "views.py:94", "views.py:99"),
     ],
 )
 def test_a_race_is_traced_to_its_lines(name: str, mistake: Mistake, read: str, write: str) -> None:

@@ -17,7 +17,7 @@ from laila.finder.effects.case import Setting
 from laila.finder.effects.causes import cause_in
 from laila.finder.effects.conventions import doubt_about
 from laila.finder.effects.facts import Facts, Role, tables_read
-from laila.finder.effects.findings import Assessment, Cause, Doubt, Finding, Key, Symptom
+from laila.finder.effects.findings import Assessment, Cause, Doubt, Finding, Key, Mistake, Symptom
 from laila.finder.effects.handling import NO_REPLY, Handling
 from laila.finder.effects.recording import Order, Recording
 from laila.finder.effects.rows import Operation, Value, is_number
@@ -44,6 +44,7 @@ class _Difference:
         is_cause: Whether it cannot be the consequence of another difference.
         may_be_random: Whether the recording shows no reason for it.
         is_overwritten: Whether one update has replaced the result of another.
+        counters: The numeric columns in which two copies of one request have lost an update.
     """
 
     symptom: Symptom
@@ -55,6 +56,7 @@ class _Difference:
     is_cause: bool = False
     may_be_random: bool = False
     is_overwritten: bool = False
+    counters: tuple[str, ...] = ()
 
     @property
     def is_damage(self) -> bool:
@@ -142,7 +144,7 @@ class RaceCheck:
         sequential = " or ".join(dict.fromkeys(map(_statuses, self._sequential)))
         answers = f"they were answered with {_statuses(self._trial)}, and sequentially with {sequential}"
         for cause in causes:
-            key, source = self._identify(cause.symptom, cause.subject, cause.node, cause.is_overwritten)
+            key, source = self._identify(cause)
             evidence = "; ".join(
                 filter(None, (cause.detail, *(others if cause is causes[0] else ()), answers))
             )
@@ -158,12 +160,16 @@ class RaceCheck:
                 cause=source,
             )
 
-    def _identify(
-        self, symptom: Symptom, subject: str, node: str, is_overwritten: bool = False
-    ) -> tuple[Key, Cause | None]:
-        cause = cause_in(self._trial, self._sequential, symptom, subject, is_overwritten=is_overwritten)
-        place = (cause.place,) if cause else self._trial.names
-        return Key(symptom, place, subject, node), cause
+    def _identify(self, difference: _Difference) -> tuple[Key, Cause | None]:
+        key = Key(difference.symptom, self._trial.names, difference.subject, difference.node)
+        cause = cause_in(
+            self._trial, self._sequential, key.symptom, key.subject, is_overwritten=difference.is_overwritten
+        )
+        if cause is None:
+            return key, None
+        if cause.mistake is Mistake.DEADLOCK:  # the server chooses which statement fails
+            key = key._replace(subject=cause.table)
+        return key._replace(requests=(cause.place,), scope=(cause.request, *difference.counters)), cause
 
     def _differences(self, reference: Handling) -> list[_Difference]:
         in_effects = list(self._in_effects(reference))
@@ -175,10 +181,10 @@ class RaceCheck:
     def _is_measurable(self, measure: Measure) -> bool:
         return self._is_stable(lambda run: run.state.get(measure))
 
-    def _doubt(self, facts: Facts, subject: str, node: str) -> Doubt | None:
+    def _doubted(self, difference: _Difference, facts: Facts) -> _Difference:
         strict = self._setting.strict
-        is_strict = strict and self._identify(facts.symptom, subject, node)[0].is_among(strict)
-        return None if is_strict else doubt_about(facts)
+        is_strict = strict and self._identify(difference)[0].is_among(strict)
+        return difference if is_strict else replace(difference, doubt=doubt_about(facts))
 
     # -- statuses
 
@@ -330,8 +336,8 @@ class RaceCheck:
             clause = f"both requests find no row in {table}, and both insert one"
             is_cause = self._has_equal_rows(table)
         detail = f"{table} in {measure.node}: {actual:+} instead of {expected:+}"
-        doubt = self._doubt(self._facts(symptom, measure, reference), table, measure.node)
-        return _Difference(symptom, clause, doubt, table, measure.node, detail, is_cause)
+        difference = _Difference(symptom, clause, None, table, measure.node, detail, is_cause)
+        return self._doubted(difference, self._facts(symptom, measure, reference))
 
     def _in_column(self, measure: Measure, reference: Handling) -> _Difference:
         trial, table = self._trial, measure.subject
@@ -344,19 +350,26 @@ class RaceCheck:
             clause = f"both requests read {table} and then update it: {clause}"
         else:
             clause = f"in {table}, {clause}"
-        # Work that was done twice cannot explain a number that has not got as far as it should.
-        is_cause = is_numeric and actual < expected and not self._failed(trial)
-        columns = dict.fromkeys(
-            f"`{other.column}`" for other in self._differing(reference)[measure.node, table]
-        )
+        is_cause = self._falls_short(measure, reference) and not self._failed(trial)
+        measures = self._differing(reference)[measure.node, table]
+        columns = dict.fromkeys(f"`{other.column}`" for other in measures)
         detail = f"{table} has a different value of {', '.join(list(columns)[:_MAX_COLUMNS])}"
-        doubt = self._doubt(self._facts(Symptom.VALUE, measure, reference), table, measure.node)
         # The length of a compressed random text takes only a few values, so two runs often agree.
         is_length = measure.aspect is Aspect.STEP and not is_numeric
         may_be_random = is_length or not (is_explained or (is_numeric and actual != expected))
-        return _Difference(
-            Symptom.VALUE, clause, doubt, table, measure.node, detail, is_cause, may_be_random, is_overwritten
+        difference = _Difference(
+            Symptom.VALUE, clause, None, table, measure.node, detail, is_cause, may_be_random, is_overwritten
         )
+        if is_cause and self._is_twin:
+            counters = {other.column for other in measures if self._falls_short(other, reference)}
+            difference = replace(difference, counters=tuple(sorted(counters)))
+        return self._doubted(difference, self._facts(Symptom.VALUE, measure, reference))
+
+    def _falls_short(self, measure: Measure, reference: Handling) -> bool:
+        """Whether a number has not got as far as it should. Work that was done twice cannot explain that."""
+        step = measure.of_column(Aspect.STEP)
+        actual, expected = (run.state.get(step, Increment()).size for run in (self._trial, reference))
+        return self._is_numeric(measure, reference) and actual < expected
 
     def _has_equal_rows(self, table: str) -> bool:
         """Whether the very same statement has inserted twice. Rows under two new parents have different values."""

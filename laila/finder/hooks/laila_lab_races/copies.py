@@ -23,7 +23,7 @@ from queue import SimpleQueue
 from threading import Event, Lock, Thread, Timer
 from typing import TYPE_CHECKING, Any
 
-from . import guard, keeper, link, processes, sources, tracing
+from . import guard, keeper, link, origins, processes, sources, tracing
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -85,6 +85,8 @@ class Worker(tracing.Trace):
         frames = list(traceback.walk_tb(error.__traceback__))[::-1]
         if isinstance(error, RuntimeError) and frames and "/asyncio/" in frames[0][0].f_code.co_filename:
             guard.note("it uses an object that belongs to another event loop")
+        if error.__cause__ and frames and sources.is_own(frames[0][0].f_code.co_filename):
+            self.note_exception(error.__cause__)  # the project's error handler has only translated it
         if "exception" not in self._response:  # a later one comes from the handler of errors
             self._response.update(exception=type(error).__name__, stack=sources.lines_in(frames))
 
@@ -99,6 +101,8 @@ class Worker(tracing.Trace):
         if self._state == "done":
             guard.refuse("a thread uses the database after the response")
         statement.stack = sources.lines_in(sources.current_frames())
+        if statement.writes and not statement.callers:
+            statement.callers = origins.Origin().callers(origins.target_of(statement.text))
         is_effect = statement.writes or statement.protocol == tracing.SMTP
         if self._pauses and (is_effect or statement.text.upper().startswith("COMMIT")):
             with self._holding:

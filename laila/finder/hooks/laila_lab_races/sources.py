@@ -12,13 +12,14 @@ import zlib
 from contextvars import ContextVar
 from io import FileIO  # tests replace `open`
 from pathlib import Path
+from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any
 
 from .tracing import wrap_async
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-    from types import FrameType
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from types import CodeType, FrameType
 
 _ROOT = os.environ.get("LAILA_LAB_RACES_ROOT") or str(Path.cwd())
 _AGENT, _STANDARD_LIBRARY = str(Path(__file__).parent), str(Path(os.__file__).parent)
@@ -28,9 +29,16 @@ _FRAMEWORKS = re.compile(
     r"(?:django/(?!contrib)|(?:rest_framework|asgiref|flask|flask_sqlalchemy|werkzeug|starlette|fastapi|anyio"
     r"|sqlalchemy|sqlmodel|peewee|tortoise|databases|psycopg\w*|asyncpg|pymysql|sentry_sdk)\b)"
 )
-_DISPATCHERS = "_get_response", "_get_response_async", "dispatch_request"
+_DISPATCHERS = (
+    "_get_response",
+    "_get_response_async",
+    "dispatch_request",
+    "run_endpoint_function",
+    "wrapped_app",
+)
+"""The functions with which Django, Flask, FastAPI and Starlette call a view."""
 _ENTRIES = {f"{_AGENT}/adapters/{name}.py" for name in ("asgi", "wsgi", "django_web")}
-_MAX_LINES = 8
+_MAX_LINES = 24
 _awaiting_frames: ContextVar[tuple[tuple[FrameType, int], ...]] = ContextVar("laila_lab_frames", default=())
 
 
@@ -48,24 +56,68 @@ def current_frames() -> Iterator[tuple[FrameType, int]]:
 
 
 def lines_in(frames: Iterable[tuple[FrameType, int]]) -> list[tuple[str, int, str]]:
-    """Return the file, the line and the function of the project's frames; without any, those of installed packages.
+    """Return the file, the line and the function of the frames that `code_in` selects."""
+    return [line for line, _ in code_in(frames)]
 
-    A generic view runs no code of the project, so the line of its class stands in for it.
+
+def code_in(frames: Iterable[tuple[FrameType, int]]) -> list[tuple[tuple[str, int, str], CodeType]]:
+    """Return the line and the code of the project's frames; without any, those of installed packages.
+
+    Middleware and decorators are left out, unless nothing else remains. A generic view runs no code of the project,
+    so the line of its class stands in for it.
     """
-    own: list[tuple[str, int, str]] = []
-    others: list[tuple[str, int, str]] = []
+    own: dict[tuple[str, int, str], CodeType] = {}
+    others: dict[tuple[str, int, str], CodeType] = {}
+    callees: set[int] = set()
     for frame, number in frames:
         code = frame.f_code
-        file, function = code.co_filename, getattr(code, "co_qualname", code.co_name)
-        if code.co_name in _DISPATCHERS and _is_framework(file) and (own or others):
+        file = code.co_filename
+        function = getattr(code, "co_qualname", code.co_name)
+        if _is_dispatcher(code) and (own or others):
             break  # only middleware follows
-        if _is_own(file):
-            own.append((_shown(file), number, function))
-        elif (view := _own_view(frame)) and view not in own:
-            own.append(view)
+        if is_own(file):
+            if not own or callees.isdisjoint(map(id, _given_functions(frame))):
+                own[_shown(file), number, function] = code
+        elif view := _own_view(frame):
+            own.setdefault(view, code)
         elif not _is_framework(file):
-            others.append((_shown(file), number, function))
-    return (own or others)[:_MAX_LINES]
+            others[_shown(file), number, function] = code
+        callees.add(id(code))
+    return list((own or others).items())[:_MAX_LINES]
+
+
+def is_around_view(frames: Sequence[tuple[FrameType, int]]) -> bool:
+    """Whether these frames run before or after a view: in middleware, a decorator or a dependency that yields."""
+    outermost = None
+    for frame, _ in frames:
+        if _is_dispatcher(frame.f_code):
+            break
+        if frame.f_code.co_filename in _ENTRIES:
+            return True
+        if is_own(frame.f_code.co_filename):
+            outermost = frame
+    if outermost is None:
+        return False
+    if outermost.f_code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR):
+        return True
+    given = set(_given_functions(outermost))
+    return bool(given) and given.isdisjoint(frame.f_code for frame, _ in frames)
+
+
+def _is_dispatcher(code: CodeType) -> bool:
+    return code.co_name in _DISPATCHERS and _is_framework(code.co_filename)
+
+
+def _given_functions(frame: FrameType) -> Iterator[CodeType]:
+    """Yield the code of the functions that a frame knows only as parameters, as a decorator knows its view."""
+    code = frame.f_code
+    variables = frame.f_locals
+    for name in (*code.co_varnames[: code.co_argcount], *code.co_freevars):
+        value: Any = variables.get(name)
+        if type(value) is MethodType:  # `isinstance` would evaluate a lazy object
+            value = value.__func__
+        if type(value) is FunctionType and value.__name__ != name:
+            yield value.__code__
 
 
 def own_lines() -> list[tuple[str, int, str]]:
@@ -74,7 +126,7 @@ def own_lines() -> list[tuple[str, int, str]]:
     for frame, number in current_frames():
         if (file := frame.f_code.co_filename) in _ENTRIES:
             break
-        if _is_own(file) or _is_test(file):
+        if is_own(file) or _is_test(file):
             lines.append((_shown(file), number, ""))
     return lines
 
@@ -82,7 +134,7 @@ def own_lines() -> list[tuple[str, int, str]]:
 def is_called_by_project() -> bool:
     """Whether the innermost frame outside the agent is the project's own."""
     files = (frame.f_code.co_filename for frame, _ in current_frames())
-    return _is_own(next((file for file in files if not file.startswith(_AGENT)), ""))
+    return is_own(next((file for file in files if not file.startswith(_AGENT)), ""))
 
 
 def hook_asgiref(module: Any) -> None:
@@ -130,7 +182,7 @@ def _is_test(file: str) -> bool:
 
 
 @functools.lru_cache(None)
-def _is_own(file: str) -> bool:
+def is_own(file: str) -> bool:
     return file.endswith(".py") and not (_is_framework(file) or _installed_name(file) or _is_test(file))
 
 
@@ -158,7 +210,7 @@ def _own_view(frame: FrameType) -> tuple[str, int, str] | None:
 @functools.lru_cache(None)
 def _line_of_view(owner: Any) -> tuple[str, int, str] | None:
     file = getattr(sys.modules.get(owner.__module__), "__file__", None)
-    if not (file and _is_own(file) and (hasattr(owner, "as_view") or hasattr(owner, "changeform_view"))):
+    if not (file and is_own(file) and (hasattr(owner, "as_view") or hasattr(owner, "changeform_view"))):
         return None
     with FileIO(file) as content:  # `inspect` would parse the whole module
         source = content.readall().decode(errors="replace")

@@ -114,6 +114,7 @@ class Statement:
     digest: int = 0
     stack: Sequence[tuple[str, int, str]] = ()
     load_stack: Sequence[tuple[str, int, str]] = ()
+    callers: Sequence[object] = ()
     writes: bool = field(init=False)
 
     def __post_init__(self) -> None:

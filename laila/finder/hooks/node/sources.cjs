@@ -11,7 +11,10 @@ const path = require("path");
 
 const ROOT = process.env.LAILA_LAB_RACES_ROOT || process.cwd();
 const DEPTH = 40;
-const MAX_LINES = 4;
+const MAX_LINES = 12;
+const ROUTER = /\/node_modules\/(express|router|koa-compose|fastify)\//;
+// The lines at which a middleware calls the next one.
+const handovers = new Set();
 const origins = new WeakMap();
 
 function fileOf(site) {
@@ -20,7 +23,7 @@ function fileOf(site) {
 
 function isOwn(site) {
   const file = fileOf(site);
-  return path.isAbsolute(file) && !site.isAsync() && !file.includes("/node_modules/") && !file.startsWith(__dirname);
+  return path.isAbsolute(file) && !file.includes("/node_modules/") && !file.startsWith(__dirname);
 }
 
 function stack() {
@@ -38,10 +41,21 @@ function isMongooseHook(sites, at) {
   return [sites[at - 1], sites[at + 1]].some((site) => site && fileOf(site).includes("/node_modules/kareem/"));
 }
 
-// Returns the application's frames that have led to the current code.
+// A middleware that awaits the next one stays on the asynchronous stack, but the router between the two does not.
+function withoutMiddleware(sites) {
+  const placeOf = (site) => `${fileOf(site)}:${site.getLineNumber()}`;
+  sites.forEach((site, at) => {
+    if (at && isOwn(site) && ROUTER.test(fileOf(sites[at - 1]))) handovers.add(placeOf(site));
+  });
+  const innermost = sites.findIndex(isOwn);
+  const end = sites.findIndex((site, at) => at > innermost && handovers.has(placeOf(site)));
+  return end < 0 ? sites : sites.slice(0, end);
+}
+
+// Returns the application's frames that have led to the current code, including those that await it.
 exports.ownSites = function () {
-  const own = stack().filter((site, at, sites) => isOwn(site) && !isMongooseHook(sites, at));
-  return own.length ? own.slice(0, MAX_LINES) : origins.get(executionAsyncResource()) || [];
+  const own = withoutMiddleware(stack()).filter((site, at, sites) => isOwn(site) && !isMongooseHook(sites, at));
+  return own.length && !own[0].isAsync() ? own.slice(0, MAX_LINES) : origins.get(executionAsyncResource()) || [];
 };
 
 // Returns the file of the code that has called the agent.

@@ -118,6 +118,7 @@ def _statement_call(statement: Statement, session: sql.SqlSession, epoch: float)
         digest=statement.digest,
         stack=statement.stack,
         load_stack=statement.load_stack,
+        callers=statement.callers,
     )
 
 

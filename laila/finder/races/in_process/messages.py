@@ -6,7 +6,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from laila.lab.remote.calls import SourceLine
+from laila.lab.remote.calls import Caller, SourceLine
 
 
 class Database(Struct, frozen=True):
@@ -46,6 +46,7 @@ class Statement(Struct, frozen=True):
     digest: int = 0
     stack: tuple[SourceLine, ...] = ()
     load_stack: tuple[SourceLine, ...] = ()
+    callers: tuple[Caller, ...] = ()
 
 
 class Response(Struct, frozen=True):

@@ -137,7 +137,7 @@ def _signature(request: TestRequest) -> tuple[str, ...]:
     """A write by a GET is a side effect, such as a row that is created on first use, and any route may have it."""
     call, written = request.call, {write.subject for write in request.writes}
     if not call.write:
-        return tuple(sorted({f"{write.name} {write.stack[:1]}" for write in request.writes}))
+        return tuple(sorted({f"{write.name} {write.stack}" for write in request.writes}))
     writes = {f"{write.name} {write.stack}" for write in request.writes}
     before = request.statements[: request.statements.index(request.writes[-1])]
     checks = {f"{read.subject} {read.empty} {read.stack[:1]}" for read in before if read.subject in written}

@@ -69,6 +69,7 @@
       ["Accepted", failure.accepted],
       ["Read", source(failure.read)],
       ["Write", source(failure.write)],
+      ["Through", failure.helpers?.join(", ")],
       ["Rows", failure.rows],
       ["Data", !failure.damages_data && "not damaged"],
       ["Usual fix", failure.remedy],

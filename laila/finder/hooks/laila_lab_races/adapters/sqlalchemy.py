@@ -12,11 +12,12 @@ from contextlib import suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from .. import copies, link, tracing
+from .. import copies, link, origins, tracing
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
+_CHANGES = "the origin of each change that has not been flushed, by its verb, table and attribute"
 _dialects: weakref.WeakSet[Any] = weakref.WeakSet()
 _connections: weakref.WeakSet[Any] = weakref.WeakSet()
 _sessions: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -29,6 +30,7 @@ def hook_engines(module: Any) -> None:
 
 def hook_sessions(module: Any) -> None:
     tracing.wrap(module.Session, "__init__", _create_session)
+    copies.ON_ENTRY.append(_follow_objects)
 
 
 def _adopt(engine: Any) -> None:
@@ -69,6 +71,50 @@ def _create_session(original: Callable[..., None], session: Any, /, *args: Any, 
         _after_request(session.close)
 
 
+# -- objects
+
+
+def _follow_objects() -> None:
+    """Link each write to the code that has changed its object, because any later code may flush the session."""
+    orm = import_module("sqlalchemy.orm")
+    listen = import_module("sqlalchemy.event").listen
+    listen(orm.Session, "transient_to_pending", lambda _, instance: _note_change("INSERT", instance))
+    listen(orm.Session, "after_flush", lambda *_: _changes().clear())
+    tracing.wrap(orm.Session, "delete", _delete)
+    tracing.wrap(orm.attributes.InstrumentedAttribute, "__set__", _assign)
+
+
+def _delete(original: Callable[..., None], session: Any, instance: Any) -> None:
+    original(session, instance)
+    _note_change("DELETE", instance)
+
+
+def _assign(original: Callable[..., None], attribute: Any, instance: Any, value: Any) -> None:
+    original(attribute, instance, value)
+    _note_change("UPDATE", instance, origins.snake_case(attribute.key))
+
+
+def _changes() -> dict[tuple[str, str, str], origins.Origin]:
+    worker = tracing.current()
+    return worker.own(_CHANGES, dict) if isinstance(worker, copies.Worker) else {}
+
+
+def _note_change(verb: str, instance: Any, attribute: str = "") -> None:
+    state = import_module("sqlalchemy").inspect(instance)
+    changes = _changes()
+    for table in state.mapper.tables if state.has_identity or verb == "INSERT" else ():
+        if (key := (verb, origins.snake_case(table.name), attribute)) not in changes:
+            changes[key] = origins.Origin()
+
+
+def _callers_of_change(sql: str) -> Sequence[object]:
+    """Return the callers of the change that a statement flushes. A timestamp counts only if nothing else does."""
+    if not (changes := _changes()) or not (target := origins.target_of(sql)):
+        return ()
+    keys = [key for key in changes if key[:2] == (target.verb, target.table)]
+    return changes[max(keys, key=lambda key: key[2] in target.names)].callers(target) if keys else ()
+
+
 # -- statements
 
 
@@ -86,6 +132,8 @@ def _execute(original: Callable[..., Any], cursor: Any, statement: str, *args: A
     recorded.locks_rows = (
         getattr(getattr(context.compiled, "statement", None), "_for_update_arg", None) is not None
     )
+    if recorded.writes:
+        recorded.callers = _callers_of_change(statement)
     with tracing.executing(trace, recorded, args[:1], cursor, database, tracing.executor_of(connection)):
         return original(cursor, statement, *args, **kwargs)
 
