@@ -21,6 +21,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Event, Lock, Thread, Timer
+from time import process_time, thread_time
 from typing import TYPE_CHECKING, Any
 
 from . import guard, keeper, link, origins, processes, sources, tracing
@@ -61,6 +62,7 @@ class Worker(tracing.Trace):
         self._requests: SimpleQueue[tracing.Request] = SimpleQueue()
         self._has_stopped, self._may_go_on = Event(), Event()
         self._state, self._pauses = "done", False
+        self._pauses_at_reads = False
         self._patience = _JOIN_TIMEOUT
         self._holding = Lock()  # a thread of the request may be held while the request itself goes on
         self._response: dict[str, Any] = {}
@@ -104,7 +106,8 @@ class Worker(tracing.Trace):
         if statement.writes and not statement.callers:
             statement.callers = origins.Origin().callers(origins.target_of(statement.text))
         is_effect = statement.writes or statement.protocol == tracing.SMTP
-        if self._pauses and (is_effect or statement.text.upper().startswith("COMMIT")):
+        is_commit = statement.text.upper().startswith("COMMIT")
+        if self._pauses and (is_effect or is_commit or self._pauses_at_reads):
             with self._holding:
                 if self._pauses:
                     self._may_go_on.clear()
@@ -123,7 +126,12 @@ class Worker(tracing.Trace):
         self.resume(pauses)
         self._requests.put(request)
 
+    def pause(self) -> None:
+        self._pauses_at_reads = True
+        self._pauses = True
+
     def resume(self, pauses: bool) -> None:
+        self._pauses_at_reads = False
         self._state, self._pauses = "running", pauses
         self._has_stopped.clear()
         self._may_go_on.set()
@@ -140,6 +148,7 @@ class Worker(tracing.Trace):
             "statements": len(self.statements),
             "waited": waited,
             "has_met_cache_lock": self.has_met_cache_lock,
+            "processor_time": process_time() - thread_time(),
             "obstacles": guard.obstacles(),
         }
         if state != "running":
@@ -250,6 +259,9 @@ class _Copy:
     def send(self, worker: int, request: int, pauses: bool) -> None:
         self._workers[worker].send(self._requests[request], pauses)
 
+    def pause(self, worker: int) -> None:
+        self._workers[worker].pause()
+
     def resume(self, worker: int, pauses: bool) -> None:
         self._workers[worker].resume(pauses)
 
@@ -266,7 +278,7 @@ def serve(lab: link.Link, database: tracing.Database, requests: Mapping[int, tra
     _copy = _Copy(database, requests)
     tracing.forget_the_tests_requests()
     lab.answer(tracing.now())
-    commands = "start_keeper", "enter", "routes", "reset", "send", "resume", "wait", "stack"
+    commands = "start_keeper", "enter", "routes", "reset", "send", "pause", "resume", "wait", "stack"
     lab.serve({name: getattr(_copy, name) for name in commands})
 
 

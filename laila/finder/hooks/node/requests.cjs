@@ -151,7 +151,7 @@ class Observation extends Trace {
 // A copy of a request; see `races.in_process.agents.ProcessCopy`.
 class Worker extends Trace {
   async before({text, writes}) {
-    if (!this.pauses || !(writes || /^commit/i.test(text))) return;
+    if (!this.pauses || !(this.pausesAtReads || writes || /^commit/i.test(text))) return;
     await new Promise((resolve) => {
       this.goOn = resolve;
       this.stop("paused");
@@ -161,6 +161,7 @@ class Worker extends Trace {
   resume(pauses) {
     if (this.state === "done") return;
     this.pauses = pauses;
+    this.pausesAtReads = false;
     this.state = "running";
     this.stopped = new Promise((resolve) => {
       this.stop = (state) => {
@@ -196,7 +197,8 @@ class Worker extends Trace {
     const last = statements.at(-1);
     const waited = last?.start && !last.end ? now() - last.start : 0;
     const response = state === "running" ? undefined : {status, statements, start, end, body, exception};
-    return {state, statements: statements.length, waited, obstacles, response};
+    const processor_time = process.cpuUsage().user / 1e6;
+    return {state, statements: statements.length, waited, processor_time, obstacles, response};
   }
 }
 
@@ -210,6 +212,9 @@ function commandsFor(server, test) {
       workers[worker] = Object.assign(new Worker(), {obstacles});
       workers[worker].resume(pauses);
       workers[worker].send(server, earlier.get(request), worker);
+    },
+    pause({worker}) {
+      Object.assign(workers[worker], {pauses: true, pausesAtReads: true});
     },
     resume: ({worker, pauses}) => workers[worker].resume(pauses),
     async wait({worker, seconds}) {

@@ -140,6 +140,10 @@ class ProcessCopy:
         """Begin a request. If it `pauses`, it does so before each write and each COMMIT."""
         self._link.call("send", object, worker=worker, request=exchange.number, pauses=pauses)
 
+    def pause(self, worker: int) -> None:
+        """Make a running request pause before its next statement, even if that only reads."""
+        self._link.call("pause", object, worker=worker)
+
     def resume(self, worker: int, *, pauses: bool = False) -> None:
         self._link.call("resume", object, worker=worker, pauses=pauses)
 

@@ -85,6 +85,7 @@ class Progress(Struct, frozen=True):
 
     Attributes:
         statements: How many it has begun, and `waited` for how many seconds the last one has been unanswered.
+        processor_time: The seconds for which the copy has computed.
         obstacles: What the guard has stopped so far, in clauses such as `it connects to localhost:6379`.
         response: Its request so far, unless it is running. If it is paused, its last statement has not been sent.
         has_met_cache_lock: Whether its request has had to wait for a lock in the cache.
@@ -93,6 +94,7 @@ class Progress(Struct, frozen=True):
     state: Literal["running", "paused", "done"]
     statements: int
     waited: float
+    processor_time: float
     obstacles: list[str]
     response: Response = Response(0, [])
     has_met_cache_lock: bool = False

@@ -38,6 +38,9 @@ _TIMEOUT = 20.0
 _PATIENCE = 1.0
 """Seconds without a statement after which the second request is taken to wait for a lock in the application."""
 _LONGEST_HOLD, _BLOCKED, _POLL_INTERVAL = 3.0, 0.1, 0.02
+_BUSY = 0.002
+"""The processor time between two polls from which a copy counts as working."""
+_MAX_TURNS = 6
 _ANY_TABLE = ""
 LOCKED = 'SQLite answered an overlap with "database is locked"'
 
@@ -117,61 +120,91 @@ class CopyStage:
         return responses
 
     def _overlap(self, requests: Sequence[TestRequest], hold: Hold | None) -> list[Response]:
-        if hold is None:
-            for worker, request in enumerate(requests):
-                self._copy.send(worker, request.exchange)
-        else:
-            began = time.monotonic()
-            first = self._send_until(requests[0], hold)
-            self._compare([first])
-            reached = time.monotonic()
-            self._copy.send(1, requests[1].exchange)
-            if second := self._wait_for_second(first, 3 * (reached - began)):
-                self._compare([second])
-            self._held_for = time.monotonic() - reached
-            self._copy.resume(0)
-        responses = [self._wait(worker).response for worker in range(len(requests))]
+        """Let one request run at a time, so that the outcome does not depend on the system's scheduler."""
+        began = time.monotonic()
+        self._compare([self._send_until(requests[0], hold)])
+        reached = time.monotonic()
+        lead = 3 * (reached - began)
+        self._copy.send(1, requests[1].exchange)
+        second = self._run_until_blocked(1, requests[1], lead)
+        self._held_for = time.monotonic() - reached
+        if second:
+            self._compare([second])
+        for turn in range(0 if second else _MAX_TURNS):
+            worker = turn % 2
+            self._copy.pause(1 - worker)
+            if self._run_until_blocked(worker, requests[worker], lead):
+                break
+        responses = [self._wait(worker, releasing=(0, 1)).response for worker in (0, 1)]
         self._compare(responses)
         return responses
 
-    def _send_until(self, request: TestRequest, hold: Hold) -> Response:
+    def _send_until(self, request: TestRequest, hold: Hold | None) -> Response:
+        """Run the first request up to a hold; without one, up to its first write."""
         self._copy.send(0, request.exchange, pauses=True)
         while (progress := self._wait(0)).state == "paused":
             calls = statement_calls(progress.response)
-            if sum((call.name, call.context) == (hold.call, hold.context) for call in calls) >= hold.nth:
+            if not hold or sum((call.name, call.context) == (hold.call, hold.context) for call in calls) >= hold.nth:
                 self._held = len(calls) - 1
                 return progress.response
             self._copy.resume(0, pauses=True)
         self._compare([progress.response])
         raise Impossible(Miss.NOTHING_TO_HOLD)
 
-    def _wait_for_second(self, first: Response, lead: float) -> Response | None:
-        """Return its response, unless it waits for the first request."""
-        may_have_locks = any(statement.uncommitted for statement in first.statements[:-1])
-        began = progressed = time.monotonic()
-        seen = 0
-        while (progress := self._poll(1, _POLL_INTERVAL)).state != "done":
-            if progress.has_met_cache_lock:
+    def _run_until_blocked(self, worker: int, request: TestRequest, lead: float) -> Response | None:
+        """Return the response of a request, unless it waits for the other one.
+
+        A lock in the application shows only as idle time. Time spent on computing or in the database is not idle,
+        because a busy machine stretches it; but a request with far more statements than usual is polling.
+        """
+        began = polled = time.monotonic()
+        idle = silent = 0.0
+        other = self._poll(1 - worker, 0)
+        previous = self._poll(worker, 0)
+        while (progress := self._poll(worker, _POLL_INTERVAL)).state != "done":
+            if other.state == "running":  # until it pauses, it may be the one that waits in the database
+                other = self._poll(1 - worker, 0)
+            elif progress.has_met_cache_lock or self._waits_in_database(progress, other.response):
                 return None
-            if progress.statements > seen:
-                seen, progressed = progress.statements, time.monotonic()
-            has_waiter = self._shadow.has_waiter() if progress.waited > _POLL_INTERVAL / 4 else False
-            if has_waiter or (has_waiter is None and may_have_locks and progress.waited > _BLOCKED):
+            if progress.state == "paused":
+                self._copy.resume(worker)
+            elapsed = time.monotonic() - polled
+            polled += elapsed
+            is_working = progress.waited or progress.processor_time > previous.processor_time + _BUSY
+            if not is_working or progress.statements > 2 * len(request.statements):
+                idle += elapsed
+                silent += elapsed
+            if progress.statements > previous.statements:
+                silent = 0.0
+            if silent > _PATIENCE + lead or idle > _LONGEST_HOLD + lead or polled > began + _TIMEOUT / 2:
+                self.has_waited_in_process |= not progress.statements
                 return None
-            if time.monotonic() > min(progressed + _PATIENCE, began + _LONGEST_HOLD) + lead:
-                self.has_waited_in_process |= not seen
-                return None
+            previous = progress
         return progress.response
 
-    def _wait(self, worker: int) -> Progress:
+    def _waits_in_database(self, progress: Progress, other: Response) -> bool:
+        if progress.waited <= _POLL_INTERVAL / 4:
+            return False
+        if (has_waiter := self._shadow.has_waiter()) is not None:
+            return has_waiter
+        may_have_locks = any(statement.uncommitted for statement in other.statements[:-1])
+        return progress.waited > (_BLOCKED if may_have_locks else _PATIENCE)
+
+    def _wait(self, worker: int, releasing: Sequence[int] = ()) -> Progress:
+        """Wait until a request pauses or ends. The workers in `releasing` are resumed whenever they pause."""
         deadline = time.monotonic() + _TIMEOUT
-        while (progress := self._poll(worker, 5 * _POLL_INTERVAL)).state == "running":
+        while True:
+            for each in releasing:
+                if self._poll(each, 0).state == "paused":
+                    self._copy.resume(each)
+            progress = self._poll(worker, 5 * _POLL_INTERVAL)
+            if progress.state == "done" or (progress.state == "paused" and worker not in releasing):
+                return progress
             if time.monotonic() > deadline:
                 where = "".join(f" at {line}" for line in self._copy.stack(worker)[:1])
                 raise Hanging(
                     f"its copy waited{where} for {_TIMEOUT:.0f} s, perhaps for a thread of the tests"
                 )
-        return progress
 
     def _poll(self, worker: int, seconds: float) -> Progress:
         progress = self._copy.wait(worker, seconds)
