@@ -14,7 +14,7 @@ from itertools import dropwhile
 from laila.finder.effects.findings import Cause, Mistake, Symptom
 from laila.finder.effects.handling import Handling
 from laila.finder.effects.rows import Operation, is_number
-from laila.lab.remote.calls import Call, Caller, Control, Outcome, SourceLine
+from laila.lab.remote.calls import Call, Caller, Control, Layer, Outcome, SourceLine
 
 
 def cause_in(
@@ -34,26 +34,33 @@ def cause_in(
     read = _stale_read(trial, sequential, write, is_lost=is_lost)
     read_stack = read.stack if read else ()
     callers = list(write.callers or map(Caller, write.stack))
-    if read_stack and all(caller.is_generic and caller.is_around_view for caller in callers):
-        callers = [
-            Caller(line, is_generic=True) for line in read_stack
-        ]  # it only stores what the view has queued
+    if read_stack and all(caller.is_generic and caller.layer is not Layer.VIEW for caller in callers):
+        # The writer only stores what the view has queued.
+        callers = [Caller(line, is_generic=True) for line in read_stack]
     if not callers:
         return None
     other_reads = [call.stack for call in _reads_before(trial, write) if call.subject == write.subject]
     junction, line = _deciding_lines(callers, [read_stack, *other_reads])
-    request = trial.recording.roots[write]
     return Cause(
         Mistake.LOST_UPDATE if is_lost else _mistake(trial, symptom, write, read),
         write.subject,
         line,
         _reading_line(read_stack, line),
-        trial.name(request)
-        if request.write
-        else request.verb,  # one GET is raced for all that have its write
+        _route_of(trial, write, read_stack),
         junction,
         (*read_stack[:1], *write.stack[:1]),
     )
+
+
+def _route_of(trial: Handling, write: Call, read_stack: Sequence[SourceLine]) -> str:
+    """Return `Cause.route`."""
+    is_middlewares_own = any(
+        caller.layer is Layer.MIDDLEWARE and not caller.is_generic for caller in write.callers
+    )
+    if is_middlewares_own and _junction(write.callers, read_stack):
+        return Layer.MIDDLEWARE.value
+    request = trial.recording.roots[write]
+    return trial.name(request) if request.write else request.verb
 
 
 def _deciding_lines(
@@ -131,7 +138,7 @@ def _write_behind(
         first = _calls_of(trial, trial.requests[0])
         if held := next((call for call in first if call.hit), None):
             writes = [call for call in first if call.write and call.start <= held.start][-1:]
-    usual = {call.stack for run in sequential for call in run.calls}
+    usual = {(call.subject, call.stack) for run in sequential for call in run.calls}
     writers = set(trial.recording.writers.values())
     last = max(
         (call for call in trial.calls if call.write and call.subject == subject),
@@ -144,7 +151,7 @@ def _write_behind(
 
     def is_error_handling(call: Call) -> bool:
         has_failed = loser.has_error or any(other.has_error and other.start < call.start for other in own)
-        return has_failed and not call.has_error and call.stack not in usual
+        return has_failed and not call.has_error and (call.subject, call.stack) not in usual
 
     def rank(call: Call) -> tuple[bool, ...]:
         return (
@@ -152,7 +159,7 @@ def _write_behind(
             subject in (call.subject, call.name),
             call.has_error == (symptom is Symptom.ERROR),
             symptom is Symptom.MORE and call.verb == Operation.INSERT,
-            not any(caller.is_around_view for caller in call.callers) or bool(subject),
+            all(caller.layer is Layer.VIEW for caller in call.callers) or bool(subject),
             call in own,
             call.start > trial.requests[-1].start,
             symptom is Symptom.ERROR and call.rows == 0,

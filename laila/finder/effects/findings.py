@@ -68,7 +68,7 @@ class Key(NamedTuple):
             is known, the function that decides on its write takes their place.
         subject: The table, or the call that is the effect.
         node: The node that has the subject.
-        scope: If a function takes the place of the requests, the request that has called it, and the counters that
+        scope: If a function takes the place of the requests, the route that has called it, and the counters that
             have lost an update. A known race in shared code must not hide a new one.
     """
 
@@ -126,7 +126,8 @@ class Cause(NamedTuple):
     Attributes:
         write: The line that decides on a write to the table.
         read: The line whose read was out of date by then.
-        request: The name of the request that runs them.
+        route: The name of the request that runs them. It is `middleware` if any request would, and `GET` for a GET,
+            since only one of those with the same write is raced.
         junction: The innermost line that leads to the write from a function that also leads to the read. It differs
             from `write` if that function is a generic helper.
         statements: The innermost lines that send the read and the write.
@@ -136,7 +137,7 @@ class Cause(NamedTuple):
     table: str
     write: SourceLine
     read: SourceLine | None
-    request: str
+    route: str
     junction: SourceLine
     statements: tuple[SourceLine, ...]
 

@@ -171,7 +171,7 @@ def _identities(sighting: Sighting) -> Iterator[object]:
     if cause.mistake is Mistake.DUPLICATE_ROW:  # one constraint stops all writers
         yield "check", cause.statements[0], cause.table
     else:  # one lock protects everything that the request does afterwards
-        yield "read", cause.read, cause.request
+        yield "read", cause.read, cause.route
 
 
 def _follows_from(sighting: Sighting, other: Sighting) -> bool:

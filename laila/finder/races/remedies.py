@@ -15,7 +15,7 @@ _REMEDIES = {
         "take the value from a sequence; or add {unique} for it to {table}, and compute it again after a conflict; "
         "or, if the rows have a parent, {lock_parent}"
     ),
-    Mistake.UNHANDLED_CONFLICT: "{catch} at the write, and answer as if the read had found the row",
+    Mistake.UNHANDLED_CONFLICT: "{catch} where the write is sent, and answer as if the read had found the row",
     Mistake.LOST_UPDATE: "{update}; or {lock}",
     Mistake.REVIVED_ROW: "{lock}, in both requests, so that it cannot be deleted before it is saved",
     Mistake.DELETED_ROW: "{lock}, in both requests, so that the later one finds it gone",

@@ -44,6 +44,7 @@ def report_race(result: Result, ledger: Ledger, command: str, found_after: float
         fault=_fault(trial, result.schedule),
         read=_source(finding.cause.read) if finding.cause else None,
         write=_source(finding.cause.write) if finding.cause else None,
+        helpers=tuple(map(str, finding.cause.helpers)) if finding.cause else (),
         rows=_rows(trial, case, finding),
         calls="" if finding.cause else diagram.as_text(diagrams),  # source lines say more
         logs=_errors_during(trial, ledger.directory / "logs") if finding.key.symptom is Symptom.ERROR else (),

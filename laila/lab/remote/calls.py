@@ -147,19 +147,27 @@ class SourceLine(NamedTuple):
         return f"{self.file}:{self.line}"
 
 
+class Layer(enum.Enum):
+    """The part of an application in which code runs."""
+
+    VIEW = "view"
+    WRAPPER = "wrapper"
+    """Before or after particular views: in a decorator, or in a dependency that yields."""
+    MIDDLEWARE = "middleware"
+
+
 class Caller(NamedTuple):
     """A line that leads to a write.
 
     Attributes:
         is_generic: Whether its function leaves the choice of the data to its callers, as `update(id, values)` does.
         calls_super: Whether its function overrides a method, and calls that.
-        is_around_view: Whether it runs before or after the view, as in middleware.
     """
 
     line: SourceLine
     is_generic: bool = False
     calls_super: bool = False
-    is_around_view: bool = False
+    layer: Layer = Layer.VIEW
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -136,7 +136,7 @@ class ReportedFinding:
             "accept": " ".join(f"--accept {shlex.quote(key)}" for key in self.all_keys),
         }
         if self.status is Status.SUSPICION:  # the page has the rest
-            decision = f"--accept or --strict {shlex.quote(self.key)}"
+            decision = f"--accept or --strict {', '.join(map(shlex.quote, self.all_keys))}"
             facts = {"fault": self.fault, "result": self._result(), "decide": decision}
         return [f"{name}: {fact}" for name, fact in facts.items() if fact]
 

@@ -148,11 +148,19 @@ def races(capsys):
         assert (
             all(step["state"] == "ok" for step in result["steps"] if step["key"] == "tests") == tests_pass
         ), log
-        found = {failure["key"]: failure for failure in details["failures"] if not failure["accepted"]}
+        found = {
+            without_scope(failure["key"]): failure
+            for failure in details["failures"]
+            if not failure["accepted"]
+        }
         reasons = {name: why for why, names in details["routes"].get("reasons", {}).items() for name in names}
         return {**result, **details, "code": code, "found": found, "reasons": reasons, "stderr": output.err}
 
     return races
+
+
+def without_scope(key):
+    return ":".join(key.split(":")[:3])
 
 
 def edit(file, old, new):
@@ -186,7 +194,7 @@ def test_django_races_name_their_lines_and_their_remedies_fix_them(use, races, m
     assert recheck_recordings(result["folder"]).same
 
     repeat = shlex.split(point["command"])[3:]
-    assert races(*repeat)["found"].keys() == {point["key"]}
+    assert races(*repeat)["found"].keys() == {without_scope(point["key"])}
     monkeypatch.setenv("FIXED", "1")
     fixed = races("--", *DJANGO)
     assert "7 routes raced (and 1 pair), 0 not tried, 1 never written by any test" in fixed["sentence"]
@@ -204,7 +212,60 @@ def test_the_read_is_the_one_that_has_gone_stale(use, races, monkeypatch):
         "sequentially no change (apart from 5 changes that both runs make)"
     )
     (transfer,) = (finding for name, finding in findings.items() if name in ("test_deposit", "test_withdraw"))
-    assert len(transfer["other_keys"]) == 1, "two functions save the object of one read"
+    assert transfer["write"]["function"] == "transfer", "two functions save the object of one read"
+
+
+@pytest.fixture
+def layers(use, races, monkeypatch):
+    """Return a function that races some paths of `layers.py`."""
+    use("postgresql+psycopg2")
+
+    def layers(paths, *options):
+        monkeypatch.setenv("PATHS", paths)
+        return races(*options, "--", *UNITTEST, "layers_tests")
+
+    return layers
+
+
+def test_a_finding_names_the_line_that_decides(layers):
+    result = layers(
+        "through_service through_generic_helper flushed_later preloaded?preload queued handled",
+        "--strict",
+        "mishaps",
+    )
+    assert {finding["key"] for finding in result["failures"]} == {
+        "race-value:layers.reward:members@db:POST_/through_service:points",
+        "race-value:layers.through_generic_helper:members@db:POST_/through_generic_helper:stars",
+        "race-value:layers.flushed_later:members@db:POST_/flushed_later:points",
+        "race-value:layers.preloaded:members@db:POST_/preloaded:points",
+        "race-value:layers.queued:members@db:POST_/queued:points",
+        "race-more:layers.handled:mishaps@db:POST_/handled",
+    }
+    assert all(finding["write"]["text"].endswith("# decides") for finding in result["failures"])
+
+
+def test_known_findings_hide_neither_a_new_route_nor_a_new_counter(layers, monkeypatch):
+    known = Path(layers("through_service flushed_later handled?greet")["folder"], "known-findings.txt")
+    monkeypatch.setenv("SECOND_COUNTER", "1")
+    result = layers(
+        "through_same_service through_service flushed_later innocent?greet", "--known", str(known)
+    )
+    assert {(finding["key"], bool(finding["accepted"])) for finding in result["failures"]} == {
+        ("race-value:layers.reward:members@db:POST_/through_service:points", True),
+        ("race-value:layers.begin:members@db:middleware:stars", True),
+        ("race-value:layers.reward:members@db:POST_/through_same_service:points", False),
+        ("race-value:layers.flushed_later:members@db:POST_/flushed_later:points:stars", False),
+    }
+
+
+def test_two_requests_never_run_at_once_after_a_hold(layers):
+    (finding,) = layers("after_a_lock")["failures"]
+    assert "waited at UPDATE" in finding["fault"], "the earlier holds, within the lock, must show nothing"
+
+
+@pytest.mark.thorough
+def test_a_hold_outlasts_a_request_that_is_only_slow(layers):
+    assert layers("slow_when_second")["found"].keys() == {"race-value:layers.reward:members@db"}
 
 
 def test_a_locked_sqlite_database_is_no_finding(use, races, monkeypatch):
@@ -363,13 +424,13 @@ def test_supertest(use, races, node_modules, counters, monkeypatch, runner, sche
     result = races("--", "npm", "test", "--no-update-notifier")
     assert result["routes"]["never_written"] == ["DELETE /teams/*/members/*", "PUT /admin/settings"]
     assert result["found"].keys() == {
-        "race-error:stores.join:members@db",
-        "race-value:stores.score:members@db",
+        "race-error:app:members@db",
+        "race-value:app:members@db",
     }
-    point = result["found"]["race-value:stores.score:members@db"]
-    assert "points + 1" in point["write"]["text"].replace("}", "")
+    point = result["found"]["race-value:app:members@db"]
+    assert point["write"]["text"].startswith("await store.score(")
     assert point["test"] == "club.test.js \u203a points"
-    assert point["read"]["text"].startswith("find:")
+    assert [helper.partition(":")[0] for helper in point["helpers"]] == ["stores.js", "stores.js"]
     assert result["reasons"] == {
         "POST /file/*": f"it changes the file {Path('file').resolve()}",
         "POST /redis/*": f"it connects to localhost:{os.environ['REDIS_PORT']} "
@@ -378,7 +439,7 @@ def test_supertest(use, races, node_modules, counters, monkeypatch, runner, sche
     assert (counters(), Path("file").read_text()) == ({"redis": 1}, "x")
     if fixed:
         repeat = shlex.split(point["command"])[3:]
-        assert races(*repeat)["found"].keys() == {point["key"]}
+        assert races(*repeat)["found"].keys() == {without_scope(point["key"])}
         monkeypatch.setenv("FIXED", fixed)
         assert races(*repeat)["code"] == 0
 
@@ -750,12 +811,12 @@ def test_junit_annotations_and_known_findings(use, races, monkeypatch):
     assert "UPDATE members" in Path("plain.py").read_text().splitlines()[line - 1]
     assert f"\n::error file=club/plain.py,line={line},title=" in result["stderr"]
     assert f"\n::notice file=club/plain.py,line={line - 1},title=" in result["stderr"]
-    case = ElementTree.parse(f"{result['folder']}/junit.xml").find(f".//testcase[@name='{LOST_POINT}']")  # noqa: S314
+    key = f"{LOST_POINT}:POST_/points:points"
+    case = ElementTree.parse(f"{result['folder']}/junit.xml").find(f".//testcase[@name='{key}']")  # noqa: S314
     assert (case.get("file"), case.get("line"), case[0].tag) == ("plain.py", str(line), "failure")
 
     known = "--known", f"{result['folder']}/known-findings.txt"
-    edit("plain.py", '@app.post("/points")', '# A new line.\n@app.post("/stars")')
-    edit("plain_tests.py", "/points", "/stars")
+    edit("plain.py", '@app.post("/points")', '# A new line.\n@app.post("/points")')
     again = races(*known, "--", *PLAIN)
     assert (again["code"], "::error" in again["stderr"]) == (0, False)
     edit("plain.py", "def score", "def another")

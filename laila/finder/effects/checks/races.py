@@ -169,7 +169,7 @@ class RaceCheck:
             return key, None
         if cause.mistake is Mistake.DEADLOCK:  # the server chooses which statement fails
             key = key._replace(subject=cause.table)
-        return key._replace(requests=(cause.place,), scope=(cause.request, *difference.counters)), cause
+        return key._replace(requests=(cause.place,), scope=(cause.route, *difference.counters)), cause
 
     def _differences(self, reference: Handling) -> list[_Difference]:
         in_effects = list(self._in_effects(reference))

@@ -48,12 +48,12 @@ class Origin:
     def __init__(self) -> None:
         frames = list(sources.current_frames())
         self._code = sources.code_in(frames)
-        self._is_around_view = sources.is_around_view(frames)
+        self._layer = sources.layer_of(frames)
 
-    def callers(self, target: Target | None) -> list[tuple[tuple[str, int, str], bool, bool, bool]]:
+    def callers(self, target: Target | None) -> list[tuple[tuple[str, int, str], bool, bool, str]]:
         """Return the fields of `laila.lab.remote.calls.Caller` for each line, the innermost first."""
         return [
-            (line, target is not None and _is_generic(code, target), _calls_super(code), self._is_around_view)
+            (line, target is not None and _is_generic(code, target), _calls_super(code), self._layer)
             for line, code in self._code
         ]
 
@@ -84,7 +84,9 @@ def _is_generic(code: CodeType, target: Target) -> bool:
         return True
     # `items` and `values` are methods of any mapping, whatever the tables are called.
     identifiers = [name for name in code.co_names if not hasattr(dict, name)]
-    vocabulary = " ".join(f"_{snake_case(text)}_" for text in (*identifiers, *_literals(code.co_consts)))
+    vocabulary = " ".join(
+        f"_{snake_case(text)}_ _{text.lower()}_" for text in (*identifiers, *_literals(code.co_consts))
+    )
     return not any(f"_{name}_" in vocabulary or f"_{name}s_" in vocabulary for name in target.names)
 
 

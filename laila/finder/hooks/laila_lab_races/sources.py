@@ -34,7 +34,7 @@ _DISPATCHERS = (
     "_get_response_async",
     "dispatch_request",
     "run_endpoint_function",
-    "wrapped_app",
+    "handle",
 )
 """The functions with which Django, Flask, FastAPI and Starlette call a view."""
 _ENTRIES = {f"{_AGENT}/adapters/{name}.py" for name in ("asgi", "wsgi", "django_web")}
@@ -86,26 +86,26 @@ def code_in(frames: Iterable[tuple[FrameType, int]]) -> list[tuple[tuple[str, in
     return list((own or others).items())[:_MAX_LINES]
 
 
-def is_around_view(frames: Sequence[tuple[FrameType, int]]) -> bool:
-    """Whether these frames run before or after a view: in middleware, a decorator or a dependency that yields."""
+def layer_of(frames: Sequence[tuple[FrameType, int]]) -> str:
+    """Return the value of `laila.lab.remote.calls.Layer` for a stack."""
     outermost = None
     for frame, _ in frames:
         if _is_dispatcher(frame.f_code):
             break
         if frame.f_code.co_filename in _ENTRIES:
-            return True
+            return "middleware"
         if is_own(frame.f_code.co_filename):
             outermost = frame
     if outermost is None:
-        return False
-    if outermost.f_code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR):
-        return True
+        return "view"
+    yields = outermost.f_code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR)
     given = set(_given_functions(outermost))
-    return bool(given) and given.isdisjoint(frame.f_code for frame, _ in frames)
+    is_outside_its_view = given and given.isdisjoint(frame.f_code for frame, _ in frames)
+    return "wrapper" if yields or is_outside_its_view else "view"
 
 
 def _is_dispatcher(code: CodeType) -> bool:
-    return code.co_name in _DISPATCHERS and _is_framework(code.co_filename)
+    return code.co_name in _DISPATCHERS and bool(_FRAMEWORKS.match(_installed_name(code.co_filename)))
 
 
 def _given_functions(frame: FrameType) -> Iterator[CodeType]:

@@ -144,7 +144,10 @@ class CopyStage:
         self._copy.send(0, request.exchange, pauses=True)
         while (progress := self._wait(0)).state == "paused":
             calls = statement_calls(progress.response)
-            if not hold or sum((call.name, call.context) == (hold.call, hold.context) for call in calls) >= hold.nth:
+            if (
+                not hold
+                or sum((call.name, call.context) == (hold.call, hold.context) for call in calls) >= hold.nth
+            ):
                 self._held = len(calls) - 1
                 return progress.response
             self._copy.resume(0, pauses=True)

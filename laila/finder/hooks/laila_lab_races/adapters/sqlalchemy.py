@@ -10,14 +10,14 @@ import functools
 import weakref
 from contextlib import suppress
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from .. import copies, link, origins, tracing
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-_CHANGES = "the origin of each change that has not been flushed, by its verb, table and attribute"
+_CHANGES = "the origin of each change that has not been flushed"
 _dialects: weakref.WeakSet[Any] = weakref.WeakSet()
 _connections: weakref.WeakSet[Any] = weakref.WeakSet()
 _sessions: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -74,14 +74,27 @@ def _create_session(original: Callable[..., None], session: Any, /, *args: Any, 
 # -- objects
 
 
+class _Change(NamedTuple):
+    session: int
+    verb: str
+    table: str
+    attribute: str
+
+
 def _follow_objects() -> None:
     """Link each write to the code that has changed its object, because any later code may flush the session."""
     orm = import_module("sqlalchemy.orm")
     listen = import_module("sqlalchemy.event").listen
     listen(orm.Session, "transient_to_pending", lambda _, instance: _note_change("INSERT", instance))
-    listen(orm.Session, "after_flush", lambda *_: _changes().clear())
+    listen(orm.Session, "after_flush", _forget_changes)
     tracing.wrap(orm.Session, "delete", _delete)
     tracing.wrap(orm.attributes.InstrumentedAttribute, "__set__", _assign)
+
+
+def _forget_changes(session: Any, _: Any) -> None:
+    changes = _changes()
+    for change in [change for change in changes if change.session == session.hash_key]:
+        del changes[change]
 
 
 def _delete(original: Callable[..., None], session: Any, instance: Any) -> None:
@@ -94,7 +107,7 @@ def _assign(original: Callable[..., None], attribute: Any, instance: Any, value:
     _note_change("UPDATE", instance, origins.snake_case(attribute.key))
 
 
-def _changes() -> dict[tuple[str, str, str], origins.Origin]:
+def _changes() -> dict[_Change, origins.Origin]:
     worker = tracing.current()
     return worker.own(_CHANGES, dict) if isinstance(worker, copies.Worker) else {}
 
@@ -103,16 +116,18 @@ def _note_change(verb: str, instance: Any, attribute: str = "") -> None:
     state = import_module("sqlalchemy").inspect(instance)
     changes = _changes()
     for table in state.mapper.tables if state.has_identity or verb == "INSERT" else ():
-        if (key := (verb, origins.snake_case(table.name), attribute)) not in changes:
-            changes[key] = origins.Origin()
+        change = _Change(state.session_id, verb, origins.snake_case(table.name), attribute)
+        if change not in changes:
+            changes[change] = origins.Origin()
 
 
 def _callers_of_change(sql: str) -> Sequence[object]:
     """Return the callers of the change that a statement flushes. A timestamp counts only if nothing else does."""
     if not (changes := _changes()) or not (target := origins.target_of(sql)):
         return ()
-    keys = [key for key in changes if key[:2] == (target.verb, target.table)]
-    return changes[max(keys, key=lambda key: key[2] in target.names)].callers(target) if keys else ()
+    flushed = [change for change in changes if (change.verb, change.table) == (target.verb, target.table)]
+    first = max(flushed, key=lambda change: change.attribute in target.names, default=None)
+    return changes[first].callers(target) if first else ()
 
 
 # -- statements

@@ -1,0 +1,156 @@
+"""Lost updates whose statements are sent by helpers, decorators and middleware. The line that decides is marked."""
+
+import functools
+import os
+import threading
+import time
+
+import flask
+from sqlalchemy import Column, Integer, create_engine, text
+from sqlalchemy.exc import IntegrityError
+from sqlalchemy.orm import Session, declarative_base
+
+app = flask.Flask(__name__)
+engine = create_engine(os.environ["DATABASE_URL"])
+Base = declarative_base()
+
+
+class Member(Base):
+    __tablename__ = "members"
+    id = Column(Integer, primary_key=True)
+    points = Column(Integer, default=0)
+    stars = Column(Integer, default=0)
+
+
+class Locker(Base):
+    __tablename__ = "lockers"
+    id = Column(Integer, primary_key=True)
+
+
+class Mishap(Base):
+    __tablename__ = "mishaps"
+    id = Column(Integer, primary_key=True)
+
+
+@app.before_request
+def begin():
+    flask.g.session = Session(engine)
+    flask.g.queue = []
+    if "preload" in flask.request.args:
+        flask.g.member = lookup()
+    if "greet" in flask.request.args:
+        lookup().stars += 1  # decides
+
+
+@app.after_request
+def end(response):
+    with flask.g.session as session:
+        for statement in flask.g.queue:
+            session.execute(text(statement))
+        session.commit()
+    return response
+
+
+@app.errorhandler(IntegrityError)
+def apologize(error):
+    flask.g.session.rollback()
+    flask.g.session.add(Mishap())
+    return "", 409
+
+
+def route(view):
+    @app.post(f"/{view.__name__}")
+    @functools.wraps(view)
+    def answer():
+        view()
+        flask.g.session.flush()
+        return ""
+
+    return view
+
+
+def lookup():
+    return flask.g.session.get(Member, 1)
+
+
+def overwrite(points):
+    flask.g.session.execute(text(f"UPDATE members SET points = {points}"))
+
+
+def bump(column):
+    member = lookup()
+    setattr(member, column, getattr(member, column) + 1)
+
+
+def reward():
+    overwrite(lookup().points + 1)  # decides
+
+
+@route
+def through_service():
+    reward()
+
+
+@route
+def through_same_service():
+    reward()
+
+
+@route
+def through_generic_helper():
+    bump("stars")  # decides
+
+
+@route
+def flushed_later():
+    member = lookup()
+    member.points += 1  # decides
+    if os.getenv("SECOND_COUNTER"):
+        member.stars += 1
+
+
+@route
+def preloaded():
+    overwrite(flask.g.member.points + 1)  # decides
+
+
+@route
+def queued():
+    flask.g.queue.append(f"UPDATE members SET points = {lookup().points + 1}")  # decides
+
+
+@route
+def handled():
+    if not flask.g.session.get(Locker, 1):
+        flask.g.session.add(Locker(id=1))  # decides
+
+
+@route
+def innocent():
+    pass
+
+
+first_request = threading.Lock()
+
+
+@route
+def slow_when_second():
+    if not first_request.acquire(blocking=False):
+        end = time.monotonic() + 2
+        while time.monotonic() < end:
+            pass
+        reward()
+        return
+    reward()
+    first_request.release()
+
+
+@route
+def after_a_lock():
+    """A lock that ends too early. The sleep lets a request that has waited for it catch up."""
+    flask.g.session.execute(text("LOCK TABLE lockers IN EXCLUSIVE MODE"))
+    flask.g.session.add(Locker())
+    flask.g.session.commit()
+    points = lookup().points
+    time.sleep(0.05)
+    overwrite(points + 1)
