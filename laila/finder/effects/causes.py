@@ -80,7 +80,7 @@ def _deciding_lines(
         ]
     else:
         depth = functions.index(junction)
-        if not all(caller.is_generic or caller.calls_super for caller in functions[:depth]):
+        if depth and not (functions[depth - 1].is_generic or functions[depth - 1].calls_super):
             return junction.line, junction.line  # it chooses the data by choosing that callee
         candidates = functions[depth:]
     line = next((caller.line for caller in candidates if not caller.is_generic), None)

@@ -84,8 +84,15 @@ class Key(NamedTuple):
         return self._replace(scope=())
 
     def matches(self, name: str) -> bool:
-        """Whether a user's name is this key, with or without its scope."""
-        return name in (str(self), str(self.general))
+        """Whether a user's name is this key. It may lack the scope, or have further counters that are now fixed."""
+        if name == str(self.general):
+            return True
+        if not self.scope:
+            return False
+        with_route = str(self._replace(scope=self.scope[:1])).split(":")
+        parts = name.split(":")
+        counters = set(map(as_pattern, self.scope[1:]))
+        return parts[: len(with_route)] == with_route and counters <= set(parts[len(with_route) :])
 
     def is_among(self, names: Collection[str]) -> bool:
         """Whether one of the user's names is this key, or its subject such as `payments` or `INSERT_payments`."""

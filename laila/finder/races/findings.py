@@ -116,12 +116,13 @@ class Findings:
             options += ["--test", best.test]
         # The command accepts the other findings of the same requests, so that fixing this one makes it pass.
         options += [word for key in sorted(self._keys_near(best) - keys) for word in ("--accept", str(key))]
+        covered = {key for key in keys for other in keys - {key} if key.matches(str(other))}
         found_after = min(each.seconds for each in sightings)
         return replace(
             report_race(best.result, self._ledger, self._replay_line(options), found_after),
             test=best.test,
             other_requests=tuple(sorted({each.name for each in sightings} - {best.name})),
-            other_keys=tuple(map(str, sorted(keys - {best.finding.key}))),
+            other_keys=tuple(map(str, sorted(keys - covered - {best.finding.key}))),
             remedy=remedy_for(best.finding.cause, best.library) if best.finding.cause else "",
         )
 

@@ -1,0 +1,68 @@
+"""One finding for each cause, and the keys that accept it."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from laila.finder.effects.findings import Cause, Finding, Key, Mistake, Symptom
+from laila.finder.races.experiment import TWICE, Result, Schedule
+from laila.finder.races.findings import Sighting, by_cause
+from laila.lab.remote.calls import SourceLine
+
+HELPERS = SourceLine("store.py", 1, "one"), SourceLine("store.py", 2, "put")
+
+
+def from_outside(symptom, table, *requests, cause=None):
+    key = Key(symptom, (cause.place,) if cause else requests, table, "db" if table else "")
+    return Sighting(Result(Finding(key, "", "", cause=cause), Schedule(TWICE), None), requests, "", "", 0.0)
+
+
+def in_source(symptom, table, function, line):
+    read, write = (SourceLine("app.py", number, function) for number in (line, line + 1))
+    cause = Cause(Mistake.STALE_DECISION, table, write, read, function, write, HELPERS)
+    return from_outside(symptom, table, function, cause=cause)
+
+
+CAUSES = {
+    "symptoms of one request": [
+        [
+            from_outside(Symptom.MORE, "lines", "add"),
+            from_outside(Symptom.ERROR, "lines", "add"),
+            from_outside(Symptom.ERROR, "", "add"),
+        ],
+        [from_outside(Symptom.VALUE, "totals", "add")],
+    ],
+    "a pair links no two requests": [
+        [from_outside(Symptom.VALUE, "lines", "add"), from_outside(Symptom.VALUE, "lines", "add", "remove")],
+        [from_outside(Symptom.VALUE, "lines", "remove")],
+    ],
+    "a helper links no two functions": [
+        [in_source(Symptom.VALUE, "lines", "add", 10), in_source(Symptom.ERROR, "lines", "add", 20)],
+        [in_source(Symptom.VALUE, "lines", "remove", 30)],
+    ],
+}
+
+
+@pytest.mark.parametrize("causes", CAUSES.values(), ids=CAUSES)
+def test_sightings_are_grouped_alike_in_any_order(causes):
+    for sightings in itertools.permutations(itertools.chain(*causes)):
+        assert by_cause(sightings) == causes
+
+
+@pytest.mark.parametrize(
+    ("scope", "matches"),
+    [
+        ("", True),
+        (":POST_/add:count", True),
+        (":POST_/add:amount:count", True),
+        (":POST_/add", False),
+        (":POST_/add:amount", False),
+        (":POST_/add/more:count", False),
+        (":POST_/*:count", False),
+    ],
+)
+def test_a_known_key_covers_only_its_route_and_its_counters(scope, matches):
+    key = Key(Symptom.VALUE, ("app.add",), "lines", "db", ("POST /add", "count"))
+    assert key.matches(f"race-value:app.add:lines@db{scope}") == matches
