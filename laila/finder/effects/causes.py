@@ -95,15 +95,17 @@ def _junction(callers: Sequence[Caller], read_stack: Sequence[SourceLine]) -> Ca
     """Return the caller of a write at which its stack parts from that of a read."""
     writing = list(reversed(callers))
     reading = [line for line in reversed(read_stack) if not _is_class(line)]
-    # After an `await`, a stack of Node may lack its outer frames.
+    # After an `await`, a stack of Node may lack some frames.
     if _function_of(writing[0].line) in map(_function_of, reading):
         reading = list(dropwhile(lambda line: _function_of(line) != _function_of(writing[0].line), reading))
     elif reading:
         writing = list(dropwhile(lambda each: _function_of(each.line) != _function_of(reading[0]), writing))
     junction = None
-    for caller, line in zip(writing, reading, strict=False):
-        if caller.line != line:
-            return caller if _function_of(caller.line) == _function_of(line) else junction
+    for depth, caller in enumerate(writing):
+        rest = reading[depth:]
+        if rest[:1] != [caller.line]:
+            is_reader = _function_of(caller.line) in map(_function_of, rest) and caller.line not in rest
+            return caller if is_reader else junction
         if not caller.calls_super:
             junction = caller
     return junction

@@ -16,7 +16,8 @@ HELPERS = SourceLine("store.py", 1, "one"), SourceLine("store.py", 2, "put")
 
 def from_outside(symptom, table, *requests, cause=None):
     key = Key(symptom, (cause.place,) if cause else requests, table, "db" if table else "")
-    return Sighting(Result(Finding(key, "", "", cause=cause), Schedule(TWICE), None), requests, "", "", 0.0)
+    finding = Finding(key, "", "", cause=cause, leaves_rows_right=symptom is Symptom.ERROR)
+    return Sighting(Result(finding, Schedule(TWICE), None), requests, "", "", 0.0)
 
 
 def in_source(symptom, table, function, line):

@@ -453,7 +453,7 @@ def test_nothing_passes_silently_or_leaves_the_guard_in_node(use, races, node_mo
     with pymongo.MongoClient("127.0.0.1", database.server.port) as client:
         assert client[database.name].archive.count_documents({}) == 1
     assert Path("worker").read_text() == Path("link").read_text() == "x"
-    assert [len(finding["other_requests"]) for finding in result["failures"]] == [2, 0]
+    assert [len(finding["other_requests"]) for finding in result["failures"]] == [0, 2]
     assert result["routes"]["raced"] == [
         f"POST /{path}" for path in ("badges", "koa/*", "length", "spy", "timeout")
     ]

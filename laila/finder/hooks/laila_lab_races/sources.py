@@ -75,7 +75,7 @@ def code_in(frames: Iterable[tuple[FrameType, int]]) -> list[tuple[tuple[str, in
         function = getattr(code, "co_qualname", code.co_name)
         if _is_dispatcher(code) and (own or others):
             break  # only middleware follows
-        if is_own(file):
+        if is_own(file) or (own and _is_test(file)):  # a view may be in a file such as `speed_test.py`
             if not own or callees.isdisjoint(map(id, _given_functions(frame))):
                 own[_shown(file), number, function] = code
         elif view := _own_view(frame):
