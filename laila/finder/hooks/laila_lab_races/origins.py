@@ -84,16 +84,23 @@ def _is_generic(code: CodeType, target: Target) -> bool:
         return True
     # `items` and `values` are methods of any mapping, whatever the tables are called.
     identifiers = [name for name in code.co_names if not hasattr(dict, name)]
-    vocabulary = " ".join(
-        f"_{snake_case(text)}_ _{text.lower()}_" for text in (*identifiers, *_literals(code.co_consts))
+    words = {
+        spelling(identifier).rstrip("s")
+        for identifier in (*identifiers, *_literals(code.co_consts))
+        for spelling in (snake_case, str.lower)
+    }
+    # A single word must stand alone, because `match_value` says nothing about a column `value`.
+    return not any(
+        name == word or ("_" in name and name in word)
+        for name in (name.rstrip("s") for name in target.names)
+        for word in words
     )
-    return not any(f"_{name}_" in vocabulary or f"_{name}s_" in vocabulary for name in target.names)
 
 
 def _literals(constants: tuple[object, ...]) -> Iterator[str]:
-    """Yield the strings that are names or SQL writes, and not those that are prose."""
+    """Yield the words of the strings that are names or SQL writes, and not of those that are prose."""
     for constant in constants:
         if isinstance(constant, tuple):
             yield from _literals(constant)
         elif isinstance(constant, str) and (constant.isidentifier() or _SQL_WRITE.match(constant)):
-            yield constant
+            yield from re.findall(r"\w+", constant)
