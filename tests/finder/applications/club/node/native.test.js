@@ -24,13 +24,13 @@ const setUps = {
   shell: () => require("./addon.node").shell,
 };
 
-beforeAll(() => pool.query("CREATE TABLE IF NOT EXISTS visits (id serial PRIMARY KEY)"));
+beforeAll(() => pool.query("CREATE TABLE IF NOT EXISTS guests (id serial PRIMARY KEY)"));
 afterAll(() => pool.end());
 
 test.each(Object.keys(setUps))("%s", async (name) => {
   const effect = setUps[name]();
   const server = http.createServer(async (_, response) => {
-    await pool.query("INSERT INTO visits DEFAULT VALUES").then(effect).catch(() => {});
+    await pool.query("INSERT INTO guests DEFAULT VALUES").then(effect).catch(() => {});
     response.end();
   });
   await request(server).post(`/${name}`).expect(200);
