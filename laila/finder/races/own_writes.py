@@ -27,8 +27,8 @@ class Reach:
 
     Attributes:
         written: The subjects that one copy changes.
-        bookkeeping: Those of them that look like a log, a session or a time of last use.
-        unreached: Those of them that the second copy never even reads, because it is answered with `refusal`.
+        bookkeeping: The written subjects that look like a log or a time of last use, and count nothing.
+        unreached: The written subjects that the second copy never even reads, because it gets the `refusal`.
     """
 
     written: frozenset[str]
@@ -42,7 +42,11 @@ class Reach:
         effects = {effect.call.subject: effect for effect in alone.effects if effect.call}
         roles = [Role.of(effect, alone.recording, alone.names[0], {}) for effect in effects.values()]
         facts = Facts(Symptom.MORE, alone.recording, siblings=roles)
-        bookkeeping = (name for name, role in zip(effects, roles, strict=True) if is_bookkeeping(role, facts))
+        bookkeeping = (
+            name
+            for name, role in zip(effects, roles, strict=True)
+            if is_bookkeeping(role, facts) and not (role.change and role.change.steps)
+        )
         refusals = [{call.status for call in run.requests} - {alone.requests[0].status} for run in twice]
         unreached = (
             subject
@@ -101,20 +105,25 @@ class OwnWrites:
         return ""
 
     def _is_incidental(self, write: Call, request: Footprint, reach: Reach) -> bool:
-        if is_named_by(write.subject, request.name):
-            return False
         writers = self._writers[write.name]
-        if write.subject in reach.bookkeeping and {writer.route for writer in writers} == self._routes:
-            return True
-        if request.call.verb == "GET" and write.subject in request.reads_before_inserts:
-            return True
         others = [writer for writer in writers if writer.route != request.name]
-        if any(other.is_read and other.stack[:1] == write.stack[:1] for other in others):
-            return True
         # A view's own write has the view among its lines, so the same lines on another route are a middleware's.
         alike = [other for other in others if other.stack == write.stack]
+        if write.stack and any(other.is_read for other in alike):
+            return True
+        is_checked = write.subject in request.reads_before_inserts
+        is_everywhere = {writer.route for writer in writers} == self._routes
+        if write.subject in reach.bookkeeping and is_everywhere and not is_checked:
+            return True
+        if is_named_by(write.subject, request.name):  # that outweighs the weaker signs below
+            return False
+        is_filled_by_reads = (is_checked and request.call.verb == "GET") or any(
+            other.is_read and other.stack[:1] == write.stack[:1] for other in others
+        )
         subjects = {call.subject for call in request.writes}
         routes = {other.route for other in alike if other.is_refused or other.subjects - subjects}
-        if routes and (write.stack or (write.verb == Operation.INSERT and len(routes) > 1)):
-            return True
-        return any(writer.route == request.name and writer.subjects > subjects for writer in writers)
+        is_shared = bool(routes) if write.stack else write.verb == Operation.INSERT and len(routes) > 1
+        has_fuller_form = any(
+            writer.route == request.name and writer.subjects > subjects for writer in writers
+        )
+        return is_filled_by_reads or is_shared or has_fuller_form

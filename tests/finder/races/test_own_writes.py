@@ -51,6 +51,12 @@ def why_not_raced(alone: Run, suite: Run, *second_copies: Run) -> str:
         ([NOTE, STORE], [READ, NOTE, STORE], False),
         ([update("users", 1, last_seen=(NOW - 5, NOW))], [], True),
         ([insert("visits")], OTHER, False),
+        ([update("visits", 1, count=(1, 2))], [], False),
+        (
+            [STORE | {"stack": IN_MIDDLEWARE["stack"]}],
+            [READ, STORE | {"stack": IN_MIDDLEWARE["stack"]}],
+            True,
+        ),
     ],
 )
 def test_the_suite_shows_which_writes_are_incidental(writes: Run, suite: Run, is_incidental: bool) -> None:
