@@ -86,7 +86,7 @@ def partners_of(later: Footprint, earlier: Sequence[Footprint]) -> Iterator[tupl
 
 
 def _insertion(earlier: Footprint, later: Footprint, table: str) -> Insertion | None:
-    """Two different queries of which the later finds nothing, such as checks for two names, cannot conflict."""
+    """Return how two requests meet in a table. Checks for two different names, which find nothing, do not meet."""
     if table not in earlier.reads_before_inserts or _content(earlier, table) == _content(later, table):
         return None
     if any(request.call.verb == "GET" or request.is_refused for request in (earlier, later)):
@@ -101,7 +101,7 @@ def _insertion(earlier: Footprint, later: Footprint, table: str) -> Insertion | 
 
 
 def _content(request: Footprint, table: str) -> list[int]:
-    """An agent's digest of a request lacks its path and its user, so its writes must tell two requests apart."""
+    """Return what tells two requests apart. That includes their writes, because an agent does not report the path."""
     return [
         request.call.digest,
         *(write.digest for write in request.writes if write.subject == table),

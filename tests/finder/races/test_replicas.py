@@ -43,6 +43,10 @@ def test_only_a_plain_proxy_is_bypassed(steps, nodes, out_of_reach):
     assert replicas.out_of_reach(race.requests) == out_of_reach
 
 
+def test_a_request_that_a_proxy_passes_on_under_another_path_is_no_write():
+    assert not RacePlan(record(TO_PROXY, ORDER | FROM_PROXY, LOAD), Setting()).races
+
+
 @pytest.mark.real
 @pytest.mark.container
 @pytest.mark.long

@@ -55,10 +55,24 @@ class Request:
         return [effect.change for effect in self.effects if effect.change and effect.change.is_substantial]
 
     @cached_property
+    def hops(self) -> list[Call]:
+        """The test's call, and the calls of the proxies that have done nothing but pass it on."""
+        hops = [self.call]
+        while True:
+            onward = [call for call in self.calls if call.source == hops[-1].target and call not in hops]
+            if len(onward) != 1 or not _is_forwarded(hops[-1], onward[0]):
+                return hops
+            hops += onward
+
+    @cached_property
+    def forwarded(self) -> set[Call]:
+        """The calls that carry the request itself, and so are none of its effects."""
+        return {*self.hops, *(call for call in self.calls if call.name == self.call.name)}
+
+    @cached_property
     def footprint(self) -> Footprint:
-        forwarded = {call for call in self.calls if call.name == self.call.name}
         writes = dict.fromkeys(
-            effect.call for effect in self.effects if effect.call and effect.call not in forwarded
+            effect.call for effect in self.effects if effect.call and effect.call not in self.forwarded
         )
         # An ORM that saves an unchanged object can overwrite a newer one too.
         saved = written_rows(_all_changes(self) if self.call.write else self.changes, Operation.UPDATE)
@@ -188,7 +202,7 @@ class RacePlan:
             return True
         if not call.write or not (call.succeeded or call.error_in_body):
             return False
-        forwarded = {other for other in request.calls if other.name == call.name}
+        forwarded = request.forwarded
         calls = [other for other in request.calls if other not in forwarded]
         is_unseen = any(other.target not in watched and (other.write or not other.name) for other in calls)
         is_unseen |= any(other.target in self._recording.row_gaps for other in calls)
@@ -247,6 +261,12 @@ def is_self_evident(effect: Effect) -> bool:
 def written_targets(effects: Sequence[Effect]) -> Counter[Target]:
     """Count the rows of each table and operation, without updates that change nothing or only a time."""
     return Counter(effect.target for effect in effects if effect.change and effect.change.is_substantial)
+
+
+def _is_forwarded(outer: Call, inner: Call) -> bool:
+    """Whether one call passes another on. A proxy may add a prefix to the path, or remove one."""
+    is_same_route = outer.subject.endswith(inner.subject) or inner.subject.endswith(outer.subject)
+    return inner.copyable and is_same_route and (inner.verb, inner.outcome) == (outer.verb, outer.outcome)
 
 
 def _may_cause(request: Call, effect: Effect) -> bool:

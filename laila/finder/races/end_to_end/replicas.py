@@ -47,7 +47,7 @@ class Replicas:
 
     def as_in_test(self, request: Request) -> Delivery:
         """Return the delivery to the replica that has got a request in its test."""
-        replicated = [call for call in _hops(request) if self.beside(call.target)]
+        replicated = [call for call in request.hops if self.beside(call.target)]
         entry = replicated[-1] if replicated else request.call
         return Delivery(request, entry, entry.target)
 
@@ -63,25 +63,9 @@ class Replicas:
         """Return the services whose replica the lab cannot choose, because more than a proxy is in front of them."""
         services = set()
         for request in requests:
-            calls = set(request.calls) - set(_hops(request))
+            calls = set(request.calls) - set(request.hops)
             services |= {self._services[call.target] for call in calls if self.beside(call.target)}
         return sorted(services)
-
-
-def _hops(request: Request) -> list[Call]:
-    """Return the test's call, and the calls of the proxies that have done nothing but pass it on."""
-    hops = [request.call]
-    while True:
-        onward = [call for call in request.calls if call.source == hops[-1].target and call not in hops]
-        if len(onward) != 1 or not _is_forwarded(hops[-1], onward[0]):
-            return hops
-        hops += onward
-
-
-def _is_forwarded(outer: Call, inner: Call) -> bool:
-    """A proxy may add a prefix to the path, or remove one."""
-    is_same_route = outer.subject.endswith(inner.subject) or inner.subject.endswith(outer.subject)
-    return inner.copyable and is_same_route and (inner.verb, inner.outcome) == (outer.verb, outer.outcome)
 
 
 def subjects_written_by(node: str, calls: Iterable[Call]) -> set[tuple[str, str]]:

@@ -107,7 +107,7 @@ class RerunStage:
         return replace(recording, calls=tuple(calls), sending=sending)
 
     def _require_handled(self, run: Handling) -> None:
-        """A copy that comes first to another replica must get at least as far as the original does afterwards."""
+        """Raise NeedsItsReplica unless a copy that comes first gets as far as the original does afterwards."""
         copy, original = run.requests
         is_refused = original.succeeded and not copy.succeeded
         is_idle = subjects_written_by(original.target, run.calls) and not subjects_written_by(

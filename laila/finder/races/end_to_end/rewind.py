@@ -264,7 +264,7 @@ class RewindStage:
     """The stage for the requests of one race, at the rewinder's current position.
 
     Args:
-        deliveries: Those of the two requests of a pair, or of two copies of one request.
+        deliveries: One for each request of a pair, or for each of two copies of one request.
 
     Attributes:
         missing: The tables that the request has changed in the test, but not here.
@@ -311,7 +311,7 @@ class RewindStage:
         return recording
 
     def _deliveries_for(self, schedule: Schedule) -> Sequence[Delivery]:
-        """In sequential runs, the replicas of two copies take turns at being first."""
+        """Return a run's deliveries. In sequential runs, the replicas of two copies take turns at being first."""
         if len(self._requests) > 1:
             return [self._deliveries[number] for number in schedule.order]
         if schedule.overlaps:

@@ -207,7 +207,7 @@ class EndToEndSearch:
             self._note_untried(race, "the later request needs the result of the earlier one")
 
     def _try_inserts(self, rewinder: Rewinder, race: RecordedRace) -> None:
-        """Two requests cannot meet at an insert unless both can make it before one of them."""
+        """Race two requests from the first moment at which both can insert. Without one, they cannot meet."""
         for request in race.requests:
             rewinder.go_to(request.call.start)
             with suppress(NeedsEarlierResult, Unfaithful, ChangesNothing):
@@ -240,7 +240,7 @@ class EndToEndSearch:
     def _rerun_stage(
         self, race: RecordedRace, test: str, point: InjectionPoint, deliveries: Sequence[Delivery]
     ) -> RerunStage:
-        """The test's own request takes the first delivery, and the copy the second."""
+        """Return a stage on which the test's own request takes the first delivery, and its copy the second."""
         original, copy = deliveries
         nodes = original.node, *self._replicas.beside(original.node)
         occurrence = sum(
