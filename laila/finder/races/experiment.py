@@ -140,6 +140,8 @@ class Experiment:
             except Impossible:
                 needs_plain = True
         if needs_plain:
+            if schedules and order == FORWARD:  # the stage then notices a request that is now always refused
+                self._add_reference(order)
             self.try_schedule(Schedule(order, overlaps=True))
 
     def try_schedule(self, schedule: Schedule) -> Case:

@@ -101,11 +101,8 @@ def _insertion(earlier: Footprint, later: Footprint, table: str) -> Insertion | 
 
 
 def _content(request: Footprint, table: str) -> list[int]:
-    """Return what tells two requests apart. That includes their writes, because an agent does not report the path."""
-    return [
-        request.call.digest,
-        *(write.digest for write in request.writes if write.subject == table),
-    ]
+    """Return the checksums of a request's writes to a table. Two copies of one request cover equal writes."""
+    return [write.digest for write in request.writes if write.subject == table]
 
 
 def existing_rows(changes: Iterable[RowChange]) -> dict[RowIdentity, RowChange]:

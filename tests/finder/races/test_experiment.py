@@ -149,6 +149,12 @@ def test_each_request_of_a_pair_is_held() -> None:
     assert stage.overlaps == [replace(HELD, order=FORWARD), replace(HELD, order=BACKWARD)]
 
 
+def test_a_pair_is_not_raced_if_its_sequential_runs_have_used_up_a_request() -> None:
+    stage = ScriptedStage([NOT_REACHED, CORRECT], [CORRECT, CORRECT, Unfaithful("it is refused")])
+    with pytest.raises(Unfaithful):
+        Experiment(stage).race_pair("orders")
+
+
 def test_a_conflict_in_a_pair_is_not_judged_without_a_run_of_the_other_request_alone() -> None:
     stage = ScriptedStage([[*ONCE, ORDER | reply(409)]], [ONCE * 2], [Impossible("no run has it alone")])
     experiment = Experiment(stage)

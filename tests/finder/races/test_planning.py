@@ -99,15 +99,15 @@ OTHER = {"digest": 1}
 @pytest.mark.parametrize(
     ("steps", "count"),
     [
-        ([ORDER, LOAD, STORE, ORDER | OTHER, LOAD, STORE], 1),
-        ([ORDER, LOAD, STORE, ORDER | OTHER, LOAD, STORE] * 3, 1),
-        ([ORDER, MISS, STORE, request("POST /import"), LOAD | OTHER, STORE], 1),
-        ([ORDER, STORE | {"has_subquery": True}, ORDER | OTHER, STORE | {"has_subquery": True}], 1),
-        (["first", ORDER, MISS, STORE, "second", ORDER | OTHER, MISS, STORE], 1),
-        (["first", ORDER, LOAD, STORE, "second", ORDER | OTHER, LOAD | OTHER, STORE], 0),
-        ([ORDER, MISS, STORE, ORDER | OTHER, MISS | OTHER, STORE], 0),
-        ([ORDER, STORE, LOAD, ORDER | OTHER, STORE, LOAD], 0),
-        ([ORDER, LOAD, STORE] * 2, 0),
+        ([ORDER, LOAD, STORE, ORDER, LOAD, STORE | OTHER], 1),
+        ([ORDER, LOAD, STORE, ORDER, LOAD, STORE | OTHER] * 3, 1),
+        ([ORDER, MISS, STORE, request("POST /import"), LOAD | OTHER, STORE | OTHER], 1),
+        ([ORDER, STORE | {"has_subquery": True}, ORDER, STORE | OTHER | {"has_subquery": True}], 1),
+        (["first", ORDER, MISS, STORE, "second", ORDER, MISS, STORE | OTHER], 1),
+        (["first", ORDER, LOAD, STORE, "second", ORDER, LOAD | OTHER, STORE | OTHER], 0),
+        ([ORDER, MISS, STORE, ORDER, MISS | OTHER, STORE | OTHER], 0),
+        ([ORDER, STORE, LOAD, ORDER, STORE | OTHER, LOAD], 0),
+        (["first", ORDER, MISS, STORE, "second", request("POST /import"), MISS, STORE], 0),
     ],
 )
 def test_two_requests_that_read_a_table_and_insert_into_it_are_a_pair(
