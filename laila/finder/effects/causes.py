@@ -216,7 +216,8 @@ def _likeliest_read(trial: Handling, write: Call) -> Call | None:
     own = _calls_of(trial, trial.recording.roots.get(write))
     changed = {change.table for change in trial.changes}
     held = next((call for call in own if call.hit and call.start <= write.start), write)
-    shared = {call.digest for call in trial.calls if call not in own} if len(trial.names) == 1 else set()
+    are_alike = len(trial.names) == 1 or write.verb == Operation.INSERT
+    shared = {call.digest for call in trial.calls if call not in own} if are_alike else set()
     loads = {call.load_stack for call in own if call.load_stack}
     functions, saves_object = set(map(_function_of, write.stack)), write.verb == Operation.UPDATE
     inserts = write.verb == Operation.INSERT and not trial.has_revived(write.subject)
@@ -258,7 +259,7 @@ def _mistake(trial: Handling, symptom: Symptom, write: Call, read: Call | None) 
     if trial.has_revived(write.subject):
         return Mistake.REVIVED_ROW
     is_checked = read is not None and write.subject in read.tables and (read.empty or not deletes)
-    if symptom is Symptom.VALUE and write.verb == Operation.INSERT and is_checked:
+    if symptom is Symptom.VALUE and write.verb == Operation.INSERT and (is_checked or write.has_subquery):
         return Mistake.DUPLICATE_VALUE
     is_duplicate = symptom is Symptom.MORE and write.verb == Operation.INSERT and is_checked
     return Mistake.DUPLICATE_ROW if is_duplicate else Mistake.STALE_DECISION

@@ -18,6 +18,8 @@ def store(table, name, value):
 @app.post("/teams/<name>")
 def team(name):
     [[last]] = execute("SELECT coalesce(max(tree_id), 0) FROM teams")
+    if execute(f"SELECT 1 FROM teams WHERE name = '{name}'"):
+        return "", 409
     return store("teams", name, last + 1)
 
 
