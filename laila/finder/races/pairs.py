@@ -87,7 +87,7 @@ def partners_of(later: Footprint, earlier: Sequence[Footprint]) -> Iterator[tupl
 
 def _insertion(earlier: Footprint, later: Footprint, table: str) -> Insertion | None:
     """Return how two requests meet in a table. Checks for two different names, which find nothing, do not meet."""
-    if table not in earlier.reads_before_inserts or _content(earlier, table) == _content(later, table):
+    if table not in earlier.reads_before_inserts or _are_copies(earlier, later, table):
         return None
     if any(request.call.verb == "GET" or request.is_refused for request in (earlier, later)):
         return None
@@ -100,9 +100,15 @@ def _insertion(earlier: Footprint, later: Footprint, table: str) -> Insertion | 
     return None
 
 
-def _content(request: Footprint, table: str) -> list[int]:
-    """Return the checksums of a request's writes to a table. Two copies of one request cover equal writes."""
-    return [write.digest for write in request.writes if write.subject == table]
+def _are_copies(earlier: Footprint, later: Footprint, table: str) -> bool:
+    """Whether two requests write the same to a table, so that racing one of them with itself covers the pair."""
+    is_related = earlier.name == later.name or earlier.test == later.test
+    if is_related and earlier.call.digest != later.call.digest and not later.writes[0].stack:
+        return False  # a relay's checksum lacks the parameters that a driver has sent ahead
+    first, second = (
+        [write.digest for write in request.writes if write.subject == table] for request in (earlier, later)
+    )
+    return first == second
 
 
 def existing_rows(changes: Iterable[RowChange]) -> dict[RowIdentity, RowChange]:

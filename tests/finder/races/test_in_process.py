@@ -359,7 +359,7 @@ def test_different_inserts_are_overlapped_and_only_own_writes_count(use, races):
     result = races("--", *UNITTEST, "inserts_tests")
     tests = {key.rpartition(":")[2]: finding["test"] for key, finding in result["found"].items()}
     assert tests == {"teams@db": "inserts_tests.Club.test_first", "courts@db": ""}
-    assert all(finding["read"]["text"].startswith("[[") for finding in result["failures"])
+    assert {finding["read"]["text"].split()[0] for finding in result["failures"]} == {"[[last]]", "[[count]]"}
     assert all("sequence" in finding["remedy"] for finding in result["failures"])
     assert result["routes"]["raced"] == ["POST /courts/*", "POST /lockers/*", "POST /teams/*"]
     assert result["reasons"] == {

@@ -99,7 +99,7 @@ OTHER = {"digest": 1}
 @pytest.mark.parametrize(
     ("steps", "count"),
     [
-        ([ORDER, LOAD, STORE, ORDER, LOAD, STORE | OTHER], 1),
+        ([ORDER, LOAD, STORE, ORDER | OTHER, LOAD, STORE], 1),
         ([ORDER, LOAD, STORE, ORDER, LOAD, STORE | OTHER] * 3, 1),
         ([ORDER, MISS, STORE, request("POST /import"), LOAD | OTHER, STORE | OTHER], 1),
         ([ORDER, STORE | {"has_subquery": True}, ORDER, STORE | OTHER | {"has_subquery": True}], 1),
