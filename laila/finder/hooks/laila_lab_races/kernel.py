@@ -132,12 +132,12 @@ class FileSupervisor:
             paths = [_path_in(thread, *arguments[:2])]
             if name in ("rename", "renameat"):
                 paths.append(_path_in(thread, *arguments[2:4]))
+            exists = os.path.lexists(paths[0])
+            if name in (("mkdir", "mkdirat") if exists else ("unlink", "unlinkat", "rmdir")):
+                return True  # it changes nothing, and its caller expects the kernel's own error
+            return all(self._may_change(path, name in _FOLLOWING_LINKS) for path in paths)
         except (OSError, OverflowError):
             return True  # Landlock still decides
-        exists = os.path.lexists(paths[0])
-        if name in (("mkdir", "mkdirat") if exists else ("unlink", "unlinkat", "rmdir")):
-            return True  # it changes nothing, and its caller expects the kernel's own error
-        return all(self._may_change(path, name in _FOLLOWING_LINKS) for path in paths)
 
 
 def _path_in(thread: int, descriptor: int, pointer: int) -> Path:

@@ -72,7 +72,7 @@ def code_in(frames: Iterable[tuple[FrameType, int]]) -> list[tuple[tuple[str, in
     for frame, number in frames:
         code = frame.f_code
         file = code.co_filename
-        function = getattr(code, "co_qualname", code.co_name)
+        function = _qualified_name(code)
         if _is_dispatcher(code) and (own or others):
             break  # only middleware follows
         if is_own(file) or (own and _is_test(file)):  # a view may be in a file such as `speed_test.py`
@@ -135,6 +135,29 @@ def is_called_by_project() -> bool:
     """Whether the innermost frame outside the agent is the project's own."""
     files = (frame.f_code.co_filename for frame, _ in current_frames())
     return is_own(next((file for file in files if not file.startswith(_AGENT)), ""))
+
+
+def _qualified_name(code: CodeType) -> str:
+    """Return a function's name with its class. Code knows that only from Python 3.11 on, but keys must not differ."""
+    name: str = getattr(code, "co_qualname", "")
+    if name or _is_framework(code.co_filename):
+        return name or code.co_name
+    return _qualified_names_in(code.co_filename).get((code.co_firstlineno, code.co_name), code.co_name)
+
+
+@functools.lru_cache(None)
+def _qualified_names_in(file: str) -> dict[tuple[int, str], str]:
+    def walk(outer: CodeType, prefix: str) -> Iterator[tuple[tuple[int, str], str]]:
+        for code in filter(inspect.iscode, outer.co_consts):
+            name = prefix + code.co_name
+            yield (code.co_firstlineno, code.co_name), name
+            yield from walk(code, name + (".<locals>." if code.co_flags & inspect.CO_OPTIMIZED else "."))
+
+    try:
+        with FileIO(file) as content:
+            return dict(walk(compile(content.readall(), file, "exec"), ""))
+    except (OSError, SyntaxError, ValueError):  # such as the code of a template
+        return {}
 
 
 def hook_asgiref(module: Any) -> None:
