@@ -25,13 +25,16 @@ exports.linesOf = (file) => (existsSync(file) ? readFileSync(file, "utf8").split
 // Returns the path of the list of refused changes whose request is unknown, as in an addon or in a worker thread.
 exports.refusedList = (directory) => path.join(directory, "refused-files");
 
+exports.isLog = (file) => /\blogs?\b/.test(file);
+
 function versionsOfOpenFiles() {
   const versions = new Map();
   for (const number of existsSync(DESCRIPTORS) ? readdirSync(DESCRIPTORS) : []) {
     const link = path.join(DESCRIPTORS, number);
     try {
       const status = statSync(link);
-      if (status.isFile()) versions.set(readlinkSync(link), `${status.mtimeMs} ${status.size}`);
+      const isStandardStream = Number(number) <= 2;
+      if (status.isFile() && !isStandardStream) versions.set(readlinkSync(link), `${status.mtimeMs} ${status.size}`);
     } catch {
       // It has been closed meanwhile.
     }

@@ -14,7 +14,7 @@ const path = require("path");
 const url = require("url");
 const workerThreads = require("worker_threads");
 const {addressOf, wrap} = require("./common.cjs");
-const {linesOf, refusedList} = require("./files.cjs");
+const {isLog, linesOf, refusedList} = require("./files.cjs");
 const {checksumOf} = require("./sources.cjs");
 
 const DIRECTORY = process.env.LAILA_LAB_RUN_DIRECTORY;
@@ -64,6 +64,12 @@ function refusal(reason, {isOfFile = false} = {}) {
 
 exports.refusedChanges = () => linesOf(refusedList(DIRECTORY));
 exports.gaps = () => (IS_CONFINED ? [] : ["files"]);
+
+// Returns the earlier refusals that concern some files. Without the kernel's guard, a refusal names only the code.
+exports.refusalsOf = function (files) {
+  const concerns = (reason, file) => reason.endsWith(` ${file}`) || !(IS_CONFINED || isLog(file));
+  return exports.refusedChanges().filter((reason) => files.some((file) => concerns(reason, file)));
+};
 
 const connectsTo = (address) =>
   `it connects to ${address} (in the tests, mock that client, or use ioredis-mock in place of ioredis)`;
@@ -237,7 +243,7 @@ function checkFiles(name, args) {
   if (name === "open" || name === "appendFile") {
     const flags = name === "open" ? args[1] : "a";
     const has = (letters, bits) => (typeof flags === "string" ? letters.test(flags) : flags & bits);
-    if (has(/a/, O_APPEND) && /\blogs?\b/.test(protectedPath(args[0]))) args[0] = os.devNull;
+    if (has(/a/, O_APPEND) && isLog(protectedPath(args[0]))) args[0] = os.devNull;
     positions = has(/[wa+]/, O_WRONLY | O_RDWR | O_CREAT) ? [0] : [];
   }
   const followsLast = !["unlink", "rm", "rename", "lchown"].includes(name);

@@ -8,7 +8,7 @@ const {clearTimeout, setImmediate, setTimeout} = require("timers"); // bound now
 const {inspect} = require("util");
 const {Link, now, sleep, sqlstateOf, tell, unguardedSocket, wrap} = require("./common.cjs");
 const firstRun = require("./first-run.cjs");
-const {connectsTo, current, gaps, refusedChanges} = require("./guard.cjs");
+const {connectsTo, current, gaps, refusalsOf, refusedChanges} = require("./guard.cjs");
 const {routeOf, routesOf} = require("./routes.cjs");
 const sources = require("./sources.cjs");
 
@@ -121,8 +121,7 @@ class Observation extends Trace {
     const alike = usualRequests.filter((other) => other.method === method && other.route === route);
     const [server] = alike.flatMap(({servers}) => servers);
     if (server) this.obstacles.push(connectsTo(server));
-    const changes = alike.flatMap(({files}) => files).map((file) => `it changes the file ${file}`);
-    this.obstacles.push(...refusedChanges().filter((change) => changes.includes(change)));
+    this.obstacles.push(...refusalsOf(alike.flatMap(({files}) => files)));
     return this.obstacles[0] || "";
   }
 

@@ -19,18 +19,18 @@ const setUps = {
   early: () => openJobs("early"),
   late: () => () => openJobs("late")(),
   thread: () => () => once(new Worker(`(${openJobs})("thread")()`, {eval: true}), "exit"),
-  append: () => require("./addon.node").append,
   kept: () => require("./addon.node").kept,
-  shell: () => require("./addon.node").shell,
+  append: () => () => require("./addon.node").append(),
+  shell: () => () => require("./addon.node").shell(),
 };
 
-beforeAll(() => pool.query("CREATE TABLE IF NOT EXISTS guests (id serial PRIMARY KEY)"));
 afterAll(() => pool.end());
 
 test.each(Object.keys(setUps))("%s", async (name) => {
-  const effect = setUps[name]();
+  await pool.query(`CREATE TABLE IF NOT EXISTS ${name} (id serial PRIMARY KEY)`);
+  const effect = await Promise.resolve().then(setUps[name]).catch(() => {});
   const server = http.createServer(async (_, response) => {
-    await pool.query("INSERT INTO guests DEFAULT VALUES").then(effect).catch(() => {});
+    await pool.query(`INSERT INTO ${name} DEFAULT VALUES`).then(effect).catch(() => {});
     response.end();
   });
   await request(server).post(`/${name}`).expect(200);
