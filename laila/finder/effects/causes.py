@@ -45,7 +45,7 @@ def cause_in(
         Mistake.LOST_UPDATE if is_lost else _mistake(trial, symptom, write, read),
         write.subject,
         line,
-        _reading_line(read_stack, line),
+        _reading_line(read_stack, line, write.stack),
         _route_of(trial, write, read_stack),
         junction,
         (*read_stack[:1], *write.stack[:1]),
@@ -83,12 +83,18 @@ def _deciding_lines(
         if depth and not (functions[depth - 1].is_generic or functions[depth - 1].calls_super):
             return junction.line, junction.line  # it chooses the data by choosing that callee
         candidates = functions[depth:]
-    line = next((caller.line for caller in candidates if not caller.is_generic), None)
-    if line is None:
-        line = next((caller for caller in reversed(functions) if not caller.calls_super), functions[-1]).line
-        if view_class and line.file != view_class.file:
-            line = view_class
+    specific = (caller.line for caller in candidates if not caller.is_generic)
+    line = next(specific, None) or _line_in_view(functions, view_class)
     return junction.line if junction else line, line
+
+
+def _line_in_view(callers: Sequence[Caller], view_class: SourceLine | None) -> SourceLine:
+    """Return the view's own line. The class stands for inherited code, and an override is the last resort."""
+    if view_class is None:
+        return next((caller for caller in reversed(callers) if not caller.calls_super), callers[-1]).line
+    methods = [caller for caller in callers if caller.line.file == view_class.file]
+    own = [caller for caller in reversed(methods) if not caller.calls_super]
+    return (own or methods)[0].line if methods else view_class
 
 
 def _junction(callers: Sequence[Caller], read_stack: Sequence[SourceLine]) -> Caller | None:
@@ -111,10 +117,13 @@ def _junction(callers: Sequence[Caller], read_stack: Sequence[SourceLine]) -> Ca
     return junction
 
 
-def _reading_line(stack: Sequence[SourceLine], write: SourceLine) -> SourceLine | None:
-    """Return the line of a read in the function that decides; if it has none, the innermost line."""
-    lines = [line for line in stack if _function_of(line) == _function_of(write)] or stack
-    return lines[0] if lines else None
+def _reading_line(
+    stack: Sequence[SourceLine], deciding: SourceLine, write_stack: Sequence[SourceLine]
+) -> SourceLine | None:
+    """Return a read's line in the function that decides; failing that, the outermost one that leads only to it."""
+    in_function = [line for line in stack if _function_of(line) == _function_of(deciding)]
+    own = [line for line in reversed(stack) if line not in write_stack]
+    return next(iter(in_function or own or stack), None)
 
 
 def _function_of(line: SourceLine) -> tuple[str, str]:

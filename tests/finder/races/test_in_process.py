@@ -446,6 +446,19 @@ def test_supertest(use, races, node_modules, counters, monkeypatch, runner, sche
         assert races(*repeat)["code"] == 0
 
 
+def test_a_finding_in_node_names_the_line_that_decides(use, races, node_modules, monkeypatch):
+    use("postgresql")
+    monkeypatch.chdir("node")
+    Path("node_modules").symlink_to(node_modules)
+    result = races("--", "node_modules/.bin/jest", "--testTimeout=60000", "layers.test")
+    source = Path("layers.test.js").read_text().splitlines()
+    marks = [
+        [source[finding[role]["line"] - 1].partition("// ")[2] for role in ("read", "write")]
+        for finding in result["failures"]
+    ]
+    assert marks == [["reads", "decides"]] * 3
+
+
 def test_nothing_passes_silently_or_leaves_the_guard_in_node(use, races, node_modules, monkeypatch):
     database = use("mongodb")
     monkeypatch.chdir("node")

@@ -64,7 +64,7 @@ class Trace {
     Object.assign(statement, {
       text: statement.text.slice(0, MAX_STATEMENT),
       protocol: details.database.protocol,
-      stack: sites.map(sources.lineOf),
+      stack: sources.linesOf(sites),
       digest: sources.checksumOf(inspect(details.parameters, {depth: 4})),
     });
     this.sites.push(...sites);

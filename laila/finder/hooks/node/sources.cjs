@@ -12,6 +12,8 @@ const path = require("path");
 const ROOT = process.env.LAILA_LAB_RACES_ROOT || process.cwd();
 const DEPTH = 40;
 const MAX_LINES = 12;
+// An `await` may be some lines above the name of the function that it calls.
+const CALL_LINES = 4;
 const ROUTER = /\/node_modules\/(express|router|koa-compose|fastify)\//;
 // The lines at which a middleware calls the next one.
 const handovers = new Set();
@@ -19,6 +21,10 @@ const origins = new WeakMap();
 
 function fileOf(site) {
   return (site.getFileName() || "").replace(/^file:\/\//, "");
+}
+
+function functionOf(site) {
+  return `${fileOf(site)}:${site.getEnclosingLineNumber()}:${site.getEnclosingColumnNumber()}`;
 }
 
 function isOwn(site) {
@@ -55,7 +61,12 @@ function withoutMiddleware(sites) {
 // Returns the application's frames that have led to the current code, including those that await it.
 exports.ownSites = function () {
   const own = withoutMiddleware(stack()).filter((site, at, sites) => isOwn(site) && !isMongooseHook(sites, at));
-  return own.length && !own[0].isAsync() ? own.slice(0, MAX_LINES) : origins.get(executionAsyncResource()) || [];
+  const inherited = origins.get(executionAsyncResource()) || [];
+  const running = own.filter((site) => !site.isAsync());
+  if (!running.length) return inherited;
+  // After an `await`, the asynchronous stack lacks the callers that have only passed on the promise.
+  const resumed = inherited.findLastIndex((site) => functionOf(site) === functionOf(running.at(-1)));
+  return (resumed < 0 ? own : [...running, ...inherited.slice(resumed + 1)]).slice(0, MAX_LINES);
 };
 
 // Returns the file of the code that has called the agent.
@@ -70,11 +81,25 @@ exports.followWhile = function (isWanted) {
 };
 
 // Returns the file, the line and the function. Only the runner's formatter of stacks knows its source maps.
-exports.lineOf = function (site) {
+function lineOf(site) {
   const formatted = String(Error.prepareStackTrace?.(new Error(), [site]));
   const [, file = fileOf(site), line = site.getLineNumber()] =
     /[ (](?:file:\/\/)?(\/.*):(\d+):\d+\)?$/.exec(formatted) || [];
   return [path.relative(ROOT, file), Number(line), site.getFunctionName() || ""];
+}
+
+// A wrapper gets its handler as a parameter, so it does not call that by its name.
+function isWrapper([file, line], [, , callee]) {
+  const source = path.resolve(ROOT, file);
+  if (!existsSync(source)) return false;
+  const call = readFileSync(source, "utf8").split("\n").slice(line - 1, line - 1 + CALL_LINES);
+  return !callee || !call.some((text) => text.includes(callee.split(".").at(-1)));
+}
+
+// Returns the lines of some frames, without a wrapper around the route's handler, such as one that catches errors.
+exports.linesOf = function (sites) {
+  const lines = sites.map(lineOf);
+  return lines.length > 1 && isWrapper(lines.at(-1), lines.at(-2)) ? lines.slice(0, -1) : lines;
 };
 
 exports.checksumOf = (text) => createHash("sha1").update(text).digest().readUInt32BE();
