@@ -54,10 +54,7 @@ def cause_in(
 
 def _route_of(trial: Handling, write: Call, read_stack: Sequence[SourceLine]) -> str:
     """Return `Cause.route`."""
-    is_middlewares_own = any(
-        caller.layer is Layer.MIDDLEWARE and not caller.is_generic for caller in write.callers
-    )
-    if is_middlewares_own and _junction(write.callers, read_stack):
+    if write.is_from_middleware and _junction(write.callers, read_stack):
         return Layer.MIDDLEWARE.value
     request = trial.recording.roots[write]
     return trial.name(request) if request.write else request.verb

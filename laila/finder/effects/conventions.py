@@ -91,7 +91,7 @@ def _is_named_like_bookkeeping(facts: Facts) -> bool:
     return bool(words & _TRANSIENT) and role.write is not Write.REMOVAL
 
 
-def is_bookkeeping(role: Role, facts: Facts) -> bool:
+def _is_bookkeeping(role: Role, facts: Facts) -> bool:
     """Whether an effect looks like one that no caller asks for, such as a session or a log."""
     predicates = _expires, _notes_last_use, _is_script, _is_written_by_read, _is_named_like_bookkeeping
     return any(
@@ -139,7 +139,7 @@ def _is_ignored_by_test(facts: Facts) -> bool:
 @_convention("fallback", "another write has appeared, which may have taken its place")
 def _has_fallback(facts: Facts) -> bool:
     return facts.symptom is Symptom.LOST and not all(
-        is_bookkeeping(role, facts) for role in facts.new_effects
+        _is_bookkeeping(role, facts) for role in facts.new_effects
     )
 
 
@@ -148,7 +148,7 @@ def _caches_rows(facts: Facts) -> bool:
     role = facts.role
     if role.protocol is not Protocol.REDIS or role.write is not Write.IDEMPOTENT:
         return False
-    return any(other.change and not is_bookkeeping(other, facts) for other in facts.siblings)
+    return any(other.change and not _is_bookkeeping(other, facts) for other in facts.siblings)
 
 
 @_convention("secondary-write", "its request asks for another write, and this one may be optional")
@@ -163,7 +163,7 @@ def _is_beside_main_write(facts: Facts) -> bool:
         return False
     if not role.is_awaited or role.write in (Write.SUBMISSION, Write.REMOVAL):
         return False
-    rivals = [other for other in facts.siblings if other.is_awaited and not is_bookkeeping(other, facts)]
+    rivals = [other for other in facts.siblings if other.is_awaited and not _is_bookkeeping(other, facts)]
     main = [other for other in rivals if other.is_named_by_request]
     if rivals and not main:
         main = ([other for other in rivals if other.is_linked] or rivals)[:1]
@@ -192,7 +192,7 @@ def _is_skipped_cache(facts: Facts) -> bool:
     return any(
         other.target in stored and _may_be_cache_beside(other, facts) and not _is_read_without(other, facts)
         for other in others
-        if other.is_awaited and not is_bookkeeping(other, facts)
+        if other.is_awaited and not _is_bookkeeping(other, facts)
     )
 
 

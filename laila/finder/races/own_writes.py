@@ -12,9 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from laila.finder.effects.conventions import is_bookkeeping
-from laila.finder.effects.facts import Facts, Role, is_named_by
-from laila.finder.effects.findings import Symptom
+from laila.finder.effects.facts import is_named_by
 from laila.finder.effects.handling import Handling
 from laila.finder.effects.rows import Operation
 from laila.finder.races.pairs import Footprint
@@ -27,35 +25,28 @@ class Reach:
 
     Attributes:
         written: The subjects that one copy changes.
-        bookkeeping: The written subjects that look like a log or a time of last use, and count nothing.
+        by_middleware: The written subjects to which only middleware writes, as far as an agent can tell.
         unreached: The written subjects that the second copy never even reads, because it gets the `refusal`.
     """
 
     written: frozenset[str]
-    bookkeeping: frozenset[str]
+    by_middleware: frozenset[str]
     unreached: frozenset[str]
     refusal: str
 
     @classmethod
     def of(cls, alone: Handling, twice: Sequence[Handling]) -> Reach:
         """Compare a run of one copy with the runs of two, both sequential and overlapping."""
-        effects = {effect.call.subject: effect for effect in alone.effects if effect.call}
-        roles = [Role.of(effect, alone.recording, alone.names[0], {}) for effect in effects.values()]
-        facts = Facts(Symptom.MORE, alone.recording, siblings=roles)
-        bookkeeping = (
-            name
-            for name, role in zip(effects, roles, strict=True)
-            if is_bookkeeping(role, facts) and not (role.change and role.change.steps)
-        )
+        writes = [effect.call for effect in alone.effects if effect.call]
+        written = frozenset(write.subject for write in writes)
+        by_middleware = written - {write.subject for write in writes if not write.is_from_middleware}
         refusals = [{call.status for call in run.requests} - {alone.requests[0].status} for run in twice]
         unreached = (
             subject
-            for subject in effects
+            for subject in written
             if all(refusals) and all(_uses(run, subject) <= _uses(alone, subject) for run in twice)
         )
-        return cls(
-            frozenset(effects), frozenset(bookkeeping), frozenset(unreached), min(refusals[0], default="")
-        )
+        return cls(written, by_middleware, frozenset(unreached), min(refusals[0], default=""))
 
 
 def _uses(run: Handling, subject: str) -> int:
@@ -78,13 +69,10 @@ class OwnWrites:
     def __init__(self) -> None:
         self._writers: dict[str, set[_Writer]] = defaultdict(set)
         """By the name of a statement."""
-        self._routes: set[str] = set()
 
     def note(self, request: Footprint) -> None:
         subjects = frozenset(write.subject for write in request.writes)
         is_read = request.call.verb == "GET"
-        if request.writes:
-            self._routes.add(request.name)
         for write in request.writes:
             self._writers[write.name].add(
                 _Writer(request.name, write.stack, subjects, is_read, request.is_refused)
@@ -109,12 +97,9 @@ class OwnWrites:
         others = [writer for writer in writers if writer.route != request.name]
         # A view's own write has the view among its lines, so the same lines on another route are a middleware's.
         alike = [other for other in others if other.stack == write.stack]
-        if write.stack and any(other.is_read for other in alike):
+        if write.subject in reach.by_middleware or (write.stack and any(other.is_read for other in alike)):
             return True
         is_checked = write.subject in request.reads_before_inserts
-        is_everywhere = {writer.route for writer in writers} == self._routes
-        if write.subject in reach.bookkeeping and is_everywhere and not is_checked:
-            return True
         if is_named_by(write.subject, request.name):  # that outweighs the weaker signs below
             return False
         is_filled_by_reads = (is_checked and request.call.verb == "GET") or any(

@@ -262,6 +262,11 @@ class Call:
         """Whether the call's reply is an error."""
         return self.outcome not in (Outcome.OK, Outcome.CANCELLED, Outcome.NO_REPLY)
 
+    @property
+    def is_from_middleware(self) -> bool:
+        """Whether it is a write whose data a middleware has chosen, unlike a commit of the view's changes."""
+        return any(caller.layer is Layer.MIDDLEWARE and not caller.is_generic for caller in self.callers)
+
     def was_hit_by(self, *actions: str) -> bool:
         return self.hit is not None and self.hit.action in actions
 

@@ -9,10 +9,9 @@ from laila.finder.effects.handling import Handling
 from laila.finder.races.end_to_end.planning import RacePlan
 from laila.finder.races.experiment import ALONE, TWICE
 from laila.finder.races.own_writes import OwnWrites, Reach
-from laila.lab.remote.calls import SourceLine
+from laila.lab.remote.calls import Caller, Layer, SourceLine
 from tests.finder.effects.recordings import (
     LOAD,
-    NOW,
     ORDER,
     READ,
     STORE,
@@ -22,7 +21,6 @@ from tests.finder.effects.recordings import (
     reply,
     request,
     sent,
-    update,
 )
 
 NOTE = insert("zebra")
@@ -49,9 +47,8 @@ def why_not_raced(alone: Run, suite: Run, *second_copies: Run) -> str:
         ([IN_MIDDLEWARE], [*OTHER, IN_MIDDLEWARE], True),
         ([IN_MIDDLEWARE], [OTHER[0], IN_MIDDLEWARE], False),  # two routes to one view
         ([NOTE, STORE], [READ, NOTE, STORE], False),
-        ([update("users", 1, last_seen=(NOW - 5, NOW))], [], True),
-        ([insert("visits")], OTHER, False),
-        ([update("visits", 1, count=(1, 2))], [], False),
+        ([NOTE | {"callers": (Caller(*IN_MIDDLEWARE["stack"], layer=Layer.MIDDLEWARE),)}], [], True),
+        ([insert("visits")], [], False),
         (
             [STORE | {"stack": IN_MIDDLEWARE["stack"]}],
             [READ, STORE | {"stack": IN_MIDDLEWARE["stack"]}],
