@@ -22,7 +22,6 @@ from typing import Any
 
 from .calls import Pin
 from .exchanges import Exchanges, RequestRules
-from .fault_agent.probes import PROBE_PORTS
 from .relay import Direction, Onward, RelayedConnection
 
 CHAINS = "relayin", "relaylo", "relayout", "relayold", "relaynew"
@@ -61,7 +60,8 @@ class Interceptor:
         self._rules = RequestRules(
             lambda port: any(listener[1] == port for listener in sockets(True)), self._detour
         )
-        self._detour_ports = itertools.cycle(PROBE_PORTS)
+        self._probe_ports = range(0)
+        self._detours = itertools.count()
         self._pin: Pin | None = None
         self._target = ""
         self._outside = ""
@@ -132,6 +132,7 @@ class Interceptor:
         self._subnets = [ipaddress.ip_network(subnet) for subnet in subnets]
         own_port = self._listener.getsockname()[1]
         low, high = probe_ports
+        self._probe_ports = range(low, high + 1)
         addresses = {address for address, name in names.items() if name == target} - self._addresses
         if not (addresses or loopback or own_addresses):
             return {"reset": 0}
@@ -208,7 +209,8 @@ class Interceptor:
         if node in ("", self._target):
             return onward
         address, port = onward.target
-        return Onward((self._address_of(node, address), port), 0, next(self._detour_ports))
+        source_port = self._probe_ports[next(self._detours) % len(self._probe_ports)]
+        return Onward((self._address_of(node, address), port), 0, source_port)
 
     def _set_pin(self, pin: Pin | None) -> None:
         """Close the connections that would go on to the wrong replica, as a server closes idle ones."""
