@@ -23,7 +23,8 @@ from laila.lab.run.plan import Plan
 
 def check_command(learning: Learning, plan: Plan, test: str) -> tuple[RunResult, TrialOutcome]:
     """Learn a command, and try the plan's schedule with this test, or with any that it reaches. Raises LabError."""
-    schedule, aim = plan.schedule() or (), Aim((test,) if test else ())
+    schedule = plan.schedule() or ()
+    aim = Aim((test,) if test else ())
     with closing(CommandTrials(learning, plan, learning.launcher.lab.options)) as trials:
         learning.learn(None, runs_twice=False)
         learning.recorder.keeps_history = False
@@ -45,7 +46,8 @@ def _unknown_name(learning: Learning, spec: FaultSpec) -> str:
 
 def _check_race(trials: CommandTrials, spec: FaultSpec, aim: Aim) -> tuple[RunResult, TrialOutcome]:
     trials.lab.manual.validate([spec])
-    experiment, schedule = Experiment(RerunStage(trials, spec, aim)), schedule_of(spec)
+    experiment = Experiment(RerunStage(trials, spec, aim))
+    schedule = schedule_of(spec)
     try:
         if schedule.order == TWICE:
             experiment.run_alone()

@@ -53,7 +53,8 @@ def prepare_for_command(topology: Topology, argv: Sequence[str], plan: Plan | No
     topology = prepare_for_faults(topology, plan or Plan(faults=topology.faults or ()))
     if not topology.state_mib:
         topology = replace(topology, excluded_faults={"power-loss": _NO_DISKS, **topology.excluded_faults})
-    call, services = ComposeCall.of(argv), compose_file.read(source.files, source.profiles)["services"]
+    call = ComposeCall.of(argv)
+    services = compose_file.read(source.files, source.profiles)["services"]
     tests = call.test_service if call else ""
     others = tuple(node for node in topology.nodes if (node.service or node.name) != tests)
     if (
@@ -61,7 +62,8 @@ def prepare_for_command(topology: Topology, argv: Sequence[str], plan: Plan | No
         or tests not in services
         or any(tests in service["depends_on"] for service in services.values())
     ):
-        tests, others = "", topology.nodes
+        tests = ""
+        others = topology.nodes
     return replace(topology, nodes=others).prepared(
         eager_health_checks=True, relayed=True, for_command=True, test_service=tests
     )
@@ -92,8 +94,11 @@ class CommandHarness:
             raise BadConfig(
                 "a command runs on one copy of the system, because only one can have its ports; use --shard"
             )
-        self._lab, self._plan, self._options = lab, plan, options
-        self._argv, self._source = tuple(argv), source
+        self._lab = lab
+        self._plan = plan
+        self._options = options
+        self._argv = tuple(argv)
+        self._source = source
         self._scope = scope or Scope(strict=lab.topology.strict)
         self._in_process: InProcessSearch | None = None
         self._races: EndToEndSearch | None = None
@@ -105,7 +110,8 @@ class CommandHarness:
         return self._scope.names(system, self._argv)
 
     def open(self, ledger: Ledger) -> Copies:
-        lab, directory = self._lab, ledger.directory / "trials"
+        lab = self._lab
+        directory = ledger.directory / "trials"
         self._ledger = ledger
         ledger.limit.deadline = math.inf  # the time is that of the search alone
         self._learning = Learning(
@@ -116,9 +122,12 @@ class CommandHarness:
         return Copies(self._trials, self._plan, directory)
 
     def observe(self, rng: random.Random) -> Observation:
-        learning, ledger, only_races = self._learning, self._ledger, self._options.only_races
+        learning = self._learning
+        ledger = self._ledger
+        only_races = self._options.only_races
         learning.learn(ledger.agenda.patterns, runs_twice=not only_races)
-        suite, ledger.agenda.patterns = learning.suite, sorted(learning.setting.patterns)
+        suite = learning.suite
+        ledger.agenda.patterns = sorted(learning.setting.patterns)
         if DUPLICATE not in self._lab.topology.excluded_faults:
             self._races = EndToEndSearch(self._trials, ledger, self._scope, partial(self._line, "races"))
             ledger.agenda.may_grow = learning.launcher.has_application
@@ -127,7 +136,8 @@ class CommandHarness:
             if only_races or not suite.points
             else CommandCandidates(self._lab.driver, suite, learning.launcher.test_hosts, rng)
         )
-        self._is_observed, ledger.limit.deadline = True, time.monotonic() + self._options.seconds
+        self._is_observed = True
+        ledger.limit.deadline = time.monotonic() + self._options.seconds
         # Even a short search gets further than the last one.
         shortest = time.monotonic() + _FIRST_TRIAL
         ledger.limit.applies = lambda: ledger.agenda.has_tried_any or time.monotonic() > shortest
@@ -149,7 +159,8 @@ class CommandHarness:
         search = InProcessSearch(self._ledger, context.progress, self._scope, partial(self._line, "races"))
         self._race_in_process(search)
         if search.has_requests:
-            self._in_process, summary = search, search.tally.summary
+            self._in_process = search
+            summary = search.tally.summary
         problem = "; ".join(search.errors) or (
             "" if self._races.candidates else search.why_nothing_was_raced()
         )
@@ -184,7 +195,9 @@ class CommandHarness:
     def remarks(self) -> Sequence[str]:
         if not self._is_observed:
             return ()
-        lab, suite, races = self._lab, self._learning.suite, self._races
+        lab = self._lab
+        suite = self._learning.suite
+        races = self._races
         nodes = {node.service or node.name for node in lab.topology.all_nodes}
         others = sorted(lab.driver.require(CommandAccess).running_services() - nodes)
         uses_recordings = not (self._in_process and self._options.only_races) or (races and races.candidates)

@@ -38,7 +38,8 @@ def recheck_recordings(path: str | Path) -> RecheckedRecordings:
 
 def _judge_files(files: Sequence[Path]) -> RecheckedRecordings:
     findings: dict[Key, Finding] = {}
-    differing, unjudged = [], []
+    differing = []
+    unjudged = []
     for file in files:
         saved = recordings.load(file)
         assessment = judge(saved.case)

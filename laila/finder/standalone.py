@@ -51,8 +51,12 @@ class StandaloneSearch:
         known: Mapping[str, str],
         progress: ProgressDisplay,
     ) -> None:
-        self._argv, self._scope, self._progress, self._command = argv, scope, progress, run_options.command
-        self._run_id, out = new_run_id(), run_options.directory
+        self._argv = argv
+        self._scope = scope
+        self._progress = progress
+        self._command = run_options.command
+        self._run_id = new_run_id()
+        out = run_options.directory
         agenda = Agenda(
             out, file_name(*scope.names(NAME, argv)), options.part, only_changed=options.only_changed
         )
@@ -64,11 +68,14 @@ class StandaloneSearch:
         self._search = InProcessSearch(
             self._ledger, progress, scope, partial(scope.command_line, "races", "", argv)
         )
-        self._log, self._code = directory / "logs" / "command.log", 0
+        self._log = directory / "logs" / "command.log"
+        self._code = 0
 
     def run(self) -> RunResult:
         """Run the search and write its report. Raises Interrupted after that."""
-        ledger, steps, interrupt = self._ledger, list[StepResult](), None
+        ledger = self._ledger
+        steps = list[StepResult]()
+        interrupt = None
         ledger.limit.deadline = time.monotonic() + ledger.options.seconds
         ledger.limit.applies = lambda: ledger.agenda.has_tried_any
         self._progress.plan(_STEPS)
@@ -82,9 +89,12 @@ class StandaloneSearch:
                 try:
                     state, detail = ("skipped", "interrupted") if interrupt else ("ok", step())
                 except LabError as error:
-                    state, detail = "error", str(error)
+                    state = "error"
+                    detail = str(error)
                 except KeyboardInterrupt as error:
-                    state, detail, interrupt = "error", "interrupted", error
+                    state = "error"
+                    detail = "interrupted"
+                    interrupt = error
                 self._progress.end(key, state, detail)
                 steps.append(StepResult(key, _STEPS[key], state, detail, began, history.now() - began))
         result = RunResult(

@@ -83,7 +83,6 @@ def joins_assignments(node: ast.AST) -> bool:
 
 def test_each_assignment_has_its_own_line() -> None:
     joined = [place for place, node in nodes_of("laila/**/*.py", statements_in) if joins_assignments(node)]
-    joined = [p for p in joined if not re.search("finder/|lab/(camp|races|comm|data|eff|rep|check.py)", p)]
     assert joined == []
 
 

@@ -21,7 +21,8 @@ from laila.lab.faults.schedule import format_schedule, schedule
 from laila.system.files.durable_files import replace_durably
 
 DIRECTORY = "campaign-progress"
-_FIRST_ROUND, _SINGLES_PER_SECOND_FAULT = 45, 2
+_FIRST_ROUND = 45
+_SINGLES_PER_SECOND_FAULT = 2
 """Faults that a trial has suggested wait until every kind has been tried, and then take turns with the others."""
 
 
@@ -47,11 +48,14 @@ class Agenda:
         self, out: str | Path, name: str, shard: tuple[int, int] = (1, 1), *, only_changed: bool = False
     ) -> None:
         suffix = "" if shard[1] == 1 else f"-{shard[0]}-of-{shard[1]}"
-        self.path, self._shard = Path(out, DIRECTORY, f"{name}{suffix}.json"), shard
+        self.path = Path(out, DIRECTORY, f"{name}{suffix}.json")
+        self._shard = shard
         self.planned: dict[str, Candidate] = {}
-        self.inherited = self.unchanged = 0
+        self.inherited = 0
+        self.unchanged = 0
         self.patterns: list[str] | None = None
-        self._record, self._only_changed = self.path.with_suffix(".complete.json"), only_changed
+        self._record = self.path.with_suffix(".complete.json")
+        self._only_changed = only_changed
         self._passed_before: set[str] = set()
         self._singles: deque[Candidate] = deque()
         self._suggested: deque[Candidate] = deque()
@@ -70,7 +74,8 @@ class Agenda:
         self.patterns = self.patterns if patterns is None else patterns
         self._plan((candidate for candidate in systematic if self._is_own(str(candidate))), self._singles)
         self._plan(self._discovered, self._suggested)
-        self.inherited, self.unchanged = len(self._tried), len(self._tried & self._passed_before)
+        self.inherited = len(self._tried)
+        self.unchanged = len(self._tried & self._passed_before)
         if not self.left:
             self._save()
 
@@ -156,12 +161,11 @@ class Agenda:
             ]
             for candidate in self._discovered
         ]
-        path, content = self.path, {"passed": sorted(self._passed), "discovered": discovered}
+        path = self.path
+        content = {"passed": sorted(self._passed), "discovered": discovered}
         if not (self.left or self.may_grow):
-            path, content = (
-                self._record,
-                {"passed": sorted((self._passed | self._passed_before) & self.planned.keys())},
-            )
+            path = self._record
+            content = {"passed": sorted((self._passed | self._passed_before) & self.planned.keys())}
         path.parent.mkdir(parents=True, exist_ok=True)
         replace_durably(path, json.dumps({**content, "patterns": self.patterns}, indent=1).encode())
         if path != self.path:
@@ -184,7 +188,8 @@ class Agenda:
         for path in (self._record, self.path):
             try:
                 content = json.loads(path.read_bytes())
-                passed, self.patterns = set(content["passed"]), content["patterns"]
+                passed = set(content["passed"])
+                self.patterns = content["patterns"]
                 if path == self.path:
                     self._passed = passed
                     self._discovered = [

@@ -126,7 +126,9 @@ class Candidates:
     """
 
     def __init__(self, driver: Driver, observed: Sequence[InjectionPoint], rng: random.Random) -> None:
-        self._driver, self._topology, self._rng = driver, driver.topology, rng
+        self._driver = driver
+        self._topology = driver.topology
+        self._rng = rng
         self.points = _interleaved(observed, self._topology.names, rng)
         self._links = {
             point.link: (point.source, point.target)
@@ -170,7 +172,8 @@ class Candidates:
         ]
         for point in points.discover(self.points, calls):
             self.points.append(point)
-            self._causes[point], self._conditional[point] = [], 0
+            self._causes[point] = []
+            self._conditional[point] = 0
         for point, causes in self._causes.items():
             if selected := [call for call in calls if point.selects(call)]:
                 causes.append(_Cause(first, selected[-1].start - began, any(call.ids for call in selected)))
@@ -220,7 +223,8 @@ class Candidates:
             self._repeatable[variant.place] = variant.turn[1:]
 
     def _on_retry(self, first: Candidate, attempt: Attempt) -> Candidate | None:
-        (spec,), point = first.turn, next((point for point in self.points if str(point) == first.place), None)
+        (spec,) = first.turn
+        point = next((point for point in self.points if str(point) == first.place), None)
         if point is None or not point.distinct or "count" in spec.options or spec.kind not in _SECOND[:3]:
             return None
         copies = Counter(call.digest for call in attempt.calls if point.selects(call))
@@ -233,7 +237,8 @@ class Candidates:
         return _SECOND
 
     def _after(self, point: InjectionPoint, cause: _Cause) -> Iterator[Candidate]:
-        (first,), timeout = cause.fault.turn, math.ceil(cause.seconds) + _SECOND_FAULT_MARGIN
+        (first,) = cause.fault.turn
+        timeout = math.ceil(cause.seconds) + _SECOND_FAULT_MARGIN
         if first.kind.startswith("kill-on-"):  # its node must be back before the second fault ends
             first = replace(first, timing=replace(first.timing, lasts=_MOMENT))
         kinds = self._second_kinds(point)

@@ -56,7 +56,8 @@ class Copies:
         self.first = first
         self.problems: list[str] = []
         self.stopping = threading.Event()
-        self._plan, self._directory = plan, directory
+        self._plan = plan
+        self._directory = directory
         self._labs: list[LabController] = []
         self._others: list[Future[Trials | None]] = []
 

@@ -60,7 +60,8 @@ class Coverage:
         required: bool = False,
     ) -> None:
         """Count a trial. `repeats` says that it will run again, and `required` that its faults must hit."""
-        result, schedule = attempt.result, format_schedule(attempt.schedule)
+        result = attempt.result
+        schedule = format_schedule(attempt.schedule)
         self.trials += 1
         self.operations += sum(result.operations.values())
         for judgement in attempt.judgements:
@@ -152,10 +153,8 @@ class Coverage:
         )
         scope = f"{len(agenda.planned)} {what}"
         if agenda.unchanged:
-            tried, scope = (
-                tried - agenda.unchanged,
-                f"{len(agenda.planned) - agenda.unchanged} {what} at new or changed calls",
-            )
+            tried = tried - agenda.unchanged
+            scope = f"{len(agenda.planned) - agenda.unchanged} {what} at new or changed calls"
             remarks.append(
                 f"{agenda.unchanged} others passed in the last complete campaign, and were skipped"
             )

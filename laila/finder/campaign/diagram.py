@@ -18,7 +18,8 @@ from laila.lab.remote.recording import ids_in
 MAX_CALLS = 14
 _MAX_REPEATS = 3
 """An id belongs to no single operation if more calls of one name have it, or several of the test's."""
-_NEIGHBOURS, _MAX_GAP = 2, 0.1
+_NEIGHBOURS = 2
+_MAX_GAP = 0.1
 """How many calls before and after a broken one on its connection are shown, and within how many seconds."""
 _AFTER_MESSAGE = 0.001
 _CANDIDATES = 20
@@ -39,7 +40,8 @@ _EFFECTS = {
 
 def diagrams(attempt: Attempt, undisturbed: Sequence[Call]) -> dict[str, Any]:
     """Return the operation that a violation concerns as `broken`, and one like it without faults as `healthy`."""
-    nodes, result = attempt.result.nodes, attempt.result
+    nodes = attempt.result.nodes
+    result = attempt.result
     hits = [call for call in attempt.calls if call.hit]
     mentioned = {id for why in _first_arguments(attempt) for id in ids_in(why.encode())}
     affected = [call for call in attempt.calls if mentioned.intersection(call.ids)][:1]
@@ -106,7 +108,8 @@ def most_similar(
 
     An arbitrary one may lack calls, because it overlapped with another or because a link's recording was full.
     """
-    wanted, relations = _kinds(broken), _Relations(undisturbed, nodes)
+    wanted = _kinds(broken)
+    relations = _Relations(undisturbed, nodes)
     operations = []
     for kind in _kinds(seeds):
         alike = [call for call in undisturbed if (call.link, _label(call)) == kind and not call.empty]
@@ -136,7 +139,8 @@ class _Relations:
     def around(self, seeds: Sequence[Call]) -> list[Call]:
         """Return the calls that belong to the seeds, in order; the most closely related ones if there are too many."""
         neighbours = [[seed, *(call for call in self._calls if _is_neighbour(call, seed))] for seed in seeds]
-        groups, reached = self._groups + neighbours, dict.fromkeys(seeds)
+        groups = self._groups + neighbours
+        reached = dict.fromkeys(seeds)
         while len(reached) < MAX_CALLS:
             more = {
                 call for group in groups if not reached.keys().isdisjoint(group) for call in group

@@ -112,7 +112,8 @@ class Failures:
                 new.append(failure)
             elif failure.finding and attempt.result.started < first.attempt.result.started:
                 # It has waited for a late write meanwhile, and has its replays already.
-                first.attempt, first.finding = attempt, failure.finding
+                first.attempt = attempt
+                first.finding = failure.finding
                 first.schedules.insert(0, first.schedules.pop())
         return new
 
@@ -151,7 +152,8 @@ class Failures:
         return Status.FOUND
 
     def _add_suspicions(self, attempt: Attempt) -> None:
-        outcome, schedule = attempt.outcome, format_schedule(attempt.schedule)
+        outcome = attempt.outcome
+        schedule = format_schedule(attempt.schedule)
         self._proven.update(map(self._identity, outcome.proven))
         for finding in [] if RECOVERY in attempt.violated else outcome.suspicions:
             accepted = self.acceptance(finding, finding.title)
@@ -174,7 +176,8 @@ class Failures:
         for cause, failure in list(self._by_cause.items()):
             finding = failure.finding
             if finding and finding.needs_replay and len(failure.replays) > 2 and not any(failure.replays):
-                failure.rule, failure.finding = "", replace(finding, doubt=UNREPEATED)
+                failure.rule = ""
+                failure.finding = replace(finding, doubt=UNREPEATED)
                 self._proven.discard(self._identity(finding))
                 self._suspected[self._identity(finding)] = self._by_cause.pop(cause)
 

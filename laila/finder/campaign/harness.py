@@ -60,7 +60,8 @@ class Ledger:
 
     def require_coverage(self) -> str:
         """Say what was covered. Raises LabError if that is too little for a campaign without findings to pass."""
-        sentence, left = self.coverage.sentence(), len(self.agenda.left)
+        sentence = self.coverage.sentence()
+        left = len(self.agenda.left)
         if left:
             tried = len(self.agenda.planned) - left - self.agenda.inherited
             if tried > 1:  # the first may have started a test runner

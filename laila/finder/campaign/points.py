@@ -180,7 +180,8 @@ def _named_kinds(calls: Sequence[Call], stable: Collection[object]) -> Kinds:
         name = general[call.name]
         selector: Selector = (("call", as_pattern(name)),)
         if call.context:
-            name, selector = f"{name} after {call.context}", (*selector, ("after", as_pattern(call.context)))
+            name = f"{name} after {call.context}"
+            selector = (*selector, ("after", as_pattern(call.context)))
         kinds[name, selector].append(call)
     return dict(kinds)
 

@@ -32,19 +32,21 @@ class CampaignReport:
         remarks: Sequence[str],
         replay_line: Callable[[Attempt], str] = lambda _: "",
     ) -> None:
-        self._observation, self._claim, self._remarks, self._replay_line = (
-            observation,
-            claim,
-            remarks,
-            replay_line,
-        )
-        self._directory, self._coverage, self._failures = ledger.directory, ledger.coverage, ledger.failures
+        self._observation = observation
+        self._claim = claim
+        self._remarks = remarks
+        self._replay_line = replay_line
+        self._directory = ledger.directory
+        self._coverage = ledger.coverage
+        self._failures = ledger.failures
         is_partial = ledger.options.only_races or ledger.options.part[1] > 1
         self._has_tried_all = not (is_partial or ledger.agenda.left)
 
     def write(self, result: RunResult) -> RunResult:
         """Add the findings to the result of the campaign's own steps, and write all files."""
-        directory, failures, steps = self._directory, self._failures, list(result.steps)
+        directory = self._directory
+        failures = self._failures
+        steps = list(result.steps)
         reported = [*failures.races, *map(self._describe, (*failures, *failures.suspicions))]
         reported.sort(key=lambda finding: finding.rank)
         summary = self._summary(steps, reported)
@@ -67,7 +69,9 @@ class CampaignReport:
         return result
 
     def _details(self, reported: Sequence[ReportedFinding]) -> dict[str, Any]:
-        coverage, failures, faults = self._coverage, self._failures, self._observation.faults
+        coverage = self._coverage
+        failures = self._failures
+        faults = self._observation.faults
         return {
             "seconds": round(coverage.seconds, 3),
             "trials": coverage.trials,
@@ -111,8 +115,10 @@ class CampaignReport:
         return Summary(" ".join(filter(None, sentences)), tiles, {DETAILS: details})
 
     def _describe(self, failure: Failure) -> ReportedFinding:
-        attempt, result = failure.attempt, failure.attempt.result
-        schedule, remarks = format_schedule(attempt.schedule), failure.remarks.copy()
+        attempt = failure.attempt
+        result = failure.attempt.result
+        schedule = format_schedule(attempt.schedule)
+        remarks = failure.remarks.copy()
         if failure.earlier and not any(failure.replays):
             earlier = quantity(len(failure.earlier), "earlier fault")
             why = "no replay has failed" if failure.replays else "it was not replayed"
@@ -151,7 +157,8 @@ class CampaignReport:
 
 def findings(result: RunResult) -> list[str]:
     """Return what a campaign adds to its verdict: its failures, and what it has covered."""
-    details, covered = result.summary.details[DETAILS], result.steps[-1]
+    details = result.summary.details[DETAILS]
+    covered = result.steps[-1]
     new = [finding for finding in result.findings if finding.status is Status.FOUND]
     # A suite of unit tests has many more requests than a smoke test, and its suspicions would bury the findings.
     located = [suspicion for suspicion in result.suspicions if suspicion.write]

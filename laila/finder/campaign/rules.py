@@ -29,7 +29,9 @@ class RuleHarness:
     """Runs the workloads of a plan. `client` is the name of its client class, for the line to paste into a test."""
 
     def __init__(self, lab: LabController, plan: Plan, client: str = "") -> None:
-        self._lab, self._plan, self._client = lab, plan, client
+        self._lab = lab
+        self._plan = plan
+        self._client = client
         self._points: list[points.InjectionPoint] = []
 
     @property
@@ -40,7 +42,8 @@ class RuleHarness:
         )
 
     def open(self, ledger: Ledger) -> Copies:
-        self._ledger, directory = ledger, ledger.directory / "trials"
+        self._ledger = ledger
+        directory = ledger.directory / "trials"
         self._trials = RuleTrials(self._lab, self._plan, directory)
         self._copies = Copies(self._trials, self._plan, directory)
         return self._copies
@@ -102,7 +105,8 @@ class RuleHarness:
 
     def replay_line(self, attempt: Attempt) -> str:
         """Return the call that replays a trial in a test."""
-        plan, lab = attempt.plan, self._lab
+        plan = attempt.plan
+        lab = self._lab
         options = {
             "client": self._client,
             "faults": f'"{format_schedule(attempt.schedule)}"',

@@ -82,7 +82,9 @@ class Campaign:
     def __init__(
         self, lab: LabController, plan: Plan, options: CampaignOptions, harness: Harness | None = None
     ) -> None:
-        self._lab, self._plan, self._options = lab, plan, options
+        self._lab = lab
+        self._plan = plan
+        self._options = options
         self._harness = harness or RuleHarness(lab, plan)
         self._resolved = plan.for_trial(lab.topology, lab.nodes)
         name = file_name(*self._harness.names)
@@ -131,7 +133,8 @@ class Campaign:
             runner.run(self._steps())
         if self.failures.races or not self.failures.unexpected:
             run_folder.save_logs(directory, lab.driver)
-        harness, has_verdict = self._harness, all(step.state == "ok" for step in runner.results)
+        harness = self._harness
+        has_verdict = all(step.state == "ok" for step in runner.results)
         claim = harness.claim() if has_verdict else ""
         report = CampaignReport(
             self._ledger, self._observation, claim, harness.remarks(), harness.replay_line
@@ -155,8 +158,10 @@ class Campaign:
         ]
 
     def _observe(self, context: StepContext) -> str:
-        self._observation = observation = self._harness.observe(context.rng)
-        faults, self._planned_for = observation.faults, self._lab.topology.names
+        observation = self._harness.observe(context.rng)
+        self._observation = observation
+        faults = observation.faults
+        self._planned_for = self._lab.topology.names
         if faults is None and not observation.races:
             return observation.summary
         if self._options.only_changed and not self._agenda.has_record:
@@ -173,7 +178,8 @@ class Campaign:
     def _search(self, context: StepContext) -> str:
         if (candidates := self._observation.faults) is None:
             return _NOT_NEEDED
-        saved, random_turns = iter(list(self._saved_schedules(candidates))), candidates.random_turns()
+        saved = iter(list(self._saved_schedules(candidates)))
+        random_turns = candidates.random_turns()
 
         def work(trials: Trials) -> None:
             while not self._copies.stopping.is_set() and (entry := next(saved, None)) is not None:
@@ -207,7 +213,8 @@ class Campaign:
         return quantity(found, "violation") if found else "no rule was violated"
 
     def _meanwhile(self) -> bool:
-        context, candidates = self._search_context, self._observation.faults
+        context = self._search_context
+        candidates = self._observation.faults
         if not (context and candidates and self._has_time()) or not (
             candidate := self._agenda.take_without_stop()
         ):
@@ -310,7 +317,8 @@ class Campaign:
         return attempt
 
     def _note(self, context: StepContext, attempt: Attempt, earlier: Schedule) -> None:
-        self._coverage.seconds = now = context.history.now()
+        now = context.history.now()
+        self._coverage.seconds = now
         for failure in self.failures.add(attempt, earlier):
             failure.found_after = now
             context.progress.print(f"after {now:.0f} s: {failure.headline}")
@@ -326,7 +334,8 @@ class Campaign:
         failures = self.failures.unexpected
         if not failures or not self._options.shrink:
             return _NOT_NEEDED if not failures else "no time was given for it"
-        deadline, waiting = time.monotonic() + self._options.shrink, failures.copy()
+        deadline = time.monotonic() + self._options.shrink
+        waiting = failures.copy()
 
         def work(trials: Trials) -> None:
             while True:
@@ -335,7 +344,8 @@ class Campaign:
                         return
                     share = math.ceil(len(waiting) / self._copies.count)
                     failure = waiting.pop(0)
-                original, now = _saved_form(failure.attempt), time.monotonic()
+                original = _saved_form(failure.attempt)
+                now = time.monotonic()
                 shrink_failure(
                     failure, trials, now + (deadline - now) / share, self._copies.stopping, context.set_status
                 )

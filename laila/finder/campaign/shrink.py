@@ -84,14 +84,17 @@ def shrink_failure(
     If a rule has run out of time, one more replay waits longer, to tell late from lost. A replay is begun only
     if it is likely to end in time.
     """
-    original, failed, durations = failure.attempt, dict[str, Attempt](), [0.0]
+    original = failure.attempt
+    failed = dict[str, Attempt]()
+    durations = [0.0]
 
     def has_time(factor: float = 1.0) -> bool:
         return time.monotonic() + factor * max(durations) < deadline and not stopping.is_set()
 
     def replay(schedule: Schedule, *, overtime: bool = False) -> bool:
         show(f"replaying {format_schedule(schedule)}")
-        began, attempt = time.monotonic(), trials.replay(schedule, original, overtime=overtime)
+        began = time.monotonic()
+        attempt = trials.replay(schedule, original, overtime=overtime)
         durations.append(time.monotonic() - began)
         if has_failed := failure.is_shown_by(attempt):
             failed[format_schedule(schedule)] = attempt

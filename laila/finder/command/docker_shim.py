@@ -36,7 +36,8 @@ _HARMLESS = (
 _NOT_IN_FOREGROUND = frozenset({"-d", "--detach", "--wait", "--entrypoint"})
 _DEFAULT_FILES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
 _READY_WITHIN = 60.0
-RACE_DIRECTORY, RACE_SOCKET = "agents", "races"
+RACE_DIRECTORY = "agents"
+RACE_SOCKET = "races"
 Options = list[tuple[str, "str | None"]]
 
 
@@ -91,7 +92,8 @@ class ComposeCall:
         action_options, rest = _split(arguments, _SUBCOMMAND_OPTIONS)
         while action == "up" and (at := next((at for at, one in enumerate(rest) if one[:1] == "-"), 0)):
             more, after = _split(rest[at:], _SUBCOMMAND_OPTIONS)  # its options may follow the services
-            action_options, rest = action_options + more, rest[:at] + after
+            action_options = action_options + more
+            rest = rest[:at] + after
         return cls(options, action, arguments, action_options, rest)
 
     @property
@@ -108,7 +110,8 @@ class Shim:
     """`settings` are those of `CommandAccess.describe`, with the path of the real `docker`."""
 
     def __init__(self, settings: Mapping[str, Any]) -> None:
-        self._settings, self._docker = settings, settings["docker"]
+        self._settings = settings
+        self._docker = settings["docker"]
         self._session = Path(os.environ["LAILA_LAB_COMMAND"])
         self._compose = [self._docker, "compose", *settings["options"]]
 

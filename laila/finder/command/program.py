@@ -51,8 +51,11 @@ class Launcher:
     """
 
     def __init__(self, lab: LabController, argv: Sequence[str]) -> None:
-        self.lab, self.argv = lab, tuple(argv)
-        self.pauses = self.uses_containers = self.has_application = False
+        self.lab = lab
+        self.argv = tuple(argv)
+        self.pauses = False
+        self.uses_containers = False
+        self.has_application = False
         self.runner_service: str | None = None
         """The service in which `docker compose exec` has started a known runner; empty if that runs elsewhere."""
         self._numbers = itertools.count(1)
@@ -153,10 +156,13 @@ class RunningCommand:
         directory: Path,
         output: Path,
     ) -> None:
-        self._launcher, self._directory, self.output_file = launcher, directory, output
+        self._launcher = launcher
+        self._directory = directory
+        self.output_file = output
         self.events: list[Event] = []
         self._taken = 0
-        self._trespass = self._entered = ""
+        self._trespass = ""
+        self._entered = ""
         self._unread = b""
         with ExitStack() as stack:
             # Tests in a container outlive the client that has started them, so a lab that dies removes its run.
@@ -182,7 +188,8 @@ class RunningCommand:
         self, seconds: float, kinds: Collection[str] = (), tick: Callable[[], None] = lambda: None
     ) -> Event | None:
         """Return the next event of these kinds; None when the command has ended, or the time has."""
-        deadline, (interval, longest) = time.monotonic() + seconds, _POLL_INTERVALS
+        deadline = time.monotonic() + seconds
+        interval, longest = _POLL_INTERVALS
         while True:
             has_ended = self.has_ended
             self._read_events()
@@ -244,7 +251,8 @@ class RunningCommand:
             if event["kind"] == "refused":
                 self._trespass = self._trespass or event["reason"]
             elif event["kind"] == "run":
-                launcher.uses_containers, self._entered = True, ""
+                launcher.uses_containers = True
+                self._entered = ""
             elif event["kind"] == "exec":
                 launcher.enter(event["service"])
                 self._entered = event["service"]

@@ -13,7 +13,8 @@ from laila.lab.drivers.compose.commands import CommandAccess
 from laila.lab.drivers.error_lines import error_lines
 from laila.lab.run.lab import LabController
 
-_PORT_TIMEOUT, _WORK_TIMEOUT = 180.0, 20.0
+_PORT_TIMEOUT = 180.0
+_WORK_TIMEOUT = 20.0
 """Seconds to wait for busy services, while a published port does not listen, and when all do."""
 IDLE_ROUNDS = 4
 """For how many seconds nothing must happen before the lab gives up on a port."""
@@ -32,10 +33,14 @@ class Readiness:
 
         With `for_work`, also wait for a service that listens but is still at work, such as one that loads data.
         """
-        access, began, idle, was_busy = self._lab.driver.require(CommandAccess), time.monotonic(), 0, False
+        access = self._lab.driver.require(CommandAccess)
+        began = time.monotonic()
+        idle = 0
+        was_busy = False
         while True:
             self.tend()
-            listening, published = self._listening(), access.published_ports()
+            listening = self._listening()
+            published = access.published_ports()
             nodes = self._lab.topology.nodes
             is_silent = any(
                 published.get(node.service or node.name, set()) - listening[node.name] for node in nodes
@@ -44,7 +49,8 @@ class Readiness:
             if time.monotonic() >= began + timeout or idle >= (IDLE_ROUNDS if is_silent else 1):
                 return was_busy
             is_busy = access.is_busy()
-            idle, was_busy = 0 if is_busy else idle + 1, was_busy or is_busy
+            idle = 0 if is_busy else idle + 1
+            was_busy = was_busy or is_busy
 
     def state(self) -> object:
         """Return what changes as the services come up."""
@@ -52,7 +58,8 @@ class Readiness:
 
     def tend(self) -> None:
         """Restart the nodes that have exited as their policies say, and retire those that have done their work."""
-        lab, driver = self._lab, self._lab.driver
+        lab = self._lab
+        driver = self._lab.driver
         for name in lab.topology.names:
             if driver.state(name) is not NodeState.EXITED:
                 continue

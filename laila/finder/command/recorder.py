@@ -26,7 +26,8 @@ class Recorder:
     """
 
     def __init__(self, launcher: Launcher, *, shows_values: bool = False) -> None:
-        self._launcher, self.lab = launcher, launcher.lab
+        self._launcher = launcher
+        self.lab = launcher.lab
         self.rows = RowLog(self.lab, shows_values=shows_values)
         self.background = Background()
         self.keeps_history = False
@@ -83,7 +84,8 @@ class Recorder:
 
     def wait_until_quiet(self, seconds: float) -> None:
         """Wait until the nodes have written nothing for this long, but not for ever."""
-        began = last = time.time()
+        began = time.time()
+        last = began
         while (left := min(last + seconds, began + _MAX_QUIET_WAIT) - time.time()) > 0:
             time.sleep(left)
             calls = self.lab.interception.recorded_so_far().calls.values()

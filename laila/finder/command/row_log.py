@@ -22,7 +22,9 @@ from laila.lab.remote.calls import Call, Control
 from laila.lab.remote.gate import Gate
 from laila.lab.run.lab import LabController
 
-_GATE_POLL, _GATE_RETRY, _HOLD_POLL = 2.0, 0.05, 0.002
+_GATE_POLL = 2.0
+_GATE_RETRY = 0.05
+_HOLD_POLL = 0.002
 
 
 class Entry(NamedTuple):
@@ -60,7 +62,8 @@ class RowLog:
     """
 
     def __init__(self, lab: LabController, *, shows_values: bool = False) -> None:
-        self._lab, self._masker = lab, Masker(time.time(), shows_values=shows_values)
+        self._lab = lab
+        self._masker = Masker(time.time(), shows_values=shows_values)
         self.entries: list[Entry] = []
         self.additions: dict[str, str] = {}
         self._databases: dict[str, Database] = {}
@@ -88,7 +91,10 @@ class RowLog:
             self._closing.set()
             for database in self._databases.values():
                 database.close()
-            self._databases, self._errors, self._lapses, self.entries = {}, {}, [], []
+            self._databases = {}
+            self._errors = {}
+            self._lapses = []
+            self.entries = []
 
     @property
     def nodes(self) -> Collection[str]:
@@ -140,17 +146,22 @@ class RowLog:
             self.additions[node] = database.additions
 
     def _collect(self, node: str, only: Collection[str] = ()) -> None:
-        database, began = self._databases[node], time.time()
+        database = self._databases[node]
+        began = time.time()
         try:
-            changes, reasons = database.changes(only), database.take_gaps()
+            changes = database.changes(only)
+            reasons = database.take_gaps()
         except LabError as error:
             self._errors[node] = str(error)
             return
         self._errors.pop(node, None)
-        now, since, self._collected_at[node] = time.time(), self._collected_at.get(node, 0.0), began
+        now = time.time()
+        since = self._collected_at.get(node, 0.0)
+        self._collected_at[node] = began
         self._lapses += [_Lapse(node, reason, since, now) for reason in reasons[:1]]
         for change in changes:
-            table, is_exact = change.table, change.time is not None
+            table = change.table
+            is_exact = change.time is not None
             old, new = (row.values if row else None for row in (change.old, change.new))
             masked = self._masker.change(
                 node,

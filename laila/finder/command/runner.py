@@ -41,7 +41,8 @@ class Execution:
     """One run of a command that does not pause. It begins with its process."""
 
     def __init__(self, launcher: Launcher, selection: Selection) -> None:
-        self._launcher, self._selection = launcher, selection
+        self._launcher = launcher
+        self._selection = selection
         self.session: RunningCommand | None = None
         self.failed_set_up: CommandRun | None = None
 
@@ -137,7 +138,9 @@ class Runner:
             session.close()
 
     def _paused(self, selection: Selection) -> Iterator[Execution]:
-        execution, event, is_between_tests = _PausedExecution(self._launcher, selection), None, False
+        execution = _PausedExecution(self._launcher, selection)
+        event = None
+        is_between_tests = False
         try:
             if self._resident is not None:
                 self._resident.order(selection.test)

@@ -81,7 +81,8 @@ def open_databases(driver: Driver) -> tuple[dict[str, Database], dict[str, str]]
     names = [name for name in driver.topology.names if driver.state(name) is NodeState.RUNNING]
     with ThreadPoolExecutor(4, thread_name_prefix="database access") as pool:
         attempts = {name: pool.submit(_open_node, driver, name, names) for name in names}
-    databases, refusals = {}, {}
+    databases = {}
+    refusals = {}
     for name, attempt in attempts.items():
         try:
             if database := attempt.result():
@@ -159,7 +160,8 @@ class _Server:
         return [*sorted(usual or tcp), *unix] if tcp else []
 
     def _log_in(self, connect: Callable[[Endpoint], Database], targets: Sequence[Listener]) -> Database:
-        failure, refused = LabError("it listens on no TCP port"), False
+        failure = LabError("it listens on no TCP port")
+        refused = False
         for target in targets:
             path = self.tunnel.entrance(target, self.product.socket_name)
             for login in self._distinct_logins():

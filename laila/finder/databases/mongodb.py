@@ -142,10 +142,12 @@ class MongoDbRows(Database):
         }
 
     def _read_changed(self, only: Collection[str]) -> dict[Table, _CollectionSnapshot]:
-        versions, fresh = self._versions(only), {}
+        versions = self._versions(only)
+        fresh = {}
         room = MAX_BYTES - sum(copy.size for copy in self._copies.values())
         for table in {**self._copies, **versions}:
-            known, version = self._copies.get(table, _CollectionSnapshot()), versions.get(table)
+            known = self._copies.get(table, _CollectionSnapshot())
+            version = versions.get(table)
             if (only and table.name not in only) or (version is not None and version == known.version):
                 continue
             if version is None:
@@ -170,7 +172,8 @@ class MongoDbRows(Database):
             document: key
             for key, document in self._copies.get(table, _CollectionSnapshot()).documents.items()
         }
-        copy, checksum = _CollectionSnapshot(), hashlib.md5(usedforsecurity=False)
+        copy = _CollectionSnapshot()
+        checksum = hashlib.md5(usedforsecurity=False)
         with self._collection(table).find(batch_size=MAX_ROWS).sort("_id") as cursor:
             for found in cursor:
                 document = bytes(found.raw)

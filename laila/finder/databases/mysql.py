@@ -94,7 +94,8 @@ class MySqlRows(Database):
         self._unwatched: set[Place] = set()
         self._changes: list[Change] = []
         self._counters: dict[str, int] = {}
-        self._is_current = self._watching = False
+        self._is_current = False
+        self._watching = False
         self._held: str | None = None
         try:
             # The assignment changes nothing, but needs an administrator.

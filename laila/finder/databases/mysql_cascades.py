@@ -75,7 +75,8 @@ class Cascades:
 
     def define(self, keys: Sequence[ForeignKey], unchanged: set[Place]) -> list[Place]:
         """Take the server's foreign keys, and return the tables that must be loaded."""
-        self._by_parent, self._by_child = defaultdict(list), defaultdict(list)
+        self._by_parent = defaultdict(list)
+        self._by_child = defaultdict(list)
         for key in keys:
             self._by_parent[key.parent].append(key)
             self._by_child[key.child].append(key)
@@ -88,7 +89,8 @@ class Cascades:
 
     def load(self, layout: Layout, images: Sequence[Image]) -> None:
         """Take all rows of a child table."""
-        copy = self._copies[layout.place] = _TableSnapshot(layout, self._by_child[layout.place])
+        copy = _TableSnapshot(layout, self._by_child[layout.place])
+        self._copies[layout.place] = copy
         for image in images:
             copy.add(image)
 

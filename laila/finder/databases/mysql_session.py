@@ -13,7 +13,8 @@ from pymysql.constants import CLIENT
 from laila.errors import LabError
 from laila.finder.databases.endpoint import Endpoint, LoginRefused
 
-DUPLICATE_KEY, NO_TABLE = 1062, 1146
+DUPLICATE_KEY = 1062
+NO_TABLE = 1146
 _REFUSALS = {1044, 1045, 1130, 1142, 1227, 1698, 1820, 1862, 3118, 4151}
 # Triggers keep the mode in which they were created. This one is not strict, so it also accepts zero dates.
 _SETTINGS = (
@@ -119,7 +120,8 @@ class MySqlSession:
         )
 
     def _execute(self, *statements: str) -> list[Any]:
-        cursor, results = self._connection.cursor(), []
+        cursor = self._connection.cursor()
+        results = []
         cursor.execute(";".join(statements))
         while True:
             if cursor.description:

@@ -62,9 +62,11 @@ def outdated(catalog: Catalog) -> list[Place]:
 
 def install(session: MySqlSession, catalog: Catalog, places: Sequence[Place]) -> set[Place]:
     """Bring the triggers of these tables up to date. Returns the tables where that is not possible now."""
-    drops, creations = {}, {}
+    drops = {}
+    creations = {}
     for place in places:
-        layout, installed = catalog.layouts[place], catalog.installed[place]
+        layout = catalog.layouts[place]
+        installed = catalog.installed[place]
         wanted = _wanted(layout)
         if stale := installed - wanted.keys():
             drops[place] = [f"DROP TRIGGER {quote(place[0], name)}" for name in stale]
@@ -77,7 +79,8 @@ def install(session: MySqlSession, catalog: Catalog, places: Sequence[Place]) ->
 
 def statement_counts(catalog: Catalog, place: Place) -> dict[str, int]:
     """Return what `install` adds to the server's counters for a table."""
-    wanted, installed = _wanted(catalog.layouts[place]).keys(), catalog.installed[place]
+    wanted = _wanted(catalog.layouts[place]).keys()
+    installed = catalog.installed[place]
     return {"Com_create_trigger": len(wanted - installed), "Com_drop_trigger": len(installed - wanted)}
 
 

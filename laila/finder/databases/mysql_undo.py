@@ -42,7 +42,9 @@ class _Undo:
         *,
         in_place: bool,
     ) -> None:
-        self._session, self._layouts, self._in_place = session, layouts, in_place
+        self._session = session
+        self._layouts = layouts
+        self._in_place = in_place
         self._pending = by_place(planned)
         self._targets: dict[Hashable, Image | None] = {
             repair.image.identity: repair.restore for repair in planned

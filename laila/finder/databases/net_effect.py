@@ -71,7 +71,8 @@ def repairs(changes: Iterable[Change]) -> list[Repair]:
 
 
 def _settle(balance: Counter[Image], was_inserted: bool) -> list[Repair]:
-    lost, gained = list(balance.elements()), list((-balance).elements())
+    lost = list(balance.elements())
+    gained = list((-balance).elements())
     if not next(iter(balance)).key:
         return [Repair(image, None) for image in gained] + [Repair(None, image) for image in lost]
     if lost and not was_inserted:
@@ -89,9 +90,11 @@ def by_place(planned: Iterable[Repair]) -> dict[tuple[str, str], list[Repair]]:
 
 def batches(items: Sequence[str], separator: str, max_items: int = 500) -> Iterable[str]:
     """Join pieces of SQL into texts that stay well below the servers' limits on a statement."""
-    start = size = 0
+    start = 0
+    size = 0
     for end, item in enumerate(items, 1):
         size += len(item)
         if end - start == max_items or size > 1 << 20 or end == len(items):
             yield separator.join(items[start:end])
-            start, size = end, 0
+            start = end
+            size = 0

@@ -97,7 +97,8 @@ class PostgresRows(Database):
         if table is None:
             return
         # Each hold has its own locks, because the transaction that was held last may still be open.
-        number = self._hold_number = self._hold_number % (HOLD_NUMBERS - 1) + 1
+        number = self._hold_number % (HOLD_NUMBERS - 1) + 1
+        self._hold_number = number
         value = f"hashtext({literal(table)})::bigint * {HOLD_NUMBERS} + {number}"
         for database in self._logs:
             self._sessions.pinned.add(database)
@@ -180,7 +181,8 @@ class PostgresRows(Database):
         if log.dead_entries > _VACUUM_AFTER:
             self._sessions.run(log.database, f"VACUUM (SKIP_LOCKED, TRUNCATE false) {LAB}_log")
             log.dead_entries = 0
-        log.snapshot, log.latest = reading["snapshot"], reading["latest"]
+        log.snapshot = reading["snapshot"]
+        log.latest = reading["latest"]
         log.dead_entries += reading["count"]
         for gap, *entry in reading["entries"] or ():
             if gap:

@@ -72,7 +72,8 @@ class PostgresSessions:
         if len(unpinned) >= _MAX_CONNECTIONS:
             self.disconnect(unpinned[-1])
         try:
-            connection = self._connections[database] = self._dial(database)
+            connection = self._dial(database)
+            self._connections[database] = connection
             if connection.info.server_version < 12_00_00:
                 raise TooOld("the lab reads rows from PostgreSQL 12 and later; use a newer `image:`")
             connection.execute(SESSION.encode())

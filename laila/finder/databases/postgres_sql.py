@@ -16,7 +16,8 @@ from laila.finder.databases.gaps import MAX_BYTES, MAX_ROWS, TOO_MANY
 from laila.finder.databases.net_effect import Image, Repair, batches
 
 LAB = "information_schema.laila_lab"
-GATE, CLAIM = 1818323308, 1818323309
+GATE = 1818323308
+CLAIM = 1818323309
 """Classes of advisory locks. The lab holds the gate, and the writer that gets the claim waits for it."""
 HOLD_NUMBERS = 1 << 20
 """The sequence of the hold has the hash of a table's name times this, plus the number of the hold."""
@@ -207,7 +208,8 @@ def literal(text: str | None) -> str:
 
 def undo_statements(table: Mapping[str, Any], planned: Sequence[Repair]) -> Iterator[str]:
     """Yield the statements for a table as `laila_lab_describe` gives it. Deleting first frees all unique values."""
-    name, columns = table["sql"], table["writable"]
+    name = table["sql"]
+    columns = table["writable"]
     removed = [repair.remove for repair in planned if repair.remove]
     for key in {image.key for image in removed if image.key}:
         rows_by_key = [f"({_values(image, key)})" for image in removed if image.key == key]
@@ -230,10 +232,8 @@ def undo_statements(table: Mapping[str, Any], planned: Sequence[Repair]) -> Iter
             field.isascii() and field.isdigit() and len(field) < 19 for field in fields
         ):
             # TRUNCATE … RESTART IDENTITY has left the sequence behind the restored rows.
-            sequence, last = (
-                f"pg_get_serial_sequence({literal(name)}, {literal(column)})",
-                max(map(int, fields)),
-            )
+            sequence = f"pg_get_serial_sequence({literal(name)}, {literal(column)})"
+            last = max(map(int, fields))
             yield f"SELECT setval({sequence}, {last}) WHERE coalesce(pg_sequence_last_value({sequence}), 0) < {last}"
 
 

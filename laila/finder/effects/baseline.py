@@ -40,8 +40,11 @@ class Baseline:
     """
 
     def __init__(self, runs: Sequence[Recording], background: Background, test: str = "") -> None:
-        self.runs, self.background, self.test = runs, background, test
-        self.last = last = runs[-1]
+        self.runs = runs
+        self.background = background
+        self.test = test
+        last = runs[-1]
+        self.last = last
         self.seconds = max(recording.run.end - recording.run.start for recording in runs)
         self.patterns = names.varying([recording.calls for recording in runs])
         self.own_counts = [Counter(map(self.kind, recording.own)) for recording in runs]

@@ -225,7 +225,8 @@ def _likeliest_read(trial: Handling, write: Call) -> Call | None:
     are_alike = len(trial.names) == 1 or write.verb == Operation.INSERT
     shared = {call.digest for call in trial.calls if call not in own} if are_alike else set()
     loads = {call.load_stack for call in own if call.load_stack}
-    functions, saves_object = set(map(_function_of, write.stack)), write.verb == Operation.UPDATE
+    functions = set(map(_function_of, write.stack))
+    saves_object = write.verb == Operation.UPDATE
     inserts = write.verb == Operation.INSERT and not trial.has_revived(write.subject)
 
     def rank(call: Call) -> tuple[float, ...]:

@@ -27,9 +27,12 @@ class Handling:
     def __init__(self, recording: Recording, setting: Setting) -> None:
         if recording.sending is None:
             raise ValueError("a recording does not belong to a race experiment")
-        self.recording, self.order, self.setting = recording, recording.sending.order, setting
+        self.recording = recording
+        self.order = recording.sending.order
+        self.setting = setting
         self.requests = [recording.calls[index] for index in recording.sending.calls]
-        self._start, self._end = min(call.start for call in self.requests), recording.sending.until
+        self._start = min(call.start for call in self.requests)
+        self._end = recording.sending.until
         self.calls = [
             call
             for call in recording.calls

@@ -21,7 +21,8 @@ def judge(case: Case) -> Assessment:
         for finding in judge(saved.case).findings:
             print(finding.key, finding.title)
     """
-    trial, setting = case.trial, case.setting
+    trial = case.trial
+    setting = case.setting
     if trial.sending is None:
         baseline = Baseline(case.references, Background(setting.idle), case.test)
         assessment = Assessment(FaultCheck(baseline, trial).findings())

@@ -22,7 +22,9 @@ from typing import Any, NamedTuple
 from laila.lab.remote.protocols.base import template
 
 _MAX_READABLE = 1000
-_MAX_TEXT, _MAX_COLUMNS, _MAX_DEPTH = 60, 200, 8
+_MAX_TEXT = 60
+_MAX_COLUMNS = 200
+_MAX_DEPTH = 8
 _MAX_BITS = 128
 _DAY = 86_400
 _SECRET = re.compile(r"(?i)pass|secret|token|code|otp|cv[cv]|csc|(?<![a-z])pin(?![a-z])|(?-i:Pin(?![a-z]))")
@@ -137,7 +139,8 @@ class Masker:
     """
 
     def __init__(self, now: float, *, shows_values: bool = False) -> None:
-        self._now, self._shows_values = now, shows_values
+        self._now = now
+        self._shows_values = shows_values
         self._tokens: dict[bytes, int] = {}
 
     def change(
@@ -157,10 +160,12 @@ class Masker:
         `place` tells tables of the same name apart, such as their database and schema.
         """
         operation = Operation.INSERT if old is None else Operation.DELETE if new is None else Operation.UPDATE
-        before, after = _flattened(old or {}), _flattened(new or {})
+        before = _flattened(old or {})
+        after = _flattened(new or {})
         same = {name for name in before.keys() & after.keys() if before[name] == after[name]}
         steps = {name: self._step(before[name], after[name]) for name in before.keys() & after.keys() - same}
-        previous, current = old or new or {}, new or old or {}
+        previous = old or new or {}
+        current = new or old or {}
         return RowChange(
             node,
             table,
@@ -192,7 +197,8 @@ class Masker:
         return Masked(ValueType.NUMBER, self._token(value), str(value) if self._shows_values else "")
 
     def _step(self, old: Any, new: Any) -> float:
-        earlier, later = self._as_time(old), self._as_time(new)
+        earlier = self._as_time(old)
+        later = self._as_time(new)
         if earlier is not None and later is not None and abs(later - self._now) > _DAY:
             return round((later - earlier) / _DAY)  # a date that is moved, not a clock that is read
         if earlier is not None or later is not None:
@@ -230,7 +236,8 @@ def _flattened(row: Mapping[str, Any]) -> dict[str, Any]:
     columns: dict[str, list[Any]] = defaultdict(list)
 
     def visit(path: str, value: Any, depth: int) -> None:
-        value, has_room = _decoded(value), depth < _MAX_DEPTH and len(columns) < _MAX_COLUMNS
+        value = _decoded(value)
+        has_room = depth < _MAX_DEPTH and len(columns) < _MAX_COLUMNS
         if isinstance(value, Mapping) and has_room:
             for name, inner in value.items():
                 is_readable = is_field_name(str(name)) and not _SECRET.search(path)

@@ -11,7 +11,8 @@ from laila.finder.effects.state import Aspect, Increment, Measure
 from laila.finder.effects.writes import Target
 from laila.system.display.formatting import quantity
 
-_MAX_ROWS, _MAX_COLUMNS = 3, 4
+_MAX_ROWS = 3
+_MAX_COLUMNS = 4
 _LOSSES = {
     Operation.INSERT: "its row in {} was not stored",
     Operation.UPDATE: "its update of {} was not stored",
@@ -45,7 +46,8 @@ def difference(measure: Measure, actual: Any, expected: Any, reference: str = "s
         >>> difference(Measure(Aspect.VALUES, "db", "lines", "quantity"), {1: -1, 2: 1}, {1: -1, 3: 1})
         '`quantity` is 2, and sequentially it is 3'
     """
-    subject, column = measure.subject, f"`{measure.column}`"
+    subject = measure.subject
+    column = f"`{measure.column}`"
     if measure.aspect is Aspect.ROWS:
         surplus = (actual or 0) - (expected or 0)
         return f"{subject} has {quantity(abs(surplus), 'row')} too {'many' if surplus > 0 else 'few'}"
@@ -77,7 +79,8 @@ def rows(changes: Sequence[RowChange]) -> str:
 def compared_rows(actual: Sequence[RowChange], sequential: Sequence[RowChange]) -> str:
     """List the changes of an overlap and of a sequential run. If there are many, leave out those that both have."""
     if max(len(actual), len(sequential)) > _MAX_ROWS:
-        only_actual, only_sequential = _without(actual, sequential), _without(sequential, actual)
+        only_actual = _without(actual, sequential)
+        only_sequential = _without(sequential, actual)
         if (only_actual or only_sequential) and (shared := len(actual) - len(only_actual)):
             return (
                 f"{rows(only_actual)}; sequentially {rows(only_sequential)} "
@@ -87,7 +90,8 @@ def compared_rows(actual: Sequence[RowChange], sequential: Sequence[RowChange]) 
 
 
 def _without(changes: Sequence[RowChange], others: Sequence[RowChange]) -> list[RowChange]:
-    unmatched, remaining = list(map(_content, others)), []
+    unmatched = list(map(_content, others))
+    remaining = []
     for change in changes:
         if (content := _content(change)) in unmatched:
             unmatched.remove(content)
@@ -105,7 +109,8 @@ def _content(change: RowChange) -> object:
 def _row(change: RowChange) -> str:
     cells = {name: show(value) or "…" for name, value in change.key.items()}
     for name in sorted(change.columns):
-        old, new = show(change.old.get(name)), show(change.new.get(name))
+        old = show(change.old.get(name))
+        new = show(change.new.get(name))
         cells[name] = f"{old or '…'}→{new or '…'}" if old or new else "…"
     if change.operation is Operation.INSERT:
         cells |= {name: show(value) for name, value in change.new.items() if value and show(value)}

@@ -28,7 +28,9 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-SESSION, SELECTED, IN_ORDER = "LAILA_LAB_SESSION", "LAILA_LAB_TEST", "LAILA_LAB_IN_ORDER"
+SESSION = "LAILA_LAB_SESSION"
+SELECTED = "LAILA_LAB_TEST"
+IN_ORDER = "LAILA_LAB_IN_ORDER"
 """The variables with the directory of the two files, the first test to run, and whether the earlier ones run too."""
 _PLUGINS = "PYTEST_PLUGINS"
 _PYTEST_PROGRAMS = ("pytest", "py.test", "exec(eval(sys.stdin.readline()))")
@@ -132,7 +134,8 @@ def pytest_configure(config: Any) -> None:
         config.pluginmanager.register(races.pytest_plugin())
     if lab := _connect():
         config.pluginmanager.register(_Pytest(lab))
-        config.option.dist, config.option.tx = "no", []  # the calls of parallel tests cannot be told apart
+        config.option.dist = "no"
+        config.option.tx = []  # the calls of parallel tests cannot be told apart
         config.option.numprocesses = 0
 
 

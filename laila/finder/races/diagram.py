@@ -22,11 +22,13 @@ _MAX_CALLS = 6
 
 def race_diagram(case: Case, finding: Finding) -> dict[str, Any]:
     """Return the data of `diagram.diagrams`. The calls on the finding's table are shown first."""
-    trial, subject = Handling(case.trial, case.setting), finding.key.subject
+    trial = Handling(case.trial, case.setting)
+    subject = finding.key.subject
     references = (Handling(recording, case.setting) for recording in case.references)
     overlaps = case.trial.sending is not None and case.trial.sending.overlaps
     sequential = next((run for run in references if overlaps and run.order == trial.order), None)
-    broken, request = _by_request(trial, subject), trial.requests[0]
+    broken = _by_request(trial, subject)
+    request = trial.requests[0]
     statements = [call for call in broken if call.source != request.source]
     statements.sort(key=lambda call: call.end or call.start)  # a call that waits takes effect late
     servers = list(dict.fromkeys(call.target for call in statements))
@@ -46,7 +48,8 @@ def _lane(request: Call, number: int) -> str:
 
 def _by_request(handling: Handling, subject: str) -> list[Call]:
     """Return the calls with a lane for each request."""
-    requests, shown = handling.requests, []
+    requests = handling.requests
+    shown = []
     for number, (request, calls) in enumerate(zip(requests, _divided(handling), strict=True), 1):
         lane = _lane(request, number)
         shown.append(replace(request, target=lane, hit=None))
@@ -88,7 +91,8 @@ def _essential(calls: list[Call], handling: Handling, subject: str) -> list[Call
     """Return a request's writes and failures, its last read before each, and its COMMIT."""
     writes = {effect.call for effect in handling.effects if not effect.change or effect.change.is_substantial}
     written = {call.subject for call in writes if call} | {subject}
-    last_reads, changed = {}, set()
+    last_reads = {}
+    changed = set()
     for call in calls:
         if call.write:
             changed.add(call.subject)

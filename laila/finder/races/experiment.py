@@ -16,7 +16,10 @@ from laila.finder.effects.state import Aspect
 from laila.finder.races.holds import Hold, holds_in
 from laila.finder.races.own_writes import Reach
 
-ALONE, TWICE, FORWARD, BACKWARD = (0,), (0, 0), (0, 1), (1, 0)
+ALONE = (0,)
+TWICE = (0, 0)
+FORWARD = (0, 1)
+BACKWARD = (1, 0)
 _MAX_HOLDS = 10
 _REPLAYS = 3
 

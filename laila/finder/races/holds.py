@@ -37,7 +37,8 @@ class Hold:
 
 def holds_in(handling: Handling, table: str = "") -> list[Hold]:
     """Return the holds for the first request of a sequential run; with a table, only those at its first write."""
-    request, recording = handling.requests[0], handling.recording
+    request = handling.requests[0]
+    recording = handling.recording
     effects = [
         effect
         for effect in handling.effects
@@ -94,7 +95,8 @@ def _only_appends(handling: Handling, effects: Sequence[Effect]) -> bool:
 
 def _may_check_by_itself(handling: Handling, effects: Sequence[Effect]) -> bool:
     """Whether one call may both read and write, like a function or INSERT … WHERE NOT EXISTS."""
-    call, target = effects[0].call, effects[0].target
+    call = effects[0].call
+    target = effects[0].target
     if (
         call is None
         or not call.write

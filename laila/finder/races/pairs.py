@@ -113,7 +113,8 @@ def _are_copies(earlier: Footprint, later: Footprint, table: str) -> bool:
 
 def existing_rows(changes: Iterable[RowChange]) -> dict[RowIdentity, RowChange]:
     """Return the rows that a request changes and has not inserted itself, by their identity before it."""
-    rows, own = {}, set()
+    rows = {}
+    own = set()
     for change in changes:
         before = change.node, change.table, change.previous_row
         if change.operation is not Operation.INSERT and before not in own and not change.expires:

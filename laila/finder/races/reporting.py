@@ -77,7 +77,8 @@ def _source(line: SourceLine | None) -> SourceExcerpt | None:
     if line is None:
         return None
     *earlier, last = linecache.getlines(line.file)[: line.line] or [""]
-    text, indent = last.strip(), _indent_of(last)
+    text = last.strip()
+    indent = _indent_of(last)
     if text.startswith((".", ")")):
         outer = (other.strip() for other in reversed(earlier) if _indent_of(other) <= indent)
         text = f"{next((other for other in outer if other[:1].isalpha()), '')} … {text}"

@@ -49,7 +49,8 @@ class CommandCandidates(Candidates):
     """The faults for the sites of a suite. `hosts` are the nodes in which the tests run."""
 
     def __init__(self, driver: Driver, suite: Suite, hosts: Collection[str], rng: random.Random) -> None:
-        self._suite, self._hosts = suite, hosts
+        self._suite = suite
+        self._hosts = hosts
         super().__init__(driver, suite.points, rng)
         self.left_out |= {f"stopping {host}": "the tests run in it" for host in hosts}
 
@@ -166,7 +167,8 @@ class CommandCandidates(Candidates):
 
     def _on_retry(self, first: Candidate, attempt: Attempt) -> Candidate | None:
         """Drop a write until its client gives up. Only then does the code behind a driver's retry see an error."""
-        (spec,), hit = first.turn, next((call for call in attempt.calls if call.hit), None)
+        (spec,) = first.turn
+        hit = next((call for call in attempt.calls if call.hit), None)
         if spec.kind != "drop-request" or "count" in spec.options or not (hit and (hit.write or hit.context)):
             return super()._on_retry(first, attempt)
         usual, now = (
@@ -192,7 +194,8 @@ class CommandCandidates(Candidates):
         suspicion = next((finding for finding in attempt.outcome.suspicions if finding.writes), None)
         if suspicion is None or len(first.turn) > 1:
             return []
-        original, copy = suspicion.writes[0], suspicion.writes[-1]
+        original = suspicion.writes[0]
+        copy = suspicion.writes[-1]
         seen_by = next(
             (call for call in own if original.start <= call.start <= copy.end and call is not original), None
         )

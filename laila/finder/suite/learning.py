@@ -44,13 +44,15 @@ QUIET = 1.0
 """Seconds without a write after which a command's work is taken to be done."""
 IDLE = 1.5
 """Seconds for which an idle system is observed."""
-_RUNS, _CHEAP_RUNS = 2, 3
+_RUNS = 2
+_CHEAP_RUNS = 3
 """How often a test runs for its baseline, and how often in a runner that stays alive."""
 _LONG_RUN = 60.0
 """Seconds above which a suite runs only once. The baseline of each test shows its varying words too."""
 _QUICK_FAILURE = 10.0
 _MAX_FIRST_RUNS = 5
-_FETCH_INTERVAL, _PRINT_INTERVAL = 0.5, 15.0
+_FETCH_INTERVAL = 0.5
+_PRINT_INTERVAL = 15.0
 
 
 class TrialSetup(NamedTuple):
@@ -89,11 +91,15 @@ class Learning:
         *,
         shows_values: bool = False,
     ) -> None:
-        self._lab, self._logs, self._limit = lab, logs, limit or TimeLimit()
+        self._lab = lab
+        self._logs = logs
+        self._limit = limit or TimeLimit()
         self.launcher = Launcher(lab, argv)
-        self.runner, self.readiness = Runner(self.launcher), Readiness(lab)
+        self.runner = Runner(self.launcher)
+        self.readiness = Readiness(lab)
         self.recorder = Recorder(self.launcher, shows_values=shows_values)
-        self.needs_new_nodes = self.may_have_stale_state = False
+        self.needs_new_nodes = False
+        self.may_have_stale_state = False
         self.unjudged: dict[str, None] = {}
         self._baselines: dict[Selection, Baseline | None] = {}
         self._last_failure: CommandRun | None = None
@@ -119,7 +125,8 @@ class Learning:
 
         The relays keep the requests of the first run, and the recorder all changes, so that races can go back to it.
         """
-        lab, recorder = self._lab, self.recorder
+        lab = self._lab
+        recorder = self.recorder
         recorder.keeps_history = True
         services = services_of(lab.topology)
         counts = Counter(services.values())
@@ -145,7 +152,8 @@ class Learning:
             f"the command {second.run.outcome} if it runs again on the same data. Tests that do so need new "
             "nodes for each fault, which is slow"
         )
-        self._runs_twice, self.needs_new_nodes = False, True
+        self._runs_twice = False
+        self.needs_new_nodes = True
         return []
 
     def _first_run(self) -> Recording:
@@ -153,7 +161,8 @@ class Learning:
         self.readiness.wait()
         for attempt in range(_MAX_FIRST_RUNS):
             self.recorder.rows.open()
-            before, recording = self.readiness.state(), self._run_whole("the first run")
+            before = self.readiness.state()
+            recording = self._run_whole("the first run")
             if (run := recording.run).passed or run.code is None:
                 break
             if not attempt:
@@ -223,13 +232,16 @@ class Learning:
 
     def _progress(self, title: str, tests: Callable[[], int]) -> Callable[[], None]:
         """Return a function that now and then fetches the calls, so that the relays need not keep them."""
-        began = fetched = printed = time.monotonic()
+        began = time.monotonic()
+        fetched = began
+        printed = began
 
         def tick() -> None:
             nonlocal fetched, printed
             if (now := time.monotonic()) < fetched + _FETCH_INTERVAL:
                 return
-            fetched, calls = now, len(self._lab.interception.recorded_so_far().calls)
+            fetched = now
+            calls = len(self._lab.interception.recorded_so_far().calls)
             counts = quantity(calls, "call")
             counts = f"{quantity(tests(), 'test')} and {counts}" if tests() else counts
             text = f"{title} of the command: {counts} in {now - began:.0f} s"
@@ -251,7 +263,9 @@ class Learning:
         self.readiness = Readiness(self._lab)
         self.readiness.wait()
         self.recorder.rows.open()
-        self.runner.has_left_a_process = self.needs_new_nodes = self.may_have_stale_state = False
+        self.runner.has_left_a_process = False
+        self.needs_new_nodes = False
+        self.may_have_stale_state = False
         self._is_new = True
 
     def prepare(self, selection: Selection) -> None:
@@ -332,7 +346,8 @@ class Learning:
 
     def _tests_reaching(self, specs: Sequence[FaultSpec]) -> list[str]:
         """Tests that write come first, then those that are known already, and then those with few calls."""
-        known, ranks = {selection.test for selection, baseline in self._baselines.items() if baseline}, {}
+        known = {selection.test for selection, baseline in self._baselines.items() if baseline}
+        ranks = {}
         for test, calls in self.suite.calls.items():
             if reached := sum(any(points.concerns(spec, call) for call in calls) for spec in specs):
                 ranks[test] = -reached, not any(call.write for call in calls), test not in known, len(calls)
@@ -367,7 +382,8 @@ class Learning:
                 elif self.may_have_stale_state:  # a cache may remember rows that were undone
                     self.needs_new_nodes = True
                 else:
-                    self._baselines[selection], self._last_failure = None, recording.run
+                    self._baselines[selection] = None
+                    self._last_failure = recording.run
                     self.runner.end_session()
                     return None
             self._baselines[selection] = Baseline(runs, self.recorder.background, selection.test)
@@ -391,7 +407,9 @@ class Learning:
 
 def _aimed(spec: FaultSpec, aim: Aim, baseline: Baseline, test: str) -> FaultSpec | None:
     """Return a fault so that it hits the body of a test, within a request; None if the test has no such call."""
-    recording, name, within = baseline.last, spec.options.get("call", ""), aim.within
+    recording = baseline.last
+    name = spec.options.get("call", "")
+    within = aim.within
     window = next((window for window in recording.run.tests if window.test == test), None)
     general = [
         {"call": as_pattern(pattern)} for pattern in baseline.patterns if name and is_named(name, pattern)

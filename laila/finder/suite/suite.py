@@ -17,9 +17,15 @@ from laila.lab.remote.calls import Call, Control, Protocol, Write
 from laila.lab.remote.protocols.base import as_pattern
 from laila.system.display.formatting import quantity
 
-COMMITTING, UNCOMMITTED, UNREAD, FETCH, AFTER_WRITE, READ = PARTS = (
-    "committing", "uncommitted", "unread", "fetch", "after a write", "read",
-)  # fmt: skip
+PARTS = (
+    "committing",
+    "uncommitted",
+    "unread",
+    "fetch",
+    "after a write",
+    "read",
+)
+COMMITTING, UNCOMMITTED, UNREAD, FETCH, AFTER_WRITE, READ = PARTS  # fmt: skip
 """The parts that a call can play: a write or a COMMIT that takes effect at once, a write in a transaction, a call in an
 unknown protocol, a poll that has found work, and a read after a write of the same request, or without one.
 """
@@ -73,13 +79,16 @@ class Suite:
     """
 
     def __init__(self, runs: Sequence[Recording], background: Background, patterns: Collection[str]) -> None:
-        self.runs, self._background = runs, background
-        self._patterns, self._names = patterns, dict[str, str]()
+        self.runs = runs
+        self._background = background
+        self._patterns = patterns
+        self._names = dict[str, str]()
         recording = runs[0]
         self.windows = {window.test: window for window in recording.run.tests}
         self.calls = self._by_test(recording, recording.run.tests)
         if not any(call in recording.roots for calls in self.calls.values() for call in calls):
-            self.windows, self.calls = {}, self._by_test(recording, ())
+            self.windows = {}
+            self.calls = self._by_test(recording, ())
         per_run = [
             self.calls,
             *(self._by_test(later, later.run.tests if self.windows else ()) for later in runs[1:]),
@@ -143,7 +152,8 @@ class Suite:
 
     def without_faults(self) -> list[str]:
         """Say which writes no fault can be aimed at, and why."""
-        calls, watched = self._all_calls, self.runs[0].watched
+        calls = self._all_calls
+        watched = self.runs[0].watched
         encrypted = [call for call in calls if call.encrypted and call.target in watched]
         texts = sorted(
             {f"faults at the calls on {call.link}, because {_why_unread(call)}" for call in encrypted}
@@ -175,7 +185,8 @@ class Suite:
 
     def _by_test(self, recording: Recording, windows: Sequence[Window]) -> dict[str, list[Call]]:
         """Asynchronous work belongs to the last test that has written something, though the next may have begun."""
-        starts, calls = [window.start for window in windows], defaultdict(list)
+        starts = [window.start for window in windows]
+        calls = defaultdict(list)
         writer = None if windows else ""
         for call in recording.calls:
             test = writer
@@ -216,10 +227,8 @@ class Suite:
         sites: dict[tuple[InjectionPoint, str], Site] = {}
         caused: dict[str, set[str]] = defaultdict(set)
         for test, calls in self.calls.items():
-            window, own = (
-                self.windows.get(test),
-                [call for call in calls if recording.roots.get(call) is call],
-            )
+            window = self.windows.get(test)
+            own = [call for call in calls if recording.roots.get(call) is call]
             rank = not any(call.write for call in own), window.end - window.start if window else 0.0
             for call in calls:
                 if (root := recording.roots.get(call)) is not None and root is not call:
@@ -234,7 +243,9 @@ class Suite:
                 )
                 # The tests in which it takes effect are the best.
                 if PARTS.index(part) < PARTS.index(site.part):
-                    site.part, site.call, site.tests = part, call, {}
+                    site.part = part
+                    site.call = call
+                    site.tests = {}
                 if part == site.part:
                     site.tests.setdefault(test, (bool(root and root.has_error), *rank))
         for site in sites.values():

@@ -80,7 +80,8 @@ def verdict_step(learning: Learning, outcome: TrialOutcome, claim: str = "") -> 
     """Return the step that fails if an outcome has a violation. `claim` says what it means if it has none."""
 
     def conclude(context: StepContext) -> str:
-        suite, violations = learning.suite, outcome.proven
+        suite = learning.suite
+        violations = outcome.proven
         sentence = claim or suite.claim(has_exceptions=bool(outcome.findings))
         sentence = " ".join([sentence, *learning.remarks([*suite.unrecorded(), *outcome.unjudged])])
         context.trial.summary = context.trial.summary or Summary(
@@ -104,10 +105,15 @@ class _CommandTrial:
         outcome: TrialOutcome,
         known: EarlierFailures | None,
     ) -> None:
-        self._learning, self._context, self._plan = learning, context, plan
+        self._learning = learning
+        self._context = context
+        self._plan = plan
         self._selection, self._baseline, self._schedule = choice
-        self._outcome, self._judges, self._known = outcome, known is not None, known or EarlierFailures()
-        self._recorder, self._interception = learning.recorder, learning.launcher.lab.interception
+        self._outcome = outcome
+        self._judges = known is not None
+        self._known = known or EarlierFailures()
+        self._recorder = learning.recorder
+        self._interception = learning.launcher.lab.interception
         self._faults = replace(trial_steps.make_fault_context(context, plan), interception=self._interception)
         self._exits = trial_steps.make_exit_watch(context, self._faults)
         self._late_write_timeout = LATE_WRITE_TIMEOUT if plan.settle is None else plan.settle
@@ -140,7 +146,8 @@ class _CommandTrial:
             self._record()
 
     def _try(self, turn: Sequence[FaultSpec]) -> None:
-        outcome, selection = self._outcome, self._selection
+        outcome = self._outcome
+        selection = self._selection
         with self._learning.runner.prepared(selection) as execution:
             if (failed := execution.failed_set_up) is not None:
                 outcome.needs_new_nodes = True
@@ -173,7 +180,8 @@ class _CommandTrial:
         return tuple(kill.termination for kill in kills if kill.termination)
 
     def _judge(self, turn: Sequence[FaultSpec]) -> None:
-        outcome, stopped = self._outcome, {node for spec in turn for node in victims(spec)}
+        outcome = self._outcome
+        stopped = {node for spec in turn for node in victims(spec)}
         on_nodes = [spec for spec in turn if not issubclass(fault_class(spec), RequestFault)]
         silenced = stopped.union(*(group for spec in on_nodes for group in spec.groups))
         trial = replace(outcome.recording, silenced=tuple(sorted(silenced)), terminations=self._terminations)
@@ -240,7 +248,8 @@ class _CommandTrial:
         finally:
             self._outcome.recording = self._recorder.result(execution.result())
         if not run.passed:
-            self._outcome.is_masked, self._outcome.output = False, run.output
+            self._outcome.is_masked = False
+            self._outcome.output = run.output
         return run
 
     def _note_fault(self, record: ScheduledFault) -> None:
@@ -262,7 +271,8 @@ class _CommandTrial:
             return any(call.protocol is Protocol.SMTP for call in self._outcome.usual) and bool(
                 self._baseline.lag
             )
-        hits, roots = [call for call in recording.calls if call.hit], recording.roots
+        hits = [call for call in recording.calls if call.hit]
+        roots = recording.roots
         is_abandoned = any(
             call not in roots or (roots[call].abandoned and roots[call] is not call) for call in hits
         )
@@ -285,7 +295,8 @@ class _CommandTrial:
 
     def _wait_for_writes(self, run: CommandRun, seconds: float) -> list[Finding]:
         """Wait until every effect that is due has come, and return the findings about those that have not."""
-        began, interval = time.monotonic(), _POLL_INTERVAL
+        began = time.monotonic()
+        interval = _POLL_INTERVAL
         strict = self._learning.setting.strict
         while lost := strictly(FaultCheck(self._baseline, self._recorder.result(run)).lost(), strict):
             timeout = seconds if self._is_new(lost) else min(seconds, SHORT_WAIT)
@@ -300,7 +311,8 @@ class _CommandTrial:
     def _recover(self) -> None:
         """Run the test until it passes. Raises Unrecovered, unless what a failed run has left may be what fails it."""
         self._exits.settle(self._recovery_timeout)
-        runner, began = self._learning.runner, time.monotonic()
+        runner = self._learning.runner
+        began = time.monotonic()
         timeout = min(self._recovery_timeout, _KNOWN_OUTAGE if self._known.has_outage else math.inf)
         for attempt in range(1, 1000):
             self._require_running()
@@ -367,14 +379,17 @@ class _CommandTrial:
     # -- the record
 
     def _record(self) -> None:
-        record, history, outcome = self._context.trial, self._context.history, self._outcome
+        record = self._context.trial
+        history = self._context.history
+        outcome = self._outcome
         if all(finding.needs_replay and finding.key not in self._known.keys for finding in outcome.proven):
             outcome.wants_replay = [finding.key for finding in outcome.proven]
             outcome.findings = [
                 replace(finding, doubt=finding.doubt or UNREPEATED) for finding in outcome.findings
             ]
         record.faults = [fault.to_dict(history.began) for fault in self._records if fault.proof]
-        record.unaffected_volumes, record.exits = self._faults.unaffected_volumes, self._exits.summary()
+        record.unaffected_volumes = self._faults.unaffected_volumes
+        record.exits = self._exits.summary()
         self._faults.close_agents()
 
 

@@ -39,8 +39,11 @@ class CommandTrials:
     def __init__(
         self, learning: Learning, plan: Plan, options: RunOptions, meanwhile: Callable[[], bool] | None = None
     ) -> None:
-        self.lab, self.learning = learning.launcher.lab, learning
-        self._plan, self._options, self._meanwhile = plan, options, meanwhile
+        self.lab = learning.launcher.lab
+        self.learning = learning
+        self._plan = plan
+        self._options = options
+        self._meanwhile = meanwhile
         self._known = EarlierFailures(catches_up=meanwhile is None)
         self._deadlines: dict[Key, float] = {}
         """For each lost row that is waited for, until when on the monotonic clock."""
@@ -102,7 +105,9 @@ class CommandTrials:
 
     def _stays_lost(self, choice: TrialSetup, attempt: Attempt) -> bool:
         """Wait for an overdue row during its replays and other trials. New nodes would end that wait early."""
-        outcome, recorder, nodes = attempt.outcome, self.learning.recorder, self.lab.run_id
+        outcome = attempt.outcome
+        recorder = self.learning.recorder
+        nodes = self.lab.run_id
         if not outcome.findings or self._meanwhile is None:
             return False
         timeout = LATE_WRITE_TIMEOUT if self._plan.settle is None else self._plan.settle
@@ -132,11 +137,13 @@ class CommandTrials:
 
     def run(self, choice: TrialSetup, aim: Aim, *, judges: bool = True) -> Attempt:
         """Run one trial. Unless it `judges`, it only records."""
-        lab, learning = self.lab, self.learning
+        lab = self.lab
+        learning = self.learning
         learning.prepare(choice.selection)
         learning.intercept()
         outcome = TrialOutcome(replace(aim, tests=(choice.selection.test,)))
-        plan, is_shown = replace(self._plan, faults=choice.schedule), self._meanwhile is None and judges
+        plan = replace(self._plan, faults=choice.schedule)
+        is_shown = self._meanwhile is None and judges
 
         def attempt_with(result: RunResult) -> Attempt:
             return Attempt(choice.schedule, plan, result, lab.judgements, outcome.recording.calls, outcome)

@@ -25,7 +25,8 @@ def groups(judgements: Iterable[Record]) -> list[dict[str, Any]]:
 
 
 def _window(noun: str, ops: Sequence[Record]) -> str:
-    first, last = ops[0]["start"], ops[-1]["start"]
+    first = ops[0]["start"]
+    last = ops[-1]["start"]
     if len(ops) == 1:
         return f"1 {noun}, sent at {first:.2f} s"
     return f"{len(ops):,} {noun}s, sent between {first:.2f} and {last:.2f} s"

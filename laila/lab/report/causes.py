@@ -64,7 +64,8 @@ def grouped(judgements: Iterable[Record]) -> list[list[Record]]:
 
 def headline(group: Sequence[Record]) -> str:
     """Summarize a cause in one line: its kind, the time and node of its first invalid operation, and its count."""
-    why, count = group[0]["why"], sum(judgement["violations"] for judgement in group)
+    why = group[0]["why"]
+    count = sum(judgement["violations"] for judgement in group)
     text = str(why.get("title", why["kind"]))
     if _offender(why)["key"] != EVENTUALLY:  # whose title has times of its own
         text += f" at {_times(why)[2]:.2f} s"
@@ -95,19 +96,24 @@ def find(
     files = {file.stem: file for file in logs.glob("*.log")}
     causes = []
     for group in grouped(judgements):
-        first, why = group[0], group[0]["why"]
-        (node, answered), at = _answering_node(why), _times(why)[2]
+        first = group[0]
+        why = group[0]["why"]
+        node, answered = _answering_node(why)
+        at = _times(why)[2]
         # A campaign's nodes have logged the errors of many earlier trials.
         since = 0.0 if is_method(_offender(why)["op"]) else -math.inf
         title, lines = _log(files.get(node), started, since, at) if node else ("", [])
-        fault, fault_logs = _faults(faults, *_times(why)), []
+        fault = _faults(faults, *_times(why))
+        fault_logs = []
         begun = [record for record in faults if record["from"] <= at]
         if begun and _offender(why)["key"] in RULE_KINDS:
             # A rule notices late, and the node that took the operation is seldom the one that has lost it.
             fault = "; ".join(
                 f"{_describe_fault(record)}: {record['proof']}" for record in begun[-MAX_RECENT_FAULTS:]
             )
-            fault_logs, title, lines = logs_after(begun, started, logs), "", []
+            fault_logs = logs_after(begun, started, logs)
+            title = ""
+            lines = []
         causes.append(
             {
                 "headline": headline(group),
@@ -190,7 +196,8 @@ def _answering_node(why: Record) -> tuple[str, str]:
     """
     offender = _offender(why)
     if _has_node(offender):
-        node, client = offender["node"], offender["client"]
+        node = offender["node"]
+        client = offender["client"]
         # An assertion inside a service has no client but the service itself.
         return node, node if client == node else f"{node} answered client {client}"
     for row in why["rows"] if offender["key"] else ():

@@ -52,7 +52,9 @@ _LIFE = ("up", *_ENDINGS)
 
 def page_data(run: SavedRun) -> dict[str, Any]:
     """All data that the page draws. Times are seconds since the run began."""
-    result, events, environment = run.result, run.history.events, run.environment
+    result = run.result
+    events = run.history.events
+    environment = run.environment
     end = max([result.seconds, *(event["t"] for event in events)])
     injected = faults(result.faults, events, end)
     ops = operations(run.history)
@@ -108,7 +110,8 @@ def finding(result: RunResult, judgements: Sequence[Mapping[str, Any]]) -> dict[
     bad = result.bad_steps
     explained = [step for step in bad if result.causes_explain(step)]
     problems = [result.steps.index(step) for step in bad if step not in explained]
-    sentence, first = result.sentence, None
+    sentence = result.sentence
+    first = None
     if bad and bad[0] in explained:
         sentence = result.summary.finding or judgements[0]["headline"]
     elif bad:
@@ -177,7 +180,9 @@ def faults(
     faults = list(recorded)
     open_ones: dict[tuple[str, str], dict[str, Any]] = {}
     for event in events:
-        node, spec, at = str(event.get("node", "")), str(event["text"]), event["t"]
+        node = str(event.get("node", ""))
+        spec = str(event["text"])
+        at = event["t"]
         if event["what"] == "fault" and not any(_same(fault, node, at) for fault in faults):
             times = {"from": at, "injected": at, "to": end, "healed": end}
             proofs = {"proof": "", "proof_of_healing": ""}
@@ -211,7 +216,8 @@ def causes_of(run: SavedRun) -> list[dict[str, Any]]:
 
 
 def _cause_data(cause: Mapping[str, Any]) -> dict[str, Any]:
-    why, rows = cause["why"], []
+    why = cause["why"]
+    rows = []
     for row in why["rows"]:
         same = {name: row[name] for name in ("client", "node", "outcome", "offender")}
         rows.append({**same, "from": row["start"], "to": row["end"], "text": describe_operation(row)})
@@ -230,7 +236,9 @@ def _cause_data(cause: Mapping[str, Any]) -> dict[str, Any]:
 
 def describe_operation(row: Mapping[str, Any]) -> str:
     """An operation in a few words: `node1/0 writes 17`, `node2/0 reads nothing`."""
-    op, value, result = row["op"], row.get("value"), row.get("result")
+    op = row["op"]
+    value = row.get("value")
+    result = row.get("result")
     if row.get("key") in RULE_KINDS:
         parts = [row["client"], "checks", f"{op} ({row['key']})"]
     elif is_method(op):
@@ -239,7 +247,8 @@ def describe_operation(row: Mapping[str, Any]) -> str:
         verb = VERBS.get(op, f"{op}es" if op.endswith(("s", "sh", "ch", "x")) else f"{op}s")
         parts = [row["client"], verb, *([format_value(value)] if value is not None else [])]
     if steps := describe_compound(op, value, result):
-        parts, result = [row["client"], steps], None
+        parts = [row["client"], steps]
+        result = None
     if row["outcome"] == FAIL:
         parts.append("(refused)")
     elif row["outcome"] == UNKNOWN:
@@ -258,7 +267,8 @@ def tiles(result: RunResult) -> list[dict[str, Any]]:
     figures: list[dict[str, Any]] = []
     if judged := result.judgements:
         counts = Counter(judgement["verdict"] for judgement in judged)
-        number, text = f"{counts[OK]} / {len(judged)}", "histories ok"
+        number = f"{counts[OK]} / {len(judged)}"
+        text = "histories ok"
         if counts["illegal"]:
             text = f"histories ok, {counts['illegal']} illegal"
         elif counts[UNKNOWN]:

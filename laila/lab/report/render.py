@@ -36,7 +36,8 @@ def publish(run: SavedRun) -> None:
 
 def render(run: SavedRun) -> str:
     """Return the page as a string."""
-    result, data = run.result, page_data(run)
+    result = run.result
+    data = page_data(run)
     page = _page()
     fills = {
         "TITLE": html.escape(f"{result.verdict.value}: laila lab, {result.topology}"),
@@ -143,7 +144,8 @@ def _cases(result: RunResult) -> Iterator[xml.Element]:
     for step in result.steps:
         yield _case(f"{prefix}.steps", step.title, step.state, step.detail, step.evidence, step.seconds)
     for judgement in result.judgements:
-        why, judged = judgement.get("why"), f"{judgement['operations']} operations judged"
+        why = judgement.get("why")
+        judged = f"{judgement['operations']} operations judged"
         text = (
             f"{why.get('title', why['kind'])}: {why['text']}"
             if why

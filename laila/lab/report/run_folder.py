@@ -26,10 +26,13 @@ from laila.lab.report.result import RunResult, StepResult
 from laila.system.files.paths import local_path
 from laila.system.tables import build
 
-HISTORY, RESULT, ENVIRONMENT = "history.jsonl", "result.json", "environment.json"
+HISTORY = "history.jsonl"
+RESULT = "result.json"
+ENVIRONMENT = "environment.json"
 RECORDINGS = "recordings"
 """The folder in which the finder saves the runs of a test command."""
-REPORT, JUNIT = "report.html", "junit.xml"
+REPORT = "report.html"
+JUNIT = "junit.xml"
 _HIDDEN = "(hidden)"
 _OPERATION = '{"what":"invoke"'
 

@@ -26,7 +26,8 @@ class FaultCheck:
     """The comparison of one trial with its baseline."""
 
     def __init__(self, baseline: Baseline, trial: Recording) -> None:
-        self._baseline, self._trial = baseline, trial
+        self._baseline = baseline
+        self._trial = trial
         self._effects = baseline.effects_of(trial)
         self._hit_transactions = [
             other for call in trial.calls if call.hit for other in trial.transactions[call]
@@ -74,7 +75,8 @@ class FaultCheck:
         return Key(symptom, requests, str(usual.target), usual.target.node)
 
     def _success(self, usual: Effect) -> str:
-        baseline, trial = self._baseline, self._trial
+        baseline = self._baseline
+        trial = self._trial
         if (cause := baseline.cause(usual)) is None:
             return f"{baseline.subject} {'passed' if trial.run.passed else 'failed'}"
         alike = [
@@ -88,7 +90,8 @@ class FaultCheck:
 
     def lost(self) -> list[Finding]:
         """Return the effects that are due, and have not come. The proven ones are first."""
-        accepted, findings = self._accepted(), []
+        accepted = self._accepted()
+        findings = []
         for target, usual in self._baseline.usual.items():
             actual = self._effects.get(target, ())
             if not self._is_recorded(target) or not all(effect.is_certain for effect in actual):
@@ -105,7 +108,8 @@ class FaultCheck:
 
     def _accepted(self) -> Counter[Kind]:
         """Count the successful requests. An error may hide in a reply, so the last write of a failed run is none."""
-        baseline, calls = self._baseline, self._trial.own
+        baseline = self._baseline
+        calls = self._trial.own
         last = None if self._trial.run.passed or not calls or not calls[-1].write else calls[-1]
         return Counter(baseline.kind(call) for call in calls if call is not last and baseline.is_usual(call))
 
@@ -124,7 +128,8 @@ class FaultCheck:
         return max(usual, key=lambda effect: (self._shape(effect) in lacking, self._was_hit(effect)))
 
     def _loss(self, usual: Effect, count: int, due: int) -> Finding:
-        target, facts = usual.target, self._facts(Symptom.LOST, usual)
+        target = usual.target
+        facts = self._facts(Symptom.LOST, usual)
         self._is_stale_by_design |= may_expire(facts)
         is_recognizable = (
             target.operation is Operation.INSERT and facts.role.is_linked and facts.role.is_awaited
@@ -173,7 +178,8 @@ class FaultCheck:
                 continue
             surplus = Counter(map(self._shape, self._effects[target])) - Counter(map(self._shape, usual))
             original = max(usual, key=lambda effect: (self._shape(effect) in surplus, self._was_hit(effect)))
-            role, actual = self._baseline.role(original), self._attributable(original)
+            role = self._baseline.role(original)
+            actual = self._attributable(original)
             is_traceable = self._baseline.cause(original) and (role.is_linked or role.is_awaited)
             if is_traceable or self._was_hit(original):
                 compare = self._repeated_updates if target.operation is Operation.UPDATE else self._surplus
@@ -197,7 +203,8 @@ class FaultCheck:
         return math.ceil(max(counts) * max([1.0, *ratios]))
 
     def _surplus(self, usual: Effect, actual: Sequence[Effect]) -> Iterator[Finding]:
-        target, runs = usual.target, self._baseline.effects
+        target = usual.target
+        runs = self._baseline.effects
         allowed = self._allowed(usual, [len(effects[target]) for effects in runs])
         if target.operation is Operation.INSERT:  # replacing rows may be repeated
             deletion = target._replace(operation=Operation.DELETE)
@@ -216,7 +223,8 @@ class FaultCheck:
         """An update is repeated if a column has changed more often than usual, and has got further by that."""
         target = usual.target
         runs = [effects[target] for effects in self._baseline.effects]
-        usual_counts, usual_states = list(map(_changed_columns, runs)), list(map(state_after, runs))
+        usual_counts = list(map(_changed_columns, runs))
+        usual_states = list(map(state_after, runs))
         state = state_after(actual)
         for column, count in sorted(_changed_columns(actual).items()):
             if not 0 < self._allowed(usual, [counts[column] for counts in usual_counts]) < count:
@@ -248,7 +256,8 @@ class FaultCheck:
 
     def _wrong_result(self, suspicions: Sequence[Finding]) -> Finding | None:
         """Return why the test has failed in spite of its usual replies. Its failure decides a suspicion."""
-        baseline, trial = self._baseline, self._trial
+        baseline = self._baseline
+        trial = self._trial
         hit = next((call for call in trial.calls if call.hit), None)
         if not trial.run.code or not self._got_usual_replies() or self._is_stale_by_design:
             return None
@@ -272,7 +281,8 @@ class FaultCheck:
 
     def _got_usual_replies(self) -> bool:
         """A reply may have come too late. The relay sees that only if it has delayed the request."""
-        baseline, trial = self._baseline, self._trial
+        baseline = self._baseline
+        trial = self._trial
         if not trial.own or any(call.target in trial.silenced for call in baseline.last.own):
             return False
         return all(
@@ -286,7 +296,8 @@ class FaultCheck:
 
     def _has_given_up(self) -> bool:
         """Whether the test may only have been too impatient for work that the fault has delayed."""
-        baseline, last = self._baseline, self._trial.own[-1]
+        baseline = self._baseline
+        last = self._trial.own[-1]
         polls = sum(baseline.kind(call) == baseline.kind(last) for call in self._trial.own)
         if polls > max(counts[baseline.kind(last)] for counts in baseline.own_counts) + _EXTRA_POLLS:
             return True
@@ -304,10 +315,12 @@ class FaultCheck:
         request = trial.roots.get(held) if held else None
         for stop in trial.terminations:
             if stop.was_ignored:
-                symptom, what = Symptom.IGNORED_SIGTERM, "ignores SIGTERM"
+                symptom = Symptom.IGNORED_SIGTERM
+                what = "ignores SIGTERM"
                 evidence = "it did not exit, and was killed when its grace period ended"
             elif request and not self._baseline.is_usual(request):
-                symptom, what = Symptom.CUT_BY_SIGTERM, "cuts a request short when it gets SIGTERM"
+                symptom = Symptom.CUT_BY_SIGTERM
+                what = "cuts a request short when it gets SIGTERM"
                 evidence = f"{self._baseline.name(request)} was answered with {request.status or 'nothing'}"
             else:
                 continue

@@ -28,11 +28,13 @@ from laila.system.display.formatting import quantity
 
 _DELIBERATE = (Outcome.CONFLICT, Outcome.THROTTLED, Outcome.PRECONDITION_FAILED)
 """The ways in which a service tells a client that it has come at the same time as another."""
-_RUNS, _RUNS_AGAINST_CHANCE = 2, 6
+_RUNS = 2
+_RUNS_AGAINST_CHANCE = 6
 """How many equal runs show what varies. A column or a field may be random with few values, and so needs more."""
 _IN_REPLIES = Symptom.ERROR, Symptom.STATUSES
 _MAX_RUNS_WITH_GAPS = 3
-_MAX_CONSEQUENCES, _MAX_COLUMNS = 3, 6
+_MAX_CONSEQUENCES = 3
+_MAX_COLUMNS = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +69,8 @@ class RaceCheck:
     """The comparison of one trial with the runs of its requests alone and sequentially."""
 
     def __init__(self, references: Sequence[Recording], trial: Recording, setting: Setting) -> None:
-        self._setting, self._trial = setting, Handling(trial, setting)
+        self._setting = setting
+        self._trial = Handling(trial, setting)
         self._runs: dict[Order, list[Handling]] = defaultdict(list)
         for handling in (Handling(recording, setting) for recording in references):
             self._runs[handling.order].append(handling)
@@ -224,7 +227,8 @@ class RaceCheck:
         trial = self._trial
         if any(trial.statuses == run.statuses for run in self._sequential):
             return
-        failed, fewest = self._failed(trial), min(map(self._failed, self._sequential), key=len)
+        failed = self._failed(trial)
+        fewest = min(map(self._failed, self._sequential), key=len)
         known = Counter[tuple[int, str]]()
         for run in self._sequential:
             known |= Counter(run.statuses)
@@ -273,7 +277,8 @@ class RaceCheck:
 
     def _in_effects(self, reference: Handling) -> Iterator[_Difference]:
         """Yield at most one difference for each table and each kind of call, in the order of their effects."""
-        trial, differing = self._trial, self._differing(reference)
+        trial = self._trial
+        differing = self._differing(reference)
         for place in dict.fromkeys(effect.target[:2] for effect in (*reference.effects, *trial.effects)):
             measures = differing[place]
             if measures and measures[0].aspect is Aspect.ROWS:
@@ -295,7 +300,8 @@ class RaceCheck:
         return differing
 
     def _differs(self, measure: Measure, reference: Handling) -> bool:
-        actual, expected = self._trial.state.get(measure), reference.state.get(measure)
+        actual = self._trial.state.get(measure)
+        expected = reference.state.get(measure)
         if actual == expected or not self._is_measurable(measure):
             return False
         if measure.aspect is Aspect.CALLS:
@@ -326,10 +332,13 @@ class RaceCheck:
         return any(count > 1 for count in seen.values())
 
     def _in_count(self, measure: Measure, reference: Handling) -> _Difference:
-        trial, table = self._trial, measure.subject
-        actual, expected = trial.state.get(measure, 0), reference.state.get(measure, 0)
+        trial = self._trial
+        table = measure.subject
+        actual = trial.state.get(measure, 0)
+        expected = reference.state.get(measure, 0)
         symptom = Symptom.MORE if actual > expected else Symptom.FEWER
-        clause, is_cause = wording.difference(measure, actual, expected), False
+        clause = wording.difference(measure, actual, expected)
+        is_cause = False
         if expected < min(0, actual) and trial.has_revived(table):
             clause = f"one request deletes a row of {table}, and the other inserts it again"
         elif actual == 2 * expected > 0 and trial.have_both_missed(table):
@@ -340,7 +349,8 @@ class RaceCheck:
         return self._doubted(difference, self._facts(symptom, measure, reference))
 
     def _in_column(self, measure: Measure, reference: Handling) -> _Difference:
-        trial, table = self._trial, measure.subject
+        trial = self._trial
+        table = measure.subject
         clause = wording.difference(measure, trial.state.get(measure), reference.state.get(measure))
         step = measure.of_column(Aspect.STEP)
         actual, expected = (run.state.get(step, Increment()).size for run in (trial, reference))
@@ -417,7 +427,8 @@ class RaceCheck:
 
     def _is_referenced(self, measure: Measure) -> bool:
         """Whether the requests have written a value that is new in every run, such as an id, here and elsewhere."""
-        here, elsewhere = set[Value](), set[Value]()
+        here = set[Value]()
+        elsewhere = set[Value]()
         for other, values in self._trial.state.items():
             if other.aspect is Aspect.VALUES and not self._is_measurable(other):
                 (here if other.subject == measure.subject else elsewhere).update(values)
@@ -471,7 +482,8 @@ class RaceCheck:
                 return
             if Outcome.THROTTLED in (call.outcome, usual.outcome):
                 return  # the trials themselves use up a budget
-            actual, expected = _parts(call), _parts(usual)
+            actual = _parts(call)
+            expected = _parts(usual)
             # A reply without content may only have been cut off.
             for part in {**actual, **expected} if len(actual) > 1 and len(expected) > 1 else [_STATUS]:
                 if actual.get(part) != expected.get(part) and self._is_stable(
@@ -499,10 +511,12 @@ class RaceCheck:
     # -- idempotency keys
 
     def _ignored_key(self) -> Iterator[Finding]:
-        trial, alone = self._trial, self._runs[0,]
+        trial = self._trial
+        alone = self._runs[0,]
         if trial.order != (0, 0) or trial.requests[0].write is not Write.KEYED or not alone:
             return
-        once, siblings = alone[-1], [self._role(alone[-1], effect) for effect in alone[-1].effects]
+        once = alone[-1]
+        siblings = [self._role(alone[-1], effect) for effect in alone[-1].effects]
         findings = []
         for measure, usual in once.state.items():
             actual = trial.state.get(measure)

@@ -35,7 +35,8 @@ CACHED: tracing.CacheEntries = {}
 """The cache that the two workers share; see `adapters.shared_caches`."""
 _MYSQL_DRIVERS = {"pymysql.connections", "MySQLdb.connections", "aiomysql.connection"}
 _LEAVES_SHADOW = "one of its statements would reach beyond the temporary database"
-_JOIN_TIMEOUT, _JOIN_INTERVAL = 5.0, 0.05
+_JOIN_TIMEOUT = 5.0
+_JOIN_INTERVAL = 0.05
 _STUCK = 120
 """Seconds without a command after which the kernel ends a fork, even one whose interpreter is blocked."""
 _copy: _Copy | None = None
@@ -55,13 +56,16 @@ class Worker(tracing.Trace):
 
     def __init__(self) -> None:
         super().__init__()
-        self.cleanup, self.status = ExitStack(), 0
+        self.cleanup = ExitStack()
+        self.status = 0
         self.on_success: list[Callable[[], object]] = []
         self.threads: list[Thread] = []
         self.has_met_cache_lock = False
         self._requests: SimpleQueue[tracing.Request] = SimpleQueue()
-        self._has_stopped, self._may_go_on = Event(), Event()
-        self._state, self._pauses = "done", False
+        self._has_stopped = Event()
+        self._may_go_on = Event()
+        self._state = "done"
+        self._pauses = False
         self._pauses_at_reads = False
         self._patience = _JOIN_TIMEOUT
         self._holding = Lock()  # a thread of the request may be held while the request itself goes on
@@ -120,8 +124,11 @@ class Worker(tracing.Trace):
             cursor.row_factory = _RowCounter(statement, cursor)
 
     def send(self, request: tracing.Request, pauses: bool) -> None:
-        self.statements, self.status, self._response = [], 0, {"start": tracing.now()}
-        self.on_success, self.threads = [], []
+        self.statements = []
+        self.status = 0
+        self._response = {"start": tracing.now()}
+        self.on_success = []
+        self.threads = []
         self.has_met_cache_lock = False
         self.resume(pauses)
         self._requests.put(request)
@@ -132,7 +139,8 @@ class Worker(tracing.Trace):
 
     def resume(self, pauses: bool) -> None:
         self._pauses_at_reads = False
-        self._state, self._pauses = "running", pauses
+        self._state = "running"
+        self._pauses = pauses
         self._has_stopped.clear()
         self._may_go_on.set()
 
@@ -185,7 +193,8 @@ class Worker(tracing.Trace):
             self.status = 500
             self.note_exception(error)
         with self._holding:
-            self._response["end"], self._pauses = tracing.now(), False
+            self._response["end"] = tracing.now()
+            self._pauses = False
             self._stop("done")
 
     def _join_threads(self) -> None:
@@ -219,7 +228,10 @@ class _Copy:
     """The commands of the lab; see `races.in_process.agents.ProcessCopy`."""
 
     def __init__(self, database: tracing.Database, requests: Mapping[int, tracing.Request]) -> None:
-        self.database, self.shadow, self.name_query, self.forbidden = database, "", "", ""
+        self.database = database
+        self.shadow = ""
+        self.name_query = ""
+        self.forbidden = ""
         self._requests = requests
         self._workers: list[Worker] = []
 
@@ -228,7 +240,9 @@ class _Copy:
         processes.spawn(functools.partial(keeper.serve, self.database, shadow, directory))
 
     def enter(self, shadow: str, directory: str, name_query: str, forbidden: str) -> list[str]:
-        self.shadow, self.name_query, self.forbidden = shadow, name_query, forbidden
+        self.shadow = shadow
+        self.name_query = name_query
+        self.forbidden = forbidden
         signal.alarm(_STUCK)
         gaps = guard.install(directory, self.database.server)
         self._workers = [Worker(), Worker()]
@@ -355,7 +369,8 @@ def _query_mysql(query: Callable[..., Any], connection: Any, sql: Any, *args: An
 
 
 def _start_with_trace(start: Callable[[Thread], None], thread: Any) -> None:
-    trace = thread.laila_lab_trace = tracing.current()
+    trace = tracing.current()
+    thread.laila_lab_trace = trace
     if isinstance(trace, Worker) and not isinstance(thread, Timer) and sources.is_called_by_project():
         trace.threads.append(thread)
     start(thread)

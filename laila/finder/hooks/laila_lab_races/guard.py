@@ -85,7 +85,8 @@ def install(directory: str, server: str) -> list[str]:
         with permitting():
             return original(host, port, *args, **kwargs)
 
-    tempfile.tempdir = os.environ["TMPDIR"] = directory
+    tempfile.tempdir = directory
+    os.environ["TMPDIR"] = directory
     tracing.wrap(socket, "getaddrinfo", resolve)
     _gate, gaps = kernel.confine(directory)
     sys.addaudithook(_Auditor(directory))

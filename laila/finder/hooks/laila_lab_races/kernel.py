@@ -53,15 +53,31 @@ _OPEN_FLAGS_OFFSETS = {"open": 24, "openat": 32}
 WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _PATH_MAX = 4096
 _SET_PARENT_DEATH_SIGNAL = 1
-_SET_NO_NEW_PRIVS, _MAP_FIXED = 38, 0x10
-_CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
-_QUERY_VERSION = _PATH_BENEATH = 1
-_EXECUTE, _WRITE_FILE, _CREATE_AND_REMOVE, _REFER, _TRUNCATE = 1, 2, 0x1FF0, 1 << 13, 1 << 14
-_SET_MODE_FILTER, _NEW_LISTENER, _CONTINUE = 1, 8, 1
-_LOAD, _JUMP_IF_EQUAL, _JUMP_IF_ANY_BIT, _RETURN = 0x20, 0x15, 0x45, 0x06
-_ALLOW, _NOTIFY = 0x7FFF0000, 0x7FC00000
-_RECEIVE, _SEND = 0xC0502100, 0xC0182101
-_NUMBER_OFFSET, _SIXTH_ARGUMENT_OFFSET = 0, 56
+_SET_NO_NEW_PRIVS = 38
+_MAP_FIXED = 0x10
+_CREATE_RULESET = 444
+_ADD_RULE = 445
+_RESTRICT_SELF = 446
+_QUERY_VERSION = 1
+_PATH_BENEATH = 1
+_EXECUTE = 1
+_WRITE_FILE = 2
+_CREATE_AND_REMOVE = 0x1FF0
+_REFER = 1 << 13
+_TRUNCATE = 1 << 14
+_SET_MODE_FILTER = 1
+_NEW_LISTENER = 8
+_CONTINUE = 1
+_LOAD = 0x20
+_JUMP_IF_EQUAL = 0x15
+_JUMP_IF_ANY_BIT = 0x45
+_RETURN = 0x06
+_ALLOW = 0x7FFF0000
+_NOTIFY = 0x7FC00000
+_RECEIVE = 0xC0502100
+_SEND = 0xC0182101
+_NUMBER_OFFSET = 0
+_SIXTH_ARGUMENT_OFFSET = 56
 _NOTIFICATION = struct.Struct("QIIiIQ6Q")
 _MAX_COPIED_MAPPING = 64 << 20
 _ADDRESS_SIZE = 128
@@ -286,7 +302,8 @@ def _supervise(listener: int, memory: int, calls: _SystemCalls, gate: Gate) -> N
 
 
 def _address(raw: bytes) -> Any:
-    family, port = int.from_bytes(raw[:2], sys.byteorder), int.from_bytes(raw[2:4], "big")
+    family = int.from_bytes(raw[:2], sys.byteorder)
+    port = int.from_bytes(raw[2:4], "big")
     if family == socket.AF_INET:
         return socket.inet_ntop(family, raw[4:8]), port
     if family == socket.AF_INET6:

@@ -30,8 +30,10 @@ class Observation(tracing.Trace):
 
     def __init__(self) -> None:
         super().__init__()
-        self.status, self.route = 500, ""
-        self._test, self._obstacle = RUNNER.test, ""
+        self.status = 500
+        self.route = ""
+        self._test = RUNNER.test
+        self._obstacle = ""
         self._database: tracing.Database | None = None
         self._link: link.Link | None = None
         self._is_finished = False
@@ -62,7 +64,8 @@ class Observation(tracing.Trace):
 
     def finish(self, request: tracing.Request) -> None:
         statements = self.statements.copy()  # a thread that the request has started may still send more
-        self._is_finished, self.route = True, self.route or request.route()
+        self._is_finished = True
+        self.route = self.route or request.route()
         if self._link is None or self._database is None:
             self._report_read(request, statements)
             return
@@ -107,7 +110,8 @@ def is_nested() -> bool:
 @contextmanager
 def observing(describe: Callable[[], tracing.Request]) -> Iterator[Observation]:
     """Observe the request that the application handles in this block."""
-    observation, request = Observation(), None
+    observation = Observation()
+    request = None
     with link.reporting_errors("copy a request"):
         request = describe()
         request.restore = caches.save()

@@ -27,10 +27,12 @@ class _Runner:
 
     def __init__(self) -> None:
         self.test = ""
-        self._has_copies = self._has_new_copies = False
+        self._has_copies = False
+        self._has_new_copies = False
 
     def note_copy(self) -> None:
-        self._has_copies = self._has_new_copies = True
+        self._has_copies = True
+        self._has_new_copies = True
 
     def begin(self, test: str) -> None:
         self.test = test
@@ -48,7 +50,8 @@ RUNNER = _Runner()
 
 
 def hook_into_unittest() -> None:
-    start_test, run_suite = unittest.TestResult.startTest, unittest.TextTestRunner.run
+    start_test = unittest.TestResult.startTest
+    run_suite = unittest.TextTestRunner.run
 
     @functools.wraps(start_test)
     def start(result: Any, test: Any) -> None:

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from types import CodeType, FrameType
 
 _ROOT = os.environ.get("LAILA_LAB_RACES_ROOT") or str(Path.cwd())
-_AGENT, _STANDARD_LIBRARY = str(Path(__file__).parent), str(Path(os.__file__).parent)
+_AGENT = str(Path(__file__).parent)
+_STANDARD_LIBRARY = str(Path(os.__file__).parent)
 _INSTALLED = re.compile(r".*/(?:site|dist)-packages/")
 _TEST_FILE = re.compile(r"/(?:conftest|tests|test_\w*|\w*_tests?)\.py$")
 _FRAMEWORKS = re.compile(

@@ -25,7 +25,10 @@ if TYPE_CHECKING:
     CacheEntries = dict[tuple[str, str], bytes | None]
     """Pickled values by the location of their cache and their key. None stands for a miss."""
 
-POSTGRES, MYSQL, SQLITE, SMTP = "PostgreSQL", "MySQL", "SQLite", "SMTP"
+POSTGRES = "PostgreSQL"
+MYSQL = "MySQL"
+SQLITE = "SQLite"
+SMTP = "SMTP"
 PROTOCOLS = {"postgresql": POSTGRES, "mysql": MYSQL, "mariadb": MYSQL, "sqlite": SQLITE}
 """By the names that Django and SQLAlchemy use."""
 MAX_BODY = 1 << 16

@@ -146,7 +146,8 @@ class RacePlan:
     """
 
     def __init__(self, recording: Recording, setting: Setting) -> None:
-        self._recording, self._patterns = recording, setting.patterns
+        self._recording = recording
+        self._patterns = setting.patterns
         self._effects = effects_of(recording, Background(setting.idle), setting.patterns)
         self._web = [call for call in recording.own if call.protocol.is_web and call.name]
         self._caused: dict[Call, list[Call]] = defaultdict(list)
@@ -197,7 +198,8 @@ class RacePlan:
 
     def _may_write(self, request: Request) -> bool:
         """Whatever has changed a row writes. Otherwise its method must say so, and its calls must not disprove it."""
-        call, watched = request.call, self._recording.watched
+        call = request.call
+        watched = self._recording.watched
         if request.changes:
             return True
         if not call.write or not (call.succeeded or call.error_in_body):

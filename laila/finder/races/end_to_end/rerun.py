@@ -57,10 +57,12 @@ class RerunStage:
             (AFTER, BEFORE) if spec.options.get("order") == AFTER else (BEFORE, AFTER)
         )
         """When a copy for another replica is sent in the sequential runs."""
-        self._trials, self._aim = trials, aim
+        self._trials = trials
+        self._aim = aim
         options = {name: value for name, value in spec.options.items() if name not in _OF_SCHEDULE}
         self._choice = trials.learning.choose(((replace(spec, options=options),),), aim)
-        self._spec, self._baseline = self._choice.schedule[0][0], self._choice.baseline
+        self._spec = self._choice.schedule[0][0]
+        self._baseline = self._choice.baseline
         self._unused = list(self._baseline.runs)
 
     @property
@@ -120,7 +122,8 @@ class RerunStage:
         """Return a run without faults. In those, the earlier request of a pair never comes at this point."""
         if not self._unused or schedule.order != (int("of" in self._spec.options),):
             raise Impossible("no run has it alone")
-        recording, nth = self._unused.pop(), int(self._spec.options.get("nth", 1))
+        recording = self._unused.pop()
+        nth = int(self._spec.options.get("nth", 1))
         selected = [index for index, call in enumerate(recording.calls) if points.concerns(self._spec, call)]
         if len(selected) < nth:
             raise Impossible(_OFF_COURSE)

@@ -38,7 +38,9 @@ from laila.lab.remote.protocols.base import REQUEST, as_pattern
 
 BLOCKED_AFTER = 0.3
 """Seconds without a call after which the second request is taken to wait, besides the time that the first took."""
-_SLOW_REPLY, _POLL_INTERVAL, _LONGEST_HOLD = 2.0, 0.005, 2.0
+_SLOW_REPLY = 2.0
+_POLL_INTERVAL = 0.005
+_LONGEST_HOLD = 2.0
 _QUIET = 0.05
 """Seconds without a write after which the work that follows a reply is taken to be done."""
 _UNDO_ATTEMPTS = 4
@@ -65,10 +67,14 @@ class Rewinder:
     def __init__(
         self, recorder: Recorder, recording: Recording, setting: Setting, check_time: Callable[[], None]
     ) -> None:
-        self._recorder, self._interception, self._check_time = recorder, recorder.lab.interception, check_time
-        self.rows, self.setting = recorder.rows, setting
+        self._recorder = recorder
+        self._interception = recorder.lab.interception
+        self._check_time = check_time
+        self.rows = recorder.rows
+        self.setting = setting
         self._history = [(_commit_time(entry, recording), entry) for entry in self.rows.take()]
-        self._position, self._held_for = math.inf, 0.0
+        self._position = math.inf
+        self._held_for = 0.0
         self._undone: Sequence[Entry] = ()
         self._late: dict[tuple[Target, str], None] = {}
         effects = effects_of(recording, recorder.background, setting.patterns)
@@ -193,7 +199,8 @@ class Rewinder:
 
     def _send_until(self, delivery: Delivery, is_reached: Callable[[], bool]) -> _Sent:
         """Send a request, and wait until it has reached its hold."""
-        began, sent = time.monotonic(), self._send(delivery)
+        began = time.monotonic()
+        sent = self._send(delivery)
         while not is_reached():
             if self._has_ended(sent):
                 raise Impossible(Miss.NOTHING_TO_HOLD)
@@ -206,7 +213,8 @@ class Rewinder:
             sent = [self._send(first), self._send(second)]
         else:
             with self._holding(hold) as is_reached:
-                began, sent = time.monotonic(), [self._send_until(first, is_reached)]
+                began = time.monotonic()
+                sent = [self._send_until(first, is_reached)]
                 reached = time.monotonic()
                 sent.append(self._send(second))
                 self._wait_for_second(sent[1], hold, BLOCKED_AFTER + reached - began)
@@ -244,11 +252,13 @@ class Rewinder:
 
     def _wait_for_second(self, second: _Sent, hold: Hold, timeout: float) -> None:
         """Wait until it is answered, waits for a lock, or makes no progress. A longer hold would cause timeouts."""
-        began = progressed = time.monotonic()
+        began = time.monotonic()
+        progressed = began
         seen = 0
         while not (self._has_ended(second) or self.rows.has_waiter()):
             if (now := time.monotonic()) > progressed + timeout:
-                before, seen, progressed = seen, self._rule(hold, "status").seen, now
+                before, seen = seen, self._rule(hold, "status").seen
+                progressed = now
                 if seen == before or now > began + _LONGEST_HOLD:
                     return
             elif not seen:
@@ -334,8 +344,10 @@ class RewindStage:
                 )
 
     def _require_same_effects(self, handling: Handling) -> None:
-        (request,), previous, self._alone = self._requests, self._alone, handling
-        written, late = written_targets(handling.effects), {target for target, _ in self.setting.late}
+        (request,) = self._requests
+        previous, self._alone = self._alone, handling
+        written = written_targets(handling.effects)
+        late = {target for target, _ in self.setting.late}
         if not any(map(is_self_evident, handling.effects)) or not (written or request.call.write):
             if request.is_exclusive and request.call.write:
                 raise Unfaithful("after an undo it has no effect")

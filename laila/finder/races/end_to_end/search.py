@@ -54,7 +54,9 @@ class EndToEndSearch:
         scope: Scope,
         replay_line: ReplayLine,
     ) -> None:
-        self._trials, self._learning, self._ledger = trials, trials.learning, ledger
+        self._trials = trials
+        self._learning = trials.learning
+        self._ledger = ledger
         self._recording = trials.learning.suite.runs[0]
         self._plan = RacePlan(self._recording, self._learning.setting)
         races = [*self._plan.races, *self._plan.probes]
@@ -218,7 +220,9 @@ class EndToEndSearch:
 
     def _rerun(self, race: RecordedRace) -> None:
         self._ledger.limit.check()
-        request, suite, why = race.requests[-1], self._learning.suite, self._slow[race]
+        request = race.requests[-1]
+        suite = self._learning.suite
+        why = self._slow[race]
         entry = self._replicas.as_in_test(request).entry
         point = suite.point_of(entry)
         test = request.test if suite.windows else ""

@@ -28,7 +28,8 @@ from laila.lab.remote.calls import SourceLine
 T = TypeVar("T")
 _TIMEOUT = 60.0
 _MAX_ERROR = 200
-_PREFIX, _MAX_PARENT = "laila-races-", 60
+_PREFIX = "laila-races-"
+_MAX_PARENT = 60
 
 
 class AgentGone(LabError):
@@ -39,8 +40,10 @@ class Link:
     """One conversation with an agent. Methods raise AgentGone, or QueryError with the agent's own error."""
 
     def __init__(self, connection: socket.socket) -> None:
-        self._socket, self._lines = connection, connection.makefile("rb")
-        self._lock, self.is_closed = threading.Lock(), threading.Event()
+        self._socket = connection
+        self._lines = connection.makefile("rb")
+        self._lock = threading.Lock()
+        self.is_closed = threading.Event()
 
     def greeting(self) -> Greeting:
         greeting: Greeting = msgspec.convert(self._receive(_TIMEOUT), Greeting)
@@ -83,7 +86,8 @@ class KeeperLink:
     """A `shadow.Keeper`."""
 
     def __init__(self, link: Link, directory: str) -> None:
-        self.link, self.directory = link, directory
+        self.link = link
+        self.directory = directory
 
     def query(self, database: str, statements: Sequence[str]) -> list[list[Row]]:
         return self.link.query(statements, database=database)

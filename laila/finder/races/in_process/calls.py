@@ -19,7 +19,8 @@ from laila.lab.remote.protocols import mysql, sql, web
 from laila.lab.remote.protocols.base import OpenCall, fingerprint, template
 from laila.lab.remote.recording import fields_of, lengths_of
 
-TEST, APPLICATION, DATABASE, MAIL = NODES = "test", "app", "db", "mail"
+NODES = "test", "app", "db", "mail"
+TEST, APPLICATION, DATABASE, MAIL = NODES
 _SHARED_FIELDS = {field.name for field in dataclasses.fields(OpenCall)} & set(Call.__slots__)
 _PLACEHOLDER = re.compile(r"%(?:\(\w+\))?s")
 _TEMPORARY_FUNCTION = re.compile(
@@ -101,13 +102,17 @@ def _statement_call(statement: Statement, session: sql.SqlSession, epoch: float)
         call = session.call([_describe(statement.text, protocol, statement.writes)], b"")
     if not statement.uncommitted:
         session.end_transaction()
-    call.protocol, call.uncommitted = protocol, statement.uncommitted
+    call.protocol = protocol
+    call.uncommitted = statement.uncommitted
     if statement.sqlstate:
-        call.status, call.outcome = f"ERROR {statement.sqlstate}", sql.outcome_of(statement.sqlstate)
+        call.status = f"ERROR {statement.sqlstate}"
+        call.outcome = sql.outcome_of(statement.sqlstate)
     else:
         rows = statement.rows if call.control is Control.NONE else None
-        call.status, call.outcome = call.verb if rows is None else f"{call.verb} {rows}", Outcome.OK
-        call.rows, call.empty = rows if call.write else None, rows == 0
+        call.status = call.verb if rows is None else f"{call.verb} {rows}"
+        call.outcome = Outcome.OK
+        call.rows = rows if call.write else None
+        call.empty = rows == 0
     return _finished(
         call,
         source=APPLICATION,
@@ -136,7 +141,8 @@ def _describe(text: str, protocol: Protocol, writes: bool) -> sql.Statement:
 
 
 def _describe_command(statement: Statement) -> sql.Statement:
-    verb, collection = statement.text, statement.collection
+    verb = statement.text
+    collection = statement.collection
     name = f"{verb} {collection} {fingerprint(statement.shape)}"
     return sql.Statement(name, verb, collection, (collection,), writes=statement.writes)
 

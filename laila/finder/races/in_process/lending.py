@@ -35,7 +35,9 @@ class Shadows:
     """
 
     def __init__(self, limit: int) -> None:
-        self._limit, self._slots, self._lock = limit, threading.Semaphore(limit), threading.Lock()
+        self._limit = limit
+        self._slots = threading.Semaphore(limit)
+        self._lock = threading.Lock()
         self._open: dict[str, Shadow] = {}
         self._idle: dict[Shadow, _Kind] = {}
         self._starting: dict[str, Future[KeeperLink]] = {}
@@ -100,7 +102,8 @@ class Shadows:
     def _create(self, copy: ProcessCopy, kind: _Kind, schema: Schema) -> Shadow:
         if self._failures[kind] >= _MAX_FAILURES:
             raise NoShadow(_NOT_CREATED)
-        started = self._starting[name := new_name()] = Future()
+        started = Future()
+        self._starting[name := new_name()] = started
         copy.start_keeper(name)
         try:
             shadow = Shadow(started.result(_START_TIMEOUT), kind[0], name)

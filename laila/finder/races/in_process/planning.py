@@ -135,7 +135,8 @@ def _inserting_code(request: TestRequest, table: str) -> tuple[str, ...]:
 
 def _signature(request: TestRequest) -> tuple[str, ...]:
     """A write by a GET is a side effect, such as a row that is created on first use, and any route may have it."""
-    call, written = request.call, {write.subject for write in request.writes}
+    call = request.call
+    written = {write.subject for write in request.writes}
     if not call.write:
         return tuple(sorted({f"{write.name} {write.stack}" for write in request.writes}))
     writes = {f"{write.name} {write.stack}" for write in request.writes}

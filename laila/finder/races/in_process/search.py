@@ -48,7 +48,8 @@ from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.signals import uninterruptible
 from laila.system.display.formatting import quantity
 
-_MAX_SHADOWS, _MAX_WAITING = 4, 8
+_MAX_SHADOWS = 4
+_MAX_WAITING = 8
 """How many races run at once, and how many copies may exist before the next test waits for them."""
 _MAX_COPIES = 48
 """With this many, even a request within a test waits, because each copy takes memory."""
@@ -76,7 +77,9 @@ class InProcessSearch:
     def __init__(
         self, ledger: Ledger, progress: ProgressDisplay, scope: Scope, replay_line: ReplayLine
     ) -> None:
-        self._ledger, self._progress, self._scope = ledger, progress, scope
+        self._ledger = ledger
+        self._progress = progress
+        self._scope = scope
         self.tally = Tally(ledger, progress, replay_line, self._judge_again)
         self._planner = Planner()
         self._routes = Routes(self.tally)
@@ -132,7 +135,8 @@ class InProcessSearch:
 
     def why_nothing_was_raced(self) -> str:
         """Explain a search without any writing request; empty if there was one."""
-        requested, scope = self._routes.requested, self._scope
+        requested = self._routes.requested
+        scope = self._scope
         unknown = [name for name in scope.requests if not any(is_named(other, name) for other in requested)]
         if scope.test and not requested:
             return f"the command has no test {scope.test} that sends a request"
@@ -217,7 +221,8 @@ class InProcessSearch:
                 self.tally.note_untried(request.call.name, obstacle)
 
     def _expect(self, request: TestRequest) -> None:
-        call, exchange = request.call, request.exchange
+        call = request.call
+        exchange = request.exchange
         with self._changed:
             key = exchange.method, route_name(exchange.route)
             self._succeeded[key] -= 1
@@ -228,7 +233,8 @@ class InProcessSearch:
                     self.tally.note_untried(call.name, exchange.obstacle)
 
     def _follow_write(self, link: Link, write: messages.FirstWrite) -> None:
-        snapshot, obstacle = None, ""
+        snapshot = None
+        obstacle = ""
         try:
             snapshot = self._snapshot(link, write)
         except LabError as error:
@@ -357,7 +363,8 @@ class InProcessSearch:
         masker = Masker(time.time(), shows_values=self._scope.shows_values)
         setting = Setting(strict=self._scope.strict)
         stage = CopyStage(copy, shadow, race.requests, setting, masker, self._ledger.limit.check)
-        experiment, reason = Experiment(stage), ""
+        experiment = Experiment(stage)
+        reason = ""
         self._progress.set_status(f"race {self._ledger.coverage.races + 1}: {race}")
         try:
             if len(race.requests) == 1:
@@ -444,7 +451,8 @@ def _race_inserts(shadow: Shadow, stage: CopyStage, snapshots: Sequence[Snapshot
 
 def _load_for_pair(shadow: Shadow, stage: CopyStage, race: InProcessRace) -> str:
     """Load rows from which both requests change the same one, and return its table. Raises ChangesNothing."""
-    shares_a_row = is_possible = False
+    shares_a_row = False
+    is_possible = False
     for snapshot in race.snapshots:
         shadow.load(snapshot)
         with suppress(Unfaithful):

@@ -37,7 +37,9 @@ _TIMEOUT = 20.0
 """Seconds after which a copy of a request is given up."""
 _PATIENCE = 1.0
 """Seconds without a statement after which the second request is taken to wait for a lock in the application."""
-_LONGEST_HOLD, _BLOCKED, _POLL_INTERVAL = 3.0, 0.1, 0.02
+_LONGEST_HOLD = 3.0
+_BLOCKED = 0.1
+_POLL_INTERVAL = 0.02
 _BUSY = 0.002
 """The processor time between two polls from which a copy counts as working."""
 _MAX_TURNS = 6
@@ -74,8 +76,12 @@ class CopyStage:
         masker: Masker,
         check_time: Callable[[], None],
     ) -> None:
-        self._copy, self._shadow, self._requests = copy, shadow, requests
-        self.setting, self._masker, self._check_time = setting, masker, check_time
+        self._copy = copy
+        self._shadow = shadow
+        self._requests = requests
+        self.setting = setting
+        self._masker = masker
+        self._check_time = check_time
         self.blind_spot = ""
         self.has_waited_in_process = False
         self._unseen: set[str] | None = None
@@ -92,7 +98,8 @@ class CopyStage:
         self._check_time()
         self._shadow.restore()
         self._copy.reset(self._requests[0].exchange)
-        self._changes, self._held = [], None
+        self._changes = []
+        self._held = None
         requests = [self._requests[number] for number in schedule.order]
         responses = (self._overlap if schedule.overlaps else self._in_turn)(requests, schedule.hold)
         recording = self._assemble(schedule, requests, responses)
@@ -160,8 +167,10 @@ class CopyStage:
         A lock in the application shows only as idle time. Time spent on computing or in the database is not idle,
         because a busy machine stretches it; but a request with far more statements than usual is polling.
         """
-        began = polled = time.monotonic()
-        idle = silent = 0.0
+        began = time.monotonic()
+        polled = began
+        idle = 0.0
+        silent = 0.0
         other = self._poll(1 - worker, 0)
         previous = self._poll(worker, 0)
         while (progress := self._poll(worker, _POLL_INTERVAL)).state != "done":
@@ -225,7 +234,8 @@ class CopyStage:
         changes = self._shadow.changes(written | (self._unseen or set())) if calls else []
         if self._unseen is None:
             others = self._shadow.changes([_ANY_TABLE])
-            changes, self._unseen = changes + others, {table.name for table, _, _ in others}
+            changes = changes + others
+            self._unseen = {table.name for table, _, _ in others}
             if others:
                 self.blind_spot = f"it writes to {min(self._unseen)} in a way that the lab cannot hold"
         self._changes += [
@@ -247,7 +257,8 @@ class CopyStage:
             sent.append(request_call(request.exchange, response, self._copy.epoch))
             roots |= dict.fromkeys([sent[-1], *statements], sent[-1])
         calls = sorted(roots, key=lambda call: call.start)
-        indexes, end = {root: calls.index(root) for root in sent}, max(call.end for call in calls)
+        indexes = {root: calls.index(root) for root in sent}
+        end = max(call.end for call in calls)
         return Recording(
             CommandRun(calls[0].start, end),
             tuple(calls),

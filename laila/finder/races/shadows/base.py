@@ -117,9 +117,11 @@ class Dialect(abc.ABC):
     def snapshot(self, query: Query) -> Snapshot:
         """Read everything that a connection sees, and leave its transaction as it was. Raises LabError."""
         with self._reading(query):
-            version, known = self._version(query), self._known
+            version = self._version(query)
+            known = self._known
             if known is None or known[0] != version:
-                known = self._known = version, self._schema(query)
+                known = version, self._schema(query)
+                self._known = known
             return Snapshot(known[1], self.read(query, known[1].tables), self._after_load(query))
 
     def read(self, query: Query, tables: Sequence[Table]) -> Rows:

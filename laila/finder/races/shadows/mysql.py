@@ -82,7 +82,8 @@ class MySqlDialect(Dialect):
     def replace(self, schema: Schema, tables: Sequence[Table], rows: Rows) -> list[str]:
         statements = [*(off for off, _ in schema.triggers), "BEGIN"]
         for table in tables:
-            columns, kinds = ", ".join(map(_name, table.columns)), table.columns.values()
+            columns = ", ".join(map(_name, table.columns))
+            kinds = table.columns.values()
             values = [f"({', '.join(map(_literal, row, kinds))})" for row in rows[table.sql]]
             statements.append(f"DELETE FROM {table.sql}")
             statements += [
@@ -151,7 +152,8 @@ class MySqlDialect(Dialect):
 
 def _forbidden(databases: Sequence[str], tables: Sequence[Table]) -> str:
     """If a table has the name of a database, the references to its own columns are allowed."""
-    qualifiers, columns = [], {table.name: [*table.columns, "*"] for table in tables}
+    qualifiers = []
+    columns = {table.name: [*table.columns, "*"] for table in tables}
     for database in databases:
         own = "|".join(map(re.escape, columns.get(database, ())))
         exception = rf"(?!`?(?:{own})`?(?![\w`]|\s*[.(]))" if own else ""

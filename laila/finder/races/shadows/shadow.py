@@ -65,7 +65,8 @@ class Shadow:
     def __init__(self, keeper: Keeper, protocol: str, name: str) -> None:
         if not _NAME.fullmatch(name):
             raise LabError(f"{name} is not the name of a shadow database")
-        self.keeper, self.dialect = keeper, DIALECTS[protocol]()
+        self.keeper = keeper
+        self.dialect = DIALECTS[protocol]()
         self.name = name if self.dialect.maintenance else f"{keeper.directory}/{name}"
         self._query = partial(keeper.query, self.name)
         self._snapshot = Snapshot(Schema((), ()), {})
@@ -89,7 +90,8 @@ class Shadow:
             return self.dialect.snapshot(self._query)
 
     def load(self, snapshot: Snapshot) -> None:
-        self._snapshot, self._rows = snapshot, dict(self.dialect.read(self._query, snapshot.schema.tables))
+        self._snapshot = snapshot
+        self._rows = dict(self.dialect.read(self._query, snapshot.schema.tables))
         replaced = self.restore()
         self._query(snapshot.after_load)
         # Another connection may spell the same values differently.
@@ -98,7 +100,8 @@ class Shadow:
 
     def restore(self) -> Sequence[Table]:
         """Bring back the loaded rows, and return the tables that needed it. Sequences go on, as after an undo."""
-        schema, wanted = self._snapshot.schema, self._snapshot.rows
+        schema = self._snapshot.schema
+        wanted = self._snapshot.rows
         tables = [
             table for table in schema.tables if not _are_equal(self._rows[table.sql], wanted[table.sql])
         ]
@@ -111,7 +114,8 @@ class Shadow:
 
     def changes(self, written: Collection[str]) -> list[tuple[Table, Values | None, Values | None]]:
         """Return the old and the new values of each row that has changed, given the tables that statements name."""
-        schema, names = self._snapshot.schema, {name.lower() for name in written}
+        schema = self._snapshot.schema
+        names = {name.lower() for name in written}
         named = [table for table in schema.tables if table.name.lower() in names]
         is_known = not schema.has_code and names <= {table.name.lower() for table in named}
         tables = self._with_children(named) if is_known else schema.tables
@@ -150,7 +154,8 @@ class Shadow:
         return first != second or [second] == self.keeper.query_once(database, [query])
 
     def _create_database(self, schema: Schema) -> None:
-        dialect, query = self.dialect, partial(self.keeper.query, self.dialect.maintenance)
+        dialect = self.dialect
+        query = partial(self.keeper.query, self.dialect.maintenance)
         query(dialect.claim(self.name))
         for name in filter(_NAME.fullmatch, dialect.abandoned(query)):
             with suppress(QueryError):  # it is another user's, or another run was quicker
@@ -197,7 +202,8 @@ class Shadow:
             decoded = (self.dialect.values(table, row) for row in rows.elements())
             return {repr(list(map(row.get, table.key))) if table.key else object(): row for row in decoded}
 
-        old, new = by_key(before - after), by_key(after - before)
+        old = by_key(before - after)
+        new = by_key(after - before)
         return ((old.get(key), new.get(key)) for key in old | new)
 
 

@@ -58,8 +58,11 @@ def _copy_of(scope: Mapping[str, Any]) -> dict[str, Any]:
 
 
 async def _send(app: Any, scope: dict[str, Any], body: bytes) -> tuple[int, bytes]:
-    unread, is_answered = [{"type": "http.request", "body": body}], asyncio.Event()
-    statuses, chunks, earlier_tasks = [], [], asyncio.all_tasks()
+    unread = [{"type": "http.request", "body": body}]
+    is_answered = asyncio.Event()
+    statuses = []
+    chunks = []
+    earlier_tasks = asyncio.all_tasks()
 
     async def receive() -> Any:
         if unread:
@@ -93,7 +96,8 @@ def hook_starlette(module: Any) -> None:
 
 
 def _describe_starlette(app: Any, scope: dict[str, Any], body: bytes, send: Any) -> tracing.Request:
-    path, overrides = scope["path"], dict(getattr(app, "dependency_overrides", {}))
+    path = scope["path"]
+    overrides = dict(getattr(app, "dependency_overrides", {}))
 
     def send_with_own_objects() -> Any:
         if overrides:

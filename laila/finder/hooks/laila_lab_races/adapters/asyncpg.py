@@ -64,7 +64,8 @@ def _connect(original: Callable[..., Any], dsn: str | None = None, **options: An
 
 async def _execute(original: Callable[..., Any], connection: Any, /, *args: Any, **kwargs: Any) -> Any:
     connection = connection.is_closed.__self__  # in a copy, this leads from a shared one to the worker's own
-    trace, origin = tracing.current(), _origins.get(connection)
+    trace = tracing.current()
+    origin = _origins.get(connection)
     if trace is None or origin is None:
         return await original(connection, *args, **kwargs)
     text = args[0] if args else kwargs.get("query") or kwargs.get("command")

@@ -39,7 +39,8 @@ def _save(original: Callable[..., Any], instance: Any, /, *args: Any, **kwargs: 
     worker = tracing.current()
     if not isinstance(worker, copies.Worker) or instance._state.adding:
         return original(instance, *args, **kwargs)
-    load, first = worker.own(_LOADS, dict).get(id(instance)), len(worker.statements)
+    load = worker.own(_LOADS, dict).get(id(instance))
+    first = len(worker.statements)
     try:
         return original(instance, *args, **kwargs)
     finally:
@@ -52,7 +53,8 @@ def _execute(original: Callable[..., Any], cursor: Any, sql: Any, *args: Any, **
     if (trace := tracing.current()) is None:
         return original(cursor, sql, *args, **kwargs)
     backend = cursor.db
-    database, text = _database_of(backend), sql if isinstance(sql, str) else ""
+    database = _database_of(backend)
+    text = sql if isinstance(sql, str) else ""
     statement = tracing.Statement(text, database.protocol, id(backend), uncommitted=not backend.autocommit)
     execute = tracing.executor_of(backend.connection)
     with tracing.executing(trace, statement, args, cursor.cursor, database, execute):

@@ -40,7 +40,8 @@ def _call_client(original: Callable[..., Any], handler: Any, environ: dict[str, 
         return original(handler, environ)
 
     def describe() -> tracing.Request:
-        saved, payload = dict(environ), copy.deepcopy(environ["wsgi.input"])
+        saved = dict(environ)
+        payload = copy.deepcopy(environ["wsgi.input"])
         forced = {
             name: copy.copy(value) for name, value in vars(handler).items() if name.startswith("_force_")
         }
@@ -63,7 +64,8 @@ async def _call_async_client(original: Callable[..., Any], handler: Any, scope: 
         return await original(handler, scope)
 
     def describe() -> tracing.Request:
-        saved, call = copy.deepcopy(scope), import_module("asgiref.sync").async_to_sync
+        saved = copy.deepcopy(scope)
+        call = import_module("asgiref.sync").async_to_sync
         body = copy.deepcopy(saved["_body_file"]).read() if "_body_file" in saved else b""
         return _describe_asgi(
             handler, saved, body, lambda: _result_of(call(original)(handler, copy.deepcopy(saved)))

@@ -127,7 +127,8 @@ def trace_transactions(owner: Any) -> None:
 
 
 def _execute(original: Callable[..., Any], cursor: Any, /, *args: Any, **kwargs: Any) -> Any:
-    trace, connection = tracing.current(), cursor.connection
+    trace = tracing.current()
+    connection = cursor.connection
     query = query_in(args, kwargs)
     if query is None or not hasattr(connection, "laila_lab_origin"):
         return original(cursor, *args, **kwargs)
@@ -258,7 +259,8 @@ def hook_pymysql(module: Any) -> None:
             original(target, *args, **{**kwargs, key: database})
             return target
 
-        kind, key = type(connection), "db" if "db" in kwargs else "database"
+        kind = type(connection)
+        key = "db" if "db" in kwargs else "database"
         server = f"{kwargs.get('host')}:{kwargs.get('port')}"
         origin = Origin(
             tracing.MYSQL, server, kwargs.get(key) or "", lambda name: initialize(object.__new__(kind), name)

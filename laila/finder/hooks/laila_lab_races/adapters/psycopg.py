@@ -19,7 +19,8 @@ _NOT_FOR_KEEPERS = ("cursor_factory", "context")
 
 
 def hook(module: Any) -> None:
-    connect, connect_async = module.Connection.connect.__func__, module.AsyncConnection.connect.__func__
+    connect = module.Connection.connect.__func__
+    connect_async = module.AsyncConnection.connect.__func__
 
     def origin_of(kind: Any, conninfo: str, options: dict[str, Any]) -> drivers.Origin:
         merged = {**module.conninfo.conninfo_to_dict(conninfo), **options}
@@ -45,10 +46,8 @@ def hook(module: Any) -> None:
         connection.laila_lab_origin = origin
         return connection
 
-    module.Connection.connect, module.AsyncConnection.connect = (
-        classmethod(open_sync),
-        classmethod(open_async),
-    )
+    module.Connection.connect = classmethod(open_sync)
+    module.AsyncConnection.connect = classmethod(open_async)
     module.connect = module.Connection.connect
     drivers.trace_cursors(module.Cursor)
     drivers.trace_transactions(module.Connection)
@@ -88,7 +87,8 @@ async def _fetch(connection: Any, sql: str) -> Any:
 
 
 async def _execute_async(original: Callable[..., Any], cursor: Any, /, *args: Any, **kwargs: Any) -> Any:
-    trace, connection = tracing.current(), cursor.connection
+    trace = tracing.current()
+    connection = cursor.connection
     query = drivers.query_in(args, kwargs)
     if trace is None or query is None or not hasattr(connection, "laila_lab_origin"):
         return await original(cursor, *args, **kwargs)

@@ -244,7 +244,8 @@ def _lock(original: Callable[..., Any], backend: Any, /, *args: Any, **kwargs: A
 
     lock.do_acquire = do_acquire
     lock.do_release = do_release
-    lock.do_extend = lock.do_reacquire = lambda *_: True
+    lock.do_extend = lambda *_: True
+    lock.do_reacquire = lock.do_extend
     lock.locked = lambda: copies.CACHED.get(address) is not None
     lock.owned = lambda: copies.CACHED.get(address) == pickle.dumps(lock.local.token)
     lock.acquire = functools.partial(_acquire, lock)

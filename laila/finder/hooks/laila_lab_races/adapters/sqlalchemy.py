@@ -137,10 +137,8 @@ def _execute(original: Callable[..., Any], cursor: Any, statement: str, *args: A
     context: Any = kwargs.get("context", args[-1] if args else None)
     if (trace := tracing.current()) is None or not hasattr(context, "root_connection"):
         return original(cursor, statement, *args, **kwargs)
-    database, connection = (
-        _database_of(context.root_connection.engine),
-        _unpooled(context.root_connection.connection),
-    )
+    database = _database_of(context.root_connection.engine)
+    connection = _unpooled(context.root_connection.connection)
     is_autocommit = any(getattr(connection, name, None) is True for name in ("autocommit", "autocommit_mode"))
     recorded = tracing.Statement(statement, database.protocol, id(connection), uncommitted=not is_autocommit)
     # SQLite's compiler leaves FOR UPDATE out of the text.
@@ -163,7 +161,8 @@ def _unpooled(connection: Any) -> Any:
 
 
 def _database_of(engine: Any) -> tracing.Database:
-    url, protocol = engine.url, tracing.PROTOCOLS.get(engine.name, engine.name)
+    url = engine.url
+    protocol = tracing.PROTOCOLS.get(engine.name, engine.name)
     connect = functools.partial(_connect_keeper, engine)
     return tracing.Database(protocol, f"{url.host}:{url.port}", url.database or "", "SQLAlchemy", connect)
 
@@ -173,7 +172,8 @@ def _database_of(engine: Any) -> tracing.Database:
 
 def _connect_to(dialect: Any, database: str, /, *args: Any, **kwargs: Any) -> Any:
     if dialect.name == "sqlite":
-        args, kwargs["check_same_thread"] = (database, *args[1:]), False
+        args = (database, *args[1:])
+        kwargs["check_same_thread"] = False
     else:
         default = "dbname" if dialect.driver.startswith("psycopg") else "database"
         kwargs[next((key for key in ("dbname", "database", "db") if key in kwargs), default)] = database
@@ -237,7 +237,8 @@ class _WorkerPools:
 
 def _new_session(kind: Any, attributes: dict[str, Any]) -> Any:
     """Return a session like the test's, but without its listeners and its replaced methods."""
-    session, (args, kwargs) = object.__new__(kind), attributes["laila_lab_arguments"]
+    session = object.__new__(kind)
+    args, kwargs = attributes["laila_lab_arguments"]
     import_module("sqlalchemy.orm").Session.__init__(session, *args, **kwargs)
     for name, value in attributes.items():
         if name in ("bind", "autoflush", "expire_on_commit") or not hasattr(session, name):

@@ -48,10 +48,12 @@ def _code_of(status: str) -> int:
 
 
 def _peek_body(environ: dict[str, Any]) -> bytes:
-    stream, length = environ["wsgi.input"], str(environ.get("CONTENT_LENGTH"))
+    stream = environ["wsgi.input"]
+    length = str(environ.get("CONTENT_LENGTH"))
     body = b""
     if getattr(stream, "seekable", bool)():
-        position, body = stream.tell(), stream.read()
+        position = stream.tell()
+        body = stream.read()
         stream.seek(position)
     elif length.isdigit() and int(length):
         environ["wsgi.input"] = io.BytesIO(body := stream.read(int(length)))
@@ -59,7 +61,8 @@ def _peek_body(environ: dict[str, Any]) -> bytes:
 
 
 def _send(app: Any, environ: dict[str, Any]) -> tuple[int, bytes]:
-    statuses, body = [], io.BytesIO()
+    statuses = []
+    body = io.BytesIO()
 
     def start(status: str, headers: Any, exc_info: Any = None) -> Any:
         statuses.append(_code_of(status))
@@ -98,7 +101,8 @@ def _describe_flask(app: Any, environ: dict[str, Any], body: bytes, send: Any) -
         for rule in app.url_map.iter_rules():
             yield from ((each, _general(rule.rule)) for each in rule.methods or [""])
 
-    method, path = environ["REQUEST_METHOD"], environ.get("PATH_INFO", "")
+    method = environ["REQUEST_METHOD"]
+    path = environ.get("PATH_INFO", "")
     return tracing.Request(method, headers_of(environ), body, send, route, routes)
 
 
