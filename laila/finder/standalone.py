@@ -74,7 +74,7 @@ class StandaloneSearch:
     def run(self) -> RunResult:
         """Run the search and write its report. Raises Interrupted after that."""
         ledger = self._ledger
-        steps = list[StepResult]()
+        steps: list[StepResult] = []
         interrupt = None
         ledger.limit.deadline = time.monotonic() + ledger.options.seconds
         ledger.limit.applies = lambda: ledger.agenda.has_tried_any

@@ -22,8 +22,9 @@ from laila.system.files.durable_files import replace_durably
 
 DIRECTORY = "campaign-progress"
 _FIRST_ROUND = 45
+"""How many single faults are tried before any that a trial has suggested, so that every kind comes early."""
 _SINGLES_PER_SECOND_FAULT = 2
-"""Faults that a trial has suggested wait until every kind has been tried, and then take turns with the others."""
+"""After the first round, how many single faults are tried between two suggested ones."""
 
 
 def file_name(topology: str, workloads: Sequence[str]) -> str:

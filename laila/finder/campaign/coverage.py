@@ -153,7 +153,7 @@ class Coverage:
         )
         scope = f"{len(agenda.planned)} {what}"
         if agenda.unchanged:
-            tried = tried - agenda.unchanged
+            tried -= agenda.unchanged
             scope = f"{len(agenda.planned) - agenda.unchanged} {what} at new or changed calls"
             remarks.append(
                 f"{agenda.unchanged} others passed in the last complete campaign, and were skipped"

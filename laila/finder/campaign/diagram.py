@@ -19,8 +19,9 @@ MAX_CALLS = 14
 _MAX_REPEATS = 3
 """An id belongs to no single operation if more calls of one name have it, or several of the test's."""
 _NEIGHBOURS = 2
+"""How many calls before and after a broken one on its connection are shown."""
 _MAX_GAP = 0.1
-"""How many calls before and after a broken one on its connection are shown, and within how many seconds."""
+"""The longest time in seconds between a broken call and a neighbour that is shown."""
 _AFTER_MESSAGE = 0.001
 _CANDIDATES = 20
 """How many operations without faults are compared with the broken one."""
@@ -40,8 +41,8 @@ _EFFECTS = {
 
 def diagrams(attempt: Attempt, undisturbed: Sequence[Call]) -> dict[str, Any]:
     """Return the operation that a violation concerns as `broken`, and one like it without faults as `healthy`."""
-    nodes = attempt.result.nodes
     result = attempt.result
+    nodes = result.nodes
     hits = [call for call in attempt.calls if call.hit]
     mentioned = {id for why in _first_arguments(attempt) for id in ids_in(why.encode())}
     affected = [call for call in attempt.calls if mentioned.intersection(call.ids)][:1]

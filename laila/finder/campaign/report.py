@@ -116,7 +116,7 @@ class CampaignReport:
 
     def _describe(self, failure: Failure) -> ReportedFinding:
         attempt = failure.attempt
-        result = failure.attempt.result
+        result = attempt.result
         schedule = format_schedule(attempt.schedule)
         remarks = failure.remarks.copy()
         if failure.earlier and not any(failure.replays):

@@ -85,7 +85,7 @@ def shrink_failure(
     if it is likely to end in time.
     """
     original = failure.attempt
-    failed = dict[str, Attempt]()
+    failed: dict[str, Attempt] = {}
     durations = [0.0]
 
     def has_time(factor: float = 1.0) -> bool:

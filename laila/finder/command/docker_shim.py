@@ -92,7 +92,7 @@ class ComposeCall:
         action_options, rest = _split(arguments, _SUBCOMMAND_OPTIONS)
         while action == "up" and (at := next((at for at, one in enumerate(rest) if one[:1] == "-"), 0)):
             more, after = _split(rest[at:], _SUBCOMMAND_OPTIONS)  # its options may follow the services
-            action_options = action_options + more
+            action_options += more
             rest = rest[:at] + after
         return cls(options, action, arguments, action_options, rest)
 

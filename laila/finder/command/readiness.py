@@ -14,8 +14,9 @@ from laila.lab.drivers.error_lines import error_lines
 from laila.lab.run.lab import LabController
 
 _PORT_TIMEOUT = 180.0
+"""Seconds to wait for busy services while a published port does not listen."""
 _WORK_TIMEOUT = 20.0
-"""Seconds to wait for busy services, while a published port does not listen, and when all do."""
+"""Seconds to wait for busy services once all published ports listen."""
 IDLE_ROUNDS = 4
 """For how many seconds nothing must happen before the lab gives up on a port."""
 _MAX_RESTARTS = 5
@@ -59,7 +60,7 @@ class Readiness:
     def tend(self) -> None:
         """Restart the nodes that have exited as their policies say, and retire those that have done their work."""
         lab = self._lab
-        driver = self._lab.driver
+        driver = lab.driver
         for name in lab.topology.names:
             if driver.state(name) is not NodeState.EXITED:
                 continue

@@ -21,7 +21,7 @@ from laila.system.concurrency import wait_until
 
 _TEMPLATE = "template1"
 _VACUUM_AFTER = 1000
-_LOCK_PATIENCE = 0.1
+_LOCK_TIMEOUT = 0.1
 _AT_GATE = f"(locktype = 'advisory' AND classid = {GATE})"
 
 
@@ -164,7 +164,7 @@ class PostgresRows(Database):
         )
 
     def _watch(self, log: _Log) -> None:
-        wait_until(lambda: self._instrument(log), _LOCK_PATIENCE, interval=0.02)
+        wait_until(lambda: self._instrument(log), _LOCK_TIMEOUT, interval=0.02)
 
     def _instrument(self, log: _Log) -> bool:
         """Add triggers to the tables that nobody has locked. Returns whether all tables have them."""

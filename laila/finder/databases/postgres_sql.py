@@ -17,8 +17,9 @@ from laila.finder.databases.net_effect import Image, Repair, batches
 
 LAB = "information_schema.laila_lab"
 GATE = 1818323308
+"""The class of the advisory lock that the lab keeps for the duration of a hold."""
 CLAIM = 1818323309
-"""Classes of advisory locks. The lab holds the gate, and the writer that gets the claim waits for it."""
+"""The class of the advisory lock that selects one writer, which then waits for the `GATE` lock."""
 HOLD_NUMBERS = 1 << 20
 """The sequence of the hold has the hash of a table's name times this, plus the number of the hold."""
 

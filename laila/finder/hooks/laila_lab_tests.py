@@ -29,9 +29,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
 SESSION = "LAILA_LAB_SESSION"
+"""The variable that names the directory of the files `orders` and `events`."""
 SELECTED = "LAILA_LAB_TEST"
+"""The variable that names the first test to run."""
 IN_ORDER = "LAILA_LAB_IN_ORDER"
-"""The variables with the directory of the two files, the first test to run, and whether the earlier ones run too."""
+"""The variable that is set if the tests before the selected one must run too."""
 _PLUGINS = "PYTEST_PLUGINS"
 _PYTEST_PROGRAMS = ("pytest", "py.test", "exec(eval(sys.stdin.readline()))")
 """The last one is a worker of xdist."""
@@ -134,8 +136,9 @@ def pytest_configure(config: Any) -> None:
         config.pluginmanager.register(races.pytest_plugin())
     if lab := _connect():
         config.pluginmanager.register(_Pytest(lab))
+        # The calls of parallel tests cannot be told apart.
         config.option.dist = "no"
-        config.option.tx = []  # the calls of parallel tests cannot be told apart
+        config.option.tx = []
         config.option.numprocesses = 0
 
 

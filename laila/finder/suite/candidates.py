@@ -16,25 +16,16 @@ from laila.finder.campaign.attempt import Attempt
 from laila.finder.campaign.candidates import GRACE, Candidate, Candidates
 from laila.finder.campaign.outcome import Aim
 from laila.finder.campaign.points import InjectionPoint
-from laila.finder.suite.suite import (
-    AFTER_WRITE,
-    COMMITTING,
-    FETCH,
-    READ,
-    UNCOMMITTED,
-    UNREAD,
-    Site,
-    Suite,
-)
+from laila.finder.suite.suite import Part, Site, Suite
 from laila.lab.drivers.base import Driver
 
 _QUICK = {
-    COMMITTING: ("drop-request", "drop-reply", "fail-request"),
-    UNREAD: ("drop-request", "drop-reply"),
-    UNCOMMITTED: ("drop-request", "fail-request"),  # losing its reply ends the transaction just the same
-    FETCH: ("drop-reply",),
-    AFTER_WRITE: ("drop-request", "fail-request"),
-    READ: ("drop-request",),
+    Part.COMMITTING: ("drop-request", "drop-reply", "fail-request"),
+    Part.UNREAD: ("drop-request", "drop-reply"),
+    Part.UNCOMMITTED: ("drop-request", "fail-request"),  # losing its reply also ends the transaction
+    Part.FETCH: ("drop-reply",),
+    Part.AFTER_WRITE: ("drop-request", "fail-request"),
+    Part.READ: ("drop-request",),
 }
 """The faults for each part that a call can play, in the order in which the parts are tried."""
 _SLOW = ("kill-on-reply", "delay-request", "delay-reply")
@@ -58,8 +49,8 @@ class CommandCandidates(Candidates):
         sites = sorted(self._suite.sites, key=lambda site: (site.is_own, list(_QUICK).index(site.part)))
         once = [site for site in sites if not self._suite.recurs(site.call)]  # each needs new nodes
         sites = [site for site in sites if self._suite.recurs(site.call)]
-        writes = [site for site in sites if site.part not in (READ, AFTER_WRITE)]
-        reads = [site for site in sites if site.part in (READ, AFTER_WRITE)]
+        writes = [site for site in sites if site.part not in (Part.READ, Part.AFTER_WRITE)]
+        reads = [site for site in sites if site.part in (Part.READ, Part.AFTER_WRITE)]
         involved = self._suite.nodes
         dependencies = {target for _, target in self._links.values()}
         dependencies |= {
@@ -86,7 +77,7 @@ class CommandCandidates(Candidates):
 
     def _quick(self, site: Site) -> Iterator[Candidate]:
         kinds: Sequence[str] = _QUICK[site.part]
-        if site.part == COMMITTING and not site.call.protocol.has_rows:
+        if site.part is Part.COMMITTING and not site.call.protocol.has_rows:
             kinds = kinds[:2] if site.is_own else (*kinds, "fail-reply")
         for kind in kinds:
             # An application in the test's own process retries after an error of its database, too.
@@ -97,16 +88,16 @@ class CommandCandidates(Candidates):
                 yield from self._at_site(site, kind)
 
     def _at_site(self, site: Site, kind: str) -> Iterator[Candidate]:
-        point = replace(site.point, repeated=False, polls=site.part == FETCH)
+        point = replace(site.point, repeated=False, polls=site.part is Part.FETCH)
         if kind in self._kinds and (spec := self._at(point, kind)):
             yield Candidate((spec,), kind, str(site.point), site.aim)
 
     def _slow(self, writes: Sequence[Site]) -> Iterator[Candidate]:
         """Timeouts and reconnections are set for a whole database, but for each call to another service."""
-        seen = set[object]()
+        seen: set[object] = set()
         for site in sorted(writes, key=lambda site: (str(site.point), site.within)):
             key = site.point if site.call.protocol.is_web and not site.is_own else site.point.link
-            if site.part in (COMMITTING, UNREAD) and key not in seen:
+            if site.part in (Part.COMMITTING, Part.UNREAD) and key not in seen:
                 seen.add(key)
                 # A test's own timeouts say nothing about the system.
                 for kind in _SLOW[:1] if site.is_own else _SLOW:
@@ -118,9 +109,9 @@ class CommandCandidates(Candidates):
         if "kill-on-reply" not in self._kinds:
             return
         for site in background:
-            if site.part == FETCH:
+            if site.part is Part.FETCH:
                 yield from self._stops(site, "kill-on-reply", site.point.source, empty="0")
-            elif site.part != UNCOMMITTED and "kill-on-request" in self._kinds:
+            elif site.part is not Part.UNCOMMITTED and "kill-on-request" in self._kinds:
                 yield from self._stops(site, "kill-on-request", site.point.source)
         for node in sorted({site.point.source for site in background}):
             tests = {test for site in background if site.point.source == node for test in site.tests}

@@ -45,8 +45,9 @@ QUIET = 1.0
 IDLE = 1.5
 """Seconds for which an idle system is observed."""
 _RUNS = 2
+"""How often a test runs for its baseline."""
 _CHEAP_RUNS = 3
-"""How often a test runs for its baseline, and how often in a runner that stays alive."""
+"""How often a test runs for its baseline if its runner stays alive."""
 _LONG_RUN = 60.0
 """Seconds above which a suite runs only once. The baseline of each test shows its varying words too."""
 _QUICK_FAILURE = 10.0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import bisect
+import enum
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -17,23 +18,27 @@ from laila.lab.remote.calls import Call, Control, Protocol, Write
 from laila.lab.remote.protocols.base import as_pattern
 from laila.system.display.formatting import quantity
 
-PARTS = (
-    "committing",
-    "uncommitted",
-    "unread",
-    "fetch",
-    "after a write",
-    "read",
-)
-COMMITTING, UNCOMMITTED, UNREAD, FETCH, AFTER_WRITE, READ = PARTS  # fmt: skip
-"""The parts that a call can play: a write or a COMMIT that takes effect at once, a write in a transaction, a call in an
-unknown protocol, a poll that has found work, and a read after a write of the same request, or without one.
-"""
 _KNOWN_PORTS = {4222: "NATS", 9092: "Kafka", 11211: "memcached"}
 _WITHOUT_TLS = {Protocol.MYSQL: "--tls-version=", Protocol.MARIADB: "--skip-ssl"}
 """The options with which servers offer no TLS. Many of their clients use it only because it is offered."""
 _MAX_TESTS = 3
 _LISTED = 3
+
+
+class Part(enum.IntEnum):
+    """The part that a call plays in its request. A fault at a lower one is likelier to show a bug."""
+
+    COMMITTING = 0
+    """A COMMIT, or a write that takes effect at once."""
+    UNCOMMITTED = 1
+    """A write in a transaction."""
+    UNREAD = 2
+    """A call in an unknown protocol."""
+    FETCH = 3
+    """A poll that has found work."""
+    AFTER_WRITE = 4
+    """A read that follows a write of the same request."""
+    READ = 5
 
 
 @dataclass(slots=True)
@@ -49,7 +54,7 @@ class Site:
 
     point: InjectionPoint
     within: str
-    part: str
+    part: Part
     call: Call
     is_own: bool
     is_awaited: bool
@@ -82,7 +87,7 @@ class Suite:
         self.runs = runs
         self._background = background
         self._patterns = patterns
-        self._names = dict[str, str]()
+        self._names: dict[str, str] = {}
         recording = runs[0]
         self.windows = {window.test: window for window in recording.run.tests}
         self.calls = self._by_test(recording, recording.run.tests)
@@ -242,7 +247,7 @@ class Suite:
                     (point, within), Site(point, within, part, call, root is call, bool(root))
                 )
                 # The tests in which it takes effect are the best.
-                if PARTS.index(part) < PARTS.index(site.part):
+                if part < site.part:
                     site.part = part
                     site.call = call
                     site.tests = {}
@@ -256,7 +261,7 @@ class Suite:
                 site.version = version_of(names)
         return _without_equivalent_reads(list(sites.values()))
 
-    def _worth_a_fault(self, recording: Recording, calls: Sequence[Call]) -> Iterator[tuple[Call, str]]:
+    def _worth_a_fault(self, recording: Recording, calls: Sequence[Call]) -> Iterator[tuple[Call, Part]]:
         """Yield the writes of a test, and of the reads of each request only the last and the first after a write."""
         last_reads: dict[Call | None, Call] = {}
         written: set[object] = set()
@@ -266,26 +271,26 @@ class Suite:
             session = call.link, call.operation or call.connection
             scope = session if root is call else root
             if not call.name:
-                yield call, UNREAD
+                yield call, Part.UNREAD
             elif call in self._effective:
                 written.add(scope)
-                yield call, UNCOMMITTED if call.uncommitted else COMMITTING
+                yield call, Part.UNCOMMITTED if call.uncommitted else Part.COMMITTING
             elif call.control is Control.COMMIT:
                 if (*session, "commit") in written:
-                    yield call, COMMITTING
+                    yield call, Part.COMMITTING
             elif root is None and (call.pushed or self._background.has_kind(call)):
-                yield call, FETCH
+                yield call, Part.FETCH
             elif call.failable and call.control is not Control.SAVEPOINT and call not in self._undone:
                 if scope in written and root is not None and (root is not call or call.uncommitted):
                     written.discard(scope)
-                    yield call, AFTER_WRITE
+                    yield call, Part.AFTER_WRITE
                 elif root is not call:
                     last_reads[root] = call
             if call in self._effective and call.uncommitted:
                 written.add((*session, "commit"))
             elif not call.uncommitted:
                 written -= {session, (*session, "commit")}
-        yield from ((call, READ) for call in last_reads.values())
+        yield from ((call, Part.READ) for call in last_reads.values())
 
 
 def _why_unread(call: Call) -> str:
@@ -300,13 +305,13 @@ def _why_unread(call: Call) -> str:
 
 def _without_equivalent_reads(sites: Sequence[Site]) -> list[Site]:
     """Keep one read on each link for each kind of request: a service handles their errors alike."""
-    reads: dict[tuple[str, str, str], Site] = {}
+    reads: dict[tuple[str, str, Part], Site] = {}
     for site in sorted(sites, key=lambda site: str(site.point)):
-        if site.part in (READ, AFTER_WRITE):
+        if site.part in (Part.READ, Part.AFTER_WRITE):
             reads.setdefault(
                 (site.point.link, site.within or (str(site.point) if site.is_own else ""), site.part), site
             )
-    return [site for site in sites if site.part not in (READ, AFTER_WRITE)] + list(reads.values())
+    return [site for site in sites if site.part not in (Part.READ, Part.AFTER_WRITE)] + list(reads.values())
 
 
 def _listed(names: Sequence[str]) -> str:

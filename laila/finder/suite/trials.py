@@ -88,10 +88,8 @@ class CommandTrials:
     def _try(self, schedule: Schedule, aim: Aim) -> Attempt:
         choice = self.learning.choose(schedule, aim)
         attempt = self.run(choice, aim)
-        outer, self._proving = (
-            self._proving,
-            self._proving | {finding.key for finding in attempt.outcome.proven},
-        )
+        outer = self._proving
+        self._proving = outer | {finding.key for finding in attempt.outcome.proven}
         try:
             has_caught_up = attempt.outcome.overdue and not self._stays_lost(choice, attempt)
         finally:

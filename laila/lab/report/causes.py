@@ -97,7 +97,7 @@ def find(
     causes = []
     for group in grouped(judgements):
         first = group[0]
-        why = group[0]["why"]
+        why = first["why"]
         node, answered = _answering_node(why)
         at = _times(why)[2]
         # A campaign's nodes have logged the errors of many earlier trials.

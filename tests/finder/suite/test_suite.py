@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from laila.finder.effects.recording import Background
-from laila.finder.suite.suite import COMMITTING, READ, UNCOMMITTED, Suite
+from laila.finder.suite.suite import Part, Suite
 from laila.lab.remote.calls import Protocol, Write
 from tests.finder.effects import recordings
 from tests.finder.effects.recordings import (
@@ -31,10 +31,10 @@ def test_every_write_of_a_tests_body_gets_faults_and_one_of_its_reads() -> None:
     reads = [statement(f"SELECT {table}") for table in ("users", "prices", "stock")]
     sites = suite(MIGRATION, "order", ORDER, *reads, BEGIN, INSERT, COMMIT, "", MIGRATION).sites
     assert {(site.call.name, site.part) for site in sites} == {
-        ("POST /orders", COMMITTING),
-        ("INSERT orders", UNCOMMITTED),
-        ("COMMIT", COMMITTING),
-        ("SELECT stock", READ),
+        ("POST /orders", Part.COMMITTING),
+        ("INSERT orders", Part.UNCOMMITTED),
+        ("COMMIT", Part.COMMITTING),
+        ("SELECT stock", Part.READ),
     }
 
 

@@ -29,8 +29,9 @@ from laila.system.display.formatting import quantity
 _DELIBERATE = (Outcome.CONFLICT, Outcome.THROTTLED, Outcome.PRECONDITION_FAILED)
 """The ways in which a service tells a client that it has come at the same time as another."""
 _RUNS = 2
+"""How many equal runs are needed to learn what varies by itself."""
 _RUNS_AGAINST_CHANCE = 6
-"""How many equal runs show what varies. A column or a field may be random with few values, and so needs more."""
+"""How many equal runs are needed for an unexplained difference, which may be a random choice among few values."""
 _IN_REPLIES = Symptom.ERROR, Symptom.STATUSES
 _MAX_RUNS_WITH_GAPS = 3
 _MAX_CONSEQUENCES = 3
@@ -427,8 +428,8 @@ class RaceCheck:
 
     def _is_referenced(self, measure: Measure) -> bool:
         """Whether the requests have written a value that is new in every run, such as an id, here and elsewhere."""
-        here = set[Value]()
-        elsewhere = set[Value]()
+        here: set[Value] = set()
+        elsewhere: set[Value] = set()
         for other, values in self._trial.state.items():
             if other.aspect is Aspect.VALUES and not self._is_measurable(other):
                 (here if other.subject == measure.subject else elsewhere).update(values)

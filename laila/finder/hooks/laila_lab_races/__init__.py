@@ -74,7 +74,7 @@ class _AdapterLoader:
 
     def exec_module(self, module: Any) -> None:
         module.__loader__ = self._loader
-        module.__spec__.loader = module.__loader__
+        module.__spec__.loader = self._loader
         self._loader.exec_module(module)
         adapter, _, function = _ADAPTERS[module.__name__].rpartition(".")
         with link.reporting_errors(f"hook into {module.__name__}"):

@@ -67,7 +67,7 @@ class Worker(tracing.Trace):
         self._state = "done"
         self._pauses = False
         self._pauses_at_reads = False
-        self._patience = _JOIN_TIMEOUT
+        self._join_timeout = _JOIN_TIMEOUT
         self._holding = Lock()  # a thread of the request may be held while the request itself goes on
         self._response: dict[str, Any] = {}
         self._own: dict[object, Any] = {}
@@ -201,8 +201,8 @@ class Worker(tracing.Trace):
         """The time of a hold does not count. Once a thread has outlasted the wait, later requests do not wait."""
         waited = 0.0
         while thread := next(filter(Thread.is_alive, self.threads), None):
-            if waited >= self._patience:
-                self._patience = 0.0
+            if waited >= self._join_timeout:
+                self._join_timeout = 0.0
                 return
             self._may_go_on.wait()
             thread.join(_JOIN_INTERVAL)

@@ -19,8 +19,10 @@ from laila.lab.remote.protocols import mysql, sql, web
 from laila.lab.remote.protocols.base import OpenCall, fingerprint, template
 from laila.lab.remote.recording import fields_of, lengths_of
 
-NODES = "test", "app", "db", "mail"
-TEST, APPLICATION, DATABASE, MAIL = NODES
+TEST = "test"
+APPLICATION = "app"
+DATABASE = "db"
+MAIL = "mail"
 _SHARED_FIELDS = {field.name for field in dataclasses.fields(OpenCall)} & set(Call.__slots__)
 _PLACEHOLDER = re.compile(r"%(?:\(\w+\))?s")
 _TEMPORARY_FUNCTION = re.compile(

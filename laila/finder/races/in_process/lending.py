@@ -102,8 +102,9 @@ class Shadows:
     def _create(self, copy: ProcessCopy, kind: _Kind, schema: Schema) -> Shadow:
         if self._failures[kind] >= _MAX_FAILURES:
             raise NoShadow(_NOT_CREATED)
-        started = Future()
-        self._starting[name := new_name()] = started
+        name = new_name()
+        started: Future[KeeperLink] = Future()
+        self._starting[name] = started
         copy.start_keeper(name)
         try:
             shadow = Shadow(started.result(_START_TIMEOUT), kind[0], name)

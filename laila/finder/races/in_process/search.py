@@ -49,10 +49,11 @@ from laila.lab.run.signals import uninterruptible
 from laila.system.display.formatting import quantity
 
 _MAX_SHADOWS = 4
+"""How many races run at once."""
 _MAX_WAITING = 8
-"""How many races run at once, and how many copies may exist before the next test waits for them."""
+"""How many copies may exist before the next test waits for them."""
 _MAX_COPIES = 48
-"""With this many, even a request within a test waits, because each copy takes memory."""
+"""The number of copies at which even a request within a test waits, because each copy takes memory."""
 _OUT_OF_TIME = "the time had ended"
 _SQLITE = (
     "The tests ran on SQLite, which has no row locks and allows one writer at a time, so races within transactions "

@@ -35,7 +35,7 @@ from laila.lab.remote.protocols.base import REQUEST
 
 _TIMEOUT = 20.0
 """Seconds after which a copy of a request is given up."""
-_PATIENCE = 1.0
+_MAX_SILENCE = 1.0
 """Seconds without a statement after which the second request is taken to wait for a lock in the application."""
 _LONGEST_HOLD = 3.0
 _BLOCKED = 0.1
@@ -188,7 +188,7 @@ class CopyStage:
                 silent += elapsed
             if progress.statements > previous.statements:
                 silent = 0.0
-            if silent > _PATIENCE + lead or idle > _LONGEST_HOLD + lead or polled > began + _TIMEOUT / 2:
+            if silent > _MAX_SILENCE + lead or idle > _LONGEST_HOLD + lead or polled > began + _TIMEOUT / 2:
                 self.has_waited_in_process |= not progress.statements
                 return None
             previous = progress
@@ -200,7 +200,7 @@ class CopyStage:
         if (has_waiter := self._shadow.has_waiter()) is not None:
             return has_waiter
         may_have_locks = any(statement.uncommitted for statement in other.statements[:-1])
-        return progress.waited > (_BLOCKED if may_have_locks else _PATIENCE)
+        return progress.waited > (_BLOCKED if may_have_locks else _MAX_SILENCE)
 
     def _wait(self, worker: int, releasing: Sequence[int] = ()) -> Progress:
         """Wait until a request pauses or ends. The workers in `releasing` are resumed whenever they pause."""
@@ -234,7 +234,7 @@ class CopyStage:
         changes = self._shadow.changes(written | (self._unseen or set())) if calls else []
         if self._unseen is None:
             others = self._shadow.changes([_ANY_TABLE])
-            changes = changes + others
+            changes += others
             self._unseen = {table.name for table, _, _ in others}
             if others:
                 self.blind_spot = f"it writes to {min(self._unseen)} in a way that the lab cannot hold"

@@ -90,8 +90,8 @@ class Shadow:
             return self.dialect.snapshot(self._query)
 
     def load(self, snapshot: Snapshot) -> None:
-        self._snapshot = snapshot
         self._rows = dict(self.dialect.read(self._query, snapshot.schema.tables))
+        self._snapshot = snapshot
         replaced = self.restore()
         self._query(snapshot.after_load)
         # Another connection may spell the same values differently.
@@ -155,7 +155,7 @@ class Shadow:
 
     def _create_database(self, schema: Schema) -> None:
         dialect = self.dialect
-        query = partial(self.keeper.query, self.dialect.maintenance)
+        query = partial(self.keeper.query, dialect.maintenance)
         query(dialect.claim(self.name))
         for name in filter(_NAME.fullmatch, dialect.abandoned(query)):
             with suppress(QueryError):  # it is another user's, or another run was quicker
