@@ -73,7 +73,7 @@ class CommandHarness:
     """Runs a command as the workload of a campaign, which begins with its races.
 
     Args:
-        plan: It must have no trial.
+        plan: The times and the schedule, with `trial=False`.
         argv: The command.
         source: The file of the topology, for the lines that replay a finding.
 
@@ -171,7 +171,7 @@ class CommandHarness:
         return summary
 
     def _race_in_process(self, search: InProcessSearch) -> None:
-        """Tests that fail on the data of their first run get new nodes."""
+        """Run the command with the agents for races. If it fails, perhaps on old data, try once more on new nodes."""
         learning = self._learning
         learning.runner.end_session()
         for is_last in (False, True):

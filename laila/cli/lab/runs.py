@@ -1,4 +1,4 @@
-"""What the commands that start nodes share: the topology, the running lab, and the printed verdict."""
+"""Loads the topology, shows the progress and prints the verdict, for the commands that start nodes."""
 
 from __future__ import annotations
 

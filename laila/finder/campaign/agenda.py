@@ -33,15 +33,16 @@ def file_name(topology: str, workloads: Sequence[str]) -> str:
 
 
 class Agenda:
-    """The candidates of one shard. A file lists those that have passed, until all have been tried.
+    """The candidates of one shard, and a file that lists those that have passed.
 
-    Then it becomes the record of a complete campaign. With `only_changed`, what has passed there is not tried again.
+    Once all have been tried, the file becomes the record of a complete campaign. With `only_changed`, the candidates
+    that have passed in that record are not tried again.
 
     Attributes:
         patterns: For a command, the names of the calls with a varying word; None until they have been learned.
         unchanged: The number of candidates that the last complete campaign has tried.
         planned: All candidates so far, by name.
-        inherited: The number of those that earlier campaigns have tried.
+        inherited: The number of candidates that earlier campaigns have tried.
         may_grow: Whether races may still be admitted, so that the campaign is not complete when nothing is left.
     """
 

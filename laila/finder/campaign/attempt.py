@@ -63,7 +63,7 @@ class Attempt:
 
     @property
     def repeatable(self) -> bool:
-        """Whether it lacks a verdict because of the lab, or because it was too short for a built-in checker.
+        """Whether the trial lacks a verdict because of the lab, or because it was too short for a built-in checker.
 
         A user's rule that stays undecided after a complete trial may point to a bug, which a second trial could hide.
         """

@@ -9,8 +9,8 @@ Campaigns never lose volumes. The lab cannot know whether a system promises to s
 A trial has one fault, or one pair. Several independent faults in one trial would be faster, but one can hide another: a
 restart sweeps up the job that a lost reply has stranded. Copies and slower clients save the time instead.
 
-SIGTERM is aimed at the moment at which a node gets work. A plain `restart` comes at the start of its trial, and found a
-worker idle, so a campaign passed a system that drops its jobs at a shutdown.
+SIGTERM is aimed at the moment at which a node gets work. A plain `restart` comes at the start of its trial, when a
+worker may be idle, and so would miss a system that drops its jobs at a shutdown.
 
 A campaign cannot tell a mock from a stateless service, as neither has a volume. It kills both, unless `keep_alive`
 names one: losing acknowledged state in a kill is otherwise a bug that it must find.
@@ -42,7 +42,7 @@ SYSTEMATIC = {
     "fail-reply": 1, "kill-on-request": 1, "delay-request": 1, "delay-reply": 1, "kill-on-reply": 1, "isolate": 1,
     "pause": 1, "evict": 1, "rollout": 1,
 }  # fmt: skip
-"""The kinds take turns, so that each comes early. Cheap ones get this many faults in each round."""
+"""How many faults of each kind are tried in one round. The kinds take turns, so that each comes early."""
 RANDOM_ONLY = ("limit-data", "slice", "reset", "latency", "one-way")
 DOWN_AT_START = "a dependency that is down at the start"
 _SECOND = ("drop-request", "drop-reply", "fail-request", "kill-on-request")
@@ -63,9 +63,9 @@ _JUST_IN_TIME = 0.8
 _SECOND_FAULT_MARGIN = 4
 """Seconds that a second fault waits longer than its call took to appear."""
 _MAX_VARIANTS = 3
-"""Behind how many first faults a second fault is tried if its call does not come again."""
+"""The maximum number of first faults behind which a second fault is tried, if its call does not come again."""
 _MAX_CAUSES = 8
-"""Behind how many lost messages a call with an id is dropped. Each of them may leave it something else to repair."""
+"""The maximum number of lost messages behind which a call with an id is dropped. Each may need another repair."""
 _BY_SIGTERM = " by SIGTERM"
 SECOND_FAULT = " as a second fault"
 
@@ -84,16 +84,16 @@ class Candidate:
 
     @property
     def is_race(self) -> bool:
-        """Whether it stands for a race experiment, which its harness runs by itself."""
+        """Whether the candidate stands for a race experiment, which its harness runs by itself."""
         return not self.turn
 
     @property
     def location(self) -> str:
-        """Its place, and the request within which it is aimed there."""
+        """The candidate's place, and the request within which it is aimed there."""
         return f"{self.place} in {self.aim.within}" if self.aim.within else self.place
 
     def __str__(self) -> str:
-        """Its name, which is the same in every campaign on the system until the calls of its request change."""
+        """Return a name that is the same in every campaign, until the calls of the candidate's request change."""
         return f"{self.kind} at {self.location}" + (f" ({self.aim.version})" if self.aim.version else "")
 
     def just_in_time(self, timeout: float) -> Candidate:
@@ -429,7 +429,7 @@ def stops_a_node(schedule: Schedule) -> bool:
 
 
 def _work_first(point: InjectionPoint) -> tuple[bool, str]:
-    """An order that is the same in every campaign, so that the next one can continue."""
+    """Sort work before housekeeping, in the same way in every campaign, so that the next one can continue."""
     return not point.is_work, str(point)
 
 

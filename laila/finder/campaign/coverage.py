@@ -30,7 +30,7 @@ class Coverage:
     started: float = 0.0
     """When the campaign began, in seconds since the epoch."""
     seconds: float = 0.0
-    """When its latest trial ended, in seconds since then."""
+    """When the latest trial ended, in seconds into the campaign."""
     races: int = 0
     """The number of race experiments that were completed."""
     routes: Mapping[str, Any] = field(default_factory=dict)

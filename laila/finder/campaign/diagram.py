@@ -17,7 +17,7 @@ from laila.lab.remote.recording import ids_in
 
 MAX_CALLS = 14
 _MAX_REPEATS = 3
-"""An id belongs to no single operation if more calls of one name have it, or several of the test's."""
+"""The most calls of one name that may share an id, if that id is to identify a single operation."""
 _NEIGHBOURS = 2
 """How many calls before and after a broken one on its connection are shown."""
 _MAX_GAP = 0.1
@@ -154,7 +154,7 @@ class _Relations:
 
 
 def _by_id(calls: Sequence[Call], nodes: Collection[str]) -> Iterable[list[Call]]:
-    """The replies to a test are left out, because its rules list the ids of all operations."""
+    """Group the calls that share a rare id. Replies to a test are left out, because they may list all ids."""
     users: dict[int, list[Call]] = defaultdict(list)
     for call in calls:
         for id in {*call.ids, *(call.reply_ids if call.source in nodes else ())}:
@@ -182,7 +182,7 @@ def _is_neighbour(call: Call, seed: Call) -> bool:
 
 
 def rows(calls: Sequence[Call]) -> list[dict[str, Any]]:
-    """Times count from the first call."""
+    """Return the rows of a diagram, with times since the first call."""
     return [
         {
             "source": call.source or "others",

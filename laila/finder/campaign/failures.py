@@ -118,7 +118,10 @@ class Failures:
         return new
 
     def _failures_of(self, attempt: Attempt, earlier: Schedule) -> Iterator[Failure]:
-        """A system that is down violates its rules too. The effects that one fault loses together have one cause."""
+        """Yield one failure for each violated rule.
+
+        If the system is down, yield only that, since it explains the rest.
+        """
         for rule in [RECOVERY] if RECOVERY in attempt.violated else attempt.violated:
             if findings := [finding for finding in attempt.outcome.proven if command_rule(finding) == rule]:
                 keys = list(map(self._identity, findings))
@@ -164,7 +167,7 @@ class Failures:
 
     @property
     def suspicions(self) -> list[Failure]:
-        """One for each finding that no trial has proven."""
+        """One failure for each finding that no trial has proven."""
         return [failure for key, failure in self._suspected.items() if key not in self._proven]
 
     @property

@@ -85,7 +85,7 @@ class Observation:
     """The result of the runs without faults.
 
     Attributes:
-        summary: The detail of that step.
+        summary: The detail of the step that has made those runs.
         faults: None if no fault is to be tried.
         races: The names of the work that the harness does in its own steps.
         undisturbed: The calls of a run, for diagrams.

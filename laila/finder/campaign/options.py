@@ -83,7 +83,7 @@ class Scope:
         return is_wanted and self.test in ("", test)
 
     def names(self, system: str, argv: Sequence[str]) -> tuple[str, Sequence[str]]:
-        """Return `Harness.names`. Neither has a directory, because another job in CI may have other ones."""
+        """Return `Harness.names`, without absolute paths, because those may differ in another job in CI."""
         words = (Path(word).name if word.startswith("/") else word for word in argv)
         return "-".join(filter(None, (system, self.test and fingerprint(self.test), *self.requests))), [
             " ".join(words)

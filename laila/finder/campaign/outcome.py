@@ -34,13 +34,13 @@ class TrialOutcome:
     """The results of a trial of a command.
 
     Attributes:
-        aim: With the one test that has run, if it was not the whole command.
+        aim: The aim of the faults. It names the one test that has run, unless the whole command has.
         recording: The run under the faults, with the time that was waited afterwards.
         usual: The calls of the same run without faults.
         cases: What the judge was given, and has answered.
         unjudged: The effects that the recording may lack, each with the reason.
         output: The test's output, if it has failed under the faults.
-        is_masked: Whether it has passed in spite of them.
+        is_masked: Whether the test has passed in spite of the faults.
         wants_replay: The findings that are in doubt only until they show again.
         overdue: The ids of a lost row for which the trial has not waited long enough yet.
     """

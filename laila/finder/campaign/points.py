@@ -147,7 +147,10 @@ def _point(calls: Sequence[Call], selector: Selector, label: str) -> InjectionPo
 
 
 def _is_repeated(point: InjectionPoint, counts: Mapping[InjectionPoint, int]) -> bool:
-    """Compare only points with a pattern, because each of the others may stand for several kinds of request."""
+    """Whether a source makes this call much more often than its others.
+
+    Only points with a pattern are compared, because each of the others may stand for several kinds of request.
+    """
     siblings = [
         other
         for other in counts

@@ -22,7 +22,7 @@ def files(directory: Path) -> list[Path]:
 
 
 def load(file: Path) -> SavedCase:
-    """Raises BadConfig and OSError."""
+    """Read a saved case. Raises BadConfig and OSError."""
     try:
         return decode(file.read_bytes())
     except BadConfig as error:

@@ -1,10 +1,10 @@
 """A campaign: observe the system, try every systematic fault, shrink what fails, and report.
 
-Every attempt is an ordinary trial of `LabController.run`. If any fails, the campaign's directory is that of the
-smallest trial of the first failure, with the campaign's own steps added. So the report and `recheck` work as usual.
+A campaign is many short trials of `LabController.run`. Each has its own keys and its own verdict, so a violation has
+one suspect, and checkers never see a growing history. Only trials that fail or have no verdict write a report.
 
-A campaign is many short trials, not one long one. Each has its own keys and its own verdict, so a violation has one
-suspect, and checkers never see a growing history. Only trials that fail or have no verdict write a report.
+If any fails, the campaign's directory is that of the smallest trial of the first failure, with the campaign's own steps
+added. So the report and `recheck` work as usual.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ class Campaign:
         self._coverage = Coverage(self._agenda)
         self.failures = Failures(lab.topology.known_failures, lab.topology, only_damage=options.only_damage)
         self._lock = threading.Lock()
-        """Guards all of the above while copies work."""
+        """Guards the saved schedules, the agenda, the coverage and the failures while copies work."""
         self._running = 0
         self._search_context: StepContext | None = None
         self._planned_for: Sequence[str] = ()

@@ -87,7 +87,7 @@ class RuleTrials:
         return attempt, [call for call in attempt.calls if window and window[0] <= call.start <= window[-1]]
 
     def search(self, schedule: Schedule, aim: Aim | None = None) -> Attempt:
-        """It runs on the current nodes, unless they have failed before."""
+        """Try a schedule briefly on the current nodes, or on new ones if those have failed."""
         if self._is_spoiled:
             self._renew()
         impatient = tuple(tuple(map(_with_short_timeout, turn)) for turn in schedule)
@@ -114,7 +114,7 @@ class RuleTrials:
         )
 
     def close(self) -> None:
-        """Nothing runs between two trials."""
+        """Do nothing, because nothing runs between two trials."""
 
     def _renew(self) -> None:
         if self.lab.driver.borrowed:

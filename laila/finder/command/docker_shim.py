@@ -28,7 +28,7 @@ _SUBCOMMAND_OPTIONS = (
 )  # fmt: skip
 """The options of `run`, `exec` and `up` that take a value."""
 _LEFT_OUT = ("-t", "-it", "-ti", "--tty", "--build", "--pull", "--service-ports", "-P", "--remove-orphans")
-"""There is no terminal, and the images, the ports and the containers are the lab's."""
+"""The options that are removed: there is no terminal, and the lab manages the images, ports and containers."""
 _DONE_BY_THE_LAB = ("up", "down", "create", "start", "stop", "rm", "build", "pull")
 _HARMLESS = (
     "config", "cp", "events", "images", "logs", "ls", "port", "ps", "stats", "top", "version", "wait",
@@ -78,7 +78,7 @@ class ComposeCall:
 
     @classmethod
     def of(cls, argv: Sequence[str]) -> ComposeCall | None:
-        """Return None unless this is a command line of compose."""
+        """Parse a command line of compose. Return None for any other program."""
         program, *words = argv
         if Path(program).name == "docker":
             _, words = _split(words, _DOCKER_OPTIONS)
@@ -107,7 +107,10 @@ class ComposeCall:
 
 
 class Shim:
-    """`settings` are those of `CommandAccess.describe`, with the path of the real `docker`."""
+    """Translates Docker's command lines for the lab's project.
+
+    `settings` are those of `CommandAccess.describe`, with the path of the real `docker`.
+    """
 
     def __init__(self, settings: Mapping[str, Any]) -> None:
         self._settings = settings
@@ -217,7 +220,7 @@ class Shim:
 
     @staticmethod
     def _wait_for(file: Path) -> None:
-        """The lab begins to read the calls within a service when it learns that a command runs there."""
+        """Wait for the file with which the lab says that it now reads the calls within a service."""
         deadline = time.monotonic() + _READY_WITHIN
         while not file.exists() and time.monotonic() < deadline:
             time.sleep(0.01)

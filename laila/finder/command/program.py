@@ -34,7 +34,7 @@ _PLUGIN = {
     "METADATA": "Metadata-Version: 2.1\nName: laila-lab-tests\nVersion: 0\n",
     "entry_points.txt": "[pytest11]\nlaila_lab_tests = laila_lab_tests\n",
 }
-"""With these, a script that calls `pytest.main` finds the plugin on its path."""
+"""The package metadata through which a script that calls `pytest.main` finds the lab's plugin."""
 
 
 class Trespass(LabError):
@@ -232,7 +232,7 @@ class RunningCommand:
             self._process.kill()
 
     def _stop_trespass(self, reason: str) -> None:
-        """Called in another thread, as soon as the engine tells of it."""
+        """Kill the command, because it has reached for another project. The engine's watcher thread calls this."""
         self._trespass = self._trespass or reason
         with suppress(AttributeError):  # it has not started yet
             self._process.kill()

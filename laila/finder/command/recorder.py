@@ -52,7 +52,7 @@ class Recorder:
         return ids not in self._expected
 
     def _note_arrivals(self, calls: Collection[Call]) -> None:
-        """An attempt counts too, since the fault of a later trial may have hit it."""
+        """Stop expecting the late writes that have come. An attempt counts too, since a later fault may have hit it."""
         for ids, since in list(self._expected.items()):
             attempts = (call.ids for call in calls if call.write and call.start > since)
             new_rows = (entry.change.new for entry in self.rows.entries if entry.masked.time > since)

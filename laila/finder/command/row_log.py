@@ -54,7 +54,9 @@ class _Lapse(NamedTuple):
 
 
 class RowLog:
-    """Thread-safe. A database that cannot be read becomes a gap; only `undo`, `redo` and holds raise LabError.
+    """A thread-safe log of the rows that the lab's databases commit.
+
+    A database that cannot be read becomes a gap; only `undo`, `redo` and holds raise LabError.
 
     Attributes:
         entries: The changes that have been collected, in the order of each database.

@@ -50,7 +50,7 @@ class Execution:
         self.session = self._launcher.start(self._selection.test)
 
     def wait(self, seconds: float) -> bool:
-        """Return whether it has ended within this time."""
+        """Wait for the end of the run, and return whether that has come in time."""
         assert self.session is not None
         self.session.wait(seconds)
         return self.session.has_ended
@@ -94,7 +94,7 @@ class _PausedExecution(Execution):
 
 
 class Runner:
-    """Has at most one session at a time, since two would share their test database.
+    """Runs selections of tests, in one session at a time, since two would share their test database.
 
     Attributes:
         has_left_a_process: Whether a program that `docker compose exec` has started may still be running.
@@ -132,7 +132,7 @@ class Runner:
                 session.close()
 
     def kill_session(self) -> None:
-        """End it at once, because its nodes are about to go."""
+        """Kill the runner that has stayed alive, without waiting for its teardown."""
         if (session := self._resident) is not None:
             self._resident = None
             session.close()

@@ -100,4 +100,4 @@ class Database(abc.ABC):
 
     @abc.abstractmethod
     def close(self) -> None:
-        """Close its connections."""
+        """Close the connections to the server."""

@@ -187,7 +187,7 @@ class MongoDbRows(Database):
         return copy
 
     def _restore(self, table: Table, documents: Mapping[bytes, bytes | None]) -> None:
-        """Deleting first frees all unique values."""
+        """Restore documents by their keys. All are deleted first, which frees their unique values."""
         restored = {key: document for key, document in documents.items() if document}
         writes: list[Any] = [pymongo.DeleteOne(RawBSONDocument(key, _RAW)) for key in documents]
         writes += [pymongo.InsertOne(RawBSONDocument(document, _RAW)) for document in restored.values()]
@@ -259,7 +259,7 @@ def _client(endpoint: Endpoint) -> pymongo.MongoClient[Any]:
 
 @contextlib.contextmanager
 def _lab_errors() -> Iterator[None]:
-    """Leave out the server's message, which may quote a document."""
+    """Turn PyMongo's errors into LabError, without the server's message, which may quote a document."""
     try:
         yield
     except OperationFailure as error:

@@ -130,7 +130,7 @@ class MySqlSession:
                 return results
 
     def _roll_back(self) -> bool:
-        """Returns whether the connection still works."""
+        """Roll back, and return whether the connection still works."""
         try:
             self._connection.rollback()
         except pymysql.Error:

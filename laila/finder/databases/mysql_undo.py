@@ -32,7 +32,10 @@ def undo(session: MySqlSession, layouts: Mapping[Place, Layout], planned: Sequen
 
 
 class _Undo:
-    """One attempt. With `in_place`, a row of a table with triggers is updated, since they may forbid its deletion."""
+    """One attempt at an undo.
+
+    With `in_place`, a row of a table with triggers is updated, since they may forbid its deletion.
+    """
 
     def __init__(
         self,

@@ -20,7 +20,7 @@ from laila.finder.databases.postgres_sql import SESSION
 _LIFETIME = 1.0
 _MAX_CONNECTIONS = 8
 _REFUSAL = re.compile("authentication|password|pg_hba|does not exist|not permitted|permission denied")
-"""libpq gives no error code for a failed connection."""
+"""Matches the messages of a refused login. libpq gives no error code for a failed connection."""
 
 
 class NotInstalled(LabError):

@@ -21,7 +21,7 @@ GATE = 1818323308
 CLAIM = 1818323309
 """The class of the advisory lock that selects one writer, which then waits for the `GATE` lock."""
 HOLD_NUMBERS = 1 << 20
-"""The sequence of the hold has the hash of a table's name times this, plus the number of the hold."""
+"""The range of hold numbers. The hold's sequence stores the hash of a table's name times this, plus that number."""
 
 _FORMATS = (
     "SET search_path = pg_catalog, pg_temp",

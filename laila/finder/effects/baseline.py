@@ -145,7 +145,10 @@ class Baseline:
         )
 
     def _needs(self, target: Target) -> Iterable[tuple[Effect, Counter[Kind]]]:
-        """If the runs have different numbers of an effect, all of them are due together."""
+        """Yield each usual effect on a target, with the requests that must succeed before it is due.
+
+        If the runs have different numbers of an effect, all of them are due together.
+        """
         usual = self.usual[target]
         for number, effect in enumerate(usual):
             needed = Counter[Kind]()

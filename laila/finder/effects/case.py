@@ -73,7 +73,7 @@ def encode(saved: SavedCase) -> bytes:
     tokens: dict[int | str, int] = {}
 
     def token(checksum: int | str) -> int:
-        """A checksum of a short secret could be reversed by trying all of them."""
+        """Replace a checksum with a serial number, because that of a short secret could be reversed."""
         return tokens.setdefault(checksum, len(tokens))
 
     def masked(call: Call, path: str) -> str:

@@ -53,7 +53,7 @@ def cause_in(
 
 
 def _route_of(trial: Handling, write: Call, read_stack: Sequence[SourceLine]) -> str:
-    """Return `Cause.route`."""
+    """Return the name of the request that has sent a write, or `middleware` or `GET`; see `Cause.route`."""
     if write.is_from_middleware and _junction(write.callers, read_stack):
         return Layer.MIDDLEWARE.value
     request = trial.recording.roots[write]

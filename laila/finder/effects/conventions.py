@@ -24,7 +24,7 @@ _LOGS = frozenset({
     "visit", "visits", "views", "hits", "usage", "version", "versions", "revision", "revisions",
 })  # fmt: skip
 _JOINED_LOG = re.compile(r"logentry$|(?:audit|event|change)log$|history$|^historical")
-"""Django joins the words of a model's name. A bare "log" would also match a blog and a catalog."""
+"""Matches the names of logs in which Django has joined the words. A bare "log" would also match a blog."""
 _TRANSIENT = frozenset(
     {"cache", "caches", "cached", "rate", "ratelimit", "throttle", "limiter", "lock", "locks"}
 )
@@ -157,7 +157,10 @@ def _is_secondary(facts: Facts) -> bool:
 
 
 def _is_beside_main_write(facts: Facts) -> bool:
-    """The main write is the one that the route names, or else the first one with an id from the test."""
+    """Whether an effect is a secondary write, such as `coupons` in `POST /orders`.
+
+    The main write is the one that the route names, or else the first one with an id from the test.
+    """
     role = facts.role
     if facts.symptom not in (Symptom.LOST, Symptom.REPEATED, Symptom.IGNORED_KEY) or role.is_named_by_request:
         return False

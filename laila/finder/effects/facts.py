@@ -53,7 +53,7 @@ def usage_in(recording: Recording) -> dict[str, TableUsage]:
 def usage_of(
     writes: Mapping[Call, Collection[tuple[str, str]]], read: Collection[str], updated: Collection[str]
 ) -> dict[str, TableUsage]:
-    """Like `usage_in`, given the tables and operations of each request, and all tables that are read or updated."""
+    """Return the usage of each table, given the writes of each request and all tables that are read or updated."""
     inserters: dict[str, set[Call]] = defaultdict(set)
     written: dict[Call, set[str]] = defaultdict(set)
     for root, targets in writes.items():
@@ -119,21 +119,21 @@ class Role:
 
     @property
     def words(self) -> set[str]:
-        """The words of its table, its key or its route."""
+        """The words in the name of the effect's table, key or route."""
         return words_in(self.target.subject)
 
     @property
     def is_named_by_request(self) -> bool:
-        """Whether it is like `payments` in POST /pay, or `categories` in POST /category."""
+        """Whether the request's name mentions the effect's subject, as POST /pay does `payments`."""
         return is_named_by(self.target.subject, self.request)
 
     def refers_to(self, other: Role) -> bool:
-        """Whether its row has a column for the other's table, like `order_id` for `orders`."""
+        """Whether this effect's row has a column for the other's table, like `order_id` for `orders`."""
         columns = [*self.change.key, *self.change.new] if self.change else []
         return any(_has_all_words(column, other.target.subject.rpartition("_")[2]) for column in columns)
 
     def is_named_after(self, other: Role) -> bool:
-        """Whether its table is to the other's as `order_lines` is to `orders`."""
+        """Whether this effect's table is named after the other's, like `order_lines` after `orders`."""
         return _has_all_words(self.target.subject, other.target.subject)
 
 
@@ -155,7 +155,7 @@ def words_in(text: str) -> set[str]:
 
 
 def _is_part(word: str, other: str) -> bool:
-    """Django and others join words without a separator, as in `shop_orderline`."""
+    """Whether a word's stem is part of another word. Django joins words without a separator: `shop_orderline`."""
     stem = re.sub(r"(?<=...)(ies|es|s|y|e|ing)$", "", word)
     return other.startswith(stem) or (len(stem) > 3 and stem in other)
 

@@ -20,8 +20,8 @@ class Handling:
     """The part of a recording that belongs to its `sending`.
 
     Attributes:
-        requests: In the order of the sending.
-        calls: Those that the nodes have made meanwhile.
+        requests: The raced requests, in the order in which they were sent.
+        calls: The calls that the nodes have made meanwhile.
     """
 
     def __init__(self, recording: Recording, setting: Setting) -> None:

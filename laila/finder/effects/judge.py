@@ -37,7 +37,10 @@ def judge(case: Case) -> Assessment:
 
 
 def _after_replays(finding: Finding, replays: Collection[set[object]]) -> Finding:
-    """A value must differ in most replays, because it may depend on whether the clock ticks during a request."""
+    """Return a finding with the count of its repeats, and with a doubt if they are too few.
+
+    A value must differ in most replays, because it may depend on whether the clock ticks during a request.
+    """
     repeats = sum(_outcome(finding) in outcomes for outcomes in replays)
     is_confirmed = repeats > (len(replays) / 2 if finding.key.symptom is Symptom.VALUE else 0)
     return replace(finding, repeats=repeats, doubt=finding.doubt if is_confirmed else UNREPEATED)

@@ -55,7 +55,7 @@ class CommandRun:
 
     @property
     def outcome(self) -> str:
-        """How it has ended, with its error."""
+        """How the run has ended, with its error."""
         ending = "fails" if self.is_test else f"exits with code {self.code}"
         if self.code is None:
             ending = f"does not end within {self.end - self.start:.0f} s"
@@ -82,7 +82,7 @@ class Recording:
     """A run, and what all nodes did meanwhile and afterwards.
 
     Attributes:
-        calls: In the order in which they began.
+        calls: All calls, in the order in which they began.
         root_indexes: For each call, the index of the command's own call that was waiting for it, or -1.
         watched: The databases whose changes are all in `changes`.
         gaps: The nodes to which a call may have gone unseen, each with the reason.

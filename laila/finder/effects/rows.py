@@ -31,7 +31,7 @@ _SECRET = re.compile(r"(?i)pass|secret|token|code|otp|cv[cv]|csc|(?<![a-z])pin(?
 _FIELD_NAME = re.compile(r"@?[\w$.:-]+", re.ASCII)
 _SHORT_HUMP = re.compile(r"[A-Z][a-z]?(?![a-z])")
 _MAX_SHORT_HUMPS = 4
-"""The parts of a name in camel case are words, apart from an acronym. Those of a random token are not."""
+"""The most parts of one or two letters that a name in camel case may have. A random token has more."""
 _TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d+)?(?:Z|[+-]\d\d(?::?\d\d)?)?")
 _EMBEDDED_TIME = re.compile(rf"{_TIME.pattern}|(?<!\d)\d{{10}}(?:\d{{3}}|\.\d+)?(?!\d)")
 _INTEGER = re.compile(r"-?(?:0|[1-9]\d{0,18})")
@@ -263,7 +263,7 @@ def _placeholder(key: str) -> str:
 
 
 def _decoded(value: Any) -> Any:
-    """Many applications keep documents and numbers in columns of text."""
+    """Normalize a value. Text is parsed if it is JSON or an integer, because many applications store those so."""
     if isinstance(value, str) and (value.startswith(("{", "[")) or _INTEGER.fullmatch(value)):
         with suppress(ValueError, RecursionError):
             return json.loads(value)

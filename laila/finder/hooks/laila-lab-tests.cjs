@@ -59,13 +59,13 @@ function removeOptions(flags, withValue) {
   }
 }
 
-// After `--`, a runner would take them for patterns.
+// Adds options before any `--`, after which a runner would take them for patterns.
 function addOptions(...options) {
   const end = process.argv.indexOf("--", 2);
   process.argv.splice(end < 0 ? process.argv.length : end, 0, ...options);
 }
 
-// One test, or one file, reaches no threshold of coverage.
+// Runs only one file, and without coverage, whose thresholds one file would not reach.
 function selectFile(file) {
   removeOptions(/^--coverage(\.enabled)?$/, /^$/);
   if (runner === "jest") {
@@ -75,7 +75,7 @@ function selectFile(file) {
   }
 }
 
-// A server in a test's process means that the tests may call the application there, as with supertest.
+// Tells the lab if a server in the test's process gets a request, as with supertest.
 function reportApplication() {
   const channels = require("diagnostics_channel");
   channels.subscribe?.("http.server.request.start", function once(_, name) {
@@ -97,7 +97,7 @@ function reportTests() {
   }
 }
 
-// In the isolated run, a request waits for its races, so tests run one at a time, and get a minute each.
+// Sets the runner's options. In the isolated run, tests wait for their races, so they run singly and get a minute each.
 function prepareRaces(isIsolated) {
   const [file] = (process.env.LAILA_LAB_RACES_TEST || "").split(SEPARATOR);
   removeOptions(/^--watch(All)?$/, /^$/);
@@ -112,7 +112,7 @@ function prepareRaces(isIsolated) {
   if (file) selectFile(file);
 }
 
-// A script may replace NODE_OPTIONS, as jest requires for ES modules; see node.sh.
+// Puts node.sh on the PATH of scripts, which may replace NODE_OPTIONS, as jest requires for ES modules.
 function keepHookInScripts() {
   // This waits for the spawn, because yarn puts a `node` of its own at the front.
   const withShim = (pair) => (pair.startsWith("PATH=") ? `PATH=${__dirname}/bin:${pair.slice("PATH=".length)}` : pair);

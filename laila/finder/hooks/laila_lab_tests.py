@@ -36,9 +36,9 @@ IN_ORDER = "LAILA_LAB_IN_ORDER"
 """The variable that is set if the tests before the selected one must run too."""
 _PLUGINS = "PYTEST_PLUGINS"
 _PYTEST_PROGRAMS = ("pytest", "py.test", "exec(eval(sys.stdin.readline()))")
-"""The last one is a worker of xdist."""
+"""How the command lines of pytest end. The last entry is that of a worker of xdist."""
 _APPLICATIONS = ("django.core.handlers.wsgi", "flask.app", "starlette.applications")
-"""If one of these is loaded, the tests may call an application in their own process."""
+"""The modules whose import shows that the tests may call an application in their own process."""
 _MAX_OUTPUT = 8000
 _POLL_INTERVALS = 0.001, 0.02
 
@@ -55,7 +55,7 @@ class _Lab:
         threading.Thread(target=self._exit_with_lab, daemon=True).start()
 
     def _exit_with_lab(self) -> None:
-        """The lab cannot kill a process that `docker compose exec` has started, so it removes the files."""
+        """Exit when the lab removes its files. It cannot kill a process that `docker compose exec` has started."""
         while os.fstat(self._events).st_nlink:
             sleep(0.5)
         os._exit(1)
@@ -105,13 +105,13 @@ class _Lab:
 
 
 def _connect() -> _Lab | None:
-    """A runner that one of the tests starts gets no connection."""
+    """Connect to the lab. Return None in a runner that one of the tests has started."""
     directory = os.environ.pop(SESSION, "")
     return _Lab(directory) if directory else None
 
 
 def _close_broken_connections() -> None:
-    """Django reconnects only between requests, and so its teardown would fail after a fault."""
+    """Close the connections of Django that a fault has broken, or else the test's teardown would fail on them."""
     if database := sys.modules.get("django.db"):
         for connection in database.connections.all():
             if connection.connection and not connection.in_atomic_block and not connection.is_usable():

@@ -17,7 +17,7 @@ from laila.finder.effects.handling import Handling
 from laila.lab.remote.calls import Call, Control
 
 _MAX_CALLS = 6
-"""Of each request."""
+"""The maximum number of calls that are shown for each request."""
 
 
 def race_diagram(case: Case, finding: Finding) -> dict[str, Any]:

@@ -135,7 +135,7 @@ class Experiment:
         return self._add_reference(ALONE)
 
     def _overlap(self, schedules: list[Schedule], order: Order) -> None:
-        """A plain overlap stands in for the holds that were not reached."""
+        """Try the schedules with holds, and a plain overlap if there are none or one was not reached."""
         needs_plain = not schedules
         for schedule in schedules:
             try:
@@ -189,7 +189,10 @@ class Experiment:
                 self._impossible.add(needs[0])
 
     def _confirm(self, schedule: Schedule, case: Case) -> tuple[Case, Assessment]:
-        """With a sequential run after the trial, a clock or a cache cannot pass for a difference."""
+        """Replay a violation, and judge it again.
+
+        A sequential run must follow the trial, so that a clock or a cache cannot pass for a difference.
+        """
         for _ in range(_REPLAYS):
             with suppress(Impossible):  # the next replay may reach the hold
                 case = replace(case, replays=(*case.replays, self._run(schedule)))

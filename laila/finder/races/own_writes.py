@@ -68,7 +68,7 @@ class OwnWrites:
 
     def __init__(self) -> None:
         self._writers: dict[str, set[_Writer]] = defaultdict(set)
-        """By the name of a statement."""
+        """The requests that send each writing statement, by its name."""
 
     def note(self, request: Footprint) -> None:
         subjects = frozenset(write.subject for write in request.writes)

@@ -44,7 +44,7 @@ class Footprint:
 
     @cached_property
     def reads_before_inserts(self) -> dict[str, list[Call]]:
-        """For each table that it reads and then inserts into, the reads before its first insert."""
+        """For each table that the request reads and then inserts into, the reads before its first insert."""
         inserts = {write.subject: write for write in reversed(self.writes) if write.verb == Operation.INSERT}
         reads: dict[str, list[Call]] = {}
         for call in self.calls:

@@ -22,7 +22,7 @@ class Tally:
     A race is identified by its `Candidate`. Several candidates have the same name if a route writes in several ways.
 
     Attributes:
-        own_writes: It must be told of each request of the tests.
+        own_writes: Tells a route's own writes from incidental ones. It must be told of each request of the tests.
         raced: The names of the races that were completed.
         unjudged: The effects and the overlaps that could not be judged, each with the reason.
     """

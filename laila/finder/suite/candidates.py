@@ -31,7 +31,7 @@ _QUICK = {
 _SLOW = ("kill-on-reply", "delay-request", "delay-reply")
 _ON_NODES = ("kill", "restart", "new-address", "pause", "power-loss")
 _ATTEMPTS = "6"
-"""More than most clients make. MongoDB's drivers make two."""
+"""How often a write is dropped so that its client gives up. MongoDB's drivers make two attempts."""
 _LATE_READ_MARGIN = 0.5
 """Seconds by which a delayed read is meant to follow a repeated write."""
 
@@ -93,7 +93,7 @@ class CommandCandidates(Candidates):
             yield Candidate((spec,), kind, str(site.point), site.aim)
 
     def _slow(self, writes: Sequence[Site]) -> Iterator[Candidate]:
-        """Timeouts and reconnections are set for a whole database, but for each call to another service."""
+        """Yield the slow faults: once for each database, but for each call to a service, which has its own timeout."""
         seen: set[object] = set()
         for site in sorted(writes, key=lambda site: (str(site.point), site.within)):
             key = site.point if site.call.protocol.is_web and not site.is_own else site.point.link
@@ -149,7 +149,10 @@ class CommandCandidates(Candidates):
         return name not in self._hosts and super()._can_stop(name)
 
     def _second_kinds(self, point: InjectionPoint) -> Sequence[str]:
-        """An application reads dozens of times as it starts, and a test shows only whether it recovers from that."""
+        """Return the kinds of second fault for a point; none if it only reads.
+
+        An application reads dozens of times as it starts, and a test shows only whether it recovers from that.
+        """
         return ("drop-request", "drop-reply") if point.writes else ()
 
     def second_faults(self, first: Candidate, attempt: Attempt) -> list[Candidate]:
@@ -170,7 +173,7 @@ class CommandCandidates(Candidates):
         return replace(first, turn=(every,), kind=f"{spec.kind} with its retries") if now > usual else None
 
     def random_turns(self) -> Iterator[Candidate]:
-        """A test makes the same calls each time, so the systematic faults leave little to chance."""
+        """Yield nothing: a test makes the same calls each time, so the systematic faults leave little to chance."""
         return iter(())
 
     def aim_at(self, test: str) -> Aim:

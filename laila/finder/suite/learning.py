@@ -68,7 +68,7 @@ class Learning:
     """The runs of a command without faults. Methods raise LabError if it fails.
 
     Args:
-        lab: Its nodes may be replaced.
+        lab: The lab, whose nodes may be replaced.
         argv: The command.
         logs: The directory for the command's output.
         limit: Checked before each run and each replacement of the nodes, which then raise OutOfTime.
@@ -158,7 +158,7 @@ class Learning:
         return []
 
     def _first_run(self) -> Recording:
-        """Repeat a run that has failed only while there is a reason to think that the services were not ready."""
+        """Run the whole command, and repeat a failed run only while the services seem not to have been ready."""
         self.readiness.wait()
         for attempt in range(_MAX_FIRST_RUNS):
             self.recorder.rows.open()
@@ -346,7 +346,10 @@ class Learning:
         return fallback
 
     def _tests_reaching(self, specs: Sequence[FaultSpec]) -> list[str]:
-        """Tests that write come first, then those that are known already, and then those with few calls."""
+        """Return the two best tests whose calls these faults can hit.
+
+        Tests that write come first, then those that are known already, and then those with few calls.
+        """
         known = {selection.test for selection, baseline in self._baselines.items() if baseline}
         ranks = {}
         for test, calls in self.suite.calls.items():

@@ -72,7 +72,7 @@ class Suite:
     """The tests of a command and their calls, as its whole runs have shown them.
 
     Args:
-        runs: One or more.
+        runs: One or more recordings of the whole command.
         background: The calls of the system while no command runs.
         patterns: The names of calls that have a varying word, with `*` for that.
 
@@ -189,7 +189,10 @@ class Suite:
         return str(self._general(call))
 
     def _by_test(self, recording: Recording, windows: Sequence[Window]) -> dict[str, list[Call]]:
-        """Asynchronous work belongs to the last test that has written something, though the next may have begun."""
+        """Return the calls of each test.
+
+        Asynchronous work belongs to the last test that has written something, though the next may have begun.
+        """
         starts = [window.start for window in windows]
         calls = defaultdict(list)
         writer = None if windows else ""

@@ -1,7 +1,7 @@
 """A trial of a command: one test runs under each turn of faults, and again after healing until it passes.
 
-A command has a trial of its own. The clients of other trials work without a pause, and their progress shows a recovery.
-A test's calls can be compared only if each run begins after its fault is ready.
+The lab's usual trial does not fit, because its clients work without a pause. A test's calls can be compared only if
+each run begins after its fault is ready.
 """
 
 from __future__ import annotations
@@ -121,7 +121,10 @@ class _CommandTrial:
         self._records: list[ScheduledFault] = []
 
     def run(self) -> None:
-        """Raises CheckFailed if the system does not recover, and LabError if the trial proves nothing."""
+        """Try each turn of the schedule, and record the outcome.
+
+        Raises CheckFailed if the system does not recover, and LabError if the trial proves nothing.
+        """
         outcome = self._outcome
         outcome.usual = self._baseline.last.calls
         try:
@@ -309,7 +312,10 @@ class _CommandTrial:
     # -- the recovery
 
     def _recover(self) -> None:
-        """Run the test until it passes. Raises Unrecovered, unless what a failed run has left may be what fails it."""
+        """Run the test until it passes.
+
+        Raises Unrecovered if a service stays down. If leftover data may be the cause, asks for new nodes.
+        """
         self._exits.settle(self._recovery_timeout)
         runner = self._learning.runner
         began = time.monotonic()
@@ -353,7 +359,10 @@ class _CommandTrial:
         return any(call.abandoned or not (call.succeeded or call.outcome.is_refusal) for call in unusual)
 
     def _note_lasting_losses(self, run: CommandRun) -> None:
-        """An effect that is missing without a fault shows lasting damage, or else a baseline that is out of date."""
+        """Add a finding for each effect that is missing in a run after the healing.
+
+        An effect that is missing without a fault shows lasting damage, or else a baseline that is out of date.
+        """
         if all(finding.doubt for finding in self._wait_for_writes(run, self._late_write_timeout)):
             return
         findings = self._assess(self._recorder.result(run))

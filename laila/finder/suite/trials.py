@@ -48,12 +48,15 @@ class CommandTrials:
         self._deadlines: dict[Key, float] = {}
         """For each lost row that is waited for, until when on the monotonic clock."""
         self._proving: set[Key] = set()
-        """The findings that an earlier trial proves, once its wait is over."""
+        """The findings that an earlier trial will prove, once it has waited long enough for a late write."""
         self._replays: dict[str, list[Attempt]] = {}
-        """For a schedule, the replays that were made during that wait."""
+        """For each schedule, the replays that were made while its trial waited for a late write."""
 
     def search(self, schedule: Schedule, aim: Aim | None = None) -> Attempt:
-        """A finding that may be chance is tried once more, on new nodes and with a new baseline if it has lasted."""
+        """Try a schedule with a test that reaches it.
+
+        A finding that may be chance is tried once more, on new nodes and with a new baseline if it has lasted.
+        """
         first = self._try(schedule, aim or Aim())
         if (
             first.missed and self.learning.needs_new_nodes

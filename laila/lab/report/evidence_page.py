@@ -101,7 +101,7 @@ def page_data(run: SavedRun) -> dict[str, Any]:
 # -- results ------------------------------------------------------------------------------------------------
 
 
-def finding(result: RunResult, judgements: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+def finding(result: RunResult, found: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Decide where the page states each failure, so that none is repeated. `found` are the run's causes.
 
     `sentence` is the header. The others are indexes of steps: `step` is the one in the header, if any; `explained` are
@@ -113,7 +113,7 @@ def finding(result: RunResult, judgements: Sequence[Mapping[str, Any]]) -> dict[
     sentence = result.sentence
     first = None
     if bad and bad[0] in explained:
-        sentence = result.summary.finding or judgements[0]["headline"]
+        sentence = result.summary.finding or found[0]["headline"]
     elif bad:
         first = problems.pop(0)
     return {

@@ -4,7 +4,7 @@ GitHub renders the Markdown in the file that `GITHUB_STEP_SUMMARY` names. Result
 test, so all text goes into HTML blocks, escaped: there it cannot become a link, an image or a heading.
 
 The command and the plugin write the job summary, not `LabController`. Only they know a run's title and whether its
-report is kept. The summary is HTML, because GitHub would interpret Markdown in a node's log.
+report is kept.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from laila.system.display import terminal
 
 VARIABLE = "GITHUB_STEP_SUMMARY"
 MAX_BYTES = 1_000_000
-"""GitHub drops the whole summary of a step if it exceeds 1 MiB."""
+"""The maximum size of a step's summary. GitHub drops all of it if it exceeds 1 MiB."""
 MAX_LINES = 30
 """The maximum number of lines in one block of evidence."""
 MAX_LINE_LENGTH = 1000

@@ -53,13 +53,13 @@ class StepResult:
     seconds: float = 0.0
     evidence: tuple[str, ...] = ()
     excused: bool = False
-    """Whether it was skipped as unsupported, outside CI. In CI a skipped step makes the verdict unknown."""
+    """Whether the step was skipped as unsupported, outside CI. In CI a skipped step makes the verdict unknown."""
     explanation: str = ""
     """What the step demands and why: see `Step.explanation`."""
     unsupported: bool = False
-    """Whether it was skipped because of this machine or driver, rather than because the run ended early."""
+    """Whether the step was skipped because of this machine or driver, rather than because the run ended early."""
     miss: str = ""
-    """If it has ended because a fault found nothing to act on, the reason as a `faults.base.Miss`."""
+    """If the step has ended because a fault found nothing to act on, the reason as a `faults.base.Miss`."""
 
 
 @dataclass(frozen=True, slots=True)

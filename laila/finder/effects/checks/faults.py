@@ -220,7 +220,7 @@ class FaultCheck:
             yield self._repetition(usual, actual, f"{evidence} instead of {allowed}", facts)
 
     def _repeated_updates(self, usual: Effect, actual: Sequence[Effect]) -> Iterator[Finding]:
-        """An update is repeated if a column has changed more often than usual, and has got further by that."""
+        """Yield a finding for each column that has changed more often than usual, and has got further by that."""
         target = usual.target
         runs = [effects[target] for effects in self._baseline.effects]
         usual_counts = list(map(_changed_columns, runs))
@@ -280,7 +280,10 @@ class FaultCheck:
         )
 
     def _got_usual_replies(self) -> bool:
-        """A reply may have come too late. The relay sees that only if it has delayed the request."""
+        """Whether all of the test's requests got their usual replies in time.
+
+        A reply may have come too late. The relay sees that only if it has delayed the request.
+        """
         baseline = self._baseline
         trial = self._trial
         if not trial.own or any(call.target in trial.silenced for call in baseline.last.own):

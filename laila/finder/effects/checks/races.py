@@ -114,7 +114,10 @@ class RaceCheck:
         return Assessment(findings, unjudged, needs, is_unexplained)
 
     def _leaves_rows_right(self, differences: Sequence[_Difference]) -> bool:
-        """A request that fails may leave half of its writes behind, also in a database that the lab cannot read."""
+        """Whether the overlap is known to have damaged no data.
+
+        A request that fails may leave half of its writes behind, also in a database that the lab cannot read.
+        """
         recording = self._trial.recording
         is_unseen = any(call.write and call.target in recording.row_gaps for call in self._trial.calls)
         return not is_unseen and not any(each.is_damage for each in differences)
@@ -197,7 +200,10 @@ class RaceCheck:
         return list(zip(handling.order, handling.requests, strict=True))
 
     def _failed(self, handling: Handling) -> list[Call]:
-        """A stored record may look like an error, but then the request gets that reply when it comes first, too."""
+        """Return the requests that were answered with an error.
+
+        A stored record may look like an error, but then the request gets that reply when it comes first, too.
+        """
         when_first = {(run.order[0], run.requests[0].status) for run in self._sequential}
         return [
             call
@@ -466,7 +472,10 @@ class RaceCheck:
         return replace(role, is_side_effect=all(call.verb == "GET" for call in run.requests))
 
     def _in_mails(self, reference: Handling) -> Iterator[_Difference]:
-        """Only runs with equally many requests are compared, because a test that fails early sends fewer mails."""
+        """Yield a difference if the overlap has sent more mails.
+
+        Only runs with equally many requests are compared, because a test that fails early sends fewer mails.
+        """
         trial = self._trial
         is_comparable = (
             trial.later_requests and trial.later_requests.keys() == reference.later_requests.keys()

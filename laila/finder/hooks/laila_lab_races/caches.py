@@ -21,7 +21,7 @@ _rate_limits: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def hook_cachelib(module: Any) -> None:
-    """Flask-Caching and Flask-Session use it."""
+    """Track cachelib's in-memory caches, which Flask-Caching and Flask-Session use."""
     _collect(module.SimpleCache, _simple_caches)
 
 
@@ -30,7 +30,7 @@ def hook_fakeredis(module: Any) -> None:
 
 
 def hook_limits(module: Any) -> None:
-    """Flask-Limiter and SlowApi use it."""
+    """Track the in-memory rate limits of `limits`, which Flask-Limiter and SlowApi use."""
     _collect(module.MemoryStorage, _rate_limits)
 
 

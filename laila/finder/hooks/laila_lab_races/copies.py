@@ -48,10 +48,10 @@ class Worker(tracing.Trace):
 
     Attributes:
         cleanup: Runs at the end of the current request.
-        on_success: The functions to call before that, unless its response is an error.
+        on_success: The functions to call before `cleanup`, unless the response is an error.
         status: The status of its response; 0 until it has one.
         has_met_cache_lock: Whether the current request has had to wait for a lock in the cache.
-        threads: Those that the application's own code has started. They count as part of the request.
+        threads: The threads that the application's own code has started. They count as part of the request.
     """
 
     def __init__(self) -> None:
@@ -198,7 +198,10 @@ class Worker(tracing.Trace):
             self._stop("done")
 
     def _join_threads(self) -> None:
-        """The time of a hold does not count. Once a thread has outlasted the wait, later requests do not wait."""
+        """Wait for the threads that the request has started.
+
+        The time of a hold does not count. Once a thread has outlasted the wait, later requests do not wait.
+        """
         waited = 0.0
         while thread := next(filter(Thread.is_alive, self.threads), None):
             if waited >= self._join_timeout:
@@ -363,7 +366,7 @@ def _require_allowed(sql: str) -> None:
 
 
 def _query_mysql(query: Callable[..., Any], connection: Any, sql: Any, *args: Any, **kwargs: Any) -> Any:
-    """This also sees the statements that bypass an ORM, as in a listener that sends USE."""
+    """Check a statement in MySQL's driver, which also sees those that bypass an ORM, such as a listener's USE."""
     _require_allowed(sql if isinstance(sql, str) else bytes(sql).decode(errors="replace"))
     return query(connection, sql, *args, **kwargs)
 
@@ -377,7 +380,10 @@ def _start_with_trace(start: Callable[[Thread], None], thread: Any) -> None:
 
 
 def _submit(submit: Callable[..., Any], pool: Any, function: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """An inherited pool would wait for its threads, which a fork does not have."""
+    """Submit a function with the current trace, to a new pool if the given one is inherited.
+
+    An inherited pool would wait for its threads, which a fork does not have.
+    """
     trace = tracing.current()
 
     def run() -> Any:
@@ -390,7 +396,7 @@ def _submit(submit: Callable[..., Any], pool: Any, function: Any, /, *args: Any,
 
 
 def _call_mock(call: Callable[..., Any], mock: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """A mock that has run out of answers fails in every order, which would hide a race."""
+    """Call a mock, and note if it has run out of answers: it then fails in every order, which would hide a race."""
     answers = mock.side_effect
     if hasattr(type(answers), "__next__") and not callable(answers):
         try:

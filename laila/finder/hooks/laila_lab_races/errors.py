@@ -16,7 +16,7 @@ _SQLITE = {
     "database is locked": "55P03",
     "database table is locked": "55P03",
 }
-"""By the beginning of the message, because an error has no code before Python 3.11."""
+"""SQLite's errors by the beginning of their message, because they have no code before Python 3.11."""
 
 
 def sqlstate_of(error: BaseException) -> str:

@@ -259,7 +259,10 @@ def _answer(listener: int, allows: Callable[[int, int, Sequence[int]], bool]) ->
 
 
 def _restrict_sockets(gate: Gate) -> None:
-    """Landlock knows only ports, and the test's own database has the same port as its shadow."""
+    """Let only the threads that the gate admits connect, through seccomp.
+
+    Landlock knows only ports, and the test's own database has the same port as its shadow.
+    """
     calls = _system_calls()
     program = [
         (_LOAD, 0, 0, _NUMBER_OFFSET),

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 _KEPT = 20
-"""The number of earlier writing requests that a fork can still send. The lab has the same limit."""
+"""How many writing requests a fork can send, including its own. `races.in_process.planning` relies on this."""
 _numbers = itertools.count()
 _earlier: dict[int, tracing.Request] = {}
 _reported: set[int] = set()
@@ -45,7 +45,10 @@ class Observation(tracing.Trace):
             statement.stack = sources.own_lines()
 
     def before_write(self, database: tracing.Database, execute: tracing.Execute) -> None:
-        """Only the connection that is about to write sees the rows that the test will roll back."""
+        """Let the lab read all rows before the request's first write.
+
+        Only the connection that is about to write sees the rows that the test will roll back.
+        """
         if self._database or self._is_finished:
             return
         self._database = database
@@ -81,7 +84,7 @@ class Observation(tracing.Trace):
                 )
 
     def _report_read(self, request: tracing.Request, statements: list[tracing.Statement]) -> None:
-        """The lab needs to hear of each route and each query only once."""
+        """Tell the lab of a request that is not raced, if its route or one of its queries is new."""
         route = hash((request.method, self.route, self.status, self._obstacle, bool(statements)))
         new = [each for each in statements if hash(each.text) not in _reported]
         if new or route not in _reported:

@@ -32,7 +32,7 @@ class Target(NamedTuple):
 
     @property
     def names(self) -> set[str]:
-        """The names by which code may refer to it. Any code can update a table, so then only the columns count."""
+        """The names by which code may refer to the data. For an update, only the columns count, and not the table."""
         names = {column for column in self.columns if not _COLUMN_OF_ANY_TABLE.fullmatch(column)}
         if self.verb != "UPDATE":
             words = self.table.rstrip("s").split("_")

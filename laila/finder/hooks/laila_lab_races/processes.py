@@ -84,7 +84,10 @@ def _silence() -> None:
 
 
 def _detach() -> None:
-    """Runs before the fork handlers of the application, which may close connections or start threads."""
+    """Replace the descriptors that a detached fork has inherited.
+
+    This runs before the fork handlers of the application, which may close connections or start threads.
+    """
     if not hasattr(_forking, "kept"):
         return
     try:

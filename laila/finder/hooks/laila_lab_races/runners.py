@@ -75,7 +75,7 @@ def hook_into_unittest() -> None:
 
 
 def _id_of(test: Any) -> str:
-    """A test class may use the attribute `id` for something else."""
+    """Return the id of a test, even if its class uses the attribute `id` for something else."""
     return unittest.TestCase.id(test) if isinstance(test, unittest.TestCase) else ""
 
 
@@ -85,7 +85,7 @@ def pytest_plugin() -> object:
     class Plugin:
         @pytest.hookimpl(trylast=True)
         def pytest_collection_modifyitems(self, items: list[Any]) -> None:
-            """A selected test may depend on the earlier ones in its file, so those run too."""
+            """Keep only the selected test and the earlier ones in its file, on which it may depend."""
             if _SELECTED:
                 items[:] = [item for item in items if item.nodeid.split("::")[0] == _SELECTED.split("::")[0]]
                 ids = [item.nodeid for item in items]

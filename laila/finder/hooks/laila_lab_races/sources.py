@@ -162,7 +162,7 @@ def _qualified_names_in(file: str) -> dict[tuple[int, str], str]:
 
 
 def hook_asgiref(module: Any) -> None:
-    """An async view of Django sends its statements from another thread."""
+    """Pass the stack of Django's async views on to the thread that sends their statements."""
 
     async def call(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         token = _awaiting_frames.set(tuple(current_frames()))
@@ -196,7 +196,7 @@ def _installed_name(file: str) -> str:
 
 @functools.lru_cache(None)
 def _has_packages(directory: str) -> bool:
-    """Whether something like `pip install --target` has filled it."""
+    """Whether a directory has installed packages, as after `pip install --target`."""
     return any(Path(directory).glob("*.dist-info"))
 
 

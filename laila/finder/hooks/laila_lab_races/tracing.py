@@ -30,11 +30,11 @@ MYSQL = "MySQL"
 SQLITE = "SQLite"
 SMTP = "SMTP"
 PROTOCOLS = {"postgresql": POSTGRES, "mysql": MYSQL, "mariadb": MYSQL, "sqlite": SQLITE}
-"""By the names that Django and SQLAlchemy use."""
+"""The protocol for each name that Django or SQLAlchemy gives a kind of database."""
 MAX_BODY = 1 << 16
 _MAX_STATEMENT = 20_000
 _WRITES = json.loads(Path(__file__).parent.with_name("writes.json").read_bytes())
-"""The lab generates this file from `laila.lab.remote.protocols.writes`."""
+"""The patterns that tell writes from reads. The lab generates them from `laila.lab.remote.protocols.writes`."""
 _INERT = {protocol: re.compile(f"(?is){pattern}") for protocol, pattern in _WRITES["inert"].items()}
 _WRITE = re.compile(f"(?is){_WRITES['write']}")
 
@@ -53,7 +53,7 @@ def wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
 
 
 def wrap_async(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-    """Like `wrap`, but the result is still a coroutine function, which frameworks check."""
+    """Replace a coroutine function with a wrapper that is one too. The wrapper's first argument is the original."""
     original = getattr(owner, name)
 
     @functools.wraps(original)
@@ -103,7 +103,7 @@ class Request:
 
 @dataclass
 class Statement:
-    """See `races.in_process.messages.Statement`."""
+    """A recorded statement. `races.in_process.messages.Statement` describes the fields."""
 
     text: str
     protocol: str
@@ -168,12 +168,12 @@ CURRENT: ContextVar[Trace | None] = ContextVar("laila_lab_trace", default=None)
 IN_PROGRESS: list[Trace] = []
 """The test's own requests. An executor does not pass on the context, so a single one gets all statements."""
 _SNAPSHOT = threading.RLock()
-"""Threads may share a connection, and the rollback after a snapshot must not undo another request's write."""
+"""Held during a snapshot, whose rollback must not undo another thread's write on a shared connection."""
 _IS_LABS_OWN = ContextVar("laila_lab_query", default=False)
 
 
 def forget_the_tests_requests() -> None:
-    """Their threads do not exist in a fork."""
+    """Forget the requests in progress and their lock, because their threads do not exist in a fork."""
     global _SNAPSHOT
     _SNAPSHOT = threading.RLock()
     IN_PROGRESS.clear()

@@ -11,7 +11,8 @@ const {isMongoWrite, isSqlWrite, outputOf} = require("./writes.cjs");
 const DATABASE_CHANGE =
   /^\s*(create|drop)\s+database\s+(?:if\s+exists\s+)?"?([\w-]+)"?(?:.*\btemplate[\s=]+"?([\w-]+))?/is;
 const DATABASE_SETTING = /^\s*alter\s+database\s+"?([\w-]+)"?\s+(set\s[^;]*)[\s;]*$/i;
-// Unlike `databases.shadows.postgres`, this also sees migrations, so it allows a GRANT within the database.
+// The statements that change the whole server. Unlike `races.shadows.postgres`, the guard here also sees migrations,
+// so it allows a GRANT within the database.
 const SERVER_STATEMENTS = [
   /(?:create|alter|drop)\s+(?:database|role|user|group|system|tablespace|subscription)\b/,
   /(?:grant|revoke)\s(?:(?![^;]*\son\s)|[^;]*\son\s+(?:database|tablespace|parameter)\s)/,
@@ -92,7 +93,7 @@ function hookPostgres({Client, Pool}, driver) {
   });
 }
 
-// Many suites create a database for each file. In the isolated run, that becomes a shadow too.
+// Applies CREATE and DROP DATABASE to shadows, since many suites have a database for each file. Refuses other changes.
 async function changeServer({database, access}, text) {
   const [, verb, name, template = "template1"] = DATABASE_CHANGE.exec(text) || [];
   if (!verb || guard.current.getStore()) throw guard.refusal("it changes the database server");

@@ -24,11 +24,12 @@ const COMPILED_CONFIGURATION = /\.[cm]?[jt]s\.timestamp-[\w-]+(\.mjs)?$/;
 const RUNNER_PROGRAMS =
   /\/(vitest|tinypool|jest-worker|mongodb-memory-server-core)\/|(^|\/)(esbuild|find|mongod[\w.-]*)$/;
 const ADDONS_WITH_SOCKETS = /query.engine|libpq|libsql|rdkafka|oracledb|zeromq|zmq|grpc|duckdb|odbc|couchbase/i;
-// These belong to the runners and their compilers, or hash passwords.
+// The addons of the runners and their compilers, and those that hash passwords.
 const ADDONS_WITHOUT_DATA =
   /^(@(rollup|rolldown|swc|unrs|oxc-\w+)|fsevents|lightningcss[\w-]*|(@node-rs\/)?(bcrypt|argon2)[\w-]*)\//;
 const CLASSES_WITH_FILES = {"node:sqlite": ["DatabaseSync", "Database"], "node:wasi": ["WASI"]};
-// These read BSON, in which a type precedes the name of each field, and a length each string and each document.
+// Patterns for the commands that reach beyond a shadow. In BSON, a type precedes the name of each field, and a length
+// precedes each string and each document.
 const MONGODB_OUTPUT = /(?:\x03\$merge|\x03\$out|\x02mapReduce)\0.*\x02db\0.{4}(?!laila_shadow_)/s;
 const MONGODB_ADMINISTRATION = new RegExp(
   "(?:setParameter|configureFailPoint|fsync|applyOps|kill(?:Op|AllSessions)|(?:create|drop|update)(?:User|Role))\0" +
@@ -87,10 +88,10 @@ exports.permitting = function (start) {
 
 const canonical = (address) => address.replace(/^(127\.0\.0\.1|0\.0\.0\.0|\[?::1?\]?):/, "localhost:");
 
-// MongoDB's driver connects at any time, so its servers are open, and each message is checked instead.
+// Allows all connections to a server, because MongoDB's driver connects at any time. Each message is checked instead.
 exports.allowMongoServer = (address) => mongoServers.add(canonical(address));
 
-// mongodb-memory-server starts a server for this run alone. A file tells the run's other processes of it.
+// Returns the file that marks a server as this run's own, as with mongodb-memory-server, for the run's other processes.
 const markerOf = (address) => path.join(DIRECTORY, `mongod-${checksumOf(canonical(address))}`);
 const isTemporaryServer = (address) => fs.existsSync(markerOf(address));
 
@@ -149,7 +150,7 @@ function fail(error, args) {
   nextTick(args.at(-1), error);
 }
 
-// jest 27 asks another Node for its features. That one inherits the guard.
+// Whether jest 27 is asking another Node, which inherits the guard, for its features.
 function isFeatureProbe([program, words, options]) {
   const environment = options?.env ?? process.env;
   const inheritsGuard = Object.entries(AGENT_VARIABLES).every(([name, value]) => environment[name] === value);
@@ -230,7 +231,7 @@ function protectedPath(file, followsLast) {
   return isWritable || absolute === os.devNull ? "" : absolute;
 }
 
-// Vite writes its compiled configuration into the project, and imports it from there.
+// Moves Vite's compiled configuration from the project to the run's directory. Returns any other path unchanged.
 function divert(file) {
   const isDiverted = typeof file === "string" && COMPILED_CONFIGURATION.test(file) && protectedPath(file);
   return isDiverted ? path.join(DIRECTORY, path.basename(file)) : file;

@@ -1,10 +1,10 @@
-// The functions that `databases.shadows.mongodb` calls. Each returns rows of strings.
+// The functions that `races.shadows.mongodb` calls. Each returns rows of strings.
 "use strict";
 
 const {createHash} = require("crypto");
 
 const NAMESPACE_NOT_FOUND = 26;
-// By checksum, with their exact types. Old drivers have no extended JSON, so they stay in this process.
+// Documents by checksum, with their exact types. Old drivers have no extended JSON, so they stay in this process.
 const remembered = new Map();
 
 function asJson(value) {
@@ -58,7 +58,7 @@ function functionsOf(client, database) {
     async drop(name) {
       await client.db(name).dropDatabase();
     },
-    // The connections of a keeper have the name of its shadow. Any user may list its own.
+    // Lists the shadows without a keeper, whose connections are named after its shadow. Any user may list its own.
     async abandoned(prefix) {
       const {databases} = await database.command({listDatabases: 1, nameOnly: true});
       const sessions = await database

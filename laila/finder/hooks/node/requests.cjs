@@ -29,11 +29,11 @@ let realm = globalThis;
 let count = 0;
 let usualRequests;
 
-// jest has a global object for each test file, which only the modules in it can reach.
+// Remembers the global object that jest has made for a test file, which only that file's modules can reach.
 exports.noteRealm = (loadedFunction) => (realm = loadedFunction.constructor("return globalThis")());
 exports.currentTrace = () => (current.getStore()?.isFinished ? undefined : current.getStore());
 
-// A late write of one copy would land in the trial of another.
+// Gives up on a copy that writes after its response, because that write would land in another trial.
 exports.noteLateWrite = function () {
   if (current.getStore() instanceof Worker) current.getStore().obstacles.push("it writes long after its response");
 };
@@ -114,6 +114,7 @@ class Observation extends Trace {
     await this.link.serve();
   }
 
+  // Returns why a request cannot be raced, or "".
   // A client that cannot connect here may only queue its commands, and SQLite opens a refused file for reading instead.
   // So the first run tells which servers and files a request needs.
   obstacleFor(method, route) {
@@ -295,7 +296,7 @@ function observe(server, request, response) {
   return observation;
 }
 
-// An application in Express 4 never answers if its asynchronous handler throws, and the runner would end the test.
+// Ends a copy whose asynchronous handler throws. Express 4 would never answer, and the runner would end the test.
 function answerUncaughtErrors() {
   wrap(process, "emit", (emit, args) => {
     const worker = current.getStore();
@@ -307,7 +308,7 @@ function answerUncaughtErrors() {
   });
 }
 
-// A test's own timeout overrides the runner's option, and the next test would then change the shadow during a race.
+// Extends the timeouts that tests set themselves. Otherwise the next test would change the shadow during a race.
 function extendTimeouts() {
   wrap(globalThis, "setTimeout", (start, args) => {
     if (args[1] > 0 && !current.getStore() && RUNNER_TIMER.test(sources.caller()))

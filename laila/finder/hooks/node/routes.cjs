@@ -4,7 +4,7 @@
 const channels = require("diagnostics_channel");
 const {wrap} = require("./common.cjs");
 
-// A router of Express does not keep the path at which it is mounted.
+// For each router of Express, its children and their prefixes, which Express does not keep.
 const mounts = new WeakMap();
 // For each request in Koa or Fastify, a function that returns the path of its route.
 const patterns = new WeakMap();

@@ -42,12 +42,12 @@ function stack() {
   }
 }
 
-// A hook of Mongoose runs between the application's call and its statement.
+// Whether a frame is a hook of Mongoose, which runs between the application's call and its statement.
 function isMongooseHook(sites, at) {
   return [sites[at - 1], sites[at + 1]].some((site) => site && fileOf(site).includes("/node_modules/kareem/"));
 }
 
-// A middleware that awaits the next one stays on the asynchronous stack, but the router between the two does not.
+// Removes the frames of middleware. One that awaits the next stays on the asynchronous stack, but the router does not.
 function withoutMiddleware(sites) {
   const placeOf = (site) => `${fileOf(site)}:${site.getLineNumber()}`;
   sites.forEach((site, at) => {
@@ -88,7 +88,7 @@ function lineOf(site) {
   return [path.relative(ROOT, file), Number(line), site.getFunctionName() || ""];
 }
 
-// A wrapper gets its handler as a parameter, so it does not call that by its name.
+// Whether a line calls a function without naming it, as a wrapper does that gets its handler as a parameter.
 function isWrapper([file, line], [, , callee]) {
   const source = path.resolve(ROOT, file);
   if (!existsSync(source)) return false;

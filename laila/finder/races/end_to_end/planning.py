@@ -81,7 +81,7 @@ class Request:
 
     @property
     def kind(self) -> tuple[str, ...]:
-        """Requests of one kind have the same route and status, and change the same columns."""
+        """What the requests of one kind share: their route, their status, and the columns that they change."""
         effects = {
             f"{effect.target} {sorted(effect.change.columns if effect.change else ())}"
             for effect in self.effects
@@ -90,7 +90,7 @@ class Request:
 
     @property
     def state_outside_rows(self) -> str:
-        """Describe the state that it changes and no undo restores; empty if none is known."""
+        """Describe the state that the request changes and no undo restores; empty if none is known."""
         for call in (effect.call for effect in self.effects if effect.call and not effect.change):
             if call.protocol is Protocol.REDIS and call.write in (
                 Write.ADDITIVE,
@@ -104,7 +104,7 @@ class Request:
 
     @property
     def can_rewind(self) -> bool:
-        """Whether its effects show without the rest of its test."""
+        """Whether the request's effects show without the rest of its test."""
         return any(map(is_self_evident, self.effects))
 
 
@@ -139,10 +139,10 @@ class RacePlan:
     """The races of a recording.
 
     Attributes:
-        races: In the order of their first requests.
-        footprints: Of all requests whose effects are surely their own.
+        races: The races to try, in the order of their first requests.
+        footprints: The footprints of all requests whose effects are surely their own.
         without_effect: The names of the writing requests that have changed nothing in any test.
-        probes: One of each of those, if a row has changed soon after its reply. It may work after replying.
+        probes: A race for each request without effect that may work after its reply, since a row has changed soon.
     """
 
     def __init__(self, recording: Recording, setting: Setting) -> None:
@@ -197,7 +197,7 @@ class RacePlan:
         return window.test if window.start <= call.start <= window.end else None
 
     def _may_write(self, request: Request) -> bool:
-        """Whatever has changed a row writes. Otherwise its method must say so, and its calls must not disprove it."""
+        """Whether a request has changed a row, or asks for a write and has made calls that may have carried it out."""
         call = request.call
         watched = self._recording.watched
         if request.changes:
@@ -230,7 +230,10 @@ class RacePlan:
         return {general_name(call, self._patterns) for request in requests for call in request.calls}
 
     def _distinct(self, groups: Sequence[tuple[Request, ...]]) -> Iterator[RecordedRace]:
-        """Of equal requests, take one in the body of a test, which can also be raced by running that test again."""
+        """Yield one race for each set of equal requests.
+
+        One in the body of a test is preferred, because it can also be raced by running that test again.
+        """
         seen: dict[object, set[str]] = defaultdict(set)
         in_set_up = Counter[str]()
         for requests in sorted(
@@ -272,7 +275,10 @@ def _is_forwarded(outer: Call, inner: Call) -> bool:
 
 
 def _may_cause(request: Call, effect: Effect) -> bool:
-    """With several requests in progress, an effect may belong to any of them. Sending each alone will tell."""
+    """Whether an effect may belong to a request.
+
+    With several requests in progress, an effect may belong to any of them. Sending each alone will tell.
+    """
     if effect.call is None:
         return True
     if effect.root is None or effect.root is effect.call:

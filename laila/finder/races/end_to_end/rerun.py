@@ -71,7 +71,10 @@ class RerunStage:
         return replace(setting, patterns=(*setting.patterns, *self._baseline.patterns))
 
     def can_hold(self, hold: Hold) -> bool:
-        """A hold in the database needs a connection there, which would keep the test from dropping that database."""
+        """Whether a hold is possible. One in the database is not, if the test changes a schema.
+
+        A hold in the database needs a connection there, which would keep the test from dropping that database.
+        """
         return not (hold.table and any(call.control is Control.SCHEMA for call in self._baseline.last.calls))
 
     def run(self, schedule: Schedule) -> Recording:
@@ -131,7 +134,7 @@ class RerunStage:
         return self._with_sending(recording, Sending(schedule.order, (index,), recording.calls[index].end))
 
     def _sending(self, recording: Recording, schedule: Schedule) -> Sending | None:
-        """Return None unless a request was copied, after those before it had got their usual replies."""
+        """Locate the two requests in a recording; None if none was copied, or an earlier one got an unusual reply."""
         hits = {call.hit.action: call for call in recording.calls if call.hit}
         if DUPLICATE not in hits or "copy" not in hits:
             return None

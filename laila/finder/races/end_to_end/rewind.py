@@ -61,7 +61,7 @@ class Rewinder:
         check_time: Called before each run, and during a long one. It may raise to end the search.
 
     Attributes:
-        setting: With the effects that have come late so far.
+        setting: The judge's setting, with the effects that have come late so far.
     """
 
     def __init__(
@@ -133,7 +133,10 @@ class Rewinder:
         return request, recording.changes
 
     def _undo_late_changes(self) -> None:
-        """A worker may have changed a row just before its last undo. Its previous version is then that of a trial."""
+        """Undo the changes that have come since the last undo.
+
+        A worker may have changed a row just before its last undo. Its previous version is then that of a trial.
+        """
         if late := self._take_late():
             rows = {(entry.change.table, entry.masked.row) for entry in late if entry.change.table.key}
             self._undo(
@@ -141,7 +144,7 @@ class Rewinder:
             )
 
     def _undo(self, entries: Sequence[Entry], attempts: int = _UNDO_ATTEMPTS) -> None:
-        """A row that a worker has just written may be in the way, and is then undone too."""
+        """Undo changes. If a row that a worker has just written is in the way, undo that too."""
         try:
             self.rows.undo(entries)
             self._undone = entries
@@ -176,7 +179,7 @@ class Rewinder:
         return self._interception.wait_for_reply(*sent, seconds)
 
     def _wait_for_reply(self, sent: _Sent) -> None:
-        """The relay gives a request up after 30 s."""
+        """Wait until a request is answered, or the relay gives it up after 30 s."""
         while not self._has_ended(sent, _SLOW_REPLY):
             self._check_time()
 
@@ -251,7 +254,10 @@ class Rewinder:
         return RuleStatus(**self._interception.call(hold.node, command, rule=_RULE, **arguments))
 
     def _wait_for_second(self, second: _Sent, hold: Hold, timeout: float) -> None:
-        """Wait until it is answered, waits for a lock, or makes no progress. A longer hold would cause timeouts."""
+        """Wait until the second request is answered, waits for a lock, or stalls.
+
+        A longer hold would cause timeouts.
+        """
         began = time.monotonic()
         progressed = began
         seen = 0

@@ -32,7 +32,7 @@ from laila.lab.run.steps import StepContext
 
 S = TypeVar("S", bound=Stage)
 _MAX_ROWS = 2000
-"""A request that changes more takes seconds for each trial."""
+"""The most rows that a raced request may change. With more, each trial would take seconds."""
 _TOO_LARGE = f"it changes more than {_MAX_ROWS:,} rows (name it with --request to try it)"
 _NO_REQUESTS = "Races were not tried, because the tests send no writing request of HTTP or gRPC to a service."
 

@@ -66,7 +66,7 @@ class Link:
         return self.call("finish", Exchange, timeout=None)
 
     def close(self) -> None:
-        """Any thread may call this to end a wait."""
+        """Close the link. Any thread may call this to end a wait."""
         with suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
         self._lines.close()
@@ -83,7 +83,7 @@ class Link:
 
 
 class KeeperLink:
-    """A `shadow.Keeper`."""
+    """A `shadow.Keeper` that passes each call on to the agent's keeper process."""
 
     def __init__(self, link: Link, directory: str) -> None:
         self.link = link
@@ -99,7 +99,7 @@ class KeeperLink:
         self.link.call("at_exit", object, database=database, statements=statements)
 
     def close(self) -> None:
-        """Wait until it has removed its shadow."""
+        """Have the keeper remove its shadow, wait for that, and close the link."""
         try:
             self.link.call("remove", object)
         finally:
@@ -121,7 +121,7 @@ class ProcessCopy:
         self._link.call("start_keeper", object, shadow=shadow)
 
     def enter(self, shadow: Shadow, schema: Schema) -> list[str]:
-        """Cut it off from everything but a shadow. Return what the kernel cannot guard, such as `files`."""
+        """Cut the copy off from everything but a shadow. Return what the kernel cannot guard, such as `files`."""
         place = {"shadow": shadow.name, "directory": shadow.keeper.directory}
         return self._link.call(
             "enter",
@@ -137,7 +137,7 @@ class ProcessCopy:
         return self._link.call("routes", list[tuple[str, str]], request=exchange.number)
 
     def reset(self, exchange: Exchange) -> None:
-        """Reset the caches in its memory to their state before a request."""
+        """Reset the copy's in-memory caches to their state before a request."""
         self._link.call("reset", object, request=exchange.number)
 
     def send(self, worker: int, exchange: Exchange, *, pauses: bool = False) -> None:
@@ -159,7 +159,7 @@ class ProcessCopy:
         return self._link.call("stack", list[SourceLine], worker=worker)
 
     def settle(self) -> None:
-        """Let its requests end. Only a copy whose test goes on afterwards needs that."""
+        """Let the copy's requests end. That is needed only in Node, where the test goes on afterwards."""
         self._link.call("settle", object)
 
     def close(self) -> None:

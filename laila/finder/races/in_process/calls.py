@@ -28,7 +28,7 @@ _PLACEHOLDER = re.compile(r"%(?:\(\w+\))?s")
 _TEMPORARY_FUNCTION = re.compile(
     r"(?s)^CREATE OR REPLACE FUNCTION pg_temp\..*? BEGIN (INSERT .*?) RETURNING .*"
 )
-"""Sequelize's `findOrCreate` sends its INSERT like this."""
+"""Matches the function in which Sequelize's `findOrCreate` wraps its INSERT."""
 _NUMBERED_WORD = re.compile(r"[a-z_.-]{1,24}\d{1,2}[a-z_.-]{0,24}")
 _CONFLICT_CLAUSE = re.compile(r"(?i)^\s*(insert|update)\s+or\s+\w+")
 
@@ -64,7 +64,7 @@ def effective_writes(calls: Sequence[Call]) -> list[Call]:
 
 
 def route_name(route: str) -> str:
-    """The agent has replaced the parameters that it knows, so a part such as `step2` is no id."""
+    """Replace the ids in a route with `*`. The agent has replaced its parameters, so `step2` is no id."""
     return "/".join(part if _NUMBERED_WORD.fullmatch(part) else template(part) for part in route.split("/"))
 
 

@@ -28,7 +28,7 @@ class NoShadow(LabError):
 
 
 class Shadows:
-    """At most `limit` shadows are in use at a time. All methods are thread-safe.
+    """A thread-safe pool of shadow databases, of which at most `limit` are in use at a time.
 
     Attributes:
         errors: The reasons why shadows could not be created or removed.

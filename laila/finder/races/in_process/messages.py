@@ -10,7 +10,10 @@ from laila.lab.remote.calls import Caller, SourceLine
 
 
 class Database(Struct, frozen=True):
-    """`protocol` is a value of `calls.Protocol` if the lab supports it, and `library` selects the remedies."""
+    """A database of the application.
+
+    `protocol` is a value of `calls.Protocol` if the lab supports it, and `library` selects the remedies.
+    """
 
     protocol: str
     server: str
@@ -105,7 +108,7 @@ class _Greeting(Struct, frozen=True, tag_field="kind"):
 
 
 class FirstWrite(_Greeting, frozen=True, tag="write"):
-    """A request is about to write. With a `shadow`, its whole process is a copy that runs on that one."""
+    """A request is about to write. `shadow` is set in Node, where the whole suite runs again on that database."""
 
     test: str
     database: Database
@@ -131,7 +134,7 @@ class Pause(_Greeting, frozen=True, tag="pause"):
 
 
 class KeeperStarted(_Greeting, frozen=True, tag="keeper"):
-    """With a `source`, the keeper asks for a shadow that begins as a copy of that database."""
+    """A keeper has started. In Node it names a `source`, the database from which its shadow is to be copied."""
 
     shadow: str
     directory: str

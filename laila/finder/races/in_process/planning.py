@@ -134,7 +134,10 @@ def _inserting_code(request: TestRequest, table: str) -> tuple[str, ...]:
 
 
 def _signature(request: TestRequest) -> tuple[str, ...]:
-    """A write by a GET is a side effect, such as a row that is created on first use, and any route may have it."""
+    """Return what the requests of one `Kind` share. For a GET, that is only its writes.
+
+    A write by a GET is a side effect, such as a row that is created on first use, and any route may have it.
+    """
     call = request.call
     written = {write.subject for write in request.writes}
     if not call.write:

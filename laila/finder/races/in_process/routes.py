@@ -17,7 +17,7 @@ class Routes:
     """The fate of each route, by the name of its requests.
 
     Attributes:
-        skipped: Those that an option has left out, or that an earlier search has raced.
+        skipped: The routes that an option has left out, or that an earlier search has raced.
     """
 
     def __init__(self, tally: Tally) -> None:
@@ -47,7 +47,10 @@ class Routes:
         return route_name(route) in (other for _, other in self._served)
 
     def details(self) -> dict[str, Any]:
-        """A route that is raced in one of its forms counts as raced, but the reason against another is listed."""
+        """Return the names of the routes in each group, for the report.
+
+        A route that is raced in one of its forms counts as raced, but the reason against another is listed.
+        """
         for name in self._ask_for_writes - self._use_database:
             self._tally.note_untried(name, _NO_STATEMENT)
         single = self._requested.keys()
@@ -64,7 +67,10 @@ class Routes:
         }
 
     def _never_written(self, written: set[str]) -> list[str]:
-        """If a view does not declare its methods, it counts unless the tests have only read from it."""
+        """Return the routes that may write, but have changed no row in any test.
+
+        If a view does not declare its methods, it counts unless the tests have only read from it.
+        """
         idle = self._ask_for_writes - written
         known = {self._requested[name] for name in written | idle}
         known |= {("", route) for _, route in self._requested.values()}

@@ -88,11 +88,11 @@ class InProcessSearch:
         self._changed = threading.Condition()
         """Guards the ledger, the planner, the routes and the tally, and announces the end of a copy."""
         self._copies = Counter[int]()
-        """The unfinished ones of each test process that has not ended its last test."""
+        """The number of unfinished copies of each test process that has not ended its last test."""
         self._links: set[Link] = set()
         self._readers: dict[messages.Database, Dialect] = {}
         self._succeeded = Counter[tuple[str, str]]()
-        """By method and route. In Node, each success of the first run is then subtracted."""
+        """Successful requests by method and route. In Node, each success of the first run is then subtracted."""
         self._errors: dict[str, None] = {}
         self._remarks: dict[str, None] = {}
         self._has_statements = False
@@ -300,7 +300,10 @@ class InProcessSearch:
         races: list[InProcessRace],
         earlier: Sequence[threading.Event],
     ) -> None:
-        """A copy stands by until the earlier requests of its kinds have been tried, and is usually not needed then."""
+        """Copy the test's process, and try the races there.
+
+        A copy stands by until the earlier requests of its kinds have been tried, and is usually not needed then.
+        """
         try:
             copy = ProcessCopy(link)
             for attempt in earlier:
@@ -413,7 +416,10 @@ class InProcessSearch:
 
 
 def _with_new_collections(before: Snapshot, shadow: Shadow, request: TestRequest) -> Snapshot:
-    """MongoDB creates a collection at its first insert, and the lab compares only those that a snapshot has."""
+    """Add the collections that a request has created to the snapshot from before it.
+
+    MongoDB creates a collection at its first insert, and the lab compares only those that a snapshot has.
+    """
     if {call.subject for call in request.writes} <= {table.name for table in before.schema.tables}:
         return before
     schema = shadow.snapshot().schema
@@ -433,7 +439,10 @@ def _obstacle_in(request: TestRequest) -> str:
 
 
 def _intended_changes(alone: Recording) -> Sequence[RowChange]:
-    """A test client that logs in with each request, as django-webtest does, makes every GET note the time."""
+    """Return a request's changes, without the timestamps that a GET has written.
+
+    A test client that logs in with each request, as django-webtest does, makes every GET note the time.
+    """
     if alone.own[0].write:
         return alone.changes
     return [change for change in alone.changes if not (change.new and all(map(is_time, change.new.values())))]

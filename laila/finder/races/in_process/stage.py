@@ -52,14 +52,14 @@ class Unusable(Exception):
 
 
 class Hanging(Unusable):
-    """A copy may wait for a thread of the test's process, which a fork does not have."""
+    """A copy hangs, perhaps because it waits for a thread of the test's process, which a fork does not have."""
 
 
 class CopyStage:
     """The stage for one request or one pair. Besides the usual errors, `run` raises Unusable and LabError.
 
     Args:
-        shadow: It has the rows from before the first request.
+        shadow: The database, with the rows from before the first request.
         check_time: Called before each run. It may raise to end the search.
 
     Attributes:
@@ -298,7 +298,10 @@ class CopyStage:
 
 
 def _is_same_write(original: Call, copied: Call) -> bool:
-    """An ORM may name other columns from the same line. Only the original's stack includes files of the tests."""
+    """Whether a copy's write is the original's statement, or comes from the same line.
+
+    An ORM may name other columns from the same line. Only the original's stack includes files of the tests.
+    """
     files = {line.file for line in copied.stack}
     innermost = next((line for line in original.stack if line.file in files), None)
     if innermost is None or original.name == copied.name:

@@ -16,11 +16,11 @@ from laila.errors import LabError
 
 PREFIX = "laila_shadow_"
 MAX_ROWS = 20_000
-"""Of one table. All rows are read before each writing request."""
+"""The most rows that a table may have, because all are read before each writing request."""
 Row = tuple[Any, ...]
-"""Strings and None."""
+"""The values of a row, as strings and None."""
 Rows = Mapping[str, Sequence[Row]]
-"""By the quoted name of their table."""
+"""The rows of each table, by its quoted name."""
 Query = Callable[[Sequence[str]], list[list[Row]]]
 """Runs statements on one connection, and returns the rows of each. Raises QueryError."""
 
@@ -137,7 +137,7 @@ class Dialect(abc.ABC):
         }
 
     def ignore_foreign_keys(self, query: Query) -> bool:
-        """Try to turn them off for the lab's connection, and return whether they are."""
+        """Try to turn foreign keys off for the lab's connection, and return whether they are off."""
         return True
 
     def create(self, query: Query, name: str, schema: Schema) -> None:  # noqa: B027  some exist on first use

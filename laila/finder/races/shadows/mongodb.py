@@ -1,4 +1,4 @@
-"""Shadows on MongoDB. A statement is a JSON array: a function of `hooks/races/mongodb-keeper.cjs` and its arguments.
+"""Shadows on MongoDB. A statement is a JSON array: a function of `hooks/node/mongodb-keeper.cjs` and its arguments.
 
 A row is the checksum under which the keeper remembers a document with its exact types, and that document as JSON.
 """

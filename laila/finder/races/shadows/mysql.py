@@ -94,7 +94,10 @@ class MySqlDialect(Dialect):
 
     @contextmanager
     def _reading(self, query: Query) -> Iterator[None]:
-        """Without autocommit, reading would begin a transaction, and hide later commits of others from the test."""
+        """End any transaction that the reads in this block begin.
+
+        Without autocommit, reading would begin a transaction, and hide later commits of others from the test.
+        """
         modes = {name for name, value in query([_MODES])[0] if value == "ON"}
         try:
             query(["SET TRANSACTION READ ONLY" if modes - {"autocommit"} else "SET TRANSACTION READ WRITE"])
@@ -151,7 +154,10 @@ class MySqlDialect(Dialect):
 
 
 def _forbidden(databases: Sequence[str], tables: Sequence[Table]) -> str:
-    """If a table has the name of a database, the references to its own columns are allowed."""
+    """Return the pattern for SQL that names a database or changes the server.
+
+    If a table has the name of a database, the references to its own columns are allowed.
+    """
     qualifiers = []
     columns = {table.name: [*table.columns, "*"] for table in tables}
     for database in databases:

@@ -28,7 +28,7 @@ _FORBIDDEN = (
     r"|\b(?:pg_terminate_backend|pg_cancel_backend|lo_export)\s*\("
     r"""|(?P<inert>\be'(?:[^'\\]+|\\.)*'?|'[^']*'|"[^"]*"|/\*.*?\*/|--[^\n]*)"""
 )
-"""Roles, other databases, sessions and files belong to the whole server."""
+"""Matches the SQL that changes the whole server: its roles, other databases, sessions and files."""
 _NO_TRANSACTION = "25P01"
 _SETTINGS = {
     "search_path": "",  # so that all names are qualified
@@ -94,7 +94,10 @@ class PostgresDialect(Dialect):
         return f"ALTER ROLE {query(['SELECT quote_ident(current_user)'])[0][0][0]} CREATEDB"
 
     def replace(self, schema: Schema, tables: Sequence[Table], rows: Rows) -> list[str]:
-        """Foreign keys are checked at the end of a statement, so within one, the order of the tables is irrelevant."""
+        """Return a transaction that replaces the rows of all tables with two statements.
+
+        Foreign keys are checked at the end of a statement, so within one, the order of the tables is irrelevant.
+        """
         return [
             "BEGIN",
             "SET CONSTRAINTS ALL IMMEDIATE",
@@ -107,7 +110,10 @@ class PostgresDialect(Dialect):
 
     @contextmanager
     def _reading(self, query: Query) -> Iterator[None]:
-        """The rollback releases the locks, resets the settings, and keeps an error from the test's transaction."""
+        """Run the block in a savepoint or a transaction, and roll that back.
+
+        The rollback releases the locks, resets the settings, and keeps an error from the test's transaction.
+        """
         try:
             query(["SAVEPOINT laila_lab"])
             end = ["ROLLBACK TO SAVEPOINT laila_lab", "RELEASE SAVEPOINT laila_lab"]

@@ -124,7 +124,10 @@ VERSION = " UNION ALL ".join(
     f"SELECT sum(xmin::text::bigint + cmin::text::bigint + {oid}::bigint)::text FROM {catalog} WHERE {oid} >= 16384"
     for catalog, oid in _CATALOGS.items()
 )
-"""The objects of users begin at 16384, and each change gives a row a new transaction or command id."""
+"""A query whose result changes with the schema.
+
+The objects of users begin at 16384, and each change gives a row a new transaction or command id.
+"""
 AFTER_LOAD = """
 SELECT format('SELECT count(setval(name::regclass, value, is_called)) FROM (VALUES %s) s (name, value, is_called)',
     string_agg(format('(%L, %s, %s)', format('%I.%I', schemaname, sequencename), coalesce(last_value, start_value),

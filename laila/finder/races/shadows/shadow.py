@@ -46,7 +46,7 @@ class Keeper(typing.Protocol):
         """Run statements on a further connection, and close it."""
 
     def at_exit(self, database: str, statements: Sequence[str]) -> None:
-        """Set the statements that it runs at its end, even if the lab is killed."""
+        """Set the statements that the keeper runs at its end, even if the lab is killed."""
 
     def close(self) -> None: ...
 
@@ -56,7 +56,7 @@ def new_name() -> str:
 
 
 class Shadow:
-    """Methods raise LabError.
+    """A temporary database, which the lab reaches through its keeper. Methods raise LabError.
 
     Attributes:
         name: The name of the database, or the path of its file.
@@ -75,7 +75,7 @@ class Shadow:
         self._reading = threading.Lock()
 
     def create(self, schema: Schema) -> None:
-        """Create it with empty tables, and remove the shadows of killed runs."""
+        """Create the database with empty tables, and remove the shadows of killed runs."""
         dialect = self.dialect
         if dialect.maintenance:
             self._require_connection_to(dialect.maintenance)
@@ -134,7 +134,10 @@ class Shadow:
         return bool(self._query([self.dialect.waiter_query])[0]) if self.dialect.waiter_query else None
 
     def _require_connection_to(self, database: str) -> None:
-        """A custom connection function or a pooler may lead to the test's own database, whatever the name."""
+        """Raise LabError unless the keeper reaches this database in a session of its own.
+
+        A custom connection function or a pooler may lead to the test's own database, whatever the name.
+        """
         try:
             reached = self.keeper.query(database, [self.dialect.name_query])
         except QueryError as error:
@@ -148,7 +151,10 @@ class Shadow:
             raise LabError(f"its connections share their sessions on the server. {_BYPASS_POOLER}")
 
     def _shares_sessions(self, database: str) -> bool:
-        """A pooler in transaction mode would pass the lab's settings, such as disabled triggers, on to the copies."""
+        """Whether the keeper's connections share their sessions on the server.
+
+        A pooler in transaction mode would pass the lab's settings, such as disabled triggers, on to the copies.
+        """
         query = self.dialect.session_query
         first, second = self.keeper.query(database, [query, query])
         return first != second or [second] == self.keeper.query_once(database, [query])
@@ -172,7 +178,7 @@ class Shadow:
             ) from error
 
     def _define(self, statements: Sequence[str]) -> None:
-        """A statement that fails may only have come before one that it depends on."""
+        """Create the schema. A statement that fails is repeated, since it may depend on a later one."""
         while statements:
             failed = {}
             for statement in statements:

@@ -26,7 +26,7 @@ _INTERNAL_SUFFIX = re.compile("_(?:data|idx|content|docsize|config|segments|segd
 
 
 class SqliteDialect(Dialect):
-    """A column has no fixed type, so rows consist of SQL literals."""
+    """SQLite's dialect. A column has no fixed type, so rows consist of SQL literals."""
 
     name_query = "SELECT file FROM pragma_database_list WHERE name = 'main'"
     session = "PRAGMA synchronous = OFF", "PRAGMA journal_mode = WAL", "PRAGMA foreign_keys = OFF"

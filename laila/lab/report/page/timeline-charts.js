@@ -61,7 +61,7 @@ function drawCharts(ctx) {
   ]);
 }
 
-// One path for all faults, so that overlapping ones do not get darker.
+// Shades all faults with one path, so that overlapping ones do not get darker.
 function shadeFaults(ctx, top) {
   ctx.fillStyle = colours.fault;
   ctx.globalAlpha = 0.13;
@@ -89,7 +89,7 @@ function drawThroughput(ctx, top) {
   return [max ? formatRate(max) : "", "0"];
 }
 
-// The scale is logarithmic, and the lines have gaps where nothing succeeded. Returns labels as `drawThroughput` does.
+// Draws latency on a logarithmic scale, with gaps where nothing succeeded. Returns the labels of the scale's ends.
 function drawLatency(ctx, top) {
   const measured = timeline.intervals.filter((one) => one.median);
   if (!measured.length) return ["", ""];

@@ -187,7 +187,7 @@ function draw() {
   timeline.drawn = performance.now() - began;
 }
 
-// Lasts until `ctx.restore()`.
+// Sets a clipping region, which lasts until `ctx.restore()`.
 function clipToPlot(ctx) {
   ctx.save();
   ctx.beginPath();

@@ -117,7 +117,10 @@ def _describe_starlette(app: Any, scope: dict[str, Any], body: bytes, send: Any)
 
 
 def _reloading(override: Any) -> Any:
-    """An override such as `lambda: user` gives every request one object. The real dependency loads it each time."""
+    """Wrap a dependency override so that each request loads its own object.
+
+    An override such as `lambda: user` gives every request one object. The real dependency loads it each time.
+    """
     if not inspect.isfunction(override) or inspect.signature(override).parameters:
         return override
     if inspect.isgeneratorfunction(override) or inspect.isasyncgenfunction(override):

@@ -96,7 +96,10 @@ def _close_pool(original: Callable[[Any], Any], pool: Any) -> Any:
 
 
 def _enter(module: Any) -> None:
-    """A proxy cannot await anything, so each worker opens its replacements before a request."""
+    """Give each worker of a copy its own pools and connections.
+
+    A proxy cannot await anything, so each worker opens its replacements before a request.
+    """
     # A connection that a test shares is in the transaction that the test will roll back.
     shared_connections = [each for each in _origins if not each.is_closed() and each.is_in_transaction()]
 

@@ -70,7 +70,7 @@ def _database_of(backend: Any) -> tracing.Database:
     settings = getattr(backend, "laila_lab_settings", backend.settings_dict)
 
     def connect(name: str) -> tuple[tracing.Execute, Callable[[], None]]:
-        """This avoids the signal `connection_created`, whose receivers would use the test's database."""
+        """Connect without the signal `connection_created`, whose receivers would use the test's database."""
         own = type(backend)(_settings_for(settings, name), backend.alias)
         own.connection = own.get_new_connection(own.get_connection_params())
         own.set_autocommit(True)

@@ -78,7 +78,7 @@ async def _call_async_client(original: Callable[..., Any], handler: Any, scope: 
 
 
 def _reloaded(forced: Any) -> Any:
-    """DRF's `force_authenticate` gives every request the same user object. A real login loads it each time."""
+    """Return a fresh copy of the user or token that DRF's `force_authenticate` shares, as a real login would."""
     own = copy.copy(forced)
     if isinstance(own, sys.modules["django.db.models"].Model):
         with suppress(own.DoesNotExist):
@@ -107,7 +107,7 @@ def _describe(method: str, path: str, headers: dict[str, str], body: bytes, send
 
 
 def _resolve(original: Callable[..., Any], handler: Any, request: Any) -> Any:
-    """Resolving the path again later would call the application's converters twice."""
+    """Note the route as Django resolves it. Resolving it again would call the application's converters twice."""
     match = original(handler, request)
     if isinstance(trace := tracing.CURRENT.get(), observation.Observation) and isinstance(match.route, str):
         trace.route = trace.route or _general(match.route)

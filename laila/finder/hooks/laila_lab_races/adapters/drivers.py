@@ -56,7 +56,10 @@ class Origin:
             connection.commit()
 
     def open(self, as_usual: Callable[[], Any], in_place: Callable[[str], Any] | None = None) -> Any:
-        """`in_place` replaces `connect` if the connection object exists already."""
+        """Open a traced connection; in a copy, to the shadow.
+
+        `in_place` replaces `connect` if the connection object exists already.
+        """
         if is_called_by_orm():
             return as_usual()
         return self.open_shadow(in_place) if copies.has_shadow() else self._adopt(as_usual())
@@ -176,7 +179,7 @@ def _end(verb: str, original: Callable[[Any], None], connection: Any) -> None:
 
 @functools.lru_cache(None)
 def _traced_cursor(kind: Any) -> Any:
-    """The classes of a C extension cannot be changed, but they can be subclassed."""
+    """Return a traced subclass of a cursor class, because the classes of a C extension cannot be changed."""
     trace_cursors(traced := type(kind.__name__, (kind,), {}))
     return traced
 

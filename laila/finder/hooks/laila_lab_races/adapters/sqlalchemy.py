@@ -34,7 +34,10 @@ def hook_sessions(module: Any) -> None:
 
 
 def _adopt(engine: Any) -> None:
-    """This waits for its first connection, because `create_engine` inspects the code of `Engine.__init__`."""
+    """Trace an engine, and in a copy lead it to the shadow.
+
+    This waits for its first connection, because `create_engine` inspects the code of `Engine.__init__`.
+    """
     if engine.dialect not in _dialects:
         _dialects.add(engine.dialect)
         tracing.wrap(engine.dialect, "connect", functools.partial(_remember_arguments, engine.dialect))
@@ -264,7 +267,7 @@ def _new_connection(engine: Any, options: Any) -> Any:
 
 
 def _commit_after_request(owner: Any) -> None:
-    """The dependency that the test has overridden may be the one that commits."""
+    """Commit a session or a connection after the request, as the dependency that the test overrides may do."""
     worker = copies.worker()
 
     def commit() -> None:

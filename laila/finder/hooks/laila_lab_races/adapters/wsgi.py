@@ -92,7 +92,10 @@ def _handle_exception(original: Callable[..., Any], app: Any, error: Exception) 
 
 def _describe_flask(app: Any, environ: dict[str, Any], body: bytes, send: Any) -> tracing.Request:
     def route() -> str:
-        """Flask's own matching would run the application's converters again, which may query the database."""
+        """Return the rule that matches the request's path.
+
+        Flask's own matching would run the application's converters again, which may query the database.
+        """
         rules = [rule.rule for rule in app.url_map.iter_rules() if not rule.methods or method in rule.methods]
         matching = [rule for rule in rules if _pattern_of(rule).fullmatch(path)]
         return _general(min(matching, key=lambda rule: ("<path:" in rule, rule.count("<")), default=path))
