@@ -60,9 +60,8 @@ def doctor(options: argparse.Namespace) -> int:
     """Examine the machine first, and then each driver and its faults."""
     default = replace(replicated(), state_mib=64, clocks=True)
     topology = topologies.load(options.topology) if options.topology else default
-    if isinstance(
-        pods := topology.source, KubernetesSpec
-    ):  # an examination changes nothing, so it is confirmed
+    # An examination changes nothing, so it is confirmed.
+    if isinstance(pods := topology.source, KubernetesSpec):
         topology = replace(topology, source=replace(pods, confirmed=pods.attach))
     findings = [*_machine(), *_tools(), *_images(topology), *_drivers(topology)]
     usable = any(diagnosis.fine for diagnosis in findings if diagnosis.about == "driver")

@@ -144,13 +144,10 @@ class Coverage:
         ):
             remarks.append(f"{missed} without effect")
         kinds = {candidate.is_race for candidate in agenda.planned.values()}
-        what = (
-            "races"
-            if kinds == {True} or (self.routes and not kinds)
-            else "races and faults"
-            if True in kinds
-            else "systematic faults"
-        )
+        if kinds == {True} or (self.routes and not kinds):
+            what = "races"
+        else:
+            what = "races and faults" if True in kinds else "systematic faults"
         scope = f"{len(agenda.planned)} {what}"
         if agenda.unchanged:
             tried -= agenda.unchanged

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -82,12 +82,18 @@ class Scope:
         is_wanted = not self.requests or any(is_named(request, name) for name in self.requests)
         return is_wanted and self.test in ("", test)
 
+    def mismatch(self, sent: Collection[str], noun: str = "request") -> str:
+        """Say which of `requests` matches none of the names that the tests send; empty if all match one."""
+        for wanted in self.requests:
+            if not any(is_named(name, wanted) for name in sent):
+                return f"the tests send no {noun} {wanted}; they send {', '.join(sorted(sent)) or 'none'}"
+        return ""
+
     def names(self, system: str, argv: Sequence[str]) -> tuple[str, Sequence[str]]:
         """Return `Harness.names`, without absolute paths, because those may differ in another job in CI."""
         words = (Path(word).name if word.startswith("/") else word for word in argv)
-        return "-".join(filter(None, (system, self.test and fingerprint(self.test), *self.requests))), [
-            " ".join(words)
-        ]
+        stem = "-".join(filter(None, (system, self.test and fingerprint(self.test), *self.requests)))
+        return stem, [" ".join(words)]
 
     def command_line(self, action: str, source: str, argv: Sequence[str], options: Sequence[str]) -> str:
         """Return the command that repeats a finding. `source` is the file of the topology, if there is one."""

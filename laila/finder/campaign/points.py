@@ -87,9 +87,20 @@ class InjectionPoint:
         return f"{self.link} {self.label or ':'.join(map('='.join, self.selector)) or 'any request'}"
 
 
+def is_request_fault(spec: FaultSpec) -> bool:
+    return issubclass(fault_class(spec), RequestFault)
+
+
+def with_timeout(spec: FaultSpec, seconds: float) -> FaultSpec:
+    """Limit how long a request fault waits for its call, unless it has a limit already."""
+    if not is_request_fault(spec) or spec.timing.timeout:
+        return spec
+    return replace(spec, timing=replace(spec.timing, timeout=round(seconds, 1) or 0.1))
+
+
 def concerns(spec: FaultSpec, call: Call) -> bool:
     """Whether a fault may hit a call: by its selection of requests, or by the nodes at the call's ends."""
-    if not issubclass(fault_class(spec), RequestFault):
+    if not is_request_fault(spec):
         return any({call.source, call.target} & set(group) for group in spec.groups)
     *sources, targets = spec.groups or ((call.target,),)
     is_on_link = call.target in targets and all(call.source in group for group in sources)

@@ -12,8 +12,6 @@ from laila.finder.campaign.attempt import Attempt, rule_name
 from laila.finder.campaign.failures import Failure
 from laila.finder.campaign.trials import Trials
 from laila.lab.checkers.rules import EVENTUALLY
-from laila.lab.faults import fault_class
-from laila.lab.faults.requests.base import RequestFault
 from laila.lab.faults.schedule import Schedule, format_schedule
 from laila.lab.run.rules.runner import OVERTIME
 
@@ -128,7 +126,7 @@ def _narrowed(schedule: Schedule, attempt: Attempt) -> Iterator[Schedule]:
     hits = [point for call in attempt.calls if call.hit for point in points.learn([[call]])]
     for at, turn in enumerate(schedule):
         for index, spec in enumerate(turn):
-            if issubclass(fault_class(spec), RequestFault) and not spec.options.keys() & {"call", "match"}:
+            if points.is_request_fault(spec) and not spec.options.keys() & {"call", "match"}:
                 for point in (
                     point
                     for point in hits

@@ -11,11 +11,10 @@ from typing import Protocol
 from laila.errors import LabError
 from laila.finder.campaign.attempt import Attempt
 from laila.finder.campaign.outcome import Aim
+from laila.finder.campaign.points import with_timeout
 from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.capabilities import Relays
-from laila.lab.faults import fault_class
-from laila.lab.faults.requests.base import RequestFault
-from laila.lab.faults.schedule import FaultSpec, Schedule
+from laila.lab.faults.schedule import Schedule
 from laila.lab.remote.calls import Call
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan
@@ -90,7 +89,7 @@ class RuleTrials:
         """Try a schedule briefly on the current nodes, or on new ones if those have failed."""
         if self._is_spoiled:
             self._renew()
-        impatient = tuple(tuple(map(_with_short_timeout, turn)) for turn in schedule)
+        impatient = tuple(tuple(with_timeout(spec, _HIT_TIMEOUT) for spec in turn) for turn in schedule)
         attempt = self._run(schedule, replace(self._plan, faults=impatient, brief=True))
         if attempt.error and not attempt.violated:
             try:
@@ -139,8 +138,3 @@ class RuleTrials:
         attempt = Attempt(schedule, plan, result, lab.judgements, samples.ordered())
         self._is_spoiled = bool(attempt.violated)
         return attempt
-
-
-def _with_short_timeout(spec: FaultSpec) -> FaultSpec:
-    waits = issubclass(fault_class(spec), RequestFault) and not spec.timing.timeout
-    return replace(spec, timing=replace(spec.timing, timeout=_HIT_TIMEOUT)) if waits else spec

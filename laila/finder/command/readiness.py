@@ -36,6 +36,7 @@ class Readiness:
         """
         access = self._lab.driver.require(CommandAccess)
         began = time.monotonic()
+        work_timeout = _WORK_TIMEOUT if for_work else 0.0
         idle = 0
         was_busy = False
         while True:
@@ -46,7 +47,7 @@ class Readiness:
             is_silent = any(
                 published.get(node.service or node.name, set()) - listening[node.name] for node in nodes
             )
-            timeout = _PORT_TIMEOUT if is_silent else _WORK_TIMEOUT * for_work
+            timeout = _PORT_TIMEOUT if is_silent else work_timeout
             if time.monotonic() >= began + timeout or idle >= (IDLE_ROUNDS if is_silent else 1):
                 return was_busy
             is_busy = access.is_busy()

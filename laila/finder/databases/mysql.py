@@ -22,6 +22,7 @@ from laila.finder.databases.mysql_session import NO_TABLE, MySqlSession, Stateme
 from laila.finder.databases.mysql_tables import UNREADABLE, Catalog, Layout, Place, read_catalog
 from laila.finder.databases.mysql_triggers import LOG, Entry
 from laila.finder.databases.net_effect import batches, repairs
+from laila.system.display.formatting import quantity
 
 _PURGE_AFTER = 100
 _DDL_COUNTERS = """SHOW GLOBAL STATUS WHERE variable_name IN ('Com_create_table', 'Com_alter_table', 'Com_drop_table',
@@ -167,7 +168,7 @@ class MySqlRows(Database):
         if not self._watching:
             return ""
         count = len(self._tables) - len(self._unwatched)
-        return f"the table {LOG} and triggers on {count} {'table' if count == 1 else 'tables'}"
+        return f"the table {LOG} and triggers on {quantity(count, 'table')}"
 
     def close(self) -> None:
         self._session.close()

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from laila.finder.databases.base import Row, Table
 from laila.finder.databases.mysql_session import MySqlSession
 from laila.finder.databases.net_effect import Image
+from laila.finder.databases.quoting import quote_name
 
 Place = tuple[str, str]
 """The names of a database and of its table."""
@@ -66,7 +67,7 @@ _CODECS = {
 
 def quote(*names: str) -> str:
     """Quote a name, or the parts of a qualified name."""
-    return ".".join("`" + name.replace("`", "``") + "`" for name in names)
+    return ".".join(quote_name(name, "`") for name in names)
 
 
 def digest(text: str) -> str:
@@ -106,9 +107,8 @@ class Column:
         """Return the value of a field."""
         if field is None:
             return None
-        with contextlib.suppress(
-            ValueError, OverflowError
-        ):  # the column's type has changed under the trigger
+        # The column's type may have changed under the trigger.
+        with contextlib.suppress(ValueError, OverflowError):
             return self.codec.parse(bytes.fromhex(field))
         return bytes.fromhex(field)
 

@@ -16,8 +16,10 @@ from laila.finder.databases.endpoint import Endpoint, LoginRefused, Standby
 from laila.finder.databases.gaps import Gaps
 from laila.finder.databases.net_effect import Image, by_place, repairs
 from laila.finder.databases.postgres_sessions import NotInstalled, PostgresSessions
-from laila.finder.databases.postgres_sql import GATE, HOLD_NUMBERS, LAB, literal
+from laila.finder.databases.postgres_sql import GATE, HOLD_NUMBERS, LAB
+from laila.finder.databases.quoting import quote_text
 from laila.system.concurrency import wait_until
+from laila.system.display.formatting import quantity
 
 _TEMPLATE = "template1"
 _VACUUM_AFTER = 1000
@@ -99,13 +101,13 @@ class PostgresRows(Database):
         # Each hold has its own locks, because the transaction that was held last may still be open.
         number = self._hold_number % (HOLD_NUMBERS - 1) + 1
         self._hold_number = number
-        value = f"hashtext({literal(table)})::bigint * {HOLD_NUMBERS} + {number}"
+        value = f"hashtext({quote_text(table)})::bigint * {HOLD_NUMBERS} + {number}"
         for database in self._logs:
             self._sessions.pinned.add(database)
             if not self._sessions.run(
                 database,
                 f"SELECT pg_advisory_lock({GATE}, {number}), setval('{LAB}_hold', {value}) "
-                f"WHERE EXISTS (SELECT FROM pg_class WHERE relname = {literal(table)})",
+                f"WHERE EXISTS (SELECT FROM pg_class WHERE relname = {quote_text(table)})",
             ):
                 self._sessions.pinned.remove(database)
 
@@ -120,7 +122,7 @@ class PostgresRows(Database):
         if not self._watching:
             return ""
         count = sum(log.tables for log in self._logs.values())
-        return f"the table {LAB}_log, event triggers, and triggers on {count} {'table' if count == 1 else 'tables'}"
+        return f"the table {LAB}_log, event triggers, and triggers on {quantity(count, 'table')}"
 
     def close(self) -> None:
         self._sessions.close()
@@ -176,7 +178,7 @@ class PostgresRows(Database):
     def _read(self, log: _Log) -> None:
         if log.unwatched:
             self._instrument(log)
-        query = f"SELECT {LAB}_read({literal(log.snapshot)}, {literal(log.latest)})"
+        query = f"SELECT {LAB}_read({quote_text(log.snapshot)}, {quote_text(log.latest)})"
         [(reading,)] = self._sessions.run(log.database, query)
         if log.dead_entries > _VACUUM_AFTER:
             self._sessions.run(log.database, f"VACUUM (SKIP_LOCKED, TRUNCATE false) {LAB}_log")

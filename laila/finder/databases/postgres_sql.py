@@ -14,6 +14,7 @@ from typing import Any
 
 from laila.finder.databases.gaps import MAX_BYTES, MAX_ROWS, TOO_MANY
 from laila.finder.databases.net_effect import Image, Repair, batches
+from laila.finder.databases.quoting import quote_name, quote_text
 
 LAB = "information_schema.laila_lab"
 GATE = 1818323308
@@ -202,11 +203,6 @@ def record_fields(record: str) -> tuple[str | None, ...]:
     )
 
 
-def literal(text: str | None) -> str:
-    """Quote a value. The server gives it the type of its column."""
-    return "NULL" if text is None else "'" + text.replace("'", "''") + "'"
-
-
 def undo_statements(table: Mapping[str, Any], planned: Sequence[Repair]) -> Iterator[str]:
     """Yield the statements for a table as `laila_lab_describe` gives it. Deleting first frees all unique values."""
     name = table["sql"]
@@ -233,15 +229,15 @@ def undo_statements(table: Mapping[str, Any], planned: Sequence[Repair]) -> Iter
             field.isascii() and field.isdigit() and len(field) < 19 for field in fields
         ):
             # TRUNCATE … RESTART IDENTITY has left the sequence behind the restored rows.
-            sequence = f"pg_get_serial_sequence({literal(name)}, {literal(column)})"
+            sequence = f"pg_get_serial_sequence({quote_text(name)}, {quote_text(column)})"
             last = max(map(int, fields))
             yield f"SELECT setval({sequence}, {last}) WHERE coalesce(pg_sequence_last_value({sequence}), 0) < {last}"
 
 
 def _names(columns: Iterable[str]) -> str:
-    return ",".join('"' + column.replace('"', '""') + '"' for column in columns)
+    return ",".join(map(quote_name, columns))
 
 
 def _values(image: Image, columns: Iterable[str]) -> str:
     fields = image.by_column
-    return ",".join(literal(fields[column]) if column in fields else "DEFAULT" for column in columns)
+    return ",".join(quote_text(fields[column]) if column in fields else "DEFAULT" for column in columns)

@@ -132,10 +132,6 @@ def _is_class(line: SourceLine) -> bool:
     return line.file.endswith(".py") and line.function.rpartition(".")[2][:1].isupper()
 
 
-def _calls_of(trial: Handling, request: Call | None) -> list[Call]:
-    return [call for call in trial.calls if trial.recording.roots.get(call) is request]
-
-
 def _write_behind(
     trial: Handling, sequential: Sequence[Handling], symptom: Symptom, subject: str
 ) -> Call | None:
@@ -143,7 +139,7 @@ def _write_behind(
     writes = [call for call in trial.calls if call.write]
     if symptom is Symptom.ERROR and any(call.outcome is Outcome.UNAVAILABLE for call in writes):
         # Either request may be the victim of a deadlock, so the last write up to the hold stands for it.
-        first = _calls_of(trial, trial.requests[0])
+        first = trial.calls_of(trial.requests[0])
         if held := next((call for call in first if call.hit), None):
             writes = [call for call in first if call.write and call.start <= held.start][-1:]
     usual = {(call.subject, call.stack) for run in sequential for call in run.calls}
@@ -155,7 +151,7 @@ def _write_behind(
     )
     failed = (request for request in trial.requests if symptom is Symptom.ERROR and request.has_error)
     loser = next(failed, trial.recording.roots[last] if last else trial.requests[0])
-    own = _calls_of(trial, loser)
+    own = trial.calls_of(loser)
 
     def is_error_handling(call: Call) -> bool:
         has_failed = loser.has_error or any(other.has_error and other.start < call.start for other in own)
@@ -194,7 +190,7 @@ def _reads_before(trial: Handling, write: Call) -> list[Call]:
     changed = {change.table for change in trial.changes}
     return [
         call
-        for call in _calls_of(trial, trial.recording.roots.get(write))
+        for call in trial.calls_of(trial.recording.roots.get(write))
         if call.start < write.start
         and not call.write
         and call.control is Control.NONE
@@ -209,7 +205,7 @@ def _deciding_read(trial: Handling, sequential: Sequence[Handling], write: Call)
     if not (run := next((run for run in reversed(sequential) if run.order[-1] == number), None)):
         return None
     usual = defaultdict(list)
-    for call in _calls_of(run, run.requests[-1]):
+    for call in run.calls_of(run.requests[-1]):
         usual[call.name, call.stack].append(call.status)
     differing = []
     for call in _reads_before(trial, write):
@@ -219,7 +215,7 @@ def _deciding_read(trial: Handling, sequential: Sequence[Handling], write: Call)
 
 
 def _likeliest_read(trial: Handling, write: Call) -> Call | None:
-    own = _calls_of(trial, trial.recording.roots.get(write))
+    own = trial.calls_of(trial.recording.roots.get(write))
     changed = {change.table for change in trial.changes}
     held = next((call for call in own if call.hit and call.start <= write.start), write)
     are_alike = len(trial.names) == 1 or write.verb == Operation.INSERT

@@ -55,12 +55,19 @@ class Handling:
         """The number and the status of each request. Two copies of one request are interchangeable."""
         return sorted(zip(self.order, (call.status or NO_REPLY for call in self.requests), strict=True))
 
+    def calls_of(self, request: Call | None) -> list[Call]:
+        """Return the calls that were made for one of the requests."""
+        return [call for call in self.calls if self.recording.roots.get(call) is request]
+
+    @cached_property
+    def _effects_of_run(self) -> Sequence[Effect]:
+        return effects_of(self.recording, Background(self.setting.idle), self.setting.patterns)
+
     @cached_property
     def effects(self) -> Sequence[Effect]:
-        effects = effects_of(self.recording, Background(self.setting.idle), self.setting.patterns)
         return [
             effect
-            for effect in effects
+            for effect in self._effects_of_run
             if self._start <= effect.time <= self._end
             and (effect.call is None or effect.call not in (effect.root, *self.requests))
         ]
@@ -76,8 +83,7 @@ class Handling:
     @cached_property
     def later_targets(self) -> set[Target]:
         """The kinds of effect that have come only after the replies."""
-        effects = effects_of(self.recording, Background(self.setting.idle), self.setting.patterns)
-        later = {effect.target for effect in effects if effect.time > self._end}
+        later = {effect.target for effect in self._effects_of_run if effect.time > self._end}
         return later - {effect.target for effect in self.effects}
 
     @property

@@ -9,7 +9,7 @@ from typing import Any
 from laila.finder.effects.rows import Operation, RowChange, Value, show
 from laila.finder.effects.state import Aspect, Increment, Measure
 from laila.finder.effects.writes import Target
-from laila.system.display.formatting import quantity
+from laila.system.display.formatting import first_few, quantity
 
 _MAX_ROWS = 3
 _MAX_COLUMNS = 4
@@ -72,8 +72,7 @@ def difference(measure: Measure, actual: Any, expected: Any, reference: str = "s
 
 def rows(changes: Sequence[RowChange]) -> str:
     """List changed rows with the values that may be shown, as in `UPDATE lines (id=4, quantity=1→2)`."""
-    more = [f"and {len(changes) - _MAX_ROWS} more"] if len(changes) > _MAX_ROWS else []
-    return ", ".join([*map(_row, changes[:_MAX_ROWS]), *more]) or "no change"
+    return first_few(list(map(_row, changes)), _MAX_ROWS) or "no change"
 
 
 def compared_rows(actual: Sequence[RowChange], sequential: Sequence[RowChange]) -> str:

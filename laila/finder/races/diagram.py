@@ -60,10 +60,7 @@ def _by_request(handling: Handling, subject: str) -> list[Call]:
 def _divided(handling: Handling) -> list[list[Call]]:
     requests = handling.requests
     if any(call.stack for call in handling.calls):  # an agent in the application's process knows the request
-        return [
-            [call for call in handling.calls if handling.recording.roots[call] is request]
-            for request in requests
-        ]
+        return [handling.calls_of(request) for request in requests]
     divided: list[list[Call]] = [[] for _ in requests]
     sent = [Counter[str]() for _ in requests]
     # Behind a gateway, the node that gets the request is not the one that handles it.

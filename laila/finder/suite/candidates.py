@@ -53,9 +53,8 @@ class CommandCandidates(Candidates):
         reads = [site for site in sites if site.part in (Part.READ, Part.AFTER_WRITE)]
         involved = self._suite.nodes
         dependencies = {target for _, target in self._links.values()}
-        dependencies |= {
-            site.point.target for site in sites if not site.call.copyable
-        }  # the tests' own databases
+        # The tests may have databases of their own.
+        dependencies |= {site.point.target for site in sites if not site.call.copyable}
         workers = {site.point.source for site in sites if not site.is_awaited}
         on_nodes = [
             candidate

@@ -31,8 +31,6 @@ from laila.finder.effects.case import Setting
 from laila.finder.effects.facts import usage_in
 from laila.finder.effects.recording import CommandRun, Recording
 from laila.finder.suite.suite import Suite
-from laila.lab.faults import fault_class
-from laila.lab.faults.requests.base import RequestFault
 from laila.lab.faults.schedule import FaultSpec, Schedule
 from laila.lab.remote.calls import Control, Pin
 from laila.lab.remote.protocols.base import as_pattern, is_named
@@ -423,9 +421,7 @@ def _aimed(spec: FaultSpec, aim: Aim, baseline: Baseline, test: str) -> FaultSpe
         # With fixed names, a request may succeed only on new nodes, and the test may accept that.
         if spec.kind == "duplicate" and not any(call.succeeded or call.error_in_body for call in selected):
             continue
-        if selected and (
-            not issubclass(fault_class(spec), RequestFault) or spec.options.keys() & {"nth", "empty"}
-        ):
+        if selected and (not points.is_request_fault(spec) or spec.options.keys() & {"nth", "empty"}):
             return variant
         ranks = [
             (

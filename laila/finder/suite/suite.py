@@ -16,13 +16,12 @@ from laila.finder.effects.names import general_name
 from laila.finder.effects.recording import Background, Recording, Window
 from laila.lab.remote.calls import Call, Control, Protocol, Write
 from laila.lab.remote.protocols.base import as_pattern
-from laila.system.display.formatting import quantity
+from laila.system.display.formatting import first_few, quantity
 
 _KNOWN_PORTS = {4222: "NATS", 9092: "Kafka", 11211: "memcached"}
 _WITHOUT_TLS = {Protocol.MYSQL: "--tls-version=", Protocol.MARIADB: "--skip-ssl"}
 """The options with which servers offer no TLS. Many of their clients use it only because it is offered."""
 _MAX_TESTS = 3
-_LISTED = 3
 
 
 class Part(enum.IntEnum):
@@ -318,5 +317,4 @@ def _without_equivalent_reads(sites: Sequence[Site]) -> list[Site]:
 
 
 def _listed(names: Sequence[str]) -> str:
-    more = ", …" if len(names) > _LISTED else ""
-    return f"{quantity(len(names), 'write')} ({', '.join(names[:_LISTED])}{more})"
+    return f"{quantity(len(names), 'write')} ({first_few(names)})"

@@ -15,6 +15,7 @@ from laila.errors import LabError
 from laila.finder.campaign import wording
 from laila.finder.campaign.candidates import victims
 from laila.finder.campaign.outcome import TrialOutcome
+from laila.finder.campaign.points import is_request_fault, with_timeout
 from laila.finder.command.runner import Execution
 from laila.finder.effects.case import Case, SavedCase
 from laila.finder.effects.checks.faults import FaultCheck
@@ -185,7 +186,7 @@ class _CommandTrial:
     def _judge(self, turn: Sequence[FaultSpec]) -> None:
         outcome = self._outcome
         stopped = {node for spec in turn for node in victims(spec)}
-        on_nodes = [spec for spec in turn if not issubclass(fault_class(spec), RequestFault)]
+        on_nodes = [spec for spec in turn if not is_request_fault(spec)]
         silenced = stopped.union(*(group for spec in on_nodes for group in spec.groups))
         trial = replace(outcome.recording, silenced=tuple(sorted(silenced)), terminations=self._terminations)
         for finding in self._assess(trial):
@@ -211,7 +212,7 @@ class _CommandTrial:
         is_after = (
             self._learning.launcher.uses_containers
             and not self._selection.pauses
-            and any(victims(spec) and not issubclass(fault_class(spec), RequestFault) for spec in turn)
+            and any(victims(spec) and not is_request_fault(spec) for spec in turn)
         )
         deadline = time.monotonic() + self._recovery_timeout + _SLOWDOWN * self._baseline.seconds
 
@@ -226,7 +227,7 @@ class _CommandTrial:
                     break
 
         duration = self._plan.duration or self._context.topology.durations[0]
-        specs = [_with_timeout(spec, SHORT_WAIT + self._baseline.lag) for spec in turn]
+        specs = [with_timeout(spec, SHORT_WAIT + self._baseline.lag) for spec in turn]
         try:
             with run_turn(self._faults, specs, self._note_fault, duration, let_it_work) as records:
                 if not is_after:
@@ -400,10 +401,3 @@ class _CommandTrial:
         record.unaffected_volumes = self._faults.unaffected_volumes
         record.exits = self._exits.summary()
         self._faults.close_agents()
-
-
-def _with_timeout(spec: FaultSpec, seconds: float) -> FaultSpec:
-    """Limit how long a fault still waits for its request when the test has ended."""
-    if not issubclass(fault_class(spec), RequestFault) or spec.timing.timeout:
-        return spec
-    return replace(spec, timing=replace(spec.timing, timeout=round(seconds, 1) or 0.1))

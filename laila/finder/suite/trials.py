@@ -58,9 +58,8 @@ class CommandTrials:
         A finding that may be chance is tried once more, on new nodes and with a new baseline if it has lasted.
         """
         first = self._try(schedule, aim or Aim())
-        if (
-            first.missed and self.learning.needs_new_nodes
-        ):  # an earlier trial has left data on which the test fails
+        # An earlier trial may have left data on which the test fails.
+        if first.missed and self.learning.needs_new_nodes:
             first = self._try(schedule, aim or Aim())
         outcome = first.outcome
         if set(outcome.wants_replay) <= (set() if self._known.catches_up else self._proving):

@@ -260,9 +260,8 @@ class RunResult:
     @property
     def _trial_sentence(self) -> str:
         """The sentence for a successful run, if the system supplies none."""
-        if all(
-            judgement.get("workload") == assertions.WORKLOAD for judgement in self.judgements
-        ):  # there was no trial
+        # If only assertions were judged, there was no trial.
+        if all(judgement.get("workload") == assertions.WORKLOAD for judgement in self.judgements):
             return "Every step succeeded."
         checks = ", ".join(dict.fromkeys(str(judgement["check"]) for judgement in self.judgements))
         checks += "".join(

@@ -245,9 +245,8 @@ class RacePlan:
             if version in seen[kinds] or len(seen[kinds]) >= limit:
                 continue
             seen[kinds].add(version)
-            if (
-                requests[0].test is None
-            ):  # a set-up sends the same request for each test, beside varying other work
+            # A set-up sends the same request for each test, beside varying other work.
+            if requests[0].test is None:
                 in_set_up[requests[0].name] += 1
             if in_set_up[requests[0].name] <= _MAX_IN_SET_UP:
                 yield RecordedRace(

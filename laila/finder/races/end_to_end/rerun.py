@@ -99,9 +99,8 @@ class RerunStage:
                 return recording
             if problem and not self._trials.learning.needs_new_nodes:
                 break
-            self._trials.learning.needs_new_nodes = (
-                True  # an earlier trial may have left data that misleads the test
-            )
+            # An earlier trial may have left data that misleads the test.
+            self._trials.learning.needs_new_nodes = True
         raise Impossible(problem or _OFF_COURSE)
 
     def _with_sending(self, recording: Recording, sending: Sending) -> Recording:

@@ -26,7 +26,7 @@ from laila.finder.races.tally import Tally
 from laila.finder.suite.trials import CommandTrials
 from laila.lab.faults.base import Miss
 from laila.lab.remote.calls import Pin
-from laila.lab.remote.protocols.base import as_pattern, is_named
+from laila.lab.remote.protocols.base import as_pattern
 from laila.lab.report import run_folder
 from laila.lab.run.steps import StepContext
 
@@ -128,11 +128,8 @@ class EndToEndSearch:
             race for race, candidate in self._candidates.items() if self._ledger.agenda.is_open(candidate)
         ]
         for race in races:
-            if (
-                state := race.requests[0].state_outside_rows
-                if len(race.requests) == 1 and race not in self._plan.probes
-                else ""
-            ):
+            is_single = len(race.requests) == 1 and race not in self._plan.probes
+            if is_single and (state := race.requests[0].state_outside_rows):
                 self._slow[race] = f"it {state}"
         with suppress(OutOfTime):
             quick = [race for race in races if race.requests[0].can_rewind or race in self._plan.probes]
@@ -310,10 +307,8 @@ class EndToEndSearch:
 
 def _require_known(races: Sequence[RecordedRace], scope: Scope) -> None:
     known = {request.name for race in races for request in race.requests}
-    if unknown := [name for name in scope.requests if not any(is_named(request, name) for request in known)]:
-        raise BadConfig(
-            f"the command sends no writing request {unknown[0]}; it sends {', '.join(sorted(known)) or 'none'}"
-        )
+    if mismatch := scope.mismatch(known, "writing request"):
+        raise BadConfig(mismatch)
     if scope.test and all(race.requests[-1].test != scope.test for race in races):
         raise BadConfig(
             f"the command has no test {scope.test} whose requests are raced; select them with --request"

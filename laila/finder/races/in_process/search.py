@@ -43,7 +43,6 @@ from laila.finder.races.shadows.base import Dialect, QueryError, Snapshot
 from laila.finder.races.shadows.shadow import DIALECTS, Shadow
 from laila.finder.races.tally import Tally
 from laila.lab.remote.calls import Outcome, Protocol
-from laila.lab.remote.protocols.base import is_named
 from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.signals import uninterruptible
 from laila.system.display.formatting import quantity
@@ -138,7 +137,6 @@ class InProcessSearch:
         """Explain a search without any writing request; empty if there was one."""
         requested = self._routes.requested
         scope = self._scope
-        unknown = [name for name in scope.requests if not any(is_named(other, name) for other in requested)]
         if scope.test and not requested:
             return f"the command has no test {scope.test} that sends a request"
         if not requested and self.tally.unjudged:
@@ -149,8 +147,8 @@ class InProcessSearch:
                 "FastAPI, Starlette and supertest, unless a wrapper such as tox drops its environment variables. "
                 "A running service must be in a compose file, which is named before the --"
             )
-        if unknown:
-            return f"the tests send no request {unknown[0]}; they send {', '.join(requested)}"
+        if mismatch := scope.mismatch(requested):
+            return mismatch
         if not self._has_statements:
             return "no request used a database through a library that the lab knows (docs/finder/races.md lists them)"
         return ""
@@ -408,9 +406,8 @@ class InProcessSearch:
         with self._changed:
             for race in races:
                 if not (race.kind.is_settled or self._is_stopping):
-                    if (
-                        not race.insertion or race.insertion.is_same_test
-                    ):  # no test has sent the others together
+                    # Requests of different tests were never meant to work together.
+                    if not race.insertion or race.insertion.is_same_test:
                         self.tally.note_untried(str(race), reason, race.kind.candidate)
                     self.tally.finish(race.kind.candidate)
 

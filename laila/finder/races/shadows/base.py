@@ -181,14 +181,6 @@ class Dialect(abc.ABC):
         """Return at most one row more than `MAX_ROWS` of each table."""
 
 
-def quote_name(name: str, mark: str = '"') -> str:
-    return mark + name.replace(mark, 2 * mark) + mark
-
-
-def quote_text(text: str | None) -> str:
-    return "NULL" if text is None else quote_name(text, "'")
-
-
 def _typed(text: str | None, kind: ColumnType) -> Any:
     if text is None:
         return None

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from laila.errors import LabError
+from laila.finder.databases.quoting import quote_name, quote_text
 from laila.finder.races.shadows.base import (
     MAX_ROWS,
     PREFIX,
@@ -19,8 +20,6 @@ from laila.finder.races.shadows.base import (
     Rows,
     Schema,
     Table,
-    quote_name,
-    quote_text,
 )
 
 _PATTERN = PREFIX.replace("_", r"\_") + "%"

@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
+from laila.finder.databases.quoting import quote_name, quote_text
 from laila.finder.races.shadows import postgres_schema as catalog
 from laila.finder.races.shadows.base import (
     MAX_ROWS,
@@ -18,8 +19,6 @@ from laila.finder.races.shadows.base import (
     Rows,
     Schema,
     Table,
-    quote_name,
-    quote_text,
 )
 
 _FORBIDDEN = (

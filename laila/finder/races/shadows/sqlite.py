@@ -7,17 +7,8 @@ from collections.abc import Mapping, Sequence
 from decimal import Decimal
 from typing import Any
 
-from laila.finder.races.shadows.base import (
-    MAX_ROWS,
-    ColumnType,
-    Dialect,
-    Query,
-    Row,
-    Rows,
-    Schema,
-    Table,
-    quote_name,
-)
+from laila.finder.databases.quoting import quote_name
+from laila.finder.races.shadows.base import MAX_ROWS, ColumnType, Dialect, Query, Row, Rows, Schema, Table
 
 _OBJECTS = r"""SELECT type, name, sql FROM sqlite_master WHERE sql NOT NULL AND name NOT LIKE 'sqlite\_%' ESCAPE '\'
 ORDER BY type <> 'table', name"""

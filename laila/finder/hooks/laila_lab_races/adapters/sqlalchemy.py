@@ -60,9 +60,8 @@ def _create_connection(original: Callable[..., None], connection: Any, /, *args:
         _adopt(args[0] if args else kwargs["engine"])
     original(connection, *args, **kwargs)
     _connections.add(connection)
-    if (
-        copies.has_shadow() and len(args) == 1 and not kwargs.get("connection")
-    ):  # otherwise it only borrows one
+    # With further arguments, it only borrows a connection.
+    if copies.has_shadow() and len(args) == 1 and not kwargs.get("connection"):
         _after_request(connection.close)
 
 
