@@ -3,8 +3,8 @@
 The relays have kept the bytes of each request, and the databases each change. The lab walks backwards through the run:
 it undoes everything since a request, sends that request as often as the experiment needs, and undoes each trial.
 
-Racing a request while the test waits for it would need no history. But the test's own timeouts would fail it, and one
-request with state outside the rows would spoil all later ones.
+Racing a request while the test waits for it would need no history. But the test's own timeouts would fail it, one
+request with state outside the rows would spoil all later ones, and the judge would not yet know how tables are used.
 """
 
 from __future__ import annotations
