@@ -107,6 +107,14 @@ def test_an_error_damages_data_if_its_request_leaves_an_effect(left_behind: Run,
     assert (summary([finding]), finding.damages_data) == ("race-error", damages_data)
 
 
+@pytest.mark.parametrize(("writes", "watched"), [([], ()), ([STORE | {"target": "unknown"}], ("db",))])
+def test_an_error_may_have_damaged_rows_that_are_not_read(writes: Run, watched: tuple[str, ...]) -> None:
+    alone = [ORDER, *writes]
+    case = race_case(alone, [[*alone, ORDER]], [ORDER, order(500), *writes])
+    (finding,) = judge(replace(case, trial=replace(case.trial, watched=watched))).findings
+    assert finding.damages_data
+
+
 def test_an_error_of_the_client_is_a_race_if_a_failed_statement_causes_it() -> None:
     case = race_case([ORDER, STORE], [[ORDER, STORE, ORDER]], [ORDER, order(400), STORE, STORE | REFUSED])
     assert verdicts(judge(case).findings) == {"race-error:POST_/orders:orders@db": ""}

@@ -119,7 +119,12 @@ class RaceCheck:
         A request that fails may leave half of its writes behind, also in a database that the lab cannot read.
         """
         recording = self._trial.recording
-        is_unseen = any(call.write and call.target in recording.row_gaps for call in self._trial.calls)
+        statements = [call for call in self._trial.calls if call.protocol.has_rows]
+        # A pooler passes its statements on, and has no rows.
+        databases = {call.target for call in statements} - {call.source for call in statements}
+        unread = recording.row_gaps.keys() | databases.difference(recording.watched)
+        written = {call.target for call in self._trial.calls if call.write}
+        is_unseen = not recording.watched or bool(written & unread)
         return not is_unseen and not any(each.is_damage for each in differences)
 
     def _fewest_differences(self, orders: Sequence[Order]) -> list[_Difference]:
