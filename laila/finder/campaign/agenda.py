@@ -153,6 +153,11 @@ class Agenda:
             self._passed.add(str(candidate))
         self._save()
 
+    def revoke(self, names: Iterable[str]) -> None:
+        """Take back the passes of these candidates, so that the next campaign tries them again."""
+        self._passed.difference_update(names)
+        self._save()
+
     def _save(self) -> None:
         discovered = [
             [

@@ -92,6 +92,7 @@ class Tally:
             if reasons and all(reasons):
                 self.raced.remove(name)
                 self._ledger.coverage.races -= len(races)
+                self._ledger.agenda.revoke(self._reaches[name])
                 if any(request.call.verb != "GET" for request, _ in races):
                     self.note_untried(name, min(reasons))
 

@@ -366,6 +366,7 @@ def test_different_inserts_are_overlapped_and_only_own_writes_count(use, races):
         "POST /preview": "only an incidental write to zebra was raced",
         "POST /closed": "only a request that is refused with 404 was raced",
     }
+    assert races("--changed", "--", *UNITTEST, "inserts_tests")["reasons"] == result["reasons"]
 
 
 def test_a_request_that_never_commits_is_not_tried(use, races):
