@@ -64,8 +64,13 @@ def _deciding_lines(
     callers: Sequence[Caller], reads: Sequence[Sequence[SourceLine]]
 ) -> tuple[SourceLine, SourceLine]:
     """Return `Cause.junction` and `Cause.write`, given the stacks of the stale read and of its substitutes."""
-    view_class = next((caller.line for caller in callers if _is_class(caller.line)), None)
-    functions = [caller for caller in callers if not _is_class(caller.line)]
+    view_class = next((caller.line for caller in callers if is_class(caller.line)), None)
+    around_class = dropwhile(lambda caller: caller.line != view_class, callers)
+    # An override such as `dispatch` only hands the request on to the generic view.
+    passive = [
+        each for each in around_class if each.calls_super and (each.is_generic or each.line in reads[0])
+    ]
+    functions = [caller for caller in callers if not is_class(caller.line) and caller not in passive]
     if not functions:
         return callers[0].line, callers[0].line
     junction = next(filter(None, (_junction(functions, stack) for stack in reads)), None)
@@ -97,7 +102,7 @@ def _line_in_view(callers: Sequence[Caller], view_class: SourceLine | None) -> S
 def _junction(callers: Sequence[Caller], read_stack: Sequence[SourceLine]) -> Caller | None:
     """Return the caller of a write at which its stack parts from that of a read."""
     writing = list(reversed(callers))
-    reading = [line for line in reversed(read_stack) if not _is_class(line)]
+    reading = [line for line in reversed(read_stack) if not is_class(line)]
     # After an `await`, a stack of Node may lack some frames.
     if _function_of(writing[0].line) in map(_function_of, reading):
         reading = list(dropwhile(lambda line: _function_of(line) != _function_of(writing[0].line), reading))
@@ -127,7 +132,7 @@ def _function_of(line: SourceLine) -> tuple[str, str]:
     return line.file, line.function
 
 
-def _is_class(line: SourceLine) -> bool:
+def is_class(line: SourceLine) -> bool:
     """Whether a line stands for a generic view, which runs no code of the project."""
     return line.file.endswith(".py") and line.function.rpartition(".")[2][:1].isupper()
 
@@ -262,7 +267,10 @@ def _mistake(trial: Handling, symptom: Symptom, write: Call, read: Call | None) 
     if trial.has_revived(write.subject):
         return Mistake.REVIVED_ROW
     is_checked = read is not None and write.subject in read.tables and (read.empty or not deletes)
-    if symptom is Symptom.VALUE and write.verb == Operation.INSERT and (is_checked or write.has_subquery):
+    has_new_row = write.verb == Operation.INSERT or any(
+        call.verb == Operation.INSERT and call.subject == write.subject for call in trial.calls
+    )
+    if symptom is Symptom.VALUE and has_new_row and (is_checked or write.has_subquery):
         return Mistake.DUPLICATE_VALUE
     is_duplicate = symptom is Symptom.MORE and write.verb == Operation.INSERT and is_checked
     return Mistake.DUPLICATE_ROW if is_duplicate else Mistake.STALE_DECISION

@@ -265,8 +265,17 @@ def _differs_only_in_statuses(facts: Facts) -> bool:
 
 @_convention("event-log", "requests only append to it beside their other writes, as to a log of events")
 def _is_event_log(facts: Facts) -> bool:
-    usage = facts.role.usage
-    if facts.is_read_by_request or facts.role.is_named_by_request:
+    is_parent_of_data = facts.is_referenced and any(
+        other.target.operation is Operation.INSERT and other.refers_to(facts.role)
+        for other in facts.siblings
+        if not (_is_only_appended(other) or _is_bookkeeping(other, facts))
+    )
+    return _is_only_appended(facts.role) and not (facts.is_read_by_request or is_parent_of_data)
+
+
+def _is_only_appended(role: Role) -> bool:
+    usage = role.usage
+    if role.is_named_by_request:
         return False
     return usage.is_shared_log or not (usage.is_read or usage.is_updated or usage.is_written_alone)
 

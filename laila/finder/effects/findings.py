@@ -69,7 +69,7 @@ class Key(NamedTuple):
         subject: The table, or the call that is the effect.
         node: The node that has the subject.
         scope: If a function takes the place of the requests, the route that has called it, and the counters that
-            have lost an update. A known race in shared code must not hide a new one.
+            have lost an update, or `damage` if an error leaves wrong data. A known race must not hide a new one.
     """
 
     symptom: Symptom

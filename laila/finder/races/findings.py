@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from operator import attrgetter
 
 from laila.finder.campaign.harness import Ledger
+from laila.finder.effects.causes import is_class
 from laila.finder.effects.findings import Finding, Key, Mistake
 from laila.finder.races.experiment import Result
 from laila.finder.races.remedies import remedy_for
@@ -18,6 +19,7 @@ ReplayLine = Callable[[Sequence[str]], str]
 """Returns the command `laila lab races` with further options."""
 Review = Callable[[Result], Result]
 """Judges a result again, with what the tests have shown since its experiment."""
+_OF_INSERTS = Mistake.DUPLICATE_ROW, Mistake.DUPLICATE_VALUE, Mistake.UNHANDLED_CONFLICT
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,9 +166,12 @@ def _identities(sighting: Sighting) -> Iterator[object]:
     if (cause := finding.cause) is None:
         yield "requests", sighting.requests, sighting.table
         return
-    yield "function", cause.place if cause.write.function else cause.write, cause.table
-    yield "helper", cause.junction, cause.table
-    yield "write", cause.write, cause.junction
+    if is_class(cause.junction) and cause.mistake in _OF_INSERTS:  # it shares no code with the view's updates
+        yield "creation", cause.junction, cause.table
+    else:
+        yield "function", cause.place if cause.write.function else cause.write, cause.table
+        yield "helper", cause.junction, cause.table
+        yield "write", cause.write, cause.junction
     if cause.read is None or cause.mistake is Mistake.UNHANDLED_CONFLICT:
         return
     if cause.mistake is Mistake.DUPLICATE_ROW:  # one constraint stops all writers

@@ -13,6 +13,7 @@ from laila.finder.effects.facts import TableUsage, tables_read
 from laila.finder.effects.handling import Handling
 from laila.finder.effects.rows import Operation
 from laila.finder.effects.writes import Effect
+from laila.finder.races.pairs import update_after
 from laila.lab.remote.calls import Call, Control
 
 
@@ -36,7 +37,7 @@ class Hold:
 
 
 def holds_in(handling: Handling, table: str = "") -> list[Hold]:
-    """Return the holds for the first request of a sequential run; with a table, only those at its first write."""
+    """Return the holds for the first request of a sequential run; with a table, only those for its first row."""
     request = handling.requests[0]
     recording = handling.recording
     effects = [
@@ -49,7 +50,7 @@ def holds_in(handling: Handling, table: str = "") -> list[Hold]:
         first = [effect for effect in (*substantial, *effects) if effect.target.subject == table][:1]
         holds = list(_in_transaction(handling, first)) if first else []
         reads_too = any(effect.call and effect.call.has_subquery for effect in first)
-        return holds if reads_too else holds[:1]
+        return list(dict.fromkeys([*(holds if reads_too else holds[:1]), *_after_insert(handling, table)]))
     transactions: dict[object, list[Effect]] = {}
     for effect in substantial or effects:
         transactions.setdefault(effect.call and recording.transactions[effect.call][0], []).append(effect)
@@ -63,6 +64,16 @@ def holds_in(handling: Handling, table: str = "") -> list[Hold]:
         alike.setdefault(replace(hold, nth=0), []).append(hold)
     # The first and the last turn of a loop stand for the others.
     return list(dict.fromkeys(hold for loop in alike.values() for hold in (loop[0], loop[-1])))
+
+
+def _after_insert(handling: Handling, table: str) -> Iterator[Hold]:
+    """Yield a hold at the update with which the first request completes a row that it has inserted."""
+    calls = [
+        call for call in handling.calls if call.subject == table and call.start <= handling.requests[0].end
+    ]
+    insert = next((call for call in calls if call.verb == Operation.INSERT), None)
+    if insert and (update := update_after(insert, calls)):
+        yield _at_call(handling, update)
 
 
 def _in_transaction(handling: Handling, effects: Sequence[Effect]) -> Iterator[Hold]:

@@ -44,8 +44,12 @@ class Footprint:
 
     @cached_property
     def reads_before_inserts(self) -> dict[str, list[Call]]:
-        """For each table that the request reads and then inserts into, the reads before its first insert."""
+        """For each table that the request reads and then inserts into, the reads before its first insert.
+
+        If it updates the table afterwards, it may be numbering the new row, so the reads up to there count too.
+        """
         inserts = {write.subject: write for write in reversed(self.writes) if write.verb == Operation.INSERT}
+        inserts = {table: update_after(insert, self.writes) or insert for table, insert in inserts.items()}
         reads: dict[str, list[Call]] = {}
         for call in self.calls:
             for table in filter(inserts.__contains__, call.tables):
@@ -109,6 +113,14 @@ def _are_copies(earlier: Footprint, later: Footprint, table: str) -> bool:
         [write.digest for write in request.writes if write.subject == table] for request in (earlier, later)
     )
     return first == second
+
+
+def update_after(insert: Call, calls: Sequence[Call]) -> Call | None:
+    """Return the first of the calls that follows an insert among them, and updates its table."""
+    later = calls[calls.index(insert) :]
+    return next(
+        (call for call in later if (call.verb, call.subject) == (Operation.UPDATE, insert.subject)), None
+    )
 
 
 def existing_rows(changes: Iterable[RowChange]) -> dict[RowIdentity, RowChange]:

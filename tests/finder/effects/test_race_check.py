@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from laila.finder.effects.case import Case
+from laila.finder.effects.case import Case, Setting
+from laila.finder.effects.facts import TableUsage
 from laila.finder.effects.judge import judge, verdicts
 from laila.finder.races.experiment import ALONE, BACKWARD, FORWARD, TWICE
 from laila.lab.remote.calls import Protocol, Write
@@ -113,6 +114,18 @@ def test_an_error_may_have_damaged_rows_that_are_not_read(writes: Run, watched: 
     case = race_case(alone, [[*alone, ORDER]], [ORDER, order(500), *writes])
     (finding,) = judge(replace(case, trial=replace(case.trial, watched=watched))).findings
     assert finding.damages_data
+
+
+@pytest.mark.parametrize(("column", "damages_data"), [("basket_id", True), ("number", False)])
+def test_a_row_to_which_data_refers_is_no_log(column: str, damages_data: bool) -> None:
+    def alone(id: int) -> Run:
+        return [ORDER, MISS, insert("baskets", id=id), insert("orders", **{column: id})]
+
+    overlap = [*alone(4), order(500), MISS, insert("baskets", id=5), STORE | REFUSED]
+    case = race_case(alone(1), [[*alone(id), ORDER] for id in (2, 3)], overlap)
+    usage = TableUsage(is_read=False, is_updated=False, is_written_alone=False)
+    (finding,) = judge(replace(case, setting=Setting(usage={"baskets": usage}))).findings
+    assert finding.damages_data == damages_data
 
 
 def test_an_error_of_the_client_is_a_race_if_a_failed_statement_causes_it() -> None:
@@ -257,6 +270,15 @@ def test_a_column_that_is_random_with_few_values_proves_nothing() -> None:
 
     assert judge(race_case(orders("r"), [orders("rb")] * 3, orders("rr"))).needs == [ALONE, TWICE]
     assert not judge(race_case(orders("r"), [orders("rb"), orders("gb")], orders("rr"))).findings
+
+
+def test_a_chain_must_not_fork() -> None:
+    def links(parents: str) -> Run:
+        return [step for parent in parents for step in (ORDER, insert("orders", parent=parent))]
+
+    case = race_case(links("a"), [links("ab"), links("ac")], links("aa"))
+    assert summary(judge(case).findings) == "race-value"
+    assert judge(case).needs == [ALONE, TWICE], "it may still be chance"
 
 
 def test_a_date_that_is_moved_only_once_is_a_lost_update() -> None:

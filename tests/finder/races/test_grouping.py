@@ -20,9 +20,9 @@ def from_outside(symptom, table, *requests, cause=None):
     return Sighting(Result(finding, Schedule(TWICE), None), requests, "", "", 0.0)
 
 
-def in_source(symptom, table, function, line):
+def in_source(symptom, table, function, line, mistake=Mistake.STALE_DECISION):
     read, write = (SourceLine("app.py", number, function) for number in (line, line + 1))
-    cause = Cause(Mistake.STALE_DECISION, table, write, read, function, write, HELPERS)
+    cause = Cause(mistake, table, write, read, function, write, HELPERS)
     return from_outside(symptom, table, function, cause=cause)
 
 
@@ -38,6 +38,10 @@ CAUSES = {
     "a pair links no two requests": [
         [from_outside(Symptom.VALUE, "lines", "add"), from_outside(Symptom.VALUE, "lines", "add", "remove")],
         [from_outside(Symptom.VALUE, "lines", "remove")],
+    ],
+    "a generic view creates and updates with different code": [
+        [in_source(Symptom.VALUE, "lines", "Lines", 10)],
+        [in_source(Symptom.ERROR, "lines", "Lines", 10, Mistake.UNHANDLED_CONFLICT)],
     ],
     "a helper links no two functions": [
         [in_source(Symptom.VALUE, "lines", "add", 10), in_source(Symptom.ERROR, "lines", "add", 20)],

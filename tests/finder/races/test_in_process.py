@@ -206,7 +206,8 @@ def test_the_read_is_the_one_that_has_gone_stale(use, races, monkeypatch):
     monkeypatch.chdir("django_club")
     result = races("--", *DJANGO, "club.causes")
     findings = {finding["test"].rpartition(".")[2]: finding for finding in result["failures"]}
-    assert len(result["failures"]) == len(findings) == 4
+    assert len(result["failures"]) == len(findings) == 5
+    assert findings["test_join"]["write"]["function"] == "Join", "an override of dispatch changes no key"
     assert all(finding["read"]["text"].endswith("# stale") for finding in findings.values()), findings
     assert findings["test_outfit"]["rows"].endswith(
         "sequentially no change (apart from 5 changes that both runs make)"
@@ -229,7 +230,7 @@ def layers(use, races, monkeypatch):
 
 def test_a_finding_names_the_line_that_decides(layers):
     result = layers(
-        "through_service through_generic_helper flushed_later preloaded?preload queued handled",
+        "through_service through_generic_helper flushed_later preloaded?preload queued handled decorated",
         "--strict",
         "mishaps",
     )
@@ -238,6 +239,7 @@ def test_a_finding_names_the_line_that_decides(layers):
         "race-value:layers.through_generic_helper:members@db:POST_/through_generic_helper:stars",
         "race-value:layers.flushed_later:members@db:POST_/flushed_later:points",
         "race-value:layers.preloaded:members@db:POST_/preloaded:points",
+        "race-value:layers.decorated:members@db:POST_/decorated:points",
         "race-value:layers.queued:members@db:POST_/queued:points",
         "race-more:layers.handled:mishaps@db:POST_/handled",
     }
@@ -254,7 +256,7 @@ def test_known_findings_hide_neither_a_new_route_nor_a_new_counter(layers, monke
         ("race-value:layers.reward:members@db:POST_/through_service:points", True),
         ("race-value:layers.begin:members@db:middleware:stars", True),
         ("race-value:layers.reward:members@db:POST_/through_same_service:points", False),
-        ("race-value:layers.flushed_later:members@db:POST_/flushed_later:points:stars", False),
+        ("race-value:layers.flushed_later:members@db:POST_/flushed_later:notes:points:stars", False),
     }
 
 
@@ -358,10 +360,19 @@ def test_different_inserts_are_overlapped_and_only_own_writes_count(use, races):
     use("sqlite3")
     result = races("--", *UNITTEST, "inserts_tests")
     tests = {key.rpartition(":")[2]: finding["test"] for key, finding in result["found"].items()}
-    assert tests == {"teams@db": "inserts_tests.Club.test_first", "courts@db": ""}
+    assert tests == {
+        "teams@db": "inserts_tests.Club.test_first",
+        "courts@db": "",
+        "lanes@db": "inserts_tests.Club.test_second",
+    }
     assert {finding["read"]["text"].split()[0] for finding in result["failures"]} == {"[[last]]", "[[count]]"}
     assert all("sequence" in finding["remedy"] for finding in result["failures"])
-    assert result["routes"]["raced"] == ["POST /courts/*", "POST /lockers/*", "POST /teams/*"]
+    assert result["routes"]["raced"] == [
+        "POST /courts/*",
+        "POST /lanes/*",
+        "POST /lockers/*",
+        "POST /teams/*",
+    ]
     assert result["reasons"] == {
         "POST /preview": "only an incidental write to zebra was raced",
         "POST /closed": "only a request that is refused with 404 was raced",
@@ -847,7 +858,10 @@ def test_damage_comes_first_and_can_alone_fail_the_run(use, races, monkeypatch):
     assert all(finding["damages_data"] for finding in damaging)
     assert (harmless["write"]["function"], harmless["status"]) == ("add_team", "found")
 
-    result = races("--fail-on", "damage", *command)
+    if_harmless = "race-error:damage.add_court:courts@db:POST_/courts"
+    assert f"{if_harmless}:damage" in [finding["key"] for finding in damaging]
+    result = races("--fail-on", "damage", "--accept", if_harmless, *command)
+    assert not result["reasons"], "a GET need not commit"
     assert result["code"] == 1
     assert [finding["status"] for finding in result["failures"]] == ["found", "found", "warning"]
 

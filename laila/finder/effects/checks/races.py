@@ -47,7 +47,7 @@ class _Difference:
         is_cause: Whether it cannot be the consequence of another difference.
         may_be_random: Whether the recording shows no reason for it.
         is_overwritten: Whether one update has replaced the result of another.
-        counters: The numeric columns in which two copies of one request have lost an update.
+        counters: The numbers and growing texts in which two copies of one request have lost an update.
     """
 
     symptom: Symptom
@@ -163,6 +163,8 @@ class RaceCheck:
             title = f"When {self._situation}, {cause.clause}"
             if cause.symptom is Symptom.ERROR and any(each.is_damage for each in differences):
                 title += ", and wrong data is left behind"
+                if key.scope:  # the key of a harmless error must not accept this one
+                    key = key._replace(scope=(*key.scope, "damage"))
             yield Finding(
                 key,
                 title,
@@ -341,7 +343,13 @@ class RaceCheck:
             for value, count in run.state.get(values, {}).items()
             if count > 0
         )
-        return any(count > 1 for count in seen.values())
+        # In a chain, the first new row of every run refers to the same old row, and only a fork does so twice.
+        forks = {
+            value
+            for value, count in self._trial.state[values].items()
+            if count > 1 and seen[value] == len(self._sequential)
+        }
+        return any(count > 1 for value, count in seen.items() if value not in forks)
 
     def _in_count(self, measure: Measure, reference: Handling) -> _Difference:
         trial = self._trial
@@ -388,10 +396,15 @@ class RaceCheck:
         return self._doubted(difference, self._facts(Symptom.VALUE, measure, reference))
 
     def _falls_short(self, measure: Measure, reference: Handling) -> bool:
-        """Whether a number has not got as far as it should. Work that was done twice cannot explain that."""
+        """Whether a number or a text has not got as far as it should. Work that was done twice cannot explain that."""
         step = measure.of_column(Aspect.STEP)
         actual, expected = (run.state.get(step, Increment()).size for run in (self._trial, reference))
-        return self._is_numeric(measure, reference) and actual < expected
+        is_appended = (
+            self._is_twin
+            and self._is_measurable(measure.of_column(Aspect.VALUES))
+            and self._trial.have_both_read_and_updated(measure.subject)
+        )
+        return (self._is_numeric(measure, reference) or is_appended) and actual < expected
 
     def _has_equal_rows(self, table: str) -> bool:
         """Whether the very same statement has inserted twice. Rows under two new parents have different values."""

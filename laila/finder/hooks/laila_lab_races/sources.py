@@ -114,11 +114,20 @@ def _given_functions(frame: FrameType) -> Iterator[CodeType]:
     code = frame.f_code
     variables = frame.f_locals
     for name in (*code.co_varnames[: code.co_argcount], *code.co_freevars):
-        value: Any = variables.get(name)
-        if type(value) is MethodType:  # `isinstance` would evaluate a lazy object
-            value = value.__func__
-        if type(value) is FunctionType and value.__name__ != name:
-            yield value.__code__
+        for value in _wrapped_by(variables.get(name)):
+            function = value.__func__ if type(value) is MethodType else value
+            if type(function) is FunctionType and function.__name__ != name:
+                yield function.__code__
+
+
+def _wrapped_by(value: Any) -> list[Any]:
+    """Return the function of a partial, the attributes of a callable object of the project, or else the value."""
+    kind = type(value)  # `isinstance` would evaluate a lazy object
+    if kind is functools.partial:
+        return [value.func]
+    if type(kind.__call__) is FunctionType and is_own(kind.__call__.__code__.co_filename):
+        return list(getattr(value, "__dict__", {}).values())
+    return [value]
 
 
 def own_lines() -> list[tuple[str, int, str]]:

@@ -160,7 +160,7 @@ class InProcessSearch:
         # A single test does not show that, so then every table counts as ordinary data.
         setting = Setting(usage={} if self._scope.test else self._planner.usage, strict=self._scope.strict)
         findings = judge(case := replace(result.case, setting=setting)).findings
-        same = (finding for finding in findings if finding.key == result.finding.key)
+        same = (finding for finding in findings if finding.key.general == result.finding.key.general)
         return Result(next(same, findings[0] if findings else result.finding), result.schedule, case)
 
     def stop(self) -> None:

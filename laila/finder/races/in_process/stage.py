@@ -288,7 +288,8 @@ class CopyStage:
                 )
         if schedule.order == ALONE and not self._changes:
             is_committed = any(map(recording.is_committed, effective_writes(recording.calls)))
-            if self._requests[0].call.succeeded and not is_committed:
+            call = self._requests[0].call
+            if call.write and call.succeeded and not is_committed:
                 raise Unfaithful("its copy commits nothing; the tests may have disabled commits")
             raise ChangesNothing
         if schedule.order == TWICE and responses[1].status >= 500:

@@ -21,6 +21,13 @@ def add_court():
     return ""
 
 
+@app.get("/halls")
+def write_without_commit():
+    plain.connection.execute("UPDATE halls SET courts = 9")
+    plain.connection.rollback()
+    return ""
+
+
 @app.errorhandler(sqlite3.IntegrityError)
 def roll_back(error):
     plain.connection.rollback()

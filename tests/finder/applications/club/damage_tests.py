@@ -13,3 +13,4 @@ class Club(unittest.TestCase):
         execute("INSERT INTO halls VALUES (0)")
         for path in "/teams", "/courts", "/points":
             assert app.test_client().post(path).status_code == 200
+        assert app.test_client().get("/halls").status_code == 200

@@ -32,6 +32,14 @@ def locker(name):
     return store("lockers", name, "(SELECT count(*) FROM lockers)")
 
 
+@app.post("/lanes/<name>")
+def lane(name):
+    store("lanes", name, 0)
+    [[last]] = execute("SELECT max(tree_id) FROM lanes")
+    execute(f"UPDATE lanes SET tree_id = {last + 1} WHERE name = '{name}' AND tree_id = 0")
+    return ""
+
+
 @app.post("/preview")
 def preview():
     return ""

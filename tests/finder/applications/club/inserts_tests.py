@@ -5,7 +5,7 @@ from inserts import app, execute
 
 class Club(unittest.TestCase):
     def post(self, *paths):
-        for table in ("teams", "courts", "lockers"):
+        for table in ("teams", "courts", "lockers", "lanes"):
             execute(f"CREATE TABLE IF NOT EXISTS {table} (name text PRIMARY KEY, tree_id int)")
             execute(f"DELETE FROM {table}")
         execute("CREATE TABLE IF NOT EXISTS zebra (value int)")
@@ -16,4 +16,4 @@ class Club(unittest.TestCase):
         self.post("/teams/red", "/teams/blue", "/courts/north", "/lockers/a", "/lockers/b")
 
     def test_second(self):
-        self.post("/courts/south", "/preview", "/closed")
+        self.post("/courts/south", "/preview", "/closed", "/lanes/a", "/lanes/b")

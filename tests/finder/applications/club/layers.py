@@ -6,7 +6,7 @@ import threading
 import time
 
 import flask
-from sqlalchemy import Column, Integer, create_engine, text
+from sqlalchemy import Column, Integer, Text, create_engine, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session, declarative_base
 
@@ -20,6 +20,7 @@ class Member(Base):
     id = Column(Integer, primary_key=True)
     points = Column(Integer, default=0)
     stars = Column(Integer, default=0)
+    notes = Column(Text, default="")
 
 
 class Locker(Base):
@@ -107,6 +108,27 @@ def flushed_later():
     member.points += 1  # decides
     if os.getenv("SECOND_COUNTER"):
         member.stars += 1
+        member.notes += "!"
+
+
+class Traced:
+    def __init__(self, view):
+        self.__name__ = view.__name__
+        self.view = view
+
+    def __call__(self):
+        self.view()
+
+
+def with_member(view):
+    return functools.wraps(view)(lambda: view(lookup()))
+
+
+@route
+@Traced
+@with_member
+def decorated(member):
+    member.points += 1  # decides
 
 
 @route

@@ -4,6 +4,7 @@ from django.db.models import F
 from django.http import HttpResponse
 from django.test import TestCase, override_settings
 from django.urls import path
+from django.views.generic import CreateView
 
 from club.models import Badge, Member
 
@@ -49,7 +50,20 @@ def transfer(request):
     return HttpResponse()
 
 
+class Join(CreateView):  # stale
+    model = Member
+    fields = ("name",)
+    success_url = "/"
+
+    def dispatch(self, request):
+        return super().dispatch(request)
+
+    def form_invalid(self, form):
+        return HttpResponse(status=400)
+
+
 urlpatterns = [path(view.__name__, view) for view in (score, welcome, outfit, transfer)]
+urlpatterns.append(path("join", Join.as_view()))
 
 
 @override_settings(ROOT_URLCONF=__name__)
@@ -59,6 +73,9 @@ class Causes(TestCase):
 
     def test_score(self):
         self.client.post("/score")
+
+    def test_join(self):
+        self.client.post("/join", {"name": "bob"})
 
     def test_welcome(self):
         self.client.post("/welcome")
