@@ -469,6 +469,8 @@ def test_a_finding_in_node_names_the_line_that_decides(use, races, node_modules,
         for finding in result["failures"]
     ]
     assert marks == [["reads", "decides"]] * 3
+    assert Path("sql.log").read_text().count("UPDATE") == 3
+    assert not any("guard has stopped" in remark for remark in result["remarks"])
 
 
 def test_nothing_passes_silently_or_leaves_the_guard_in_node(use, races, node_modules, monkeypatch):
@@ -476,10 +478,12 @@ def test_nothing_passes_silently_or_leaves_the_guard_in_node(use, races, node_mo
     monkeypatch.chdir("node")
     monkeypatch.setenv("BYSTANDER", str(os.getpid()))
     Path("node_modules").symlink_to(node_modules)
+    cache = Path("../node_modules/.cache")
+    cache.mkdir(parents=True)
     result = races("--", "node_modules/.bin/jest", "--testTimeout=60000", "--", "styles.test")
     with pymongo.MongoClient("127.0.0.1", database.server.port) as client:
         assert client[database.name].archive.count_documents({}) == 1
-    assert Path("worker").read_text() == Path("link").read_text() == "x"
+    assert Path("worker").read_text() == Path("link").read_text() == (cache / "queue").read_text() == "x"
     assert [len(finding["other_requests"]) for finding in result["failures"]] == [0, 2]
     assert result["routes"]["raced"] == [
         f"POST /{path}" for path in ("badges", "koa/*", "length", "spy", "timeout")
@@ -548,7 +552,7 @@ def test_a_response_waits_for_its_races(use, races, node_modules, monkeypatch, v
     command = from_conda("nodejs", version, "node"), *f"../node_modules/.bin/{runner}".split(), *options
     result = races("--", *command, "--testTimeout=60000", "responses.test")
     assert "supertest(app.server)" in result["reasons"].pop("POST /inject")
-    paths = "callback", "compressed", "events", "fastify/*", "flushed", "stream"
+    paths = "callback", "compressed", "events", "fastify/*/*", "flushed", "stream"
     assert (result["reasons"], result["routes"]["raced"]) == ({}, [f"POST /{path}" for path in paths])
     assert sum(1 + len(finding["other_requests"]) for finding in result["failures"]) == len(paths)
     assert {finding["write"]["function"] for finding in result["failures"]} == {"score"}

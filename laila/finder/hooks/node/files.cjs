@@ -5,14 +5,17 @@ const {existsSync, readdirSync, readFileSync, readlinkSync, realpathSync, statSy
 const os = require("os");
 const path = require("path");
 
-const CACHES = [".vite", ".vite-temp", ".vitest", ".cache"];
+// Applications keep data in node_modules/.cache too, so only the directories of known tools are writable.
+const TOOLS = ["@babel", "jiti", "mongodb-memory-server", "vite", "vitest"];
+const CACHES = [".vite", ".vite-temp", ".vitest", ...TOOLS.map((name) => `.cache/${name}`)];
 const DESCRIPTORS = "/proc/self/fd";
 
 exports.jestCache = () => path.join(os.tmpdir(), `jest_${process.getuid().toString(36)}`);
 
 // Returns the directories in which the first run has cached transformed sources and the like.
 exports.runnerCaches = function () {
-  const caches = [exports.jestCache()];
+  const userCache = process.env.XDG_CACHE_HOME || `${process.env.HOME}/.cache`;
+  const caches = [exports.jestCache(), path.join(userCache, `swc-native-${process.getuid()}`)];
   for (let folder = process.cwd(); ; folder = path.dirname(folder)) {
     caches.push(...CACHES.map((name) => path.join(folder, "node_modules", name)));
     if (folder === path.sep) return caches.filter(existsSync).map((cache) => realpathSync(cache));

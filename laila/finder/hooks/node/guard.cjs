@@ -237,14 +237,14 @@ function divert(file) {
   return isDiverted ? path.join(DIRECTORY, path.basename(file)) : file;
 }
 
-// Returns an error unless a call may go on. A file that is only appended to is taken for a log, and is left out.
+// Returns an error unless a call may go on. What is written to a log is discarded.
 function checkFiles(name, args) {
   args[0] = divert(args[0]);
   let positions = FILE_CHANGES[name];
   if (name === "open" || name === "appendFile") {
     const flags = name === "open" ? args[1] : "a";
     const has = (letters, bits) => (typeof flags === "string" ? letters.test(flags) : flags & bits);
-    if (has(/a/, O_APPEND) && isLog(protectedPath(args[0]))) args[0] = os.devNull;
+    if (has(/a|^w$/, O_APPEND) && isLog(protectedPath(args[0]))) args[0] = os.devNull;
     positions = has(/[wa+]/, O_WRONLY | O_RDWR | O_CREAT) ? [0] : [];
   }
   const followsLast = !["unlink", "rm", "rename", "lchown"].includes(name);

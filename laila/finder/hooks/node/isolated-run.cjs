@@ -68,7 +68,8 @@ async function main() {
   const hasDriver = records.some(({driver}) => driver);
   if (hasDriver && succeeded.some(({isInjected}) => !isInjected)) await runIsolated();
   const changes = files.linesOf(REFUSED_FILES);
-  if (changes.length) await tell("problem", {text: `the guard has stopped the tests' copy (${changes[0]})`});
+  const change = changes.find((reason) => !files.isLog(reason)); // a logger goes on if it cannot rotate its files
+  if (change) await tell("problem", {text: `the guard has stopped the tests' copy (${change})`});
   const reasons = new Set([...files.linesOf(path.join(directory, "refused")), ...changes]);
   let obstacle = "it did not succeed in the second, isolated run of the tests";
   if (reasons.size) obstacle += ` (the guard stopped the suite there: ${[...reasons].slice(0, 3).join("; ")})`;

@@ -77,9 +77,10 @@ exports.routeOf = function (request, url) {
   for (const path of pathsIn([paths, request.route?.path, patterns.get(request)?.()])) {
     const pattern = segmentsOf(general(path));
     const offset = segments.length - pattern.length;
-    if (offset >= 0 && pattern.every((part, at) => ["*", segments[offset + at]].includes(part))) {
-      return "/" + [...segments.slice(0, offset), ...pattern].join("/");
-    }
+    const matchesAt = (start) => pattern.every((part, at) => ["*", segments[start + at]].includes(part));
+    if (offset >= 0 && matchesAt(offset)) return "/" + [...segments.slice(0, offset), ...pattern].join("/");
+    // The last parameter may be a wildcard for several segments, or optional.
+    if (pattern.at(-1) === "*" && matchesAt(0)) return general(path);
   }
   return "/" + segments.join("/");
 };

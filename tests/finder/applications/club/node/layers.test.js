@@ -1,12 +1,16 @@
 // Lost updates behind helpers, middleware and a wrapper. The lines that a finding must name are marked.
 const express = require("express");
+const fs = require("fs");
 const Koa = require("koa");
 const {Pool} = require("pg");
 const request = require("supertest");
 
 const pool = new Pool({connectionString: process.env.DATABASE_URL});
+const log = fs.openSync("sql.log", "w");
+fs.writeFile("log-rotation.json", "{}", () => {});
 
 async function ask(sql) {
+  fs.writeSync(log, `${sql}\n`);
   const client = await pool.connect();
   return client.query(sql).finally(() => client.release());
 }

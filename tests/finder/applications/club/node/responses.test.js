@@ -41,14 +41,14 @@ function withMongoose() {
 
 const store = DATABASE_URL.startsWith("mongodb") ? withMongoose() : withKnex();
 const handler = () => store.score().then(() => "ok");
-fastify.post("/fastify/:name", handler);
+fastify.post("/fastify/:name/*", handler);
 fastify.post("/inject", handler);
 fastify.post("/gone", {preHandler: async (_, reply) => void reply.code(410).send()}, handler);
 
 beforeAll(() => Promise.all([store.open(), fastify.ready()]));
 afterAll(() => store.close());
 
-test("Fastify", () => request(fastify.server).post("/fastify/ada").expect(200, "ok"));
+test("Fastify", () => request(fastify.server).post("/fastify/ada/any/path").expect(200, "ok"));
 test("inject", () => fastify.inject({method: "POST", url: "/inject"}));
 test("a hook answers", () => request(fastify.server).post("/gone").expect(410));
 

@@ -71,6 +71,7 @@ const effects = {
   archive: () => members.aggregate([{$project: {_id: 0}}, {$merge: {into: {db: name, coll: "archive"}}}]).toArray(),
   signal: () => process.kill(Number(process.env.BYSTANDER), "SIGCONT"),
   worker: () => once(new Worker("require('fs').appendFileSync('worker', 'x')", {eval: true, env: {}}), "exit"),
+  cache: () => fs.appendFileSync("../node_modules/.cache/queue", "x"),
   link() {
     const directory = fs.mkdtempSync(`${os.tmpdir()}/club-`);
     fs.symlinkSync(__dirname, `${directory}/project`);
