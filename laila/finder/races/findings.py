@@ -63,6 +63,7 @@ class Sighting:
             not self.finding.damages_data,
             self.mistake is not Mistake.DUPLICATE_ROW,  # its remedy includes that for an unhandled conflict
             len(self.requests),
+            len(set(self.requests)),  # a route that collides with itself is also at fault in other pairs
             not self.table,
             self.finding.key,
             self.requests,

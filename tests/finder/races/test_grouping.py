@@ -43,6 +43,9 @@ CAUSES = {
         [in_source(Symptom.VALUE, "lines", "Lines", 10)],
         [in_source(Symptom.ERROR, "lines", "Lines", 10, Mistake.UNHANDLED_CONFLICT)],
     ],
+    "a route whose inserts collide also collides with others": [
+        [from_outside(Symptom.VALUE, "lines", first, "copy") for first in ("copy", "add")],
+    ],
     "a helper links no two functions": [
         [in_source(Symptom.VALUE, "lines", "add", 10), in_source(Symptom.ERROR, "lines", "add", 20)],
         [in_source(Symptom.VALUE, "lines", "remove", 30)],
