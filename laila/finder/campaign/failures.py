@@ -138,7 +138,7 @@ class Failures:
         patterns = [
             pattern
             for pattern in self._known
-            if (finding and finding.key.matches(pattern))
+            if (finding and finding.is_accepted_by(pattern))
             or any(fnmatchcase(text, f"*{pattern}*") for text in texts)
         ]
         self._matched.update(patterns)

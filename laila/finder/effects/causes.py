@@ -44,6 +44,7 @@ def cause_in(
     return Cause(
         Mistake.LOST_UPDATE if is_lost else _mistake(trial, symptom, write, read),
         write.subject,
+        write.target,
         line,
         _reading_line(read_stack, line, write.stack),
         _route_of(trial, write, read_stack),

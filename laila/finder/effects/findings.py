@@ -45,6 +45,7 @@ class Symptom(enum.StrEnum):
         return _RULES.get(self, Rule.RACE)
 
 
+_IN_ROWS = Symptom.MORE, Symptom.FEWER, Symptom.VALUE
 _RULES = {
     Symptom.LOST: Rule.LOST,
     Symptom.HALF_TRANSACTION: Rule.LOST,
@@ -131,6 +132,7 @@ class Cause(NamedTuple):
     """The place of a race in the source.
 
     Attributes:
+        node: The node that has the table.
         write: The line that decides on a write to the table.
         read: The line whose read was out of date by then.
         route: The name of the request that runs them. It is `middleware` if any request would, and `GET` for a GET,
@@ -142,6 +144,7 @@ class Cause(NamedTuple):
 
     mistake: Mistake
     table: str
+    node: str
     write: SourceLine
     read: SourceLine | None
     route: str
@@ -189,6 +192,18 @@ class Finding:
     @property
     def damages_data(self) -> bool:
         return not (self.leaves_rows_right or self.rule is Rule.SHUTDOWN)
+
+    def is_accepted_by(self, name: str) -> bool:
+        """Whether a user's name is this finding's key, or the key of a worse symptom of its cause.
+
+        Whether a race also shows as an error depends on the data of the tests. So a harmless error is accepted with
+        any damage that its function does to the same table on the same route.
+        """
+        keys = [self.key]
+        if self.cause and not self.damages_data:
+            in_table = self.key._replace(subject=self.cause.table, node=self.cause.node)
+            keys += [in_table._replace(symptom=symptom) for symptom in _IN_ROWS]
+        return any(key.matches(name) for key in keys)
 
     @property
     def severity(self) -> tuple[bool, bool]:

@@ -119,13 +119,12 @@ class Findings:
             options += ["--test", best.test]
         # The command accepts the other findings of the same requests, so that fixing this one makes it pass.
         options += [word for key in sorted(self._keys_near(best) - keys) for word in ("--accept", str(key))]
-        covered = {key for key in keys for other in keys - {key} if key.matches(str(other))}
         found_after = min(each.seconds for each in sightings)
         return replace(
             report_race(best.result, self._ledger, self._replay_line(options), found_after),
             test=best.test,
             other_requests=tuple(sorted({each.name for each in sightings} - {best.name})),
-            other_keys=tuple(map(str, sorted(keys - covered - {best.finding.key}))),
+            other_keys=tuple(map(str, sorted(needed_keys(sightings) - {best.finding.key}))),
             remedy=remedy_for(best.finding.cause, best.library) if best.finding.cause else "",
         )
 
@@ -135,6 +134,16 @@ class Findings:
             for other in self._sightings
             if set(other.requests) <= set(sighting.requests) and not other.finding.doubt
         }
+
+
+def needed_keys(sightings: Sequence[Sighting]) -> set[Key]:
+    """Return the keys that accept all sightings, without those that another key makes needless."""
+    keys = {each.finding.key for each in sightings}
+    return {
+        each.finding.key
+        for each in sightings
+        if not any(each.finding.is_accepted_by(str(other)) for other in keys - {each.finding.key})
+    }
 
 
 def by_cause(sightings: Iterable[Sighting]) -> list[list[Sighting]]:

@@ -12,7 +12,7 @@ from laila.finder.effects.case import Case, Setting
 from laila.finder.effects.facts import TableUsage
 from laila.finder.effects.judge import judge, verdicts
 from laila.finder.races.experiment import ALONE, BACKWARD, FORWARD, TWICE
-from laila.lab.remote.calls import Protocol, Write
+from laila.lab.remote.calls import Hit, Outcome, Protocol, SourceLine, Write
 from tests.finder.effects.recordings import (
     BEGIN,
     CHARGE,
@@ -295,3 +295,18 @@ def test_a_sequential_run_with_a_gap_hides_no_race() -> None:
     assert judge(replace(DOUBLE_INSERT, references=(*alone, with_gap))).needs == [TWICE]
     case = replace(DOUBLE_INSERT, references=(*alone, sequential, with_gap))
     assert summary(judge(case).findings) == "race-more"
+
+
+@pytest.mark.parametrize("victim", [0, 1])
+def test_the_key_of_a_deadlock_ignores_its_victim(victim: int) -> None:
+    def save(table: str) -> Fields:
+        return update(table) | NO_ROWS | {"stack": (SourceLine("app.py", 1, f"save_{table}"),)}
+
+    held = [ORDER, save("orders"), save("lines") | {"hit": Hit("suspend", "request")}]
+    other = [ORDER, save("lines"), save("orders")]
+    alone = [ORDER, save("orders"), save("lines")]
+    failed = (held, other)[victim]
+    failed[0] = order(500)
+    failed[-1] |= {"status": "ERROR 40P01", "outcome": Outcome.UNAVAILABLE}
+    (finding,) = judge(race_case(alone, [alone * 2], held + other)).findings
+    assert str(finding.key) == "race-error:app.save_lines:lines@db:POST_/orders"

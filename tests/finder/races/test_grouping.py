@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import itertools
+from dataclasses import replace
 
 import pytest
 
+from laila.finder.campaign.failures import Failures
 from laila.finder.effects.findings import Cause, Finding, Key, Mistake, Symptom
 from laila.finder.races.experiment import TWICE, Result, Schedule
-from laila.finder.races.findings import Sighting, by_cause
+from laila.finder.races.findings import Sighting, by_cause, needed_keys
 from laila.lab.remote.calls import SourceLine
 
 HELPERS = SourceLine("store.py", 1, "one"), SourceLine("store.py", 2, "put")
@@ -22,7 +24,7 @@ def from_outside(symptom, table, *requests, cause=None):
 
 def in_source(symptom, table, function, line, mistake=Mistake.STALE_DECISION):
     read, write = (SourceLine("app.py", number, function) for number in (line, line + 1))
-    cause = Cause(mistake, table, write, read, function, write, HELPERS)
+    cause = Cause(mistake, table, "db", write, read, function, write, HELPERS)
     return from_outside(symptom, table, function, cause=cause)
 
 
@@ -74,3 +76,29 @@ def test_sightings_are_grouped_alike_in_any_order(causes):
 def test_a_known_key_covers_only_its_route_and_its_counters(scope, matches):
     key = Key(Symptom.VALUE, ("app.add",), "lines", "db", ("POST /add", "count"))
     assert key.matches(f"race-value:app.add:lines@db{scope}") == matches
+
+
+@pytest.mark.parametrize(
+    ("known", "is_accepted"),
+    [
+        ("race-more:app.add:lines@db:POST_/add", True),
+        ("race-value:app.add:lines@db:POST_/add:count", True),
+        ("race-more:app.add:lines@db:POST_/import", False),
+        ("race-more:app.add:totals@db:POST_/add", False),
+        ("race-more:app.remove:lines@db:POST_/add", False),
+    ],
+)
+def test_only_a_harmless_error_is_accepted_with_the_damage_of_its_cause(known, is_accepted):
+    key = Key(Symptom.ERROR, ("app.add",), scope=("POST /add",))
+    error = replace(in_source(Symptom.ERROR, "lines", "add", 10).finding, key=key)
+    failures = Failures({known: "known"})
+    assert bool(failures.acceptance(error)) == is_accepted
+    assert not failures.acceptance(replace(error, leaves_rows_right=False))
+
+
+def test_the_keys_of_damage_are_the_same_with_and_without_a_harmless_error():
+    error, more, value = (
+        in_source(symptom, "lines", "add", 10) for symptom in (Symptom.ERROR, Symptom.MORE, Symptom.VALUE)
+    )
+    assert needed_keys([error, more, value]) == {more.finding.key, value.finding.key}
+    assert needed_keys([error]) == {error.finding.key}
