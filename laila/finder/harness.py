@@ -157,10 +157,12 @@ class CommandHarness:
         if not (self._races and self._learning.launcher.has_application):
             return summary
         search = InProcessSearch(self._ledger, context.progress, self._scope, partial(self._line, "races"))
+        self._in_process = search  # the report of an interrupted search needs it too
         self._race_in_process(search)
         if search.has_requests:
-            self._in_process = search
             summary = search.tally.summary
+        else:
+            self._in_process = None
         problem = "; ".join(search.errors) or (
             "" if self._races.candidates else search.why_nothing_was_raced()
         )
