@@ -30,6 +30,8 @@ Event = dict[str, Any]
 _MAX_OUTPUT = 1 << 16
 _POLL_INTERVALS = 0.001, 0.02
 _HOOKS = Path(__file__).parents[1] / "hooks"
+_ISOLATED_RUN = "\nlaila lab: running the tests again"
+"""The mark with which hooks/node/isolated-run.cjs begins the output of a run whose errors do not count."""
 _PLUGIN = {
     "METADATA": "Metadata-Version: 2.1\nName: laila-lab-tests\nVersion: 0\n",
     "entry_points.txt": "[pytest11]\nlaila_lab_tests = laila_lab_tests\n",
@@ -276,7 +278,7 @@ def install_hooks(directory: Path) -> None:
 
 def error_in(output: str) -> str:
     """Return the lines of a command's output that look like its error, in one line."""
-    return " | ".join(error_lines(output))
+    return " | ".join(error_lines(output.partition(_ISOLATED_RUN)[0]))
 
 
 def parse_event(line: bytes) -> Event | None:

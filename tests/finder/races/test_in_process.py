@@ -24,6 +24,7 @@ import redis
 from aiosmtpd.controller import Controller
 
 from laila.cli.main import main
+from laila.finder.command.program import error_in
 from laila.finder.recheck import recheck_recordings
 from laila.system.concurrency import wait_until
 from tests.finder.databases.applications import KINDS
@@ -496,6 +497,8 @@ def test_nothing_passes_silently_or_leaves_the_guard_in_node(use, races, node_mo
         "POST /link": "changes the file",
     }
     assert all(reason in result["reasons"][name] for name, reason in reasons.items()), result["reasons"]
+    [log] = Path().glob("lab-runs/2*/logs/command.log")
+    assert "isolated" not in error_in(log.read_text() + "Error: only in the isolated run\n")
 
 
 @pytest.mark.parametrize(
