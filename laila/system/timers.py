@@ -38,7 +38,9 @@ class Timers:
         with self._changed:
             if not self._running:
                 try:
-                    threading.Thread(target=self._run, name="laila-timers", daemon=True).start()
+                    threading.Thread(
+                        target=self._run, args=[self._changed], name="laila-timers", daemon=True
+                    ).start()
                 except RuntimeError as error:
                     raise Busy(f"this process {error}; try again in a moment") from error
                 self._running = True
@@ -55,24 +57,30 @@ class Timers:
                 self._due = sorted(timer for timer in self._due if timer[1] in self._calls)
                 self._changed.notify()
 
-    def _run(self) -> None:
-        while call := self._next():
+    def _run(self, changed: threading.Condition) -> None:
+        while call := self._next(changed):
             try:
                 call()
             except Exception as error:  # the other timers must still fire
                 sys.excepthook(type(error), error, error.__traceback__)
             del call  # it may refer to a large record
 
-    def _next(self) -> Callable[[], object] | None:
+    def _next(self, changed: threading.Condition) -> Callable[[], object] | None:
         """Wait for the next call that is due. None ends the thread."""
-        with self._changed:
-            while self._changed.wait_for(lambda: self._due, LINGER):
+        with changed:
+            while True:
+                changed.wait_for(lambda: self._due, LINGER)
+                if (
+                    changed is not self._changed
+                ):  # under gevent the thread is a greenlet, which a forked child inherits
+                    return None
+                if not self._due:
+                    self._running = False
+                    return None
                 if (left := self._due[0][0] - time.monotonic()) > 0:
-                    self._changed.wait(left)
+                    changed.wait(left)
                 elif call := self._calls.pop(heapq.heappop(self._due)[1], None):
                     return call
-            self._running = False
-            return None
 
 
 call_later = Timers().call_later
