@@ -15,7 +15,7 @@ from laila.finder.campaign.coverage import Coverage
 from laila.finder.campaign.failures import Failures
 from laila.finder.campaign.harness import Ledger, Observation
 from laila.finder.campaign.options import CampaignOptions, Scope
-from laila.finder.campaign.report import CampaignReport
+from laila.finder.campaign.report import CampaignReport, Interrupted
 from laila.finder.command import docker_shim
 from laila.finder.command.process import CommandProcess
 from laila.finder.command.program import error_in, install_hooks
@@ -27,7 +27,7 @@ from laila.lab.report import run_folder
 from laila.lab.report.result import RunResult, StepResult
 from laila.lab.run.plan import RunOptions
 from laila.lab.run.progress import ProgressDisplay
-from laila.lab.run.signals import Interrupted, uninterruptible
+from laila.lab.run.signals import uninterruptible
 
 NAME = "in-process"
 _STEPS = {"races": "race the writing requests", "tests": "the tests", "covered": "coverage"}

@@ -22,7 +22,7 @@ from laila.cli.lab.runs import choose_driver, describe_nodes, load_topology, rep
 from laila.errors import BadConfig
 from laila.finder.campaign import known_findings
 from laila.finder.campaign.options import SHRINK_SECONDS, CampaignOptions, Scope
-from laila.finder.campaign.report import findings
+from laila.finder.campaign.report import Interrupted, findings
 from laila.finder.campaign.search import Campaign, prepare_for_campaign
 from laila.finder.check import check_command
 from laila.finder.command.docker_shim import ComposeCall
@@ -32,7 +32,6 @@ from laila.finder.suite.learning import Learning
 from laila.lab.report.result import RunResult
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, RunOptions
-from laila.lab.run.signals import Interrupted
 from laila.lab.topology import Topology
 
 _SHOWN_OUTPUT = 12

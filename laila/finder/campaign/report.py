@@ -21,6 +21,14 @@ from laila.system.display.formatting import first_few, quantity
 _MAX_OUTPUT = 4000
 
 
+class Interrupted(KeyboardInterrupt):
+    """An interrupt that has ended a search, which has still written its `result` and its report."""
+
+    def __init__(self, result: RunResult) -> None:
+        super().__init__(f"the report so far is {result.directory / run_folder.REPORT}")
+        self.result = result
+
+
 class CampaignReport:
     """Writes the directory of a campaign. `claim`, `remarks` and `replay_line` are those of its `Harness`."""
 

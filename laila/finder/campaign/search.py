@@ -25,7 +25,7 @@ from laila.finder.campaign.failures import Failures
 from laila.finder.campaign.harness import Harness, Ledger, Observation, OutOfTime
 from laila.finder.campaign.options import CampaignOptions
 from laila.finder.campaign.outcome import Aim
-from laila.finder.campaign.report import CampaignReport
+from laila.finder.campaign.report import CampaignReport, Interrupted
 from laila.finder.campaign.rules import RuleHarness
 from laila.finder.campaign.saved_schedules import SavedSchedules
 from laila.finder.campaign.shrink import shrink_failure
@@ -38,7 +38,7 @@ from laila.lab.report import run_folder
 from laila.lab.report.result import RunResult
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, prepare_for_faults
-from laila.lab.run.signals import Interrupted, uninterruptible
+from laila.lab.run.signals import uninterruptible
 from laila.lab.run.step_runner import StepRunner
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.run.system import open_context

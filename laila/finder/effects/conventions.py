@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from laila.finder.effects.facts import Facts, Role, words_in
 from laila.finder.effects.findings import Doubt, Rule, Symptom
-from laila.finder.effects.rows import Operation, is_time
+from laila.finder.effects.rows import Operation, RowChange, is_number, is_time
 from laila.lab.remote.calls import Outcome, Protocol, Write
 
 Predicate = Callable[[Facts], bool]
@@ -210,14 +210,22 @@ def _may_be_cache_beside(main: Role, facts: Facts) -> bool:
         role.target.subject in call.tables and not call.write and call.start < role.change.time
         for call in facts.usual_calls
     )
-    has_lookup_key = bool(role.change.key) and not any(map(_IDENTIFIER.search, role.change.key))
+    has_lookup_key = _has_lookup_key(role.change)
     if role.is_named_by_request:
         is_part_of_main = role.refers_to(main) or (main.change.time < role.change.time and not is_looked_up)
         return has_lookup_key and role.is_named_after(main) and not is_part_of_main
     is_only_new_row = (
         role.target.operation is Operation.INSERT and main.target.operation is not Operation.INSERT
     )
-    return has_lookup_key or is_looked_up or not is_only_new_row
+    # Nobody could find a cached row by its serial number, so beside a row with a lookup key it is the main one.
+    is_numbered = role.target.operation is Operation.INSERT and any(map(is_number, role.change.key.values()))
+    is_likely_main = is_only_new_row or (is_numbered and _has_lookup_key(main.change))
+    return has_lookup_key or is_looked_up or not is_likely_main
+
+
+def _has_lookup_key(change: RowChange) -> bool:
+    """Whether a row's primary key is something that a request knows, such as a name, and not an id."""
+    return bool(change.key) and not any(map(_IDENTIFIER.search, change.key))
 
 
 def _is_read_without(main: Role, facts: Facts) -> bool:

@@ -57,6 +57,10 @@ _RULES = {
 }
 
 
+DAMAGE = "damage"
+"""Ends the scope of an error that leaves wrong data, so that the key of a harmless error does not accept it."""
+
+
 class Key(NamedTuple):
     """The identity of a finding, which is the same in every campaign. `--accept` and `--strict` take its string.
 
@@ -87,7 +91,7 @@ class Key(NamedTuple):
     def matches(self, name: str) -> bool:
         """Whether a user's name is this key. It may lack the scope, or have further counters that are now fixed."""
         if name == str(self.general):
-            return True
+            return self.scope != (DAMAGE,)
         if not self.scope:
             return False
         with_route = str(self._replace(scope=self.scope[:1])).split(":")

@@ -9,17 +9,6 @@ from contextlib import AbstractContextManager, contextmanager
 from types import FrameType
 from typing import Any
 
-from laila.lab.report.result import RunResult
-from laila.lab.report.run_folder import REPORT
-
-
-class Interrupted(KeyboardInterrupt):
-    """An interrupt that has ended a search, which has still written its `result` and its report."""
-
-    def __init__(self, result: RunResult) -> None:
-        super().__init__(f"the report so far is {result.directory / REPORT}")
-        self.result = result
-
 
 def interruptible() -> AbstractContextManager[None]:
     """Return a context manager in which SIGTERM and SIGHUP raise KeyboardInterrupt, like Ctrl-C.

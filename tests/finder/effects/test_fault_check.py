@@ -142,6 +142,7 @@ def test_a_skipped_cache_is_a_suspicion_whatever_its_name(before: Run, lost: Fie
     [
         ([SAVE], ENTRY, []),
         ([SAVE], STORE, [CHARGE]),
+        ([SAVE], insert("people", id=1), [ENTRY]),
         ([SAVE], STORE, [insert("audit_log")]),
         ([SAVE], STORE, [insert("lines", order_id=1)]),
         ([SAVE], STORE, [COPY]),

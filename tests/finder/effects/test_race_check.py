@@ -106,6 +106,8 @@ def test_an_error_damages_data_if_its_request_leaves_an_effect(left_behind: Run,
     overlap = [ORDER, MISS, order(500), MISS, *left_behind, *left_behind, STORE, STORE | REFUSED]
     (finding,) = judge(race_case(alone, [[*alone, ORDER]], overlap)).findings
     assert (summary([finding]), finding.damages_data) == ("race-error", damages_data)
+    assert finding.key.matches("race-error:POST_/orders:orders@db") is not damages_data
+    assert finding.key.matches(str(finding.key))
 
 
 @pytest.mark.parametrize(("writes", "watched"), [([], ()), ([STORE | {"target": "unknown"}], ("db",))])

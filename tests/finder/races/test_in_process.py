@@ -469,8 +469,8 @@ def test_a_finding_in_node_names_the_line_that_decides(use, races, node_modules,
         [source[finding[role]["line"] - 1].partition("// ")[2] for role in ("read", "write")]
         for finding in result["failures"]
     ]
-    assert marks == [["reads", "decides"]] * 3
-    assert Path("sql.log").read_text().count("UPDATE") == 3
+    assert sorted(marks) == [["reads", "decides"]] * 3 + [["reads and decides"] * 2]
+    assert Path("sql.log").read_text().count("UPDATE") == 4
     assert not any("guard has stopped" in remark for remark in result["remarks"])
 
 

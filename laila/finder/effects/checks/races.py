@@ -17,7 +17,7 @@ from laila.finder.effects.case import Setting
 from laila.finder.effects.causes import cause_in
 from laila.finder.effects.conventions import doubt_about
 from laila.finder.effects.facts import Facts, Role, tables_read
-from laila.finder.effects.findings import Assessment, Cause, Doubt, Finding, Key, Mistake, Symptom
+from laila.finder.effects.findings import DAMAGE, Assessment, Cause, Doubt, Finding, Key, Mistake, Symptom
 from laila.finder.effects.handling import NO_REPLY, Handling
 from laila.finder.effects.recording import Order, Recording
 from laila.finder.effects.rows import Operation, Value, is_number
@@ -163,8 +163,7 @@ class RaceCheck:
             title = f"When {self._situation}, {cause.clause}"
             if cause.symptom is Symptom.ERROR and any(each.is_damage for each in differences):
                 title += ", and wrong data is left behind"
-                if key.scope:  # the key of a harmless error must not accept this one
-                    key = key._replace(scope=(*key.scope, "damage"))
+                key = key._replace(scope=(*key.scope, DAMAGE))
             yield Finding(
                 key,
                 title,

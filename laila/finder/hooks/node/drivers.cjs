@@ -181,6 +181,7 @@ function recordCommand(collection, verb, command, original, args) {
   };
   const parameters = verb === "INSERT" ? {...command[0], _id: null} : command[0];
   const details = {...place, count: output || verb === "BULKWRITE" ? () => null : countOf, parameters};
+  if (verb === "UPDATE") details.update = command[1];
   return withPromise(original, args, (call) => trace.record(statement, details, call));
 }
 

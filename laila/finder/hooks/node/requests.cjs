@@ -67,6 +67,7 @@ class Trace {
       stack: sources.linesOf(sites),
       digest: sources.checksumOf(inspect(details.parameters, {depth: 4})),
     });
+    if (statement.writes) statement.callers = sources.callersOf(statement, details.update);
     this.sites.push(...sites);
     // A statement that waits must not be overtaken by a later one.
     this.queue = this.queue.then(() => {

@@ -8,12 +8,14 @@ const {createHook, executionAsyncResource} = require("async_hooks");
 const {createHash} = require("crypto");
 const {existsSync, readFileSync} = require("fs");
 const path = require("path");
+const {inspect} = require("util");
 
 const ROOT = process.env.LAILA_LAB_RACES_ROOT || process.cwd();
 const DEPTH = 40;
 const MAX_LINES = 12;
 // An `await` may be some lines above the name of the function that it calls.
 const CALL_LINES = 4;
+const COLUMN_OF_ANY_TABLE = /^id$|_at$|[a-z]At$/;
 const ROUTER = /\/node_modules\/(express|router|koa-compose|fastify)\//;
 // The lines at which a middleware calls the next one.
 const handovers = new Set();
@@ -88,11 +90,16 @@ function lineOf(site) {
   return [path.relative(ROOT, file), Number(line), site.getFunctionName() || ""];
 }
 
+// Returns the lines of a source file up to the end of the call in some line; none if there is no such file.
+function sourceUpTo(file, line) {
+  const source = path.resolve(ROOT, file);
+  return existsSync(source) ? readFileSync(source, "utf8").split("\n", line - 1 + CALL_LINES) : [];
+}
+
 // Whether a line calls a function without naming it, as a wrapper does that gets its handler as a parameter.
 function isWrapper([file, line], [, , callee]) {
-  const source = path.resolve(ROOT, file);
-  if (!existsSync(source)) return false;
-  const call = readFileSync(source, "utf8").split("\n").slice(line - 1, line - 1 + CALL_LINES);
+  const call = sourceUpTo(file, line).slice(line - 1);
+  if (!call.length) return false;
   return !callee || !call.some((text) => text.includes(callee.split(".").at(-1)));
 }
 
@@ -100,6 +107,35 @@ function isWrapper([file, line], [, , callee]) {
 exports.linesOf = function (sites) {
   const lines = sites.map(lineOf);
   return lines.length > 1 && isWrapper(lines.at(-1), lines.at(-2)) ? lines.slice(0, -1) : lines;
+};
+
+// Returns the names by which code may refer to the data of a write: the columns of an update, or else the table.
+function namesOfData({text, collection}, update) {
+  const sql = text.replaceAll('"', "");
+  const assignments = collection ? inspect(update ?? {}) : /^\s*update\s.*?\sset\s(.*?)(\swhere\s|$)/is.exec(sql)?.[1];
+  const columns = assignments?.match(/(?<![$\w])[a-z]\w*(?=\s*[=:])/gi);
+  const table = collection || /\b(?:into|from)\s+(?:\w+\.)?(\w+)/i.exec(sql)?.[1] || "";
+  return (columns ?? [table.replace(/(ie|e)?s$/, "")]).filter((name) => !COLUMN_OF_ANY_TABLE.test(name));
+}
+
+// Whether a function leaves the choice of the data to its callers. Its text is found by its name and indentation.
+function isGeneric([file, line, name], names) {
+  const indentOf = (text) => text.search(/\S|$/);
+  const folded = (text) => text.replaceAll("_", "").toLowerCase();
+  const source = sourceUpTo(file, line);
+  const ownName = name.split(".").at(-1);
+  const isHead = (text) => text.split(/[^\w$]+/).includes(ownName) && /=>|[{(]\s*$/.test(text);
+  const start = source.slice(0, line).findLastIndex(isHead);
+  if (!ownName || start < 0 || !names.length) return false;
+  const end = source.findIndex((text, at) => at >= line && indentOf(text) <= indentOf(source[start]));
+  const body = folded(source.slice(start, end < 0 ? undefined : end).join(" "));
+  return !names.some((each) => body.includes(folded(each)));
+}
+
+// Returns the fields of `laila.lab.remote.calls.Caller` for each line of a write. Only MongoDB has an `update`.
+exports.callersOf = function (statement, update) {
+  const names = namesOfData(statement, update);
+  return statement.stack.map((line) => [line, isGeneric(line, names)]);
 };
 
 exports.checksumOf = (text) => createHash("sha1").update(text).digest().readUInt32BE();

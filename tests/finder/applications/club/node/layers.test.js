@@ -52,11 +52,21 @@ function chained(_, response) {
     .then(() => response.end());
 }
 
-const app = express().post("/wrapped", preload, wrapped).post("/chained", chained);
+async function raise(column) {
+  const member = await lookup();
+  await ask(`UPDATE members SET ${column} = ${member[column] + 1}`);
+}
+
+async function delegating(_, response) {
+  await raise("points"); // reads and decides
+  response.end();
+}
+
+const app = express().post("/wrapped", preload, wrapped).post("/chained", chained).post("/delegating", delegating);
 
 beforeAll(() => ask("DROP TABLE IF EXISTS members; CREATE TABLE members (id int PRIMARY KEY, points int)"));
 beforeAll(() => ask("INSERT INTO members VALUES (1, 0)"));
 afterAll(() => pool.end());
 
 test("koa", () => request(koa.callback()).post("/koa").expect(200));
-test.each(["/wrapped", "/chained"])("%s", (path) => request(app).post(path).expect(200));
+test.each(["/wrapped", "/chained", "/delegating"])("%s", (path) => request(app).post(path).expect(200));
