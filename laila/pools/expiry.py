@@ -281,8 +281,10 @@ class Expiry:
 
     def _await_work(self) -> bool:
         """Wait until something is due. Return False if nothing ever will be."""
-        with self._changed:
-            while True:
+        with (changed := self._changed):
+            while (
+                changed is self._changed
+            ):  # under gevent the thread is a greenlet, which a forked child inherits
                 first = self._queue[0][0] if self._queue else math.inf
                 due = min(first, self._check_at, max(self._scan_at, self._no_scan_before))
                 if due == math.inf or self._pool.closed:
@@ -290,7 +292,8 @@ class Expiry:
                     return False
                 if (left := due - self.clock.wall()) <= 0:
                     return True
-                self._changed.wait(min(left, _MAX_SLEEP))
+                changed.wait(min(left, _MAX_SLEEP))
+        return False
 
     def _work(self) -> None:
         now = self.clock.wall()

@@ -71,6 +71,21 @@ with DefaultPolicy() as here, DefaultPolicy() as there:
 with laila.ReplicatedStore([f"{sys.argv[1]}/{name}" for name in "abc"]) as store:
     print(together(save))
 """
+DEADLINES = """
+from laila.system.timers import call_later
+
+def schedule(seconds):
+    laila.memorize(laila.constant(1, ttl=seconds)).wait()
+    call_later(seconds, lambda: None)
+
+schedule(0.3)
+time.sleep(0.01)
+if not (child := os.fork()):
+    schedule(60)
+    time.sleep(0.5)
+    os._exit(0)
+print(os.waitpid(child, 0)[1])
+"""
 
 
 def run(program: str, directory: Path) -> list[str]:
@@ -101,6 +116,11 @@ def test_greenlets_take_a_file_lock_in_turn(library: str, tmp_path: Path) -> Non
 def test_links_and_replicas_work_under_gevent(start: str, tmp_path: Path) -> None:
     require("gevent")
     assert run(start + LINKS, tmp_path) == ["[1000000, 1000001, 1000002]", "0 [1000000]", "['0', '1', '2']"]
+
+
+def test_inherited_greenlets_leave_the_deadlines_of_a_forked_child_alone(tmp_path: Path) -> None:
+    require("gevent")
+    assert run(GEVENT + IMPORTS + DEADLINES, tmp_path) == ["0"]
 
 
 @pytest.mark.thorough
