@@ -151,9 +151,8 @@ def unpack_file_header(data: bytes) -> FileHeader:
 
 def unpack_block(offset: int, data: bytes | memoryview, at: int = 0) -> Block:
     """Parse the header of the block at this offset of a file, from the 372 bytes at `at` in `data`."""
-    return tuple.__new__(
-        Block, (offset, *_BLOCK.unpack_from(data, at))
-    )  # without the class's Python function
+    # This skips the constructor of the class, which is written in Python.
+    return tuple.__new__(Block, (offset, *_BLOCK.unpack_from(data, at)))
 
 
 def unpack_index(entry: bytes) -> tuple[int, int, bytes, int]:

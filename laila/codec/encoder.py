@@ -149,9 +149,8 @@ def _find_handler(kind: type) -> Handler:
 
 def _unsupported(kind: type) -> UnsupportedType:
     name = kind.__qualname__
-    if kind.__module__.startswith("laila.") and (
-        instead := getattr(kind, "_value_hint", "")
-    ):  # a future, an entry
+    # Futures and entries say how to get their value.
+    if kind.__module__.startswith("laila.") and (instead := getattr(kind, "_value_hint", "")):
         return UnsupportedType(f"is a laila {name}, not a value: {instead}", path="", type_name=name)
     if issubclass(kind, enum.Enum) or "__dataclass_fields__" in vars(kind):
         remedy = f"laila.register({name})"

@@ -82,9 +82,8 @@ def _describe_zone(zone: tzinfo | None) -> tuple[int, bytes]:
         if key is not None and len(key) <= _LONGEST_KEY and _is_zone_key(key):
             return _KEYED, key.encode("utf-8", "surrogatepass")
     name = type(zone).__qualname__
-    if name == "TzInfo" and _is_from(
-        "pydantic_core", type(zone)
-    ):  # pydantic parses every offset to this class
+    # pydantic parses every offset to this class.
+    if name == "TzInfo" and _is_from("pydantic_core", type(zone)):
         return _describe_zone(timezone(zone.utcoffset(None) or timedelta(0)))
     raise UnsupportedType(
         f"is a {name}, which is neither a datetime.timezone nor a zoneinfo.ZoneInfo with a key: "

@@ -249,9 +249,8 @@ class LeaseCache:
                 response.close()
                 return
             for exists, lease in self._gateway.events(response):
-                if (
-                    exists or version_of(lease) > self.version
-                ):  # otherwise the object has been recreated since
+                # Ignore the deletion of an object that has been recreated since.
+                if exists or version_of(lease) > self.version:
                     self._store(lease if exists else None, unless=-1)
         finally:
             with self.changed:

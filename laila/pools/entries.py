@@ -755,9 +755,8 @@ def require_content(reference: str, record: Encoded) -> None:
     if not selector.startswith((DIGEST, COPY)):
         return
     digest = selector.partition("=")[2]
-    if digest != content_digest(record) and digest != record_digest(
-        record
-    ):  # in old backups, with the deadline
+    # In old backups, the digest covers the deadline.
+    if digest != content_digest(record) and digest != record_digest(record):
         raise EntryNotFound(
             f"the entry {name} does not match the manifest's digest; look for the manifest in another pool",
             missing=(reference,),

@@ -282,9 +282,8 @@ class Expiry:
     def _await_work(self) -> bool:
         """Wait until something is due. Return False if nothing ever will be."""
         with (changed := self._changed):
-            while (
-                changed is self._changed
-            ):  # under gevent the thread is a greenlet, which a forked child inherits
+            # Under gevent the thread is a greenlet, which a forked child inherits.
+            while changed is self._changed:
                 first = self._queue[0][0] if self._queue else math.inf
                 due = min(first, self._check_at, max(self._scan_at, self._no_scan_before))
                 if due == math.inf or self._pool.closed:

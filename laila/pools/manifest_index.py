@@ -585,9 +585,8 @@ def _delete_entries(pool: Pool, items: set[str], goes: _Goes, renew: Callable[[]
     """Remove the entries whose records pass the test and are still stored, and damaged ones."""
     unread = set(map(_key_of, items))
     count = 0
-    if isinstance(
-        pool.backend, Transaction
-    ):  # it guards its reads itself, and would keep every value in memory
+    # A transaction guards its reads itself, and would keep every value in memory.
+    if isinstance(pool.backend, Transaction):
         peeked = dict(headers(pool.backend, items & unread))
         unread -= peeked.keys() - {_name(item) for item in items if selects(item, DIGEST)}
         count = _delete(pool, [key for key, header in peeked.items() if goes(key, header)])

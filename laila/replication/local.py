@@ -456,9 +456,8 @@ class LocalTransport:
                 if getattr(error, "reason", "") == "EPROTO":
                     unknown_format = error
                 stores[""] = address  # it may have a store
-        if unknown_format is not None and not any(
-            stores
-        ):  # beside intact ones, it is one member that is down
+        # Beside intact directories, an unknown format is only one member that is down.
+        if unknown_format is not None and not any(stores):
             raise unknown_format
         if len(stores.keys() - {""}) > 1:
             raise MixedReplicas(

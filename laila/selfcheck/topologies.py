@@ -152,9 +152,8 @@ def deployment(topology: Topology) -> Topology:
 
 def _of_services(topology: Topology, first: Table, stranger: LailaNode) -> Topology:
     """Return the deployment of a compose file, with the image and the secret of its `first` node's service."""
-    if (
-        not topology.image and first.get("image") != _DEFAULT_IMAGE
-    ):  # the lab builds that one, perhaps with another tag
+    # The lab builds that one, perhaps with another tag.
+    if not topology.image and first.get("image") != _DEFAULT_IMAGE:
         topology = replace(topology, image=first.get("image", ""))
     file = Path(first.get("environment", {}).get("LAILA_SECRET_FILE") or SECRET_FILE).name
     secrets = {

@@ -70,9 +70,8 @@ class Timers:
         with changed:
             while True:
                 changed.wait_for(lambda: self._due, LINGER)
-                if (
-                    changed is not self._changed
-                ):  # under gevent the thread is a greenlet, which a forked child inherits
+                # Under gevent the thread is a greenlet, which a forked child inherits.
+                if changed is not self._changed:
                     return None
                 if not self._due:
                     self._running = False

@@ -213,9 +213,8 @@ def _store_settings(hosts: Collection[str]) -> dict[str, str]:
     """Return the variables for the pools of compose/replicated.yaml, with a store whose members are these hosts."""
     members = [f"{host}:{_PEER_PORT}" for host in hosts]
     pools = [pool.text({"state": STATE_DIR}) for pool in DEFAULT_POOLS]
-    initial = (
-        f"@{'+'.join(members)}" if len(members) > 1 else ""
-    )  # `start` creates the store of a single node
+    # `start` creates the store of a single node.
+    initial = f"@{'+'.join(members)}" if len(members) > 1 else ""
     return {
         "LAILA_POOLS": ",".join([*pools, f"cluster=replicated:{STORE}{initial}"]),
         "LAILA_REPLICATED": ",".join(f"laila://{member}/{STORE}" for member in members),

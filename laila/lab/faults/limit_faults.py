@@ -123,9 +123,8 @@ class OutOfMemory(NodeFault, kind="oom"):
         """Check that the node was killed, for lack of memory."""
 
         def ended() -> ExitStatus | None:
-            with contextlib.suppress(
-                LabError
-            ):  # it is still running, or the engine's policy has restarted it
+            # This fails if the node is still running, or if the engine's policy has restarted it.
+            with contextlib.suppress(LabError):
                 return self.driver.exit_status(name)
             return None
 

@@ -237,9 +237,8 @@ class CallLog:
             return
         self._update(sample, **_outcome(call))
         if self._everything and (body := bytes(call.body or b"")):
-            ids = list(dict.fromkeys(sample["reply_ids"] + ids_in(body)))[
-                :_MAX_IDS
-            ]  # it may have been compressed
+            # The sample lacks the ids of a body that was compressed.
+            ids = list(dict.fromkeys(sample["reply_ids"] + ids_in(body)))[:_MAX_IDS]
             self._update(sample, fields=fields_of(body), lengths=lengths_of(body), reply_ids=ids)
 
     def abandoned(self, call: OpenCall, *, is_held: bool = False) -> None:

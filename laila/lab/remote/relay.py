@@ -223,9 +223,8 @@ class End(asyncio.Protocol):
         if self.slicing:
             part = part[: self.slicing[0]]
         if part and self.direction.kbit and due <= now:
-            if (
-                self._send_at > self.direction.busy_until
-            ):  # it has none, or one from before a change of the rule
+            # No send is scheduled, or one from before a change of the rule.
+            if self._send_at > self.direction.busy_until:
                 self._send_at = self.direction.schedule(part, now)
             due = self._send_at
         if due > now:

@@ -485,9 +485,8 @@ class ClientProcess:
                 yield from self._perform(Invocation("release", held), client_id)
         except StopIteration:
             return True
-        except (
-            Exception
-        ) as error:  # from the script or the history, so this client's operations prove nothing
+        # The script or the history has failed, so this client's operations prove nothing.
+        except Exception as error:
             self.invalid_answers.append(
                 f"{client_id.name} could not continue: {type(error).__name__}: {error}"
             )

@@ -320,9 +320,8 @@ class IncomingBody:
         sizes, envelope, end = parse_table(data)
         if end != data.nbytes or sum(sizes) != self.left:
             raise ProtocolError("a message's table does not agree with its announced size")
-        if self.sink is not None and not envelope.startswith(
-            self.envelope
-        ):  # the preview has earned the sink
+        # The sink was granted for the preview, so the envelope must match that.
+        if self.sink is not None and not envelope.startswith(self.envelope):
             raise ProtocolError("a message's envelope does not agree with its preview")
         self.sizes = sizes
         self.envelope = envelope

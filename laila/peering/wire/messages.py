@@ -194,9 +194,8 @@ def unpack_preview(beginning: bytes) -> Call:
     (op, name, route, _), offset = unpack_header(beginning)
     reader = msgpack.Unpacker(max_buffer_size=_MAX_HEADER)
     reader.feed(beginning[offset:_MAX_HEADER])
-    with contextlib.suppress(
-        ValueError, msgpack.UnpackException
-    ):  # it is not a map, or is cut off before that field
+    # The data may not be a map, or may be cut off before that field.
+    with contextlib.suppress(ValueError, msgpack.UnpackException):
         for _ in range(reader.read_map_header()):
             if reader.unpack() == "pool":
                 return op, name, route, {"pool": reader.unpack()}

@@ -388,9 +388,8 @@ class Session(Outbox):
         events.append(Failure(request_id, payload))
 
     def _on_cancel(self, request_id: int, events: list[Event]) -> None:
-        if self.drop_answer(
-            request_id, _CANCELLED
-        ):  # so that the other side frees the memory it had reserved
+        # A failure takes the place of the answer, so that the other side frees the memory that it had reserved.
+        if self.drop_answer(request_id, _CANCELLED):
             return
         body = self.receiving.pop((FrameKind.REQUEST_BODY, request_id), None)
         if body is None:

@@ -569,9 +569,8 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared, Tagged):
                         raise
                     supported = _Conditions()
                 if parts and not self._supported[False].creates:
-                    supported = (
-                        _Conditions()
-                    )  # Swift refuses the second upload, but not one at the same moment
+                    # Swift refuses the second upload, but not one at the same moment.
+                    supported = _Conditions()
                 self._supported[parts] = supported
             return self._supported[large]
 

@@ -349,9 +349,8 @@ class Database:
         try:
             if mode is Mode.WRITABLE:
                 connection.execute(f"PRAGMA page_size = {PAGE}")  # of a new file
-                if not connection.execute("PRAGMA page_count").fetchone()[
-                    0
-                ]:  # otherwise this would be a write
+                # In a database that has pages, this would be a write.
+                if not connection.execute("PRAGMA page_count").fetchone()[0]:
                     _retry_while_busy(lambda: connection.execute("PRAGMA auto_vacuum = INCREMENTAL"))
                 _retry_while_busy(lambda: connection.execute("PRAGMA journal_mode = WAL"))
             connection.execute("PRAGMA synchronous = EXTRA")  # with a log the same as FULL

@@ -186,9 +186,8 @@ class Transfers:
 
         def sizes_of(digests: list[bytes]) -> list[int | None]:
             sizes = [self._values.intact_size(digest) for digest in digests]
-            sync_directory(
-                self._values.directory
-            )  # a killed process may have left a name that is not durable
+            # A killed process may have left a name that is not durable.
+            sync_directory(self._values.directory)
             return sizes
 
         with self._retention.working_for(lease, {digest: values[digest] for digest in present}):

@@ -89,9 +89,8 @@ class Raft:
             return
         self._elapsed += 1
         if self._elapsed >= self._timeout:
-            if (
-                self._votes is not None and not self._pre_vote
-            ):  # a round trip may take longer than the timeout
+            # A round trip may take longer than the timeout.
+            if self._votes is not None and not self._pre_vote:
                 self._backoff = min(2 * self._backoff, _MAX_BACKOFF)
             self.campaign()
         elif self._votes is not None:

@@ -131,9 +131,8 @@ class SnapshotWriter:
                 )
 
     def discard(self) -> None:
-        if self._lock.acquire(
-            blocking=False
-        ):  # otherwise a job has it, and closes it with its last reference
+        # A job that holds the lock closes the connection with its last reference.
+        if self._lock.acquire(blocking=False):
             self._database.close(True)
             self._lock.release()
         self.path.unlink(missing_ok=True)

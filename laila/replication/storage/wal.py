@@ -127,9 +127,8 @@ class WriteAheadLog:
                 written += os.pwrite(self._file, data[written:], segment.size + written)
             fdatasync(self._file)
         except OSError:
-            with contextlib.suppress(
-                OSError
-            ):  # after a failed fsync, the cache has bytes that the disk lacks
+            # After a failed fsync, the cache has bytes that the disk lacks.
+            with contextlib.suppress(OSError):
                 os.ftruncate(self._file, segment.size)
             raise
         self._file_size = max(self._file_size, segment.size + written)

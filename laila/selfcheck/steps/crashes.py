@@ -392,9 +392,8 @@ def stranger_is_refused(session: LailaSession) -> str:
     try:
         session.join(name)
         if laila_system(session.topology).is_deployment:
-            _dial_with_wrong_secret(
-                session, name
-            )  # the stranger itself was set up before the ports were known
+            # The stranger itself was set up before the ports were known.
+            _dial_with_wrong_secret(session, name)
         times = _wait_until_counted(session, name, refused_before)
         ops = under_load(session.context, workload, workload.invoke, dial)
     finally:

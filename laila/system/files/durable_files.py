@@ -87,9 +87,8 @@ def make_directory(path: Path, *, private: bool = False, below: Path | None = No
             if not private:
                 share(directory, directory.parent)
         sync_directory(directory.parent)
-    if not stat.S_ISDIR(
-        path.stat().st_mode
-    ):  # unlike `is_dir`, this tells a file from a directory that has vanished
+    # Unlike `is_dir`, this tells a file from a directory that has vanished.
+    if not stat.S_ISDIR(path.stat().st_mode):
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
 
 

@@ -671,9 +671,8 @@ class DistributedAgent(AgentDirectory):
             stored = None
         if stored is None or self._registry.is_superseded(stored):
             with self._registration_lock:
-                if (
-                    self._registration is own
-                ):  # or else another thread has registered or deregistered meanwhile
+                # Another thread may have registered or deregistered meanwhile.
+                if self._registration is own:
                     self._register(replace(own, at=self._storage.advance()), repair=True)
             return own
         if stored.registration.status != ACTIVE:

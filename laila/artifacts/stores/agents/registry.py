@@ -161,9 +161,8 @@ class AgentRegistry:
 
     def _ages(self, agents: list[SignedRegistration]) -> dict[str, float]:
         """Seconds since each agent's last heartbeat."""
-        now = (
-            self._clock.refresh()
-        )  # before the heartbeats are read, in case this process is paused in between
+        # The clock is read before the heartbeats, in case this process is paused in between.
+        now = self._clock.refresh()
         last = {agent.registration.agent_id: self._last_alive(agent.registration) for agent in agents}
         now = max([now, *last.values()])
         self._clock.advance_to(now)

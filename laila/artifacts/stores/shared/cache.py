@@ -265,9 +265,8 @@ class Cache:
                     self._touched.clear()
                 self._touched[digest] = now
         if touch and counter != "fills":
-            with contextlib.suppress(
-                OSError
-            ):  # the directory has vanished or is full; the copy is evicted sooner
+            # If the directory has vanished or is full, the copy is only evicted sooner.
+            with contextlib.suppress(OSError):
                 (self._used / digest).touch(mode=0o600)
         return artifact
 

@@ -71,9 +71,8 @@ class LockedFile:
         try:
             self._hold.check()
         except LockLost:
-            if (
-                self._has_published
-            ):  # its save has taken effect, and the next holder has changed the file since
+            # After a save that has taken effect, the next holder may have changed the file.
+            if self._has_published:
                 return
             raise
         if fingerprint is None:

@@ -45,9 +45,8 @@ def name_volumes(table: Table, service: str, of_image: Iterable[str], labels: Ma
         entry.partition(":")[0].rstrip("/")
         for entry in ([in_memory] if isinstance(in_memory, str) else in_memory)
     }
-    for path in (
-        () if settings.get("volumes_from") else of_image
-    ):  # otherwise another service may bring the path
+    # With `volumes_from`, another service may bring the path.
+    for path in () if settings.get("volumes_from") else of_image:
         if path.rstrip("/") not in taken:
             mounts.append({"type": "volume", "target": path})
     for number, declared in enumerate(mounts):

@@ -82,9 +82,8 @@ class NodeServices:
         if not project_of(topology).files:
             table = compose_file.without(table, set(table["services"]) - set(services))
             for service in table["services"].values():
-                if (
-                    "healthcheck" in service
-                ):  # a template has no start_interval, so that every engine accepts it
+                # A template has no start_interval, so that every engine accepts it.
+                if "healthcheck" in service:
                     service["healthcheck"]["start_interval"] = "1s"
         for node in topology.extra_nodes:
             if service_of(topology, node.name) not in table["services"]:
@@ -108,9 +107,8 @@ class NodeServices:
         for name, identity in identities.items():
             if content := contents.get(name) or new.get(identity):
                 path = self._write(f"secret.{name}", launch.NodeFile(f"{content}\n".encode()))
-                with suppress(
-                    KeyError, OSError
-                ):  # a service that cannot read the real file must fail here too
+                # A service that cannot read the real file must fail here too.
+                with suppress(KeyError, OSError):
                     original = Path(secrets[name]["file"]).stat()
                     os.chown(path, original.st_uid, original.st_gid)
                     Path(path).chmod(original.st_mode)

@@ -56,9 +56,8 @@ class NamespaceClaims(VolumeClaims):
         delete_by_uid(self._pods, self._core.delete_namespaced_persistent_volume_claim, claim.name, claim.uid)
 
     def finish_deletion(self, claim: VolumeClaim) -> bool:
-        users = self._users(
-            claim.name
-        )  # first: a pod that is listed after the claim may already use its successor
+        # List the pods first: one that is listed after the claim may already use its successor.
+        users = self._users(claim.name)
         stored = self._read(claim.name)
         if stored is None and claim.manifest is not None:
             create = self._core.create_namespaced_persistent_volume_claim

@@ -80,9 +80,8 @@ class PodContainers(Restarts):
         replace = self._should_replace(name, pod)
         self._release(name, hold)
         if replace:
-            wait_until(
-                lambda: self._pods.container_id(name) != hold.container, 10.0
-            )  # or its preStop hook runs
+            # The container stays for as long as its preStop hook runs.
+            wait_until(lambda: self._pods.container_id(name) != hold.container, 10.0)
             where = pod.metadata.name, self._pods.namespace
             cluster.find(
                 f"replace the pod of {name}",
@@ -166,9 +165,8 @@ class PodContainers(Restarts):
         try:
             code = json.loads(self._helpers.run(helper, argv, f"{action} {name}", grace + 60))
         except LabError:
-            with contextlib.suppress(
-                LabError
-            ):  # it may have worked, and nothing would end a hold without a note
+            # It may have worked, and nothing would end a hold without a note.
+            with contextlib.suppress(LabError):
                 self._release(name, _Hold(container, helper))
                 (self._directory / f"{container}.hold").unlink(missing_ok=True)
             raise
@@ -186,9 +184,8 @@ class PodContainers(Restarts):
         try:
             self._helpers.run(hold.helper, [*PROCESS_AGENT, "release", hold.container], f"release {name}")
         except LabError:
-            if not wait_until(
-                lambda: not self._helpers.is_running(hold.helper), 5.0
-            ):  # a hold ends with its helper
+            # A hold ends with its helper.
+            if not wait_until(lambda: not self._helpers.is_running(hold.helper), 5.0):
                 raise
 
 

@@ -177,9 +177,8 @@ class NodePods:
 
     def _follow(self, version: str) -> None:
         while True:
-            with contextlib.suppress(
-                Exception
-            ):  # whatever has broken the stream, the next list shows if it lasts
+            # Whatever has broken the stream, the next list shows if it lasts.
+            with contextlib.suppress(Exception):
                 self._apply_events(version)
             if self._closed.wait(_RETRY_DELAY):
                 self._ended.set()

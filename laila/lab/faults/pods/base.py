@@ -90,9 +90,8 @@ class Replacements:
         last = False
         while not last:
             last = over.wait(POLL_INTERVAL)
-            with suppress(
-                Exception
-            ):  # from a system's own readiness check too; the proof of healing raises it
+            # A system's own readiness check may raise anything; the proof of healing reports that.
+            with suppress(Exception):
                 self.update(name)
 
     def _is_replaced(self, name: str) -> bool:

@@ -179,9 +179,8 @@ class Scale(WorkloadChange, kind="scale"):
         return "; ".join(texts)
 
     def heal(self) -> None:
-        with (
-            self._replacements.following()
-        ):  # a Deployment may keep the new pods, and remove those of the nodes
+        # A Deployment may keep the new pods, and remove those of the nodes.
+        with self._replacements.following():
             super().heal()
 
     def prove_healed(self) -> str:

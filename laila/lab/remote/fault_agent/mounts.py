@@ -49,9 +49,8 @@ def mount(pid: int, action: str, place: str, depth: int) -> None:
             options = "".join(mounts_at(known, place)[-1:])
             for option, flag in (("nosuid", 2), ("nodev", 4), ("noexec", 8)):
                 flags |= flag if option in options else 0
-            for attempts_left in range(
-                50, 0, -1
-            ):  # fails as busy when a node opened a file for writing in between
+            # This fails as busy if a node opened a file for writing in between.
+            for attempts_left in range(50, 0, -1):
                 put(path, None, 0x1000)
                 try:
                     put(b"", None, flags)

@@ -196,9 +196,8 @@ class MySqlReader(Reader):
         if (payload := _payload(unread)) is None:
             return False
         length = _HEADER + len(payload)
-        if not self._commands or payload.startswith(
-            _PROGRESS
-        ):  # a server says why it closes an idle connection
+        # A server says why it closes an idle connection.
+        if not self._commands or payload.startswith(_PROGRESS):
             self._pass(REPLY, length)
             return True
         command = self._commands[0]
