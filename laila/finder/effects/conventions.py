@@ -206,14 +206,15 @@ def _may_be_cache_beside(main: Role, facts: Facts) -> bool:
     assert main.change is not None
     if role.is_linked and not main.is_linked:
         return False
+    has_lookup_key = _has_lookup_key(role.change)
+    if role.is_named_by_request:
+        # A part of the main row refers to it, and has a key of its own.
+        is_found_like_cache = role.is_keyed_by(main) or (has_lookup_key and not role.refers_to(main))
+        return role.is_named_after(main) and is_found_like_cache
     is_looked_up = any(
         role.target.subject in call.tables and not call.write and call.start < role.change.time
         for call in facts.usual_calls
     )
-    has_lookup_key = _has_lookup_key(role.change)
-    if role.is_named_by_request:
-        is_part_of_main = role.refers_to(main) or (main.change.time < role.change.time and not is_looked_up)
-        return has_lookup_key and role.is_named_after(main) and not is_part_of_main
     is_only_new_row = (
         role.target.operation is Operation.INSERT and main.target.operation is not Operation.INSERT
     )

@@ -130,7 +130,15 @@ class Role:
     def refers_to(self, other: Role) -> bool:
         """Whether this effect's row has a column for the other's table, like `order_id` for `orders`."""
         columns = [*self.change.key, *self.change.new] if self.change else []
-        return any(_has_all_words(column, other.target.subject.rpartition("_")[2]) for column in columns)
+        return any(map(other._is_named_by_column, columns))
+
+    def is_keyed_by(self, other: Role) -> bool:
+        """Whether this effect's row has no other primary key than its column for the other's table."""
+        key = self.change.key if self.change else ()
+        return len(key) == 1 and all(map(other._is_named_by_column, key))
+
+    def _is_named_by_column(self, column: str) -> bool:
+        return _has_all_words(column, self.target.subject.rpartition("_")[2])
 
     def is_named_after(self, other: Role) -> bool:
         """Whether this effect's table is named after the other's, like `order_lines` after `orders`."""

@@ -130,7 +130,8 @@ LOOKUP = statement("SELECT zebra", empty=True)
         ([SAVE], update("zebra", 1, text=("a", "b")), [STORE]),
         ([SAVE, LOOKUP], ENTRY, [STORE, READ, LOOKUP, LOAD]),
         ([ORDER], COPY, [STORE]),
-        ([ORDER, STORE, statement("SELECT ordercopy")], COPY, []),
+        ([ORDER, STORE], COPY, []),
+        ([ORDER, STORE], insert("order_html", order_id=1) | {"key": ["order_id"]}, []),
     ],
 )
 def test_a_skipped_cache_is_a_suspicion_whatever_its_name(before: Run, lost: Fields, after: Run) -> None:
@@ -152,7 +153,8 @@ def test_a_skipped_cache_is_a_suspicion_whatever_its_name(before: Run, lost: Fie
         ([SAVE], delete("zebra"), [STORE]),
         ([ORDER], STORE, [ENTRY]),
         ([ORDER], insert("order_lines"), [STORE]),
-        ([ORDER, STORE], COPY, []),
+        ([ORDER, STORE], insert("order_notes", name="a", order_id=1) | {"key": ["name"]}, []),
+        ([ORDER, STORE], insert("order_lines", order_id=1, line=1) | {"key": ["order_id", "line"]}, []),
     ],
 )
 def test_a_main_write_and_its_parts_are_no_cache(before: Run, lost: Fields, after: Run) -> None:
