@@ -125,6 +125,7 @@ class Shim:
             return [self._docker, *argv[1:]]
         if call.action not in ("version", "ls"):
             self._require_same_files(call)
+            self._require_same_scale(call)
         if call.action == "up" and call.test_service:
             return self._in_service("run", [("--rm", None)], [call.test_service])
         if (
@@ -173,6 +174,16 @@ class Shim:
                 f"it uses the compose file {others[0]}, which the lab was not given, and so another project; "
                 f"give the lab the same files, as in `laila lab campaign {':'.join(files)} -- …`"
             )
+
+    def _require_same_scale(self, call: ComposeCall) -> None:
+        for option in _values(call.action_options, "--scale"):
+            name, _, count = option.partition("=")
+            started = sum(each["replica_of"] == name for each in self._settings["services"].values())
+            if count != str(started):
+                raise Refused(
+                    f"it has --scale {option}, but the lab has started {started} of that service; "
+                    f"give it `deploy.replicas: {count}` in a compose file"
+                )
 
     def _require_running(self, services: Sequence[str]) -> None:
         for name in services:

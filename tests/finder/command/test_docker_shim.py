@@ -20,7 +20,11 @@ def shim(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shim:
     Path("1").mkdir()
     monkeypatch.setenv("LAILA_LAB_COMMAND", str(tmp_path / "1"))
     monkeypatch.setenv("COMPOSE_FILE", "lab.json")
-    services = {"app": SERVICE, "debug": SERVICE | {"profiles": ["tools"]}}
+    services = {
+        "app": SERVICE | {"replica_of": "app"},
+        "app-2": SERVICE | {"replica_of": "app"},
+        "debug": SERVICE | {"replica_of": "debug", "profiles": ["tools"]},
+    }
     project = {"options": ["-p", "lab"], "file": "lab.json", "files": ["compose.yaml"], "services": services}
     return Shim(project | {"docker": "docker", "inside": "", "theirs": ["mine-db-1", "mine_data"]})
 
@@ -33,6 +37,7 @@ def shim(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shim:
         ("docker --context x compose up app --build --exit-code-from app", "run --no-deps -T --rm app"),
         ("docker compose logs -f app", "logs -f app"),
         ("docker compose up -d --wait", ""),
+        ("docker compose up -d --scale app=2", ""),
         ("docker compose down --volumes", ""),
     ],
 )
@@ -50,6 +55,7 @@ def test_compose_reaches_the_labs_project(shim: Shim, line: str, translated: str
         ("docker compose restart app", "would interfere"),
         ("docker compose up", "add --exit-code-from"),
         ("docker compose exec debug sh", "COMPOSE_PROFILES=tools"),
+        ("docker compose up -d app --scale app=3", "`deploy.replicas: 3`"),
         ("docker compose run web", "has no service web"),
     ],
 )

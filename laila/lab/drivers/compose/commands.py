@@ -43,6 +43,7 @@ class CommandAccess(Capability):
                 "image": service.get("image", ""),
                 "needs": list(service.get("depends_on") or ()),
                 "profiles": service.get(compose_file.PROFILES, []),
+                "replica_of": service.get(compose_file.REPLICA_OF, name),
                 "unbuilt": "build" in service and name not in project.services,
                 "environment": {
                     variable: value
