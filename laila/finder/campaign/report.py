@@ -193,6 +193,8 @@ def findings(result: RunResult) -> list[str]:
     if any(finding.key for finding in new):
         file = result.directory / known_findings.FILE
         lines.append(f"to fail only on new findings, commit {file} and pass it with --known")
+    if not all(finding.key for finding in new):
+        lines.append("a finding without a key is not known to --known; --accept takes any part of its title")
     if harmless := sum(not finding.damages_data for finding in new):
         lines.append(
             f"with --fail-on damage, {quantity(harmless, 'finding')} without damaged data would only warn"
