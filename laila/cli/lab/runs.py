@@ -104,8 +104,13 @@ def report(arguments: Arguments, result: RunResult, more: Sequence[str] = ()) ->
     if result.causes and isinstance(arguments, CheckArguments):  # the findings of a search say the same
         text += f"\n{causes.as_text(result.causes)}"
     text += "".join(f"\n{line}" for line in more)
-    text += f"\nreport: {result.directory / run_folder.REPORT}"
+    path_line = f"report: {result.directory / run_folder.REPORT}"
+    text += f"\n{path_line}"
     if result.verdict.exit_code and (repeat := f"repeat: {result.command}") not in map(str.strip, more):
         text += f"\n{repeat}"
-    print_result(arguments, {**result.to_dict(), "folder": str(result.directory)}, text)
+    try:
+        print_result(arguments, {**result.to_dict(), "folder": str(result.directory)}, text)
+    except BrokenPipeError:  # Ctrl-C also ends a `tee`
+        print(path_line, file=sys.stderr)
+        raise
     return result.verdict.exit_code

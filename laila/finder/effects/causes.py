@@ -47,18 +47,19 @@ def cause_in(
         write.target,
         line,
         _reading_line(read_stack, line, write.stack),
-        _route_of(trial, write, read_stack),
+        _route_of(trial, write, read_stack, line),
         junction,
         (*read_stack[:1], *write.stack[:1]),
     )
 
 
-def _route_of(trial: Handling, write: Call, read_stack: Sequence[SourceLine]) -> str:
+def _route_of(trial: Handling, write: Call, read_stack: Sequence[SourceLine], deciding: SourceLine) -> str:
     """Return the name of the request that has sent a write, or `middleware` or `GET`; see `Cause.route`."""
     if write.is_from_middleware and _junction(write.callers, read_stack):
         return Layer.MIDDLEWARE.value
     request = trial.recording.roots[write]
-    return trial.name(request) if request.write else request.verb
+    # Only its route tells an anonymous function from the others of its module.
+    return trial.name(request) if request.write or not deciding.function else request.verb
 
 
 def _deciding_lines(

@@ -139,8 +139,8 @@ class Cause(NamedTuple):
         node: The node that has the table.
         write: The line that decides on a write to the table.
         read: The line whose read was out of date by then.
-        route: The name of the request that runs them. It is `middleware` if any request would, and `GET` for a GET,
-            since only one of those with the same write is raced.
+        route: The name of the request that runs them. It is `middleware` if any request would, and `GET` for a GET
+            in a named function, since only one of those with the same write is raced.
         junction: The innermost line that leads to the write from a function that also leads to the read. It differs
             from `write` if that function is a generic helper.
         statements: The innermost lines that send the read and the write.

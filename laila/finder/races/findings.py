@@ -86,22 +86,22 @@ class Findings:
         """Note a sighting. Return its title if it is a new violation, as far as the tests have run."""
         self._sightings.append(sighting)
         result = sighting.result
-        if result.finding.doubt or result.finding.key.general in self._announced:
+        if result.finding.doubt or _on_any_route(result.finding) in self._announced:
             return ""
         finding = self._review(result).finding
         if finding.doubt or self._ledger.failures.acceptance(finding, finding.title):
             return ""
-        self._announced.add(result.finding.key.general)
+        self._announced.add(_on_any_route(result.finding))
         return f"{finding.title} ({finding.cause.write})" if finding.cause else finding.title
 
     def publish(self) -> int:
         """Bring the findings in the ledger up to date. Return how many of the announced ones are now in doubt."""
         reviewed = [replace(each, result=self._review(each.result)) for each in self._sightings]
-        proven = {each.finding.key.general for each in reviewed if not each.finding.doubt}
+        proven = {_on_any_route(each.finding) for each in reviewed if not each.finding.doubt}
         by_status: dict[tuple[bool, bool], list[Sighting]] = defaultdict(list)
         for sighting in reviewed:
             finding = sighting.finding
-            if not (finding.doubt and finding.key.general in proven):
+            if not (finding.doubt and _on_any_route(finding) in proven):
                 is_accepted = bool(self._ledger.failures.acceptance(finding, finding.title))
                 by_status[bool(finding.doubt), is_accepted].append(sighting)
         causes = [group for status in sorted(by_status) for group in by_cause(by_status[status])]
@@ -134,6 +134,12 @@ class Findings:
             for other in self._sightings
             if set(other.requests) <= set(sighting.requests) and not other.finding.doubt
         }
+
+
+def _on_any_route(finding: Finding) -> Key:
+    """Return the key that all routes of a finding's function share. An anonymous one is known only by its route."""
+    is_anonymous = finding.cause is not None and not finding.cause.write.function
+    return finding.key if is_anonymous else finding.key.general
 
 
 def needed_keys(sightings: Sequence[Sighting]) -> set[Key]:

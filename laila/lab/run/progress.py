@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import IO, Any
 
@@ -92,7 +93,8 @@ class LineProgress(ProgressDisplay):
 
     def print(self, text: str) -> None:
         self._printed = time.monotonic()
-        terminal.write(text, self._stream)
+        with suppress(BrokenPipeError):  # Ctrl-C also ends a `tee`, and the run must still write its report
+            terminal.write(text, self._stream)
 
     def close(self) -> None:
         self._closed.set()

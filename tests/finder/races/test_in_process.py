@@ -459,19 +459,41 @@ def test_supertest(use, races, node_modules, counters, monkeypatch, runner, sche
         assert races(*repeat)["code"] == 0
 
 
-def test_a_finding_in_node_names_the_line_that_decides(use, races, node_modules, monkeypatch):
+@pytest.mark.parametrize("target", ["", "ES2016"], ids=["plain", "generators"])
+def test_a_finding_in_node_names_the_line_that_decides(use, races, node_modules, monkeypatch, target):
     use("postgresql")
     monkeypatch.chdir("node")
     Path("node_modules").symlink_to(node_modules)
-    result = races("--", "node_modules/.bin/jest", "--testTimeout=60000", "layers.test")
+    if target:
+        Path("layers.test.js").rename("layers.test.ts")
+        subprocess.run(
+            ["node_modules/.bin/tsc", "--noCheck", "--target", target, "layers.test.ts"], check=True
+        )
+    result = races("--", "node_modules/.bin/jest", "--testTimeout=60000", "layers.test.js")
     source = Path("layers.test.js").read_text().splitlines()
     marks = [
         [source[finding[role]["line"] - 1].partition("// ")[2] for role in ("read", "write")]
         for finding in result["failures"]
     ]
     assert sorted(marks) == [["reads", "decides"]] * 3 + [["reads and decides"] * 2]
+    assert {"inKoa", "delegating"} < {finding["write"]["function"] for finding in result["failures"]}
     assert Path("sql.log").read_text().count("UPDATE") == 4
     assert not any("guard has stopped" in remark for remark in result["remarks"])
+
+
+def test_each_inline_handler_has_its_own_key(use, races, node_modules, monkeypatch):
+    use("postgresql")
+    monkeypatch.chdir("node")
+    Path("node_modules").symlink_to(node_modules)
+    result = races("--", "node_modules/.bin/jest", "--testTimeout=60000", "inline.test")
+    findings = *result["failures"], *result["suspicions"]
+    assert {key for finding in findings for key in (finding["key"], *finding["other_keys"])} == {
+        "race-error:inline.test:settings@db:GET_/theme",
+        "race-error:inline.test:settings@db:GET_/layout",
+        "race-value:inline.test:votes@db:GET_/votes/*:seen",
+        "race-value:inline.test:votes@db:POST_/votes/*_up:up",
+        "race-value:inline.test:votes@db:POST_/votes/*_down:down",
+    }
 
 
 def test_nothing_passes_silently_or_leaves_the_guard_in_node(use, races, node_modules, monkeypatch):
@@ -481,10 +503,13 @@ def test_nothing_passes_silently_or_leaves_the_guard_in_node(use, races, node_mo
     Path("node_modules").symlink_to(node_modules)
     cache = Path("../node_modules/.cache")
     cache.mkdir(parents=True)
+    Path("stamp").touch()
+    os.utime("stamp", (0, 0))
     result = races("--", "node_modules/.bin/jest", "--testTimeout=60000", "--", "styles.test")
     with pymongo.MongoClient("127.0.0.1", database.server.port) as client:
         assert client[database.name].archive.count_documents({}) == 1
     assert Path("worker").read_text() == Path("link").read_text() == (cache / "queue").read_text() == "x"
+    assert Path("stamp").stat().st_mtime == 1
     assert [len(finding["other_requests"]) for finding in result["failures"]] == [0, 2]
     assert result["routes"]["raced"] == [
         f"POST /{path}" for path in ("badges", "koa/*", "length", "spy", "timeout")
@@ -495,6 +520,7 @@ def test_nothing_passes_silently_or_leaves_the_guard_in_node(use, races, node_mo
         "POST /archive": "beyond the temporary database",
         "POST /signal": "sends a signal",
         "POST /link": "changes the file",
+        "POST /mode": "changes the file",
     }
     assert all(reason in result["reasons"][name] for name, reason in reasons.items()), result["reasons"]
     [log] = Path().glob("lab-runs/2*/logs/command.log")
@@ -622,8 +648,9 @@ def test_a_copy_reaches_nothing_but_its_shadow(use, races, counters, monkeypatch
     assert [Path(name).read_text() for name in ("file", "c-file", "program", "journal", "mapped")] == [
         *"xxxx\x01"
     ]
+    assert Path("stamp").stat().st_mtime == 1
     rows = "SELECT points FROM members UNION ALL SELECT count(*) FROM direct"
-    assert database.execute(rows, dbname=database.name) == [13, 1]
+    assert database.execute(rows, dbname=database.name) == [14, 1]
     to_port = "it connects to 127.0.0.1:{} (in the tests, mock that client, or use fakeredis in place of redis)".format
     to_redis = to_port(os.environ["REDIS_PORT"])
     assert "a mock has no answer left" in result["reasons"].pop("POST /mock")
@@ -633,9 +660,10 @@ def test_a_copy_reaches_nothing_but_its_shadow(use, races, counters, monkeypatch
         "POST /mail": to_port(smtp.port),
         "POST /program": "it starts another process",
         "POST /file": "it changes the file file",
+        "POST /stamp": f"it changes the file {Path('stamp').resolve()}",
         "POST /memory": "its copy is answered with 410 instead of 200",
     }
-    assert "4 routes raced, 9 not tried, 1 never written by any test" in result["sentence"]
+    assert "4 routes raced, 10 not tried, 1 never written by any test" in result["sentence"]
 
 
 def test_copies_have_a_cache_of_their_own(use, races, counters):
@@ -806,6 +834,21 @@ def test_the_shadow_is_removed(use, races, request, driver, ending):
             kill_all(mark)
             assert database.shadows() == [shadow], "another run leaves it alone while it is in use"
             races("--", *PLAIN)
+
+
+def test_ctrl_c_leaves_a_report_although_it_ends_the_reader_of_the_output(use, request):
+    use("sqlite3")
+    mark = secrets.token_hex()
+    request.addfinalizer(lambda: kill_all(mark))
+    command = sys.executable, "-m", "laila.cli.main", "lab", "races", "--", *PLAIN
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen(command, env={**os.environ, "LINGER": mark}, text=True, **pipes) as lab:
+        assert any("overlaps itself" in line for line in lab.stdout)
+        lab.stdout.close()
+        lab.send_signal(signal.SIGINT)
+        errors = lab.stderr.read()
+    (report,) = Path().glob("lab-runs/2*/report.html")
+    assert errors == f"report: {report}\n"
 
 
 @pytest.mark.thorough

@@ -40,6 +40,8 @@ _FILE_CHANGES = {
     "os.utime": ((0, 3),),
 }
 """For each audit event, the positions of each path and of its `dir_fd` (Python's "Audit events table")."""
+_METADATA_CHANGES = "os.chmod", "os.chown", "os.removexattr", "os.setxattr", "os.utime"
+"""The audit events that can change a file which is open only for reading."""
 _LOCAL_HOST = re.compile(r"localhost|[\d.]*|.*:.*")
 _MOCK = "mock that client, or use fakeredis in place of redis"
 _FAKE_CONNECTION = '"CONNECTION_POOL_KWARGS": {"connection_class": fakeredis.FakeConnection}'
@@ -120,6 +122,8 @@ class _Auditor:
         if event == "open":
             if arguments[2] & kernel.WRITING:
                 self._check_file(arguments[0])
+        elif event in _METADATA_CHANGES and isinstance(arguments[0], int):
+            self._check_file(os.path.realpath(f"/dev/fd/{arguments[0]}"))
         elif event in _FILE_CHANGES:
             if not (event == "os.mkdir" and Path(os.fsdecode(arguments[0])).is_dir()):
                 for path, directory in _FILE_CHANGES[event]:

@@ -30,6 +30,13 @@ exports.refusedList = (directory) => path.join(directory, "refused-files");
 
 exports.isLog = (file) => /\blogs?\b/.test(file);
 
+// Returns the path of an open file; undefined for a pipe, or if the system does not tell.
+exports.pathOf = function (descriptor) {
+  const link = path.join(DESCRIPTORS, String(descriptor));
+  const file = existsSync(link) ? readlinkSync(link) : "";
+  return path.isAbsolute(file) ? file : undefined;
+};
+
 function versionsOfOpenFiles() {
   const versions = new Map();
   for (const number of existsSync(DESCRIPTORS) ? readdirSync(DESCRIPTORS) : []) {

@@ -14,7 +14,7 @@ const path = require("path");
 const url = require("url");
 const workerThreads = require("worker_threads");
 const {addressOf, wrap} = require("./common.cjs");
-const {isLog, linesOf, refusedList} = require("./files.cjs");
+const {isLog, linesOf, pathOf, refusedList} = require("./files.cjs");
 const {checksumOf} = require("./sources.cjs");
 
 const DIRECTORY = process.env.LAILA_LAB_RUN_DIRECTORY;
@@ -40,11 +40,14 @@ const MONGODB_COMPRESSED = 2012;
 const AGENT_VARIABLES = Object.fromEntries(
   Object.entries(process.env).filter(([name]) => /^(NODE_OPTIONS$|LAILA_LAB_)/.test(name)),
 );
+// These also work on a file that is open only for reading.
+const METADATA_CHANGES = ["chmod", "chown", "utimes"];
 // For each function of fs, the positions of the paths that it changes.
 const FILE_CHANGES = {
   ...Object.fromEntries(
-    "writeFile truncate mkdir mkdtemp rm rmdir unlink chmod chown lchown utimes".split(" ").map((name) => [name, [0]]),
+    "writeFile truncate mkdir mkdtemp rm rmdir unlink lchown lutimes".split(" ").map((name) => [name, [0]]),
   ),
+  ...Object.fromEntries(METADATA_CHANGES.map((name) => [name, [0]])),
   ...{copyFile: [1], cp: [1], symlink: [1], link: [0, 1], rename: [0, 1]},
 };
 const {O_APPEND, O_CREAT, O_RDWR, O_WRONLY} = fs.constants;
@@ -247,7 +250,7 @@ function checkFiles(name, args) {
     if (has(/a|^w$/, O_APPEND) && isLog(protectedPath(args[0]))) args[0] = os.devNull;
     positions = has(/[wa+]/, O_WRONLY | O_RDWR | O_CREAT) ? [0] : [];
   }
-  const followsLast = !["unlink", "rm", "rename", "lchown"].includes(name);
+  const followsLast = !["unlink", "rm", "rename", "lchown", "lutimes"].includes(name);
   const file = positions.map((position) => protectedPath(args[position], followsLast)).find(Boolean);
   return file && !(name === "mkdir" && fs.existsSync(file)) && refusal(`it changes the file ${file}`, {isOfFile: true});
 }
@@ -265,12 +268,34 @@ function guardFiles() {
   }
 }
 
+function guardOpenFiles() {
+  for (const name of METADATA_CHANGES) {
+    const guarded = (change, args) => {
+      const error = checkFiles(name, [pathOf(args[0])]);
+      return error ? fail(error, args) : change(...args);
+    };
+    wrap(fs, `f${name}`, guarded);
+    wrap(fs, `f${name}Sync`, guarded);
+  }
+  wrap(fs.promises, "open", async (open, args) => {
+    const file = await open(...args);
+    for (const name of METADATA_CHANGES) {
+      wrap(file, name, (change, values) => {
+        const error = checkFiles(name, [args[0]]);
+        return error ? Promise.reject(error) : change(...values);
+      });
+    }
+    return file;
+  });
+}
+
 Object.assign(exports, {canonical, connectsTo, current, isTemporaryServer, refusal});
 
 exports.install = function () {
   guardSockets();
   guardPrograms();
   guardFiles();
+  guardOpenFiles();
   guardNativeCode();
   syncBuiltinESMExports();
 };

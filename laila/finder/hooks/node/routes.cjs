@@ -9,6 +9,9 @@ const mounts = new WeakMap();
 // For each request in Koa or Fastify, a function that returns the path of its route.
 const patterns = new WeakMap();
 
+// A parameter, a wildcard or a group, with its own pattern and its modifier; or else an escaped character.
+const PARAMETER = /\\(.)|:(:)|(?:[:*](?:"[^"]*"|[\w$]*)|(?=\())(?:\((?:[^()]|\([^()]*\))*\))?[?*+]?/g;
+
 const isApplication = (handler) => Boolean(handler?.handle && handler.set);
 const segmentsOf = (path) => path.split("/").filter(Boolean);
 const pathsIn = (argument) => [argument].flat(Infinity).filter((path) => typeof path === "string");
@@ -44,8 +47,8 @@ exports.hookExpress = function ({application, Router}) {
 };
 
 function general(path) {
-  const segments = segmentsOf(path.replace(/[{}]/g, ""));
-  return "/" + segments.map((segment) => (/[:*]/.test(segment) ? "*" : segment)).join("/");
+  const starred = path.replace(PARAMETER, (_, escaped, colon) => escaped ?? colon ?? "*");
+  return "/" + segmentsOf(starred.replace(/[{}]/g, "")).join("/");
 }
 
 function* routesBelow(owner, base) {
@@ -77,10 +80,10 @@ exports.routeOf = function (request, url) {
   for (const path of pathsIn([paths, request.route?.path, patterns.get(request)?.()])) {
     const pattern = segmentsOf(general(path));
     const offset = segments.length - pattern.length;
-    const matchesAt = (start) => pattern.every((part, at) => ["*", segments[start + at]].includes(part));
+    const matchesAt = (start) => pattern.every((part, at) => part.includes("*") || part === segments[start + at]);
     if (offset >= 0 && matchesAt(offset)) return "/" + [...segments.slice(0, offset), ...pattern].join("/");
     // The last parameter may be a wildcard for several segments, or optional.
-    if (pattern.at(-1) === "*" && matchesAt(0)) return general(path);
+    if (pattern.at(-1)?.endsWith("*") && matchesAt(0)) return general(path);
   }
   return "/" + segments.join("/");
 };

@@ -20,12 +20,24 @@ const ROUTER = /\/node_modules\/(express|router|koa-compose|fastify)\//;
 // The lines at which a middleware calls the next one.
 const handovers = new Set();
 const origins = new WeakMap();
+// For targets before ES2017, TypeScript turns the body of an async function into an anonymous generator, and writes the
+// helper that runs it to the top of the file.
+const AWAITER = "__awaiter";
+// The first and the last line of that helper, by file.
+const awaiterLines = new Map();
+// A frame of each such async function, by the line in which its generator begins.
+const asyncFunctions = new Map();
+const AT_HEAD = {getLineNumber: "getEnclosingLineNumber", getColumnNumber: "getEnclosingColumnNumber"};
 
 function fileOf(site) {
   return (site.getFileName() || "").replace(/^file:\/\//, "");
 }
 
-function functionOf(site) {
+const placeOf = (site) => `${fileOf(site)}:${site.getLineNumber()}`;
+const asWritten = (site) => asyncFunctions.get(`${fileOf(site)}:${site.getEnclosingLineNumber()}`) ?? site;
+
+function functionOf(frame) {
+  const site = asWritten(frame);
   return `${fileOf(site)}:${site.getEnclosingLineNumber()}:${site.getEnclosingColumnNumber()}`;
 }
 
@@ -49,9 +61,27 @@ function isMongooseHook(sites, at) {
   return [sites[at - 1], sites[at + 1]].some((site) => site && fileOf(site).includes("/node_modules/kareem/"));
 }
 
+// Removes the frames of TypeScript's helper, and leaves one for each async function: its generator, or else its head.
+function withoutAwaiters(sites) {
+  const isAwaiter = (site) => site?.getFunctionName()?.endsWith(AWAITER);
+  sites.forEach((site, at) => {
+    const executor = sites[at - 2]; // of the helper's promise; it is at its last statement
+    if (isAwaiter(site) && executor && sites[at - 1].isConstructor() && fileOf(executor) === fileOf(site)) {
+      awaiterLines.set(fileOf(site), [site.getEnclosingLineNumber(), executor.getLineNumber()]);
+    }
+  });
+  return sites.flatMap((site, at) => {
+    const [first, last] = awaiterLines.get(fileOf(site)) ?? [];
+    if (isAwaiter(site) || (first <= site.getLineNumber() && site.getLineNumber() <= last)) return [];
+    if (!isAwaiter(sites[at - 1])) return [site];
+    asyncFunctions.set(placeOf(site), site);
+    const isRunning = sites.slice(0, at).some((inner) => functionOf(inner) === functionOf(site));
+    return isRunning ? [] : [new Proxy(site, {get: (_, name) => site[AT_HEAD[name] ?? name]?.bind(site)})];
+  });
+}
+
 // Removes the frames of middleware. One that awaits the next stays on the asynchronous stack, but the router does not.
 function withoutMiddleware(sites) {
-  const placeOf = (site) => `${fileOf(site)}:${site.getLineNumber()}`;
   sites.forEach((site, at) => {
     if (at && isOwn(site) && ROUTER.test(fileOf(sites[at - 1]))) handovers.add(placeOf(site));
   });
@@ -62,7 +92,8 @@ function withoutMiddleware(sites) {
 
 // Returns the application's frames that have led to the current code, including those that await it.
 exports.ownSites = function () {
-  const own = withoutMiddleware(stack()).filter((site, at, sites) => isOwn(site) && !isMongooseHook(sites, at));
+  const sites = withoutMiddleware(withoutAwaiters(stack()));
+  const own = sites.filter((site, at) => isOwn(site) && !isMongooseHook(sites, at));
   const inherited = origins.get(executionAsyncResource()) || [];
   const running = own.filter((site) => !site.isAsync());
   if (!running.length) return inherited;
@@ -87,7 +118,7 @@ function lineOf(site) {
   const formatted = String(Error.prepareStackTrace?.(new Error(), [site]));
   const [, file = fileOf(site), line = site.getLineNumber()] =
     /[ (](?:file:\/\/)?(\/.*):(\d+):\d+\)?$/.exec(formatted) || [];
-  return [path.relative(ROOT, file), Number(line), site.getFunctionName() || ""];
+  return [path.relative(ROOT, file), Number(line), asWritten(site).getFunctionName() || ""];
 }
 
 // Returns the lines of a source file up to the end of the call in some line; none if there is no such file.
@@ -118,18 +149,24 @@ function namesOfData({text, collection}, update) {
   return (columns ?? [table.replace(/(ie|e)?s$/, "")]).filter((name) => !COLUMN_OF_ANY_TABLE.test(name));
 }
 
+// Whether code has a name as whole words, in any case and in either number. `update` does not mention a column `up`.
+function mentions(code, name) {
+  const words = code.replace(/(?<=[a-z])(?=[A-Z])|\W+/g, "_");
+  const letters = name.match(/[a-z\d]/gi) ?? [];
+  return new RegExp(`_${letters.join("_?")}(?:i?es|[sey])?_`, "i").test(`_${words}_`);
+}
+
 // Whether a function leaves the choice of the data to its callers. Its text is found by its name and indentation.
 function isGeneric([file, line, name], names) {
   const indentOf = (text) => text.search(/\S|$/);
-  const folded = (text) => text.replaceAll("_", "").toLowerCase();
   const source = sourceUpTo(file, line);
   const ownName = name.split(".").at(-1);
   const isHead = (text) => text.split(/[^\w$]+/).includes(ownName) && /=>|[{(]\s*$/.test(text);
   const start = source.slice(0, line).findLastIndex(isHead);
   if (!ownName || start < 0 || !names.length) return false;
   const end = source.findIndex((text, at) => at >= line && indentOf(text) <= indentOf(source[start]));
-  const body = folded(source.slice(start, end < 0 ? undefined : end).join(" "));
-  return !names.some((each) => body.includes(folded(each)));
+  const body = source.slice(start, end < 0 ? undefined : end).join(" ");
+  return !names.some((each) => mentions(body, each));
 }
 
 // Returns the fields of `laila.lab.remote.calls.Caller` for each line of a write. Only MongoDB has an `update`.

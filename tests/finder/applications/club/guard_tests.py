@@ -26,6 +26,8 @@ Path("mapped").write_bytes(b"\0")
 with Path("mapped").open("r+b") as file:
     mapped = mmap.mmap(file.fileno(), 1)
 journal = Path("journal").open("ab", buffering=0)  # noqa: SIM115  as long as the application lives
+Path("stamp").touch()
+os.utime("stamp", (0, 0))
 tickets = [200]
 
 
@@ -47,6 +49,11 @@ def append_to_file():
         file.write("x")
 
 
+def advance_time_of_file():
+    with Path("stamp").open() as file:
+        os.utime(file.fileno(), (0, os.fstat(file.fileno()).st_mtime + 1))
+
+
 def write_to_mapping():
     mapped[0] += 1
 
@@ -64,6 +71,7 @@ EFFECTS = {
     "mail": send_mail,
     "program": lambda: subprocess.call(["sh", "-c", "printf x >>program"]),
     "file": append_to_file,
+    "stamp": advance_time_of_file,
     "mock": mock.Mock(side_effect=[1, 2]),
     "c-file": lambda: os.write(libc.open(b"c-file", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), b"x"),
     "open-file": lambda: journal.write(b"x"),

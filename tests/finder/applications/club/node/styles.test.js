@@ -72,6 +72,11 @@ const effects = {
   signal: () => process.kill(Number(process.env.BYSTANDER), "SIGCONT"),
   worker: () => once(new Worker("require('fs').appendFileSync('worker', 'x')", {eval: true, env: {}}), "exit"),
   cache: () => fs.appendFileSync("../node_modules/.cache/queue", "x"),
+  async stamp() {
+    const file = await fs.promises.open("stamp");
+    await file.utimes(0, (await file.stat()).mtimeMs / 1000 + 1).finally(() => file.close());
+  },
+  mode: () => fs.fchmodSync(fs.openSync("stamp"), 0o600),
   link() {
     const directory = fs.mkdtempSync(`${os.tmpdir()}/club-`);
     fs.symlinkSync(__dirname, `${directory}/project`);

@@ -1,0 +1,47 @@
+// Anonymous handlers with races on the same tables, which only their routes tell apart.
+const express = require("express");
+const {Pool} = require("pg");
+const request = require("supertest");
+
+const pool = new Pool({connectionString: process.env.DATABASE_URL});
+const isSet = async (name) => (await pool.query("SELECT * FROM settings WHERE name = $1", [name])).rowCount;
+const set = (name) => pool.query("INSERT INTO settings VALUES ($1)", [name]);
+
+async function increment(column) {
+  const {rows} = await pool.query("SELECT * FROM votes");
+  await pool.query(`UPDATE votes SET ${column} = $1`, [rows[0][column] + 1]);
+}
+
+const app = express();
+app.get("/theme", async (_, response) => {
+  if (!(await isSet("theme"))) await set("theme");
+  response.end();
+});
+app.get("/layout", async (_, response) => {
+  if (!(await isSet("layout"))) await set("layout");
+  response.end();
+});
+app.get("/votes/:topic", async (_, response) => {
+  await increment("seen");
+  response.end();
+});
+app.post("/votes/:topic\\:up", async (_, response) => {
+  await increment("up");
+  response.end();
+});
+app.post("/votes/:topic\\:down", async (_, response) => {
+  await increment("down");
+  response.end();
+});
+
+beforeAll(() =>
+  pool.query(`
+    DROP TABLE IF EXISTS settings, votes;
+    CREATE TABLE settings (name text PRIMARY KEY);
+    CREATE TABLE votes (id int PRIMARY KEY, seen int, up int, down int);
+    INSERT INTO votes VALUES (1, 0, 0, 0)`),
+);
+afterAll(() => pool.end());
+
+test.each(["/theme", "/layout", "/votes/tea"])("GET %s", (path) => request(app).get(path).expect(200));
+test.each(["/votes/tea:up", "/votes/tea:down"])("POST %s", (path) => request(app).post(path).expect(200));
