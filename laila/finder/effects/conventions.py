@@ -87,8 +87,15 @@ def _is_named_like_bookkeeping(facts: Facts) -> bool:
     role = facts.role
     words = {word for word in role.words if {word, f"{word}s"}.isdisjoint(words_in(role.request))}
     if words & _LOGS or any(map(_JOINED_LOG.search, words)) or role.words == words == {"requests"}:
-        return True
+        return not _is_purpose_of_its_route(facts)
     return bool(words & _TRANSIENT) and role.write is not Write.REMOVAL
+
+
+def _is_purpose_of_its_route(facts: Facts) -> bool:
+    """Whether the requests of a race write nothing but one table, as a music player may do with `track`."""
+    role = facts.role
+    is_only_table = all(other.target[:2] == role.target[:2] for other in facts.siblings)
+    return facts.symptom is Symptom.VALUE and is_only_table and role.usage.routes <= 1
 
 
 def _is_bookkeeping(role: Role, facts: Facts) -> bool:

@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from typing import Any, NamedTuple
 
@@ -33,6 +33,7 @@ _SHORT_HUMP = re.compile(r"[A-Z][a-z]?(?![a-z])")
 _MAX_SHORT_HUMPS = 4
 """The most parts of one or two letters that a name in camel case may have. A random token has more."""
 _TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d+)?(?:Z|[+-]\d\d(?::?\d\d)?)?")
+_DATE = re.compile(r"\d{4}-\d\d-\d\d")
 _EMBEDDED_TIME = re.compile(rf"{_TIME.pattern}|(?<!\d)\d{{10}}(?:\d{{3}}|\.\d+)?(?!\d)")
 _INTEGER = re.compile(r"-?(?:0|[1-9]\d{0,18})")
 _CLOCK_RANGE = 400 * _DAY
@@ -206,7 +207,12 @@ class Masker:
         if {type(old), type(new)} <= {int, float}:
             step: float = round(new - old, 9)
             return step
-        return len(new) - len(old) if isinstance(old, str) and isinstance(new, str) else 0
+        if not (isinstance(old, str) and isinstance(new, str)):
+            return 0
+        if _DATE.fullmatch(old) and _DATE.fullmatch(new):
+            with suppress(ValueError):  # MySQL has dates with the month 0
+                return (date.fromisoformat(new) - date.fromisoformat(old)).days
+        return len(new) - len(old)
 
     def _as_time(self, value: Any) -> float | None:
         if isinstance(value, str) and _TIME.fullmatch(value):

@@ -187,7 +187,7 @@ def _identities(sighting: Sighting) -> Iterator[object]:
     else:
         yield "function", cause.place if cause.write.function else cause.write, cause.table
         yield "helper", cause.junction, cause.table
-        yield "write", cause.write, cause.junction
+        yield "write", cause.write, cause.route
     if cause.read is None or cause.mistake is Mistake.UNHANDLED_CONFLICT:
         return
     if cause.mistake is Mistake.DUPLICATE_ROW:  # one constraint stops all writers

@@ -106,9 +106,11 @@ class OwnWrites:
             other.is_read and other.stack[:1] == write.stack[:1] for other in others
         )
         subjects = {call.subject for call in request.writes}
-        routes = {other.route for other in alike if other.is_refused or other.subjects - subjects}
-        is_shared = bool(routes) if write.stack else write.verb == Operation.INSERT and len(routes) > 1
+        beside_more = [other for other in others if other.is_refused or other.subjects - subjects]
+        is_in_middleware = bool(write.stack) and any(other in alike for other in beside_more)
+        routes = {other.route for other in beside_more if other.stack[:1] == write.stack[:1]}
+        is_log = write.verb == Operation.INSERT and len(routes) > 1 and not (write.stack and is_checked)
         has_fuller_form = any(
             writer.route == request.name and writer.subjects > subjects for writer in writers
         )
-        return is_filled_by_reads or is_shared or has_fuller_form
+        return is_filled_by_reads or is_in_middleware or is_log or has_fuller_form

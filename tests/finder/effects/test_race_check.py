@@ -34,12 +34,14 @@ from tests.finder.effects.recordings import (
     redis,
     reply,
     sent,
+    statement,
     summary,
     update,
 )
 
 KEYED = ORDER | {"write": Write.KEYED}
 MAIL = call("MAIL", "mail", Protocol.SMTP, Write.ADDITIVE)
+DUE = "2027-03-01", "2027-03-15", "2027-03-29"
 CLOSE, CLOSE_AGAIN = update("orders", open=(True, False)), update("orders", open=(False, False))
 
 
@@ -86,6 +88,7 @@ def test_statuses(sequential: Sequence[int], overlap: Sequence[int], expected: s
         (CLOSE, CLOSE_AGAIN, ""),
         (update("orders", version=(1, 2)), update("orders", version=(2, 3)), "version-counter?"),
         (update("orders", likes=(1, 2)), update("orders", likes=(2, 3)), "race-value"),
+        (update("music_track", plays=(1, 2)), update("music_track", plays=(2, 3)), "race-value"),
         (insert("audit_log"), {}, "named-like-bookkeeping?"),
         (insert("cms_pagelogentry"), {}, "named-like-bookkeeping?"),
         (MAIL, {}, "race-more"),
@@ -128,6 +131,32 @@ def test_a_row_to_which_data_refers_is_no_log(column: str, damages_data: bool) -
     usage = TableUsage(is_read=False, is_updated=False, is_written_alone=False)
     (finding,) = judge(replace(case, setting=Setting(usage={"baskets": usage}))).findings
     assert finding.damages_data == damages_data
+
+
+def test_a_date_that_moves_only_once_is_a_lost_update() -> None:
+    first = update("loans", due=DUE[:2])
+    alone = [ORDER, LOAD, first]
+    sequential = [*alone, ORDER, LOAD, update("loans", due=DUE[1:])]
+    assert verdict(alone, sequential, [ORDER, LOAD, ORDER, LOAD, first, first | NO_ROWS]) == "race-value"
+
+
+def test_a_counter_beside_another_write_may_be_bookkeeping() -> None:
+    count = update("visits", total=(1, 2))
+    alone = [ORDER, STORE, count]
+    sequential = [*alone, ORDER, STORE, update("visits", total=(2, 3))]
+    assert verdict(alone, sequential, [*alone, ORDER, STORE, count | NO_ROWS]) == "named-like-bookkeeping?"
+
+
+@pytest.mark.parametrize(("digests", "expected"), [((1, 2, 3, 4), "event-log?"), ((1, 1, 1, 1), "race-more")])
+def test_a_log_in_which_a_request_looks_only_for_its_own_entry(digests: Sequence[int], expected: str) -> None:
+    stack = (SourceLine("log.py", 1, "note"),)
+    runs = [
+        [ORDER, statement("SELECT changes", empty=True, stack=stack, digest=digest), insert("changes")]
+        for digest in digests
+    ]
+    case = race_case(runs[0], [[*runs[1], ORDER]], [*runs[2], *runs[3]])
+    usage = {"changes": TableUsage(routes=3, is_written_alone=False)}
+    assert summary(judge(replace(case, setting=Setting(usage=usage))).findings) == expected
 
 
 def test_an_error_of_the_client_is_a_race_if_a_failed_statement_causes_it() -> None:

@@ -217,6 +217,18 @@ def test_the_read_is_the_one_that_has_gone_stale(use, races, monkeypatch):
     assert transfer["write"]["function"] == "transfer", "two functions save the object of one read"
 
 
+def test_a_helper_for_several_tables_does_not_decide_and_an_error_report_is_no_damage(
+    use, races, monkeypatch
+):
+    use("postgresql")
+    monkeypatch.chdir("django_club")
+    result = races("--", *DJANGO, "club.helpers")
+    assert {finding["key"]: finding["damages_data"] for finding in result["failures"]} == {
+        "race-more:club.helpers.found:club_team@db:POST_/found": True,
+        "race-error:club.helpers.join:club_member@db:POST_/join": False,
+    }
+
+
 @pytest.fixture
 def layers(use, races, monkeypatch):
     """Return a function that races some paths of `layers.py`."""
@@ -231,13 +243,15 @@ def layers(use, races, monkeypatch):
 
 def test_a_finding_names_the_line_that_decides(layers):
     result = layers(
-        "through_service through_generic_helper flushed_later preloaded?preload queued handled decorated",
+        "through_service through_generic_helper through_answering_helper flushed_later preloaded?preload queued "
+        "handled decorated",
         "--strict",
         "mishaps",
     )
     assert {finding["key"] for finding in result["failures"]} == {
         "race-value:layers.reward:members@db:POST_/through_service:points",
         "race-value:layers.through_generic_helper:members@db:POST_/through_generic_helper:stars",
+        "race-value:layers.through_answering_helper:members@db:POST_/through_answering_helper:status",
         "race-value:layers.flushed_later:members@db:POST_/flushed_later:points",
         "race-value:layers.preloaded:members@db:POST_/preloaded:points",
         "race-value:layers.decorated:members@db:POST_/decorated:points",

@@ -15,6 +15,7 @@ from tests.finder.effects.recordings import (
     ORDER,
     READ,
     STORE,
+    Fields,
     Run,
     insert,
     record,
@@ -26,6 +27,11 @@ from tests.finder.effects.recordings import (
 NOTE = insert("zebra")
 IN_MIDDLEWARE = NOTE | {"stack": (SourceLine("app.py", 1, "note"),)}
 OTHER = request("POST /tags"), insert("tags")
+THIRD = request("POST /pins"), insert("pins")
+
+
+def in_helper(view: str) -> Fields:
+    return NOTE | {"stack": (SourceLine("app.py", 1, "note"), SourceLine("views.py", 1, view))}
 
 
 def why_not_raced(alone: Run, suite: Run, *second_copies: Run) -> str:
@@ -46,6 +52,8 @@ def why_not_raced(alone: Run, suite: Run, *second_copies: Run) -> str:
         ([NOTE], [*OTHER, NOTE], False),
         ([IN_MIDDLEWARE], [*OTHER, IN_MIDDLEWARE], True),
         ([IN_MIDDLEWARE], [OTHER[0], IN_MIDDLEWARE], False),  # two routes to one view
+        ([in_helper("order")], [*OTHER, in_helper("tag")], False),
+        ([in_helper("order")], [*OTHER, in_helper("tag"), *THIRD, in_helper("pin")], True),
         ([NOTE, STORE], [READ, NOTE, STORE], False),
         ([NOTE | {"callers": (Caller(*IN_MIDDLEWARE["stack"], layer=Layer.MIDDLEWARE),)}], [], True),
         ([insert("visits")], [], False),

@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from itertools import filterfalse
 from typing import NamedTuple
 
 from laila.finder.effects import wording
@@ -482,7 +483,16 @@ class RaceCheck:
 
     @cached_property
     def _tables_read(self) -> set[str]:
-        return tables_read(self._trial.recording, self._trial.calls)
+        """The tables in which a request may look for the other's rows."""
+        usual = {(call.name, call.digest) for run in self._sequential for call in run.calls}
+        by_second = {call.name for run in self._sequential for call in run.calls_of(run.requests[-1])}
+
+        def asks_for_own_rows(call: Call) -> bool:
+            """Whether a query has new parameters in each run, and a repeated request does not need it."""
+            is_exact = bool(call.stack)  # only an agent sees all parameters
+            return is_exact and (call.name, call.digest) not in usual and call.name not in by_second
+
+        return tables_read(self._trial.recording, list(filterfalse(asks_for_own_rows, self._trial.calls)))
 
     def _role(self, run: Handling, effect: Effect) -> Role:
         role = Role.of(effect, run.recording, " ".join(run.names), self._setting.usage)

@@ -31,15 +31,23 @@ class Target(NamedTuple):
     columns: frozenset[str]
 
     @property
-    def names(self) -> set[str]:
-        """The names by which code may refer to the data. For an update, only the columns count, and not the table."""
-        names = {column for column in self.columns if not _COLUMN_OF_ANY_TABLE.fullmatch(column)}
-        if self.verb != "UPDATE":
-            words = self.table.rstrip("s").split("_")
-            names.update(map("_".join, zip(words, words[1:])))
-            if len(words) <= 2:  # Django's tables begin with the name of their app
-                names.add(words[-1])
-        return names
+    def own_columns(self) -> set[str]:
+        """The columns without the id and the timestamps, which any table has."""
+        return {column for column in self.columns if not _COLUMN_OF_ANY_TABLE.fullmatch(column)}
+
+    def is_named_in(self, stems: set[str]) -> bool:
+        """Whether code with these word stems names a column of an update, or else the table or two of its columns.
+
+        One column says little about a new row, because many tables have a `name`.
+        """
+        named = sum(_is_among(column, stems) for column in self.own_columns)
+        if self.verb == "UPDATE":
+            return named > 0
+        parts = self.table.rstrip("s").split("_")
+        names = list(map("_".join, zip(parts, parts[1:])))
+        if len(parts) <= 2:  # Django's tables begin with the name of their app
+            names.append(parts[-1])
+        return named > 1 or any(_is_among(name, stems) for name in names)
 
 
 class Origin:
@@ -85,16 +93,19 @@ def _is_generic(code: CodeType, target: Target) -> bool:
     # `items` and `values` are methods of any mapping, whatever the tables are called.
     identifiers = [name for name in code.co_names if not hasattr(dict, name)]
     words = {
-        spelling(identifier).rstrip("s")
+        spelling(identifier)
         for identifier in (*identifiers, *_literals(code.co_consts))
         for spelling in (snake_case, str.lower)
     }
-    # A single word must stand alone, because `match_value` says nothing about a column `value`.
-    return not any(
-        name == word or ("_" in name and name in word)
-        for name in (name.rstrip("s") for name in target.names)
-        for word in words
-    )
+    if any(word.endswith("response") for word in words):  # its `status` is that of HTTP
+        words.discard("status")
+    return not target.is_named_in({word.rstrip("s") for word in words})
+
+
+def _is_among(name: str, stems: set[str]) -> bool:
+    """Whether code has a name. A single word must stand alone: `match_value` says nothing about a column `value`."""
+    stem = name.strip("_").rstrip("s")
+    return stem in stems or ("_" in stem and any(stem in other for other in stems))
 
 
 def _literals(constants: tuple[object, ...]) -> Iterator[str]:

@@ -4,7 +4,7 @@ import os
 import unittest
 
 import django
-import django_redis
+import django_redis.cache
 import flask_caching
 import plain
 from django.conf import settings
@@ -24,12 +24,17 @@ settings.configure(
     CACHES={
         "default": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": REDIS},
         "files": {"BACKEND": "django.core.cache.backends.filebased.FileBasedCache", "LOCATION": "sessions"},
-        "locks": {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": REDIS, "OPTIONS": {}},
+        "locks": {"BACKEND": f"{__name__}.OwnCache", "LOCATION": REDIS, "OPTIONS": {}},
     },
 )
 django.setup()
 held = caches["default"]
 flask_cache = flask_caching.Cache(plain.app, config={"CACHE_TYPE": "RedisCache", "CACHE_REDIS_URL": REDIS})
+
+
+class OwnCache(django_redis.cache.RedisCache):
+    def get(self, key, default=None, version=None):
+        return self.client.get(key, default, version)
 
 
 def score():
@@ -52,6 +57,7 @@ def add(request):
 
 def lock(request):
     with caches["locks"].lock("score", blocking_timeout=0.01):
+        caches["locks"].get("maintenance")
         caches["locks"].delete_pattern("ranking-*")
         return score()
 

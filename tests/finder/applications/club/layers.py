@@ -6,7 +6,7 @@ import threading
 import time
 
 import flask
-from sqlalchemy import Column, Integer, Text, create_engine, text
+from sqlalchemy import Column, Integer, Text, create_engine, text, update
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session, declarative_base
 
@@ -21,6 +21,7 @@ class Member(Base):
     points = Column(Integer, default=0)
     stars = Column(Integer, default=0)
     notes = Column(Text, default="")
+    status = Column(Integer, default=0)
 
 
 class Locker(Base):
@@ -83,6 +84,12 @@ def bump(column):
     setattr(member, column, getattr(member, column) + 1)
 
 
+def bump_and_answer(column):
+    value = getattr(lookup(), column) + 1
+    flask.g.session.execute(update(Member).values({column: value}))
+    return flask.Response(status=204)
+
+
 def reward():
     overwrite(lookup().points + 1)  # decides
 
@@ -100,6 +107,11 @@ def through_same_service():
 @route
 def through_generic_helper():
     bump("stars")  # decides
+
+
+@route
+def through_answering_helper():
+    bump_and_answer("status")  # decides
 
 
 @route

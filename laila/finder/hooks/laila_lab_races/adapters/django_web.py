@@ -146,6 +146,8 @@ def _enter() -> None:
 
     import_module("django.core.signals").got_request_exception.connect(note_exception, weak=False)
     tracing.wrap(import_module("django.core.mail.backends.locmem").EmailBackend, "send_messages", _send_mails)
+    # The report of an error to ADMINS is a log, and must not make a harmless 500 look like a second mail.
+    tracing.wrap(import_module("django.utils.log").AdminEmailHandler, "emit", lambda *_: None)
 
 
 def _send_mails(original: Callable[..., int], backend: Any, messages: Any) -> int:

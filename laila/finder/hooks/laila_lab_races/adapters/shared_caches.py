@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 _MISSING = object()
 _POLL_INTERVAL = 0.005
 _atomic = threading.RLock()
+_replaced: set[type] = set()
 
 
 def hook_django(module: Any) -> None:
@@ -48,14 +49,22 @@ def _hook(module: Any, stand_in: type[_StandIn]) -> None:
         original(backend, *args, **kwargs)
         if "fakeredis" not in repr(settings):  # `caches` resets that, and it knows every command
             backend.laila_lab_location = stand_in.location_of(backend, settings)
+            _replace_methods(type(backend), stand_in)  # a subclass may call its client directly
 
     for name, kind in vars(module).items():
         if name.endswith("Cache") and kind.__module__ == module.__name__:
             tracing.wrap(kind, "__init__", create)
-            get = kind.get
-            for method in vars(stand_in).keys() & dir(kind):
-                if not method.startswith("_"):
-                    tracing.wrap(kind, method, functools.partial(_call, stand_in, get, method))
+            _replace_methods(kind, stand_in)
+
+
+def _replace_methods(kind: Any, stand_in: type[_StandIn]) -> None:
+    if kind in _replaced:
+        return
+    _replaced.add(kind)
+    get = kind.get
+    for method in vars(stand_in).keys() & dir(kind):
+        if not method.startswith("_"):
+            tracing.wrap(kind, method, functools.partial(_call, stand_in, get, method))
 
 
 def _call(

@@ -128,7 +128,7 @@ def _callers_of_change(sql: str) -> Sequence[object]:
     if not (changes := _changes()) or not (target := origins.target_of(sql)):
         return ()
     flushed = [change for change in changes if (change.verb, change.table) == (target.verb, target.table)]
-    first = max(flushed, key=lambda change: change.attribute in target.names, default=None)
+    first = max(flushed, key=lambda change: change.attribute in target.own_columns, default=None)
     return changes[first].callers(target) if first else ()
 
 

@@ -14,6 +14,10 @@ class Member(models.Model):
         Badge.objects.get_or_create(member=self, title=title)
 
 
+class Team(models.Model):
+    name = models.CharField(max_length=20)
+
+
 class Badge(models.Model):
     member = models.ForeignKey(Member, models.CASCADE)
     title = models.CharField(max_length=20)
