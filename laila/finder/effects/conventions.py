@@ -95,7 +95,8 @@ def _is_purpose_of_its_route(facts: Facts) -> bool:
     """Whether the requests of a race write nothing but one table, as a music player may do with `track`."""
     role = facts.role
     is_only_table = all(other.target[:2] == role.target[:2] for other in facts.siblings)
-    return facts.symptom is Symptom.VALUE and is_only_table and role.usage.routes <= 1
+    is_shared = role.usage.routes > 1 or any(call.is_from_middleware for call in facts.trial.calls)
+    return facts.symptom is Symptom.VALUE and is_only_table and not is_shared
 
 
 def _is_bookkeeping(role: Role, facts: Facts) -> bool:

@@ -188,7 +188,10 @@ def _identities(sighting: Sighting) -> Iterator[object]:
         yield "function", cause.place if cause.write.function else cause.write, cause.table
         yield "helper", cause.junction, cause.table
         yield "write", cause.write, cause.route
-    if cause.read is None or cause.mistake is Mistake.UNHANDLED_CONFLICT:
+    if cause.mistake is Mistake.UNHANDLED_CONFLICT:  # its read is only a guess
+        yield "conflict", cause.route, cause.table
+        return
+    if cause.read is None:
         return
     if cause.mistake is Mistake.DUPLICATE_ROW:  # one constraint stops all writers
         yield "check", cause.statements[0], cause.table

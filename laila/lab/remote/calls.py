@@ -203,7 +203,7 @@ class Call:
         lengths: The number of items of each list in its reply, by its path.
         exception: The class of the exception with which a request has ended, if the lab was in its process.
         stack: The application's lines that have raised that, or have sent a statement; the innermost first.
-        load_stack: If it saves an object of Django's ORM, the `stack` of the query that has loaded that object.
+        load_stack: If it saves an object of an ORM, the `stack` of the query that has loaded that object.
         callers: The stack of a write in Python; with SQLAlchemy, that of the change which the write flushes.
     """
 

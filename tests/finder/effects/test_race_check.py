@@ -147,14 +147,21 @@ def test_a_counter_beside_another_write_may_be_bookkeeping() -> None:
     assert verdict(alone, sequential, [*alone, ORDER, STORE, count | NO_ROWS]) == "named-like-bookkeeping?"
 
 
-@pytest.mark.parametrize(("digests", "expected"), [((1, 2, 3, 4), "event-log?"), ((1, 1, 1, 1), "race-more")])
-def test_a_log_in_which_a_request_looks_only_for_its_own_entry(digests: Sequence[int], expected: str) -> None:
-    stack = (SourceLine("log.py", 1, "note"),)
-    runs = [
-        [ORDER, statement("SELECT changes", empty=True, stack=stack, digest=digest), insert("changes")]
-        for digest in digests
-    ]
-    case = race_case(runs[0], [[*runs[1], ORDER]], [*runs[2], *runs[3]])
+NOTE = insert("changes")
+LOOKUP = statement("SELECT changes", stack=(SourceLine("log.py", 1, "note"),))
+
+
+@pytest.mark.parametrize(
+    ("calls", "expected"),
+    [
+        ([NOTE, LOOKUP], "event-log?"),
+        ([LOOKUP, NOTE], "race-more"),
+        ([NOTE, LOOKUP | {"empty": True}, NOTE], "race-more"),
+    ],
+)
+def test_a_request_may_reload_its_entry_of_a_log(calls: Run, expected: str) -> None:
+    alone = [ORDER, *calls]
+    case = race_case(alone, [[*alone, ORDER]], [*alone, *alone])
     usage = {"changes": TableUsage(routes=3, is_written_alone=False)}
     assert summary(judge(replace(case, setting=Setting(usage=usage))).findings) == expected
 

@@ -22,9 +22,9 @@ def from_outside(symptom, table, *requests, cause=None):
     return Sighting(Result(finding, Schedule(TWICE), None), requests, "", "", 0.0)
 
 
-def in_source(symptom, table, function, line, mistake=Mistake.STALE_DECISION):
+def in_source(symptom, table, function, line, mistake=Mistake.STALE_DECISION, route=""):
     read, write = (SourceLine("app.py", number, function) for number in (line, line + 1))
-    cause = Cause(mistake, table, "db", write, read, function, write, HELPERS)
+    cause = Cause(mistake, table, "db", write, read, route or function, write, HELPERS)
     return from_outside(symptom, table, function, cause=cause)
 
 
@@ -47,6 +47,12 @@ CAUSES = {
     ],
     "a route whose inserts collide also collides with others": [
         [from_outside(Symptom.VALUE, "lines", first, "copy") for first in ("copy", "add")],
+    ],
+    "one route meets one constraint, whichever read is blamed": [
+        [
+            in_source(Symptom.ERROR, "lines", function, line, Mistake.UNHANDLED_CONFLICT, route="add")
+            for function, line in (("add", 10), ("store", 20))
+        ],
     ],
     "a helper links no two functions": [
         [in_source(Symptom.VALUE, "lines", "add", 10), in_source(Symptom.ERROR, "lines", "add", 20)],

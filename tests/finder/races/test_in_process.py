@@ -244,7 +244,7 @@ def layers(use, races, monkeypatch):
 def test_a_finding_names_the_line_that_decides(layers):
     result = layers(
         "through_service through_generic_helper through_answering_helper flushed_later preloaded?preload queued "
-        "handled decorated",
+        "handled decorated after_another_read irregular_plural",
         "--strict",
         "mishaps",
     )
@@ -257,6 +257,8 @@ def test_a_finding_names_the_line_that_decides(layers):
         "race-value:layers.decorated:members@db:POST_/decorated:points",
         "race-value:layers.queued:members@db:POST_/queued:points",
         "race-more:layers.handled:mishaps@db:POST_/handled",
+        "race-value:layers.promote:members@db:POST_/after_another_read:stars",
+        "race-more:layers.ensure_category:categories@db:POST_/irregular_plural",
     }
     assert all(finding["write"]["text"].endswith("# decides") for finding in result["failures"])
 
@@ -327,6 +329,18 @@ def test_sqlalchemy(use, races, monkeypatch, scheme, command, fixed):
     assert all(
         finding["test"] and "select" in finding["read"]["text"].replace("query", "select")
         for finding in result["failures"]
+    )
+
+
+def test_copies_share_no_session_whatever_its_scope(use, races, monkeypatch):
+    use("postgresql+psycopg2")
+    monkeypatch.setenv("FIXED", "1")
+    edit("flask_tests.py", "sessionmaker(engine))", "sessionmaker(engine), scopefunc=lambda: app)")
+    edit("flask_tests.py", '"/points/ada"', '"points/ada"')  # Flask adds the slash
+    result = races("--", *UNITTEST, "flask_tests")
+    assert (result["code"], result["routes"]["raced"]) == (
+        0,
+        ["POST /badges/*", "POST /members/*", "POST /points/*"],
     )
 
 
@@ -504,6 +518,8 @@ def test_each_inline_handler_has_its_own_key(use, races, node_modules, monkeypat
     assert {key for finding in findings for key in (finding["key"], *finding["other_keys"])} == {
         "race-error:inline.test:settings@db:GET_/theme",
         "race-error:inline.test:settings@db:GET_/layout",
+        "race-error:inline.test:settings@db:middleware",
+        "race-value:inline.test.abstain:votes@db:POST_/abstentions:blank",
         "race-value:inline.test:votes@db:GET_/votes/*:seen",
         "race-value:inline.test:votes@db:POST_/votes/*_up:up",
         "race-value:inline.test:votes@db:POST_/votes/*_down:down",
@@ -691,7 +707,9 @@ def test_copies_have_a_cache_of_their_own(use, races, counters):
     ]
     assert "in two processes" not in str(result["remarks"]), "a lock in Redis holds between processes too"
     assert "counts under a key of the cache" in result["reasons"]["POST /busy"]
-    assert counters() == dict.fromkeys([":1:visits", ":1:refusals", "flask_cache_visits", "direct"], 1)
+    assert counters() == dict.fromkeys(
+        [":1:visits", ":1:refusals", ":1:locked", "flask_cache_visits", "direct"], 1
+    )
 
 
 @pytest.mark.thorough

@@ -484,15 +484,15 @@ class RaceCheck:
     @cached_property
     def _tables_read(self) -> set[str]:
         """The tables in which a request may look for the other's rows."""
-        usual = {(call.name, call.digest) for run in self._sequential for call in run.calls}
-        by_second = {call.name for run in self._sequential for call in run.calls_of(run.requests[-1])}
+        return tables_read(self._trial.recording, list(filterfalse(self._reloads, self._trial.calls)))
 
-        def asks_for_own_rows(call: Call) -> bool:
-            """Whether a query has new parameters in each run, and a repeated request does not need it."""
-            is_exact = bool(call.stack)  # only an agent sees all parameters
-            return is_exact and (call.name, call.digest) not in usual and call.name not in by_second
-
-        return tables_read(self._trial.recording, list(filterfalse(asks_for_own_rows, self._trial.calls)))
+    def _reloads(self, read: Call) -> bool:
+        """Whether a query finds rows where its request has inserted one. Only an agent knows whose query it is."""
+        own = self._trial.calls_of(self._trial.recording.roots.get(read)) if read.stack else []
+        return not read.empty and any(
+            (call.verb, call.subject) == (Operation.INSERT, read.subject) and call.start < read.start
+            for call in own
+        )
 
     def _role(self, run: Handling, effect: Effect) -> Role:
         role = Role.of(effect, run.recording, " ".join(run.names), self._setting.usage)

@@ -25,6 +25,7 @@ _ADAPTERS = {
     "starlette.applications": "adapters.asgi.hook_starlette",
     "sqlalchemy.engine.base": "adapters.sqlalchemy.hook_engines",
     "sqlalchemy.orm.session": "adapters.sqlalchemy.hook_sessions",
+    "sqlalchemy.orm.scoping": "adapters.sqlalchemy.hook_scopes",
     "sqlite3.dbapi2": "adapters.drivers.hook_sqlite",
     "psycopg": "adapters.psycopg.hook",
     "psycopg2": "adapters.drivers.hook_psycopg2",

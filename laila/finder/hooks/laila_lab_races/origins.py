@@ -43,7 +43,7 @@ class Target(NamedTuple):
         named = sum(_is_among(column, stems) for column in self.own_columns)
         if self.verb == "UPDATE":
             return named > 0
-        parts = self.table.rstrip("s").split("_")
+        parts = self.table.split("_")
         names = list(map("_".join, zip(parts, parts[1:])))
         if len(parts) <= 2:  # Django's tables begin with the name of their app
             names.append(parts[-1])
@@ -99,12 +99,17 @@ def _is_generic(code: CodeType, target: Target) -> bool:
     }
     if any(word.endswith("response") for word in words):  # its `status` is that of HTTP
         words.discard("status")
-    return not target.is_named_in({word.rstrip("s") for word in words})
+    return not target.is_named_in(set(map(_stem, words)))
+
+
+def _stem(word: str) -> str:
+    """Return what the singular and the plural of a word have in common, as with `category` and `categories`."""
+    return word.rstrip("eisy") or word
 
 
 def _is_among(name: str, stems: set[str]) -> bool:
     """Whether code has a name. A single word must stand alone: `match_value` says nothing about a column `value`."""
-    stem = name.strip("_").rstrip("s")
+    stem = _stem(name.strip("_"))
     return stem in stems or ("_" in stem and any(stem in other for other in stems))
 
 

@@ -9,7 +9,7 @@ const {inspect} = require("util");
 const {Link, now, sleep, sqlstateOf, tell, unguardedSocket, wrap} = require("./common.cjs");
 const firstRun = require("./first-run.cjs");
 const {connectsTo, current, gaps, refusalsOf, refusedChanges} = require("./guard.cjs");
-const {routeOf, routesOf} = require("./routes.cjs");
+const {hasRoute, routeOf, routesOf} = require("./routes.cjs");
 const sources = require("./sources.cjs");
 
 const {ClientRequest} = http; // bound now, because nock replaces it
@@ -67,7 +67,7 @@ class Trace {
       stack: sources.linesOf(sites),
       digest: sources.checksumOf(inspect(details.parameters, {depth: 4})),
     });
-    if (statement.writes) statement.callers = sources.callersOf(statement, details.update);
+    if (statement.writes) statement.callers = sources.callersOf(statement, details.update, this.layer());
     this.sites.push(...sites);
     // A statement that waits must not be overtaken by a later one.
     this.queue = this.queue.then(() => {
@@ -88,6 +88,11 @@ class Trace {
       statement.end = now();
       this.pending--;
     }
+  }
+
+  // Returns the value of `laila.lab.remote.calls.Layer`. Whatever runs before a request gets its route is middleware.
+  layer() {
+    return this.expectsRoute && !hasRoute(this.response.req) ? "middleware" : "view";
   }
 
   // Waits for the statements that the application does not await.
@@ -173,7 +178,8 @@ class Worker extends Trace {
     this.goOn?.();
   }
 
-  async send(server, {method, url, headers, chunks}, number) {
+  async send(server, {method, url, headers, chunks, hasRoute: expectsRoute}, number) {
+    this.expectsRoute = expectsRoute;
     const place = server.address();
     const address = typeof place === "string" ? {path: place} : {host: place?.address, port: place?.port};
     const options = {method, path: url, headers: {...headers, connection: "close", [WORKER_HEADER]: number}};
@@ -290,6 +296,7 @@ function observe(server, request, response) {
   const mayBeRaced = () => saved.method !== "GET" || Boolean(observation.link);
   holdResponse(response, mayBeRaced, async () => {
     saved.application = request.app;
+    saved.hasRoute = hasRoute(request);
     const report = () => observation.report(server, saved, routeOf(request, saved.url), response.statusCode);
     await current.run(undefined, report).catch((error) => tell("problem", {text: `the agent raised ${error}`}));
     inProgress.delete(observation);

@@ -72,6 +72,9 @@ exports.routesOf = function (application) {
   });
 };
 
+// Whether a router has chosen a route for a request by now.
+exports.hasRoute = (request) => Boolean(request.route ?? patterns.get(request)?.());
+
 // Returns the path of an answered request, with `*` for each parameter. A pattern may lack its router's prefix.
 exports.routeOf = function (request, url) {
   const segments = segmentsOf(url.split("?")[0]);

@@ -113,12 +113,19 @@ exports.followWhile = function (isWanted) {
   createHook({init}).enable();
 };
 
+// Returns the name of the innermost function. An anonymous callback takes that of the caller that has passed it on.
+function nameOf([site, ...callers]) {
+  const start = `${fileOf(site)}:${asWritten(site).getEnclosingLineNumber()}`;
+  const owner = callers.findIndex((caller) => placeOf(caller) === start);
+  return asWritten(site).getFunctionName() || (owner < 0 ? "" : nameOf(callers.slice(owner)));
+}
+
 // Returns the file, the line and the function. Only the runner's formatter of stacks knows its source maps.
-function lineOf(site) {
+function lineOf(site, at, sites) {
   const formatted = String(Error.prepareStackTrace?.(new Error(), [site]));
   const [, file = fileOf(site), line = site.getLineNumber()] =
     /[ (](?:file:\/\/)?(\/.*):(\d+):\d+\)?$/.exec(formatted) || [];
-  return [path.relative(ROOT, file), Number(line), asWritten(site).getFunctionName() || ""];
+  return [path.relative(ROOT, file), Number(line), nameOf(sites.slice(at))];
 }
 
 // Returns the lines of a source file up to the end of the call in some line; none if there is no such file.
@@ -170,9 +177,9 @@ function isGeneric([file, line, name], names) {
 }
 
 // Returns the fields of `laila.lab.remote.calls.Caller` for each line of a write. Only MongoDB has an `update`.
-exports.callersOf = function (statement, update) {
+exports.callersOf = function (statement, update, layer) {
   const names = namesOfData(statement, update);
-  return statement.stack.map((line) => [line, isGeneric(line, names)]);
+  return statement.stack.map((line) => [line, isGeneric(line, names), false, layer]);
 };
 
 exports.checksumOf = (text) => createHash("sha1").update(text).digest().readUInt32BE();

@@ -36,6 +36,10 @@ class OwnCache(django_redis.cache.RedisCache):
     def get(self, key, default=None, version=None):
         return self.client.get(key, default, version)
 
+    def incr(self, key):
+        self.add(key, 0)
+        return super().incr(key)
+
 
 def score():
     return HttpResponse(plain.score())
@@ -58,6 +62,7 @@ def add(request):
 def lock(request):
     with caches["locks"].lock("score", blocking_timeout=0.01):
         caches["locks"].get("maintenance")
+        caches["locks"].incr("locked")
         caches["locks"].delete_pattern("ranking-*")
         return score()
 

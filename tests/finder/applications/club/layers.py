@@ -29,6 +29,11 @@ class Locker(Base):
     id = Column(Integer, primary_key=True)
 
 
+class Category(Base):
+    __tablename__ = "categories"
+    id = Column(Integer, primary_key=True)
+
+
 class Mishap(Base):
     __tablename__ = "mishaps"
     id = Column(Integer, primary_key=True)
@@ -112,6 +117,26 @@ def through_generic_helper():
 @route
 def through_answering_helper():
     bump_and_answer("status")  # decides
+
+
+def promote():
+    lookup().stars += 2  # decides
+
+
+@route
+def after_another_read():
+    assert lookup().id  # the session forgets this object
+    promote()
+
+
+def ensure_category():
+    if not flask.g.session.query(Category).count():
+        flask.g.session.add(Category())  # decides
+
+
+@route
+def irregular_plural():
+    ensure_category()
 
 
 @route

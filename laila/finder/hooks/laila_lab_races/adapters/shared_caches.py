@@ -16,18 +16,20 @@ import pickle
 import threading
 from contextlib import suppress
 from fnmatch import fnmatchcase
+from itertools import takewhile
 from time import sleep as pause  # bound now, because tests replace it
 from typing import TYPE_CHECKING, Any
 
 from .. import copies, guard, tracing
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
+_LIBRARIES = "django.", "django_redis.", "flask_caching."
 _MISSING = object()
 _POLL_INTERVAL = 0.005
 _atomic = threading.RLock()
-_replaced: set[type] = set()
+_subclasses: set[type] = set()
 
 
 def hook_django(module: Any) -> None:
@@ -49,20 +51,32 @@ def _hook(module: Any, stand_in: type[_StandIn]) -> None:
         original(backend, *args, **kwargs)
         if "fakeredis" not in repr(settings):  # `caches` resets that, and it knows every command
             backend.laila_lab_location = stand_in.location_of(backend, settings)
-            _replace_methods(type(backend), stand_in)  # a subclass may call its client directly
+            _hook_subclasses(type(backend), stand_in)
 
     for name, kind in vars(module).items():
         if name.endswith("Cache") and kind.__module__ == module.__name__:
             tracing.wrap(kind, "__init__", create)
-            _replace_methods(kind, stand_in)
+            _replace_methods(kind, dir(kind), stand_in, kind.get)
 
 
-def _replace_methods(kind: Any, stand_in: type[_StandIn]) -> None:
-    if kind in _replaced:
-        return
-    _replaced.add(kind)
-    get = kind.get
-    for method in vars(stand_in).keys() & dir(kind):
+def _hook_subclasses(kind: Any, stand_in: type[_StandIn]) -> None:
+    """Replace the overrides that go to the server themselves. Those that call `super()` get to a stand-in anyway."""
+    for subclass in takewhile(lambda each: not each.__module__.startswith(_LIBRARIES), kind.__mro__):
+        if subclass not in _subclasses:
+            _subclasses.add(subclass)
+            methods = {
+                name: inspect.unwrap(value) for name, value in vars(subclass).items() if callable(value)
+            }
+            direct = [
+                name
+                for name, method in methods.items()
+                if inspect.isfunction(method) and "super" not in method.__code__.co_names
+            ]
+            _replace_methods(subclass, direct, stand_in, kind.get)
+
+
+def _replace_methods(kind: Any, names: Iterable[str], stand_in: type[_StandIn], get: Any) -> None:
+    for method in vars(stand_in).keys() & names:
         if not method.startswith("_"):
             tracing.wrap(kind, method, functools.partial(_call, stand_in, get, method))
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import weakref
+from collections import UserDict
 from contextlib import suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -18,9 +19,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 _CHANGES = "the origin of each change that has not been flushed"
+_LOADS = "the query that has loaded each object"
 _dialects: weakref.WeakSet[Any] = weakref.WeakSet()
 _connections: weakref.WeakSet[Any] = weakref.WeakSet()
 _sessions: weakref.WeakSet[Any] = weakref.WeakSet()
+_scoped_sessions: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def hook_engines(module: Any) -> None:
@@ -31,6 +34,14 @@ def hook_engines(module: Any) -> None:
 def hook_sessions(module: Any) -> None:
     tracing.wrap(module.Session, "__init__", _create_session)
     copies.ON_ENTRY.append(_follow_objects)
+
+
+def hook_scopes(module: Any) -> None:
+    def create(original: Callable[..., None], scoped: Any, /, *args: Any, **kwargs: Any) -> None:
+        original(scoped, *args, **kwargs)
+        _scoped_sessions.add(scoped)
+
+    tracing.wrap(module.scoped_session, "__init__", create)
 
 
 def _adopt(engine: Any) -> None:
@@ -83,14 +94,28 @@ class _Change(NamedTuple):
     attribute: str
 
 
+class _Source(NamedTuple):
+    """The code that has changed an object, and the stack of the query that had loaded it."""
+
+    origin: origins.Origin
+    load_stack: Sequence[tuple[str, int, str]]
+
+
 def _follow_objects() -> None:
     """Link each write to the code that has changed its object, because any later code may flush the session."""
     orm = import_module("sqlalchemy.orm")
     listen = import_module("sqlalchemy.event").listen
     listen(orm.Session, "transient_to_pending", lambda _, instance: _note_change("INSERT", instance))
+    listen(orm.Mapper, "load", _note_load)
+    listen(orm.Mapper, "refresh", _note_load)
     listen(orm.Session, "after_flush", _forget_changes)
     tracing.wrap(orm.Session, "delete", _delete)
     tracing.wrap(orm.attributes.InstrumentedAttribute, "__set__", _assign)
+
+
+def _note_load(instance: Any, *_: Any) -> None:
+    if isinstance(worker := tracing.current(), copies.Worker) and worker.statements:
+        worker.own(_LOADS, dict)[id(instance)] = worker.statements[-1].stack
 
 
 def _forget_changes(session: Any, _: Any) -> None:
@@ -109,7 +134,7 @@ def _assign(original: Callable[..., None], attribute: Any, instance: Any, value:
     _note_change("UPDATE", instance, origins.snake_case(attribute.key))
 
 
-def _changes() -> dict[_Change, origins.Origin]:
+def _changes() -> dict[_Change, _Source]:
     worker = tracing.current()
     return worker.own(_CHANGES, dict) if isinstance(worker, copies.Worker) else {}
 
@@ -120,16 +145,22 @@ def _note_change(verb: str, instance: Any, attribute: str = "") -> None:
     for table in state.mapper.tables if state.has_identity or verb == "INSERT" else ():
         change = _Change(state.session_id, verb, origins.snake_case(table.name), attribute)
         if change not in changes:
-            changes[change] = origins.Origin()
+            changes[change] = _Source(origins.Origin(), _load_stack(instance) if verb == "UPDATE" else ())
 
 
-def _callers_of_change(sql: str) -> Sequence[object]:
-    """Return the callers of the change that a statement flushes. A timestamp counts only if nothing else does."""
-    if not (changes := _changes()) or not (target := origins.target_of(sql)):
-        return ()
+def _load_stack(instance: Any) -> Any:
+    worker = tracing.current()
+    return worker.own(_LOADS, dict).get(id(instance), ()) if isinstance(worker, copies.Worker) else ()
+
+
+def _link_to_change(statement: tracing.Statement) -> None:
+    """Give a statement the source of the change that it flushes. A timestamp counts only if nothing else does."""
+    if not (changes := _changes()) or not (target := origins.target_of(statement.text)):
+        return
     flushed = [change for change in changes if (change.verb, change.table) == (target.verb, target.table)]
-    first = max(flushed, key=lambda change: change.attribute in target.own_columns, default=None)
-    return changes[first].callers(target) if first else ()
+    if first := max(flushed, key=lambda change: change.attribute in target.own_columns, default=None):
+        statement.callers = changes[first].origin.callers(target)
+        statement.load_stack = changes[first].load_stack
 
 
 # -- statements
@@ -148,7 +179,7 @@ def _execute(original: Callable[..., Any], cursor: Any, statement: str, *args: A
         getattr(getattr(context.compiled, "statement", None), "_for_update_arg", None) is not None
     )
     if recorded.writes:
-        recorded.callers = _callers_of_change(statement)
+        _link_to_change(recorded)
     with tracing.executing(trace, recorded, args[:1], cursor, database, tracing.executor_of(connection)):
         return original(cursor, statement, *args, **kwargs)
 
@@ -211,6 +242,9 @@ def _connect_keeper(engine: Any, name: str) -> tuple[tracing.Execute, Callable[[
 def _enter() -> None:
     for session in list(_sessions):
         copies.forward(session, functools.partial(_new_session, type(session), vars(session)))
+    for registry in {scoped.registry for scoped in _scoped_sessions}:
+        if isinstance(registry.registry, dict):  # otherwise its scope is the thread
+            registry.registry = _WorkerScopes(registry.registry)
     for connection in list(_connections):
         options = connection.get_execution_options()
         copies.forward(connection, functools.partial(_new_connection, connection.engine, options))
@@ -235,6 +269,17 @@ class _WorkerPools:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(copies.worker().own(self, self._original.recreate, is_persistent=True), name)
+
+
+class _WorkerScopes(UserDict):  # type: ignore[type-arg]  # Python 3.8 cannot subscript it
+    """The sessions of a `scoped_session` for each worker, because a test may widen its scope to the application."""
+
+    def __init__(self, sessions: dict[object, Any]) -> None:
+        self._original = sessions
+
+    @property
+    def data(self) -> Any:  # type: ignore[override]  # nothing assigns to it
+        return copies.worker().own(id(self), self._original.copy)
 
 
 def _new_session(kind: Any, attributes: dict[str, Any]) -> Any:

@@ -105,7 +105,7 @@ def _describe_flask(app: Any, environ: dict[str, Any], body: bytes, send: Any) -
             yield from ((each, _general(rule.rule)) for each in rule.methods or [""])
 
     method = environ["REQUEST_METHOD"]
-    path = environ.get("PATH_INFO", "")
+    path = "/" + environ.get("PATH_INFO", "").lstrip("/")  # as Flask matches it
     return tracing.Request(method, headers_of(environ), body, send, route, routes)
 
 
