@@ -4,7 +4,9 @@ Each is a program that speaks JSON lines or a Python object with `invoke`, and r
 ends, even if the client or its node fails.
 
 After an unknown outcome the client continues under a new name, so that each name in the history stands for a process
-that does one thing at a time. A program that has exited is restarted once its node is running.
+that does one thing at a time. A program that has exited is restarted once its node is running. The new name
+must not inherit a lock, because it would never release it: the client releases a lock that it is known to hold, and a
+program that has not answered an `acquire` or a `release` is replaced.
 
 Only the error of `node.address` becomes `fail`, not a refused connection: libraries reconnect and retry requests on
 their own, and a wrong `fail` blames a correct system.
@@ -104,6 +106,7 @@ Requests = Generator[tuple[Invocation, float], ClientResult, T]
 """Yields operations with their timeouts, is sent their outcomes, and returns a result."""
 _CALLERS = ("laila.lab.", "concurrent.futures.")
 """The modules through which the lab calls a user's code."""
+_LOCK_OPERATIONS = ("acquire", "release")
 _HANG_CHECK_INTERVAL = 0.25
 """Seconds between two checks for a hung Python client."""
 
@@ -157,7 +160,7 @@ class Client(abc.ABC):
     @property
     @abc.abstractmethod
     def gone(self) -> bool:
-        """Whether the client will never answer again."""
+        """Whether the client can no longer be used, and must be replaced."""
 
     @abc.abstractmethod
     def close(self) -> None: ...
@@ -175,6 +178,8 @@ class ProgramClient(Client):
     offers: tuple[str, ...] = ()
     name: str = ""
     """`NODE/PART/NUMBER`, for the history."""
+    _abandoned: bool = field(default=False, init=False)
+    """Whether the program must be replaced, because it may hold a lock that no script will release."""
 
     def invoke(self, invocation: Invocation, timeout: float) -> ClientResult:
         fields = protocol.request(invocation)
@@ -182,11 +187,13 @@ class ProgramClient(Client):
         reply = answer(invocation, outcome)
         if outcome.error in DEAD or reply.invalid:
             reply = replace(reply, died=f"{outcome.message or reply.invalid}{self.client.last_stderr()}")
+        if outcome.error in DEAD and invocation.op in _LOCK_OPERATIONS:
+            self._abandoned = True
         return reply
 
     @property
     def gone(self) -> bool:
-        return self.client.gone
+        return self._abandoned or self.client.gone
 
     def close(self) -> None:
         """Do nothing: `client_programs.Programs` ends the program."""
@@ -282,7 +289,7 @@ class ObjectClient(Client):
             return _invalid(
                 f"invoke({invocation.op}) returned {returned!r} instead of ok(…), fail(…) or unknown(…)"
             )
-        if invocation.op in ("acquire", "release") or returned.outcome == UNKNOWN:
+        if invocation.op in _LOCK_OPERATIONS or returned.outcome == UNKNOWN:
             self._holds_lock = invocation.op == "acquire" and returned.outcome == OK
         node = returned.node or (min(lookups.nodes) if len(lookups.nodes) == 1 else "")
         if returned.outcome != OK:
@@ -467,11 +474,13 @@ class ClientProcess:
                 while self.workload.paused and not (client_id.observer or self.over.wait(REFUSAL_DELAY)):
                     pass
                 op = yield from self._perform(invocation, client_id)
+                if op.op in _LOCK_OPERATIONS:
+                    held = op.key if op.op == "acquire" and op.ok else ""
                 if op.outcome == UNKNOWN:
+                    if held:
+                        yield from self._abandon_lock(held)
                     return False
                 refused = not op.ok
-                if op.op in ("acquire", "release"):
-                    held = op.key if op.op == "acquire" and op.ok else ""
                 if rng is None and refused and invocation.retry:
                     if time.monotonic() > deadline or in_code(op.error):
                         return False
@@ -495,6 +504,15 @@ class ClientProcess:
             script.close()
             self.holding = ""
         return True
+
+    def _abandon_lock(self, key: str) -> Requests[None]:
+        """Release a lock after an unknown outcome.
+
+        The history does not record this. The client may have lost the lock together with its connection, so a release
+        that succeeds must not count as proof that it held the lock until then.
+        """
+        self.holding = ""
+        yield Invocation("release", key), self.timeout
 
     def pause_before(self, seconds: float, refused: bool) -> None:
         if refused:

@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -22,6 +22,7 @@ from laila.errors import LabError
 from laila.lab import workloads
 from laila.lab.checkers.operations import OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Verdict
+from laila.lab.drivers import client_connection
 from laila.lab.drivers.base import NodeState
 from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.drivers.clients import LocalPrograms
@@ -30,6 +31,7 @@ from laila.lab.history.record import History
 from laila.lab.report import idle_links
 from laila.lab.run import trial as trials
 from laila.lab.run.client import Client, ClientResult, ObjectClient, ProgramClient, fail, ok, unknown
+from laila.lab.run.client_programs import Programs
 from laila.lab.run.exits import Exit, ExitWatch
 from laila.lab.run.plan import Plan
 from laila.lab.run.signals import interruptible
@@ -171,6 +173,44 @@ def test_a_client_releases_its_lock_when_the_trial_ends(tmp_path: Path) -> None:
         client.run()
         client.close()
     assert [op.op for op in running.ops["lock"]] == ["acquire", "release"]
+
+
+@pytest.mark.parametrize("unanswered", ["read", "write"])
+def test_a_client_releases_its_lock_after_an_unknown_outcome(tmp_path: Path, unanswered: str) -> None:
+    """Otherwise it would block every client, and the lab would report a correct system as one that does not recover."""
+    invoked: list[str] = []
+
+    def invoke(invocation: Invocation) -> ClientResult:
+        invoked.append(invocation.op)
+        if invocation.op in (unanswered, "release"):
+            running._over.set()
+            return unknown("timed out")
+        return ok(1 if invocation.op == "acquire" else None)
+
+    invoker = ObjectClient(SimpleNamespace(invoke=invoke))
+    invoker.offers = ("acquire", "release", "read", "write")
+    for running in trial(tmp_path, lambda *_: invoker, "lock"):
+        client = next(running._make_clients())
+        client.run()
+        client.close()
+    assert invoked[-2:] == [unanswered, "release"]
+    assert [op.op for op in running.ops["lock"]] == invoked[:-1]
+
+
+@pytest.mark.parametrize(("op", "replaced"), [("acquire", True), ("release", True), ("read", False)])
+def test_a_program_that_may_hold_a_lock_unnoticed_is_replaced(
+    monkeypatch: pytest.MonkeyPatch, op: str, replaced: bool
+) -> None:
+    """A paused program runs its request later, when nobody waits for the answer."""
+    monkeypatch.setattr(client_connection, "MARGIN", 0.0)
+    local = LocalPrograms("a-test")
+    argv = [sys.executable, "-IS", "-c", PROGRAM.replace("WRONG", "if op != 'hello': continue")]
+    programs = Programs(lambda key: RemoteClient(local.open(key.node, argv, {}), key.node), 60.0)
+    with closing(programs):
+        first = programs.for_workload("east", "locks")
+        assert first.invoke(Invocation(op, "a"), 0.05).outcome == UNKNOWN
+        assert (programs.for_workload("east", "locks") is not first) == replaced
+        assert first.client.gone == replaced
 
 
 def test_a_system_that_does_not_settle_still_gets_its_final_reads(tmp_path: Path) -> None:
