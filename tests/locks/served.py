@@ -155,7 +155,8 @@ class ServedLock(LockConformance):
         url = server.at(ttl=600, timeout=SOON, prefix="giving-up/")
         with connect(url) as service, connect(url) as another, ThreadPoolExecutor(2) as pool:
             for give_up in (self.timed_out, self.cancelled, self.closed):
-                hold = service.lock("a").acquire(0)
+                # A cancelled wait may still get the lock, and releases it in the background.
+                hold = service.lock("a").acquire(SOON)
                 with connect(url) as theirs:
                     gone = pool.submit(give_up, theirs)
                     time.sleep(0.2)
