@@ -16,6 +16,10 @@ MIN_START_TIMEOUT = 30.0
 """Seconds that a workload's program always gets to start. After that the trial tries again."""
 START_TIMEOUT = 60.0
 """Seconds that a step's program may take to start on a busy machine."""
+_FIRST_START = 0.9
+"""The fraction of `ready_within` for a program's first start. It ends before the trial does, which shows its error."""
+_RESTART = 0.5
+"""The fraction of `ready_within` for a later start. A fault may make it hang, so a second attempt must fit in."""
 
 
 class ProgramKey(NamedTuple):
@@ -33,15 +37,20 @@ class Programs:
 
     launch: Callable[[ProgramKey], RemoteClient]
     ready_within: float
-    """Seconds that a start may take on this machine. A workload's program gets two attempts within them."""
+    """Seconds that a start may take on this machine."""
     _open: dict[ProgramKey, ProgramClient] = field(default_factory=dict)
     _locks: dict[ProgramKey, threading.Lock] = field(default_factory=dict)
     _guard: threading.Lock = field(default_factory=threading.Lock)
     _closed: bool = False
 
     def for_workload(self, node: str, kind: str, number: int = 0, variant: str = "") -> ProgramClient:
-        """Return a workload's program, starting it if necessary. The timeout is short, because a trial retries."""
-        return self.at(node, kind, number, variant, max(MIN_START_TIMEOUT, self.ready_within / 2))
+        """Return a workload's program, starting it if necessary.
+
+        The first start gets the most time: all programs of a node start at once, and on a busy machine a second attempt
+        would only repeat their work.
+        """
+        fraction = _RESTART if ProgramKey(node, kind, variant, number) in self._locks else _FIRST_START
+        return self.at(node, kind, number, variant, max(MIN_START_TIMEOUT, self.ready_within * fraction))
 
     def at(
         self, node: str, kind: str, number: int = 0, variant: str = "", timeout: float = START_TIMEOUT

@@ -213,6 +213,20 @@ def test_a_program_that_may_hold_a_lock_unnoticed_is_replaced(
         assert first.client.gone == replaced
 
 
+def test_a_slow_first_start_is_not_cut_short_for_a_second_attempt() -> None:
+    timeouts: list[float] = []
+
+    def handshake(what: str, timeout: float, optional: bool) -> dict[str, Any]:
+        timeouts.append(timeout)
+        return {}
+
+    exited: Any = SimpleNamespace(handshake=handshake, gone=True, close=lambda: None)
+    programs = Programs(lambda key: exited, ready_within=100.0)
+    for node in ("east", "east", "west"):
+        programs.for_workload(node, "locks")
+    assert timeouts == [90.0, 50.0, 90.0]
+
+
 def test_a_system_that_does_not_settle_still_gets_its_final_reads(tmp_path: Path) -> None:
     """They show which guarantee is broken, such as that every link is up at the end."""
 
