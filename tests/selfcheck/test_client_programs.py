@@ -170,7 +170,7 @@ def test_a_subject_that_cannot_be_opened_ends_with_two(capsys: pytest.CaptureFix
     assert "pass --set directory=" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("kind", "seconds"), [("docker", 30), ("glusterfs", 60)])
+@pytest.mark.parametrize(("kind", "seconds"), [("docker", 54), ("glusterfs", 108)])
 def test_programs_get_more_time_to_start_where_nodes_do(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, seconds: int
 ) -> None:
