@@ -251,7 +251,9 @@ class MySqlRows(Database):
         self._copy([self._tables[place] for place in missing if place not in self._unwatched])
 
     def _instrument(self, catalog: Catalog, places: Sequence[Place]) -> None:
-        self._unwatched = triggers.install(self._session, catalog, places) if places else set()
+        self._unwatched = (
+            triggers.install(self._session, catalog, places, self._unwatched) if places else set()
+        )
         for place in places:  # the lab's own DDL is no reason to read the catalog again
             for name, count in triggers.statement_counts(catalog, place).items():
                 self._counters[name] += count

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from laila.finder.databases.mysql_session import MySqlSession, StatementFailed
 from laila.finder.databases.mysql_tables import PREFIX, UNREADABLE, Catalog, Layout, Place, digest, quote
+from laila.system.concurrency import wait_until
 
 LOG = "mysql.laila_lab_log"
 UNDO = "@laila_lab_undo"
@@ -28,6 +29,8 @@ CREATE_LOG = f"""CREATE TABLE IF NOT EXISTS {LOG} (
     old_text LONGTEXT, new_text LONGTEXT) ENGINE = InnoDB CHARACTER SET ascii STATS_PERSISTENT = 0"""
 _CONNECTIONS = 4
 _TABLES_PER_CONNECTION = 5
+_RETRY_TIMEOUT = 1.0
+"""Seconds for which DDL is retried. Even without an open transaction, MariaDB sometimes reports a table as locked."""
 
 
 class Entry(NamedTuple):
@@ -60,8 +63,11 @@ def outdated(catalog: Catalog) -> list[Place]:
     ]
 
 
-def install(session: MySqlSession, catalog: Catalog, places: Sequence[Place]) -> set[Place]:
-    """Bring the triggers of these tables up to date. Returns the tables where that is not possible now."""
+def install(session: MySqlSession, catalog: Catalog, places: Sequence[Place], busy: set[Place]) -> set[Place]:
+    """Bring the triggers of these tables up to date. Returns the tables where that is not possible now.
+
+    `busy` is the result of the previous call. Those tables get one attempt, so a long transaction delays only once.
+    """
     drops = {}
     creations = {}
     for place in places:
@@ -73,8 +79,9 @@ def install(session: MySqlSession, catalog: Catalog, places: Sequence[Place]) ->
         creations[place] = [_creation(layout, name, *wanted[name]) for name in wanted.keys() - installed]
     with session.without_fsync():
         # A renamed table keeps its triggers, whose names a new table may need.
-        failed = _alter_all(session, drops)
-        return failed | _alter_all(session, {place: creations[place] for place in creations.keys() - failed})
+        failed = _alter_with_retries(session, drops, busy)
+        possible = {place: creations[place] for place in creations.keys() - failed}
+        return failed | _alter_with_retries(session, possible, busy)
 
 
 def statement_counts(catalog: Catalog, place: Place) -> dict[str, int]:
@@ -148,7 +155,20 @@ def _enforcer(layout: Layout) -> str:
     )
 
 
-def _alter_all(session: MySqlSession, work: Mapping[Place, Sequence[str]]) -> set[Place]:
+def _alter_with_retries(
+    session: MySqlSession, work: Mapping[Place, list[str]], busy: set[Place]
+) -> set[Place]:
+    failed = _alter_all(session, work)
+
+    def retry() -> bool:
+        failed.difference_update([place for place in failed - busy if _alter(session, place, work[place])])
+        return failed <= busy
+
+    wait_until(retry, _RETRY_TIMEOUT)
+    return failed
+
+
+def _alter_all(session: MySqlSession, work: Mapping[Place, list[str]]) -> set[Place]:
     def alter_share(places: Sequence[Place]) -> set[Place]:
         with closing(MySqlSession(session.endpoint)) as helper:
             helper.run("DO 0")
@@ -161,10 +181,14 @@ def _alter_all(session: MySqlSession, work: Mapping[Place, Sequence[str]]) -> se
         return set().union(*pool.map(alter_share, [list(work)[start::count] for start in range(count)]))
 
 
-def _alter(session: MySqlSession, place: Place, statements: Sequence[str]) -> bool:
-    """Run DDL unless the table is in use: a transaction that reads and then writes it would deadlock with a waiter."""
+def _alter(session: MySqlSession, place: Place, statements: list[str]) -> bool:
+    """Run DDL unless the table is in use: a transaction that reads and then writes it would deadlock with a waiter.
+
+    Each statement that succeeds is removed from the list, so that another call continues with the rest.
+    """
     try:
-        for statement in statements:
+        while statements:
+            statement = statements[0]
             if session.is_mariadb:
                 session.run(f"SET STATEMENT lock_wait_timeout = 0 FOR {statement}")
             elif place in session.rows(
@@ -173,6 +197,7 @@ def _alter(session: MySqlSession, place: Place, statements: Sequence[str]) -> bo
                 return False
             else:
                 session.run(statement)
+            del statements[0]
     except StatementFailed:
         return False
     return True

@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 import bson
 import pytest
 
+from laila.finder.databases import mysql_triggers
 from laila.finder.databases.endpoint import LoginRefused
 from laila.finder.databases.gaps import TOO_MANY
 from laila.system.concurrency import wait_until
@@ -215,6 +216,23 @@ def test_migrations_work_under_the_triggers(app, database):
     app.run("ALTER TABLE items RENAME TO former", app.ITEMS)
     with reversible(app, database, "items", "former"):
         app.run("INSERT INTO items (id) SELECT id FROM former", "DELETE FROM former")
+
+
+@on_mysql
+def test_a_table_that_is_locked_for_a_moment_is_watched(app, monkeypatch):
+    alter = mysql_triggers._alter
+
+    def alter_then_unlock(*arguments):
+        done = alter(*arguments)
+        app.run("COMMIT")
+        return done
+
+    monkeypatch.setattr(mysql_triggers, "_alter", alter_then_unlock)
+    app.run("BEGIN", "SELECT * FROM items")
+    with closing(app.open_database()) as database:
+        database.watch()
+        app.rename(1, "x")
+        assert names(database.changes()) == [("a", "x")]
 
 
 @on_sql
