@@ -11,9 +11,9 @@ from datetime import UTC, datetime
 import bson
 import pytest
 
-from laila.finder.databases import mysql_triggers
 from laila.finder.databases.endpoint import LoginRefused
 from laila.finder.databases.gaps import TOO_MANY
+from laila.finder.databases.mysql_session import MySqlSession, StatementFailed
 from laila.system.concurrency import wait_until
 from tests.finder.databases.applications import KINDS
 from tests.locks.servers import started
@@ -218,16 +218,18 @@ def test_migrations_work_under_the_triggers(app, database):
         app.run("INSERT INTO items (id) SELECT id FROM former", "DELETE FROM former")
 
 
-@on_mysql
+@on("mariadb")
 def test_a_table_that_is_locked_for_a_moment_is_watched(app, monkeypatch):
-    alter = mysql_triggers._alter
+    run = MySqlSession.run
 
-    def alter_then_unlock(*arguments):
-        done = alter(*arguments)
-        app.run("COMMIT")
-        return done
+    def unlock_after_failure(session, *statements):
+        try:
+            return run(session, *statements)
+        except StatementFailed:
+            app.run("COMMIT")
+            raise
 
-    monkeypatch.setattr(mysql_triggers, "_alter", alter_then_unlock)
+    monkeypatch.setattr(MySqlSession, "run", unlock_after_failure)
     app.run("BEGIN", "SELECT * FROM items")
     with closing(app.open_database()) as database:
         database.watch()
