@@ -222,9 +222,9 @@ def test_migrations_work_under_the_triggers(app, database):
 def test_a_table_that_is_locked_for_a_moment_is_watched(app, monkeypatch):
     run = MySqlSession.run
 
-    def unlock_after_failure(session, *statements):
+    def unlock_after_failure(session, *statements, **options):
         try:
-            return run(session, *statements)
+            return run(session, *statements, **options)
         except StatementFailed:
             app.run("COMMIT")
             raise
