@@ -43,6 +43,9 @@ def test_nodes_with_pools_of_their_own_are_refused() -> None:
     pools = [MemoryPool(), MemoryPool()]
     with serving(*pools) as (address, nodes), open_table(address, SECRET) as table:
         nodes[[pool.count() for pool in pools].index(1)].close()
+        # Read first: a write that is sent before the client has noticed the close has an unknown outcome.
+        with pytest.raises(BadConfig, match="a pool that all nodes share"):
+            table.get(["tasks/a"])
         with pytest.raises(BadConfig, match="a pool that all nodes share"):
             table.put("tasks/a", None)
 
