@@ -13,7 +13,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
+from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -56,6 +57,9 @@ hypothesis.settings.register_profile(
     suppress_health_check=[hypothesis.HealthCheck.too_slow],
 )
 hypothesis.settings.load_profile("no time limits")
+
+_in_fast_test = ContextVar("in_fast_test", default=False)
+"""False in other threads, which may belong to the fixtures of a real test."""
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -165,16 +169,26 @@ def only_collector() -> Iterator[None]:
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
-    """Where tests that start programs are left out, let none start one."""
     gc.freeze()  # else every full collection visits all tests and modules
-    if "not real" in session.config.option.markexpr:
-        sys.addaudithook(_refuse_programs)
-    else:
+    sys.addaudithook(_refuse_programs)
+    if "not real" not in session.config.option.markexpr:
         forked.fork_helpers()
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Let a fast test start no program, so that a test which lacks its mark cannot slip into the short suite."""
+    _in_fast_test.set(not any(map(item.get_closest_marker, ("real", "container", "kubernetes"))))
+    return (yield)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_teardown() -> None:
+    _in_fast_test.set(False)  # the last test of a module also ends the fixtures of the others
+
+
 def _refuse_programs(event: str, arguments: tuple[object, ...]) -> None:
-    if event in ("subprocess.Popen", forked.AUDIT_EVENT):
+    if event in ("subprocess.Popen", forked.AUDIT_EVENT) and _in_fast_test.get():
         raise AssertionError(f"this test starts a program ({str(arguments[1])[:200]}): mark it `real`")
 
 

@@ -6,7 +6,7 @@ on:
   push:
     branches: [main]
   pull_request:
-    paths: [".github/workflows/images.yml", ".dockerignore", "laila/images/**", "pyproject.toml"]
+    paths: [".github/workflows/images.yml", ".dockerignore", "images/**", "pyproject.toml"]
   workflow_dispatch:
   workflow_call: # the release workflow publishes the images of a tag after the tests have passed
 

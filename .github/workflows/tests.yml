@@ -48,7 +48,7 @@ jobs:
           sudo apt-get install --yes --no-install-recommends e2fsprogs etcd-server fonts-dejavu-core gcc iproute2 iptables \
             pgbouncer pgpool2 postgresql redis-server shellcheck
       - name: Checks and tests
-        run: ./tools/test
+        run: ./tools/test --all
       - name: Logs
         if: failure()
         uses: actions/upload-artifact@v4
@@ -76,7 +76,7 @@ jobs:
         run: |
           ./tools/setup --no-containers
           .venv/bin/uv pip install --python .venv/bin/python --constraint constraints.txt --group coverage
-          ./tools/test --only-tests -p pytest_cov --cov --cov-report=html
+          ./tools/test --all --only-tests -p pytest_cov --cov --cov-report=html
           .venv/bin/coverage report --format=markdown --skip-covered >>"$GITHUB_STEP_SUMMARY"
       - uses: actions/upload-artifact@v4
         with:

@@ -124,6 +124,7 @@ def test_an_application_gets_only_a_credential(name: str, secret: Path) -> None:
     assert [one["source"] for one in config["services"]["app"]["secrets"]] == ["laila_write_credential"]
 
 
+@pytest.mark.smoke
 def test_the_shared_volume_can_be_an_nfs_export(secret: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     project, words = Project("shared-volume", secret), ("-f", str(ROOT / "compose/nfs-volume.yaml"), "config")
     assert "set it to" in project.run(*words, check=False).stderr

@@ -118,6 +118,7 @@ def prepare_workers(operator: Operator, file: str) -> None:
     operator.run(pages.commands("compose.md", "Connect").partition("docker compose")[0])
 
 
+@pytest.mark.smoke
 def test_a_repeated_task_is_in_the_workers_checkpoint_once(operator: Operator) -> None:
     prepare_workers(operator, "replicated")
     operator.run("export COMPOSE_FILE=$COMPOSE_FILE:compose/workers.yaml")

@@ -24,6 +24,7 @@ def left(engine: Any, run_id: str) -> list[str]:
     return [thing.name for thing in every + engine.volumes.list(filters=mine)]
 
 
+@pytest.mark.smoke
 @pytest.mark.long
 def test_the_main_job_in_containers(engine: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     slow_clients(monkeypatch.setattr, 0.2)

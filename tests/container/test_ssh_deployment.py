@@ -89,6 +89,7 @@ class Operator:
         assert writer.returncode == 0
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("step", ["pip install", "may-stop", "systemctl restart"])
 def test_an_upgrade_stops_at_the_step_that_fails(tmp_path: Path, step: str) -> None:
     ssh = f'cat >/dev/null; echo $* >>calls; [[ $* != */complete && $* != *root@node2*"{step}"* ]]'

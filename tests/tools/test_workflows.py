@@ -199,3 +199,15 @@ def test_the_job_on_macos_runs_tests_that_are_here_and_no_script() -> None:
 def test_what_a_script_calls_is_here(workflow: str) -> None:
     for tool in re.findall(r"(?<![\w/])(?:\./)?(tools/[\w/-]+)", scripts(workflow)):
         assert (ROOT / tool).is_file(), tool
+
+
+@pytest.mark.parametrize("workflow", WORKFLOWS)
+def test_every_path_that_a_workflow_watches_matches_a_file(workflow: str) -> None:
+    triggers = [trigger for trigger in WORKFLOWS[workflow][True].values() if isinstance(trigger, dict)]
+    patterns = [path for on in triggers for key in ("paths", "paths-ignore") for path in on.get(key, ())]
+    assert [path for path in patterns if not any(ROOT.glob(path.removeprefix("!")))] == []
+
+
+def test_ci_runs_the_whole_suite() -> None:
+    assert "./tools/test --all" in scripts("tests").splitlines()
+    assert "./tools/test --all " in (ROOT / ".ci/run").read_text()

@@ -143,6 +143,12 @@ class TestSshDriver(DriverConformance):
     def make(cls) -> Driver:
         return on(cls.hosts.place(replicated(2)))
 
+    @pytest.mark.smoke
+    def test_a_killed_node_keeps_its_state_and_takes_programs_with_it(
+        self, driver: Driver, node: str
+    ) -> None:
+        super().test_a_killed_node_keeps_its_state_and_takes_programs_with_it(driver, node)
+
     @pytest.mark.thorough
     def test_runs_at_once_have_their_own_ports_also_while_a_node_is_down(
         self, driver: Driver, node: str
