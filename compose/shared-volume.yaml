@@ -24,7 +24,8 @@ services:
   app: # a pattern for your own services; `docker compose run app ARGUMENTS` runs `laila ARGUMENTS` in it
     image: ${LAILA_IMAGE:-laila-node:dev}
     profiles: [app] # omit this in a copy that `docker compose up` should start
-    healthcheck: {disable: true} # the check in laila's image is for nodes
+    # The check in laila's image is for nodes, and Compose 2 fails `up --wait` if it is disabled. Omit it for your image.
+    healthcheck: {test: ["CMD", "true"], interval: 5s}
     networks: [peers, default] # `default` is for published ports, your other services and the internet
     secrets: [{source: laila_write_credential, target: laila_secret}] # or laila_read_credential
     security_opt: ["no-new-privileges:true"]

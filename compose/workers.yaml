@@ -12,7 +12,8 @@ services:
     entrypoint: [python3, /app/worker.py]
     depends_on: [node1, node2, node3] # a worker waits by itself until one of them answers
     restart: on-failure:5
-    healthcheck: {disable: true} # the check in laila's image is for nodes
+    # The check in laila's image is for nodes, and Compose 2 fails `up --wait` if it is disabled.
+    healthcheck: {test: ["CMD", "true"], interval: 1s}
     networks: [peers]
     secrets: [{source: laila_write_credential, target: laila_secret}]
     cap_drop: [ALL]

@@ -1,6 +1,7 @@
 # Ingress: links from nodes and from pods labelled `laila.peer: allowed`, and Prometheus scrapes of the status port.
 # Egress: links to nodes, and DNS. Policies are additive, so add another one for anything else that a node needs, such
 # as a pool's database. Kubelet probes, `kubectl exec` and `kubectl port-forward` are not affected.
+# Pods that are not ours are selected by expressions, because kustomize adds its common labels to every `matchLabels`.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -18,8 +19,8 @@ spec:
               app.kubernetes.io/name: laila
               app.kubernetes.io/component: node
         - podSelector: # your programs are peers too
-            matchLabels:
-              laila.peer: allowed
+            matchExpressions:
+              - {key: laila.peer, operator: In, values: [allowed]}
       ports:
         - port: 7400
           protocol: TCP
@@ -28,11 +29,11 @@ spec:
             matchLabels:
               kubernetes.io/metadata.name: monitoring
           podSelector:
-            matchLabels:
-              app.kubernetes.io/name: prometheus
+            matchExpressions:
+              - {key: app.kubernetes.io/name, operator: In, values: [prometheus]}
         - podSelector:
-            matchLabels:
-              laila.metrics: allowed
+            matchExpressions:
+              - {key: laila.metrics, operator: In, values: [allowed]}
       ports:
         - port: 7480
           protocol: TCP
@@ -50,8 +51,8 @@ spec:
             matchLabels:
               kubernetes.io/metadata.name: kube-system
           podSelector:
-            matchLabels:
-              k8s-app: kube-dns # CoreDNS has this label too
+            matchExpressions:
+              - {key: k8s-app, operator: In, values: [kube-dns]} # CoreDNS has this label too
         - ipBlock:
             cidr: 169.254.20.10/32 # NodeLocal DNSCache
       ports:

@@ -17,7 +17,7 @@ image:
 imagePullSecrets: [] # [{name: my-registry}]
 
 # The name of the StatefulSet, and the prefix of all other names. The default is RELEASE-laila, or RELEASE if that
-# contains "laila".
+# contains "laila". In a parent chart, an alias takes the place of "laila".
 fullnameOverride: ""
 
 secret:
@@ -121,14 +121,14 @@ networkPolicy:
     - namespaceSelector:
         matchLabels: {kubernetes.io/metadata.name: monitoring}
       podSelector:
-        matchLabels: {app.kubernetes.io/name: prometheus}
+        matchExpressions: [{key: app.kubernetes.io/name, operator: In, values: [prometheus]}]
   dns:
     port: 53
     to:
       - namespaceSelector:
           matchLabels: {kubernetes.io/metadata.name: kube-system}
         podSelector:
-          matchLabels: {k8s-app: kube-dns}
+          matchExpressions: [{key: k8s-app, operator: In, values: [kube-dns]}]
       - ipBlock: {cidr: 169.254.20.10/32} # NodeLocal DNSCache
   # A policy cannot select the API server by name, so by default its usual ports are open to every address.
   # To narrow this, see: kubectl get endpointslice kubernetes --namespace default

@@ -215,13 +215,15 @@ def open_pool(config: PoolConfig, default_max_bytes: int | None = None) -> Pool:
         return MemoryPool(max_entries=config.max_entries, max_bytes=config.max_bytes or default_max_bytes)
     if config.kind in SERVED_KINDS:
         kinds: dict[str, Callable[[str], Pool]] = {"redis": RedisPool, "postgres": PostgresPool, "s3": S3Pool}
-        return kinds[config.kind](config.url or _read_address(config))
+        return kinds[config.kind](address_of(config))
     assert config.path is not None  # checked by PoolConfig
     return SqlitePool(config.path) if config.kind == "sqlite" else FilesystemPool(config.path)
 
 
-def _read_address(config: PoolConfig) -> str:
-    """Read the address from its file. Raises BadConfig, which never shows the content of the file."""
+def address_of(config: PoolConfig) -> str:
+    """Return the address of a pool in a server. Raises BadConfig, which never shows the content of its file."""
+    if config.url is not None:
+        return config.url
     file = config.url_file
     assert file is not None  # checked by PoolConfig
     address = read_text(file, "write the address of the pool into it").strip()

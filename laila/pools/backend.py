@@ -185,6 +185,25 @@ class Shared(ABC):
         """Raise StorageError if a `swap` to this record could succeed although the old one has just been removed."""
 
 
+class PoolIdentity(NamedTuple):
+    """Which pool of which server a backend works on, whatever address led there."""
+
+    place: str
+    """The pool within its server, such as a database and a name."""
+    server: str = ""
+    """An id of the running server; empty if it does not tell."""
+    server_ip: str = ""
+    """The server's own IP address, even behind a proxy; empty if it does not tell."""
+
+
+class Served(ABC):
+    """A backend whose records are in a server."""
+
+    @abstractmethod
+    def identity(self) -> PoolIdentity:
+        """Ask the server who it is. This changes nothing there."""
+
+
 class Searchable(ABC):
     """A backend that finds entries by name with less work or memory than a list of all its keys takes."""
 

@@ -8,6 +8,7 @@ from laila.errors import BadConfig
 from laila.lab.drivers.base import Driver
 from laila.lab.topology import Topology
 from laila.selfcheck.nodes import (
+    cluster_pool,
     common_stores,
     durable_pool,
     inventories,
@@ -67,6 +68,8 @@ def _options(driver: Driver, node: str, kind: str, variant: str, timeout: float)
     topology = driver.topology
     if kind == "memory":
         return {"nodes": ",".join(topology.names), "own": node, "pool": durable_pool(topology)}
+    if kind == "cluster":
+        return {"pool": cluster_pool(topology)}
     if kind == "files":
         return {
             "directory": volume_directory(driver, node, variant) if variant else driver.files.state_path(node)

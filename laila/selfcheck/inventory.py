@@ -7,7 +7,11 @@ not depend on whether the node was configured by variables, flags or a file.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:  # client programs import this module, and need no driver
+    from laila.lab.drivers.deployment import Entrance, Storage
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,6 +21,13 @@ class PoolInventory:
     kind: str
     replica: str = ""
     initial_members: tuple[str, ...] = ()
+    hosts: tuple[str, ...] = ()
+    """The hosts in the address of a pool that is in a server."""
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the pool is meant to be the same on all nodes."""
+        return bool(self.replica or self.hosts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,8 +55,39 @@ class Inventory:
     replicas: Mapping[str, ReplicaInventory]
     advertise: str = ""
     """The address that the node gives to its peers, if one is configured."""
-    has_access_rules: bool = False
+    denied: tuple[str, ...] = ()
+    """The pools and services that the node's access rules deny to the lab's clients, by their names in such rules."""
     listens_on_loopback: bool = False
+    warnings: tuple[str, ...] = ()
+    """What the node says about variables that look like misspelled settings."""
+
+
+@dataclass(frozen=True, slots=True)
+class FileReview:
+    """What the real secret, credentials and applications of a compose project show. The copy has others."""
+
+    secret_problem: str = ""
+    """Why no node would accept the secret."""
+    unread_secret: str = ""
+    """Why the lab could not judge the secret."""
+    missing_secret: str = ""
+    """The path of the secret, if that is the default one and has not been created yet."""
+    application_problem: str = ""
+    """Why the nodes would not serve one of the project's applications."""
+    distant_application: str = ""
+    """Says which application shares no network with the nodes, and may reach them in another way."""
+
+
+@dataclass(frozen=True, slots=True)
+class Surroundings:
+    """What the lab has learned about a deployment from its files and its driver, rather than from its nodes."""
+
+    storage: Mapping[str, Mapping[str, Storage]] = field(default_factory=dict)
+    """For each node, the storage at each mount point."""
+    entrances: tuple[Entrance, ...] = ()
+    spared_pools: tuple[str, ...] = ()
+    """The pools that the lab may not write to, because their server is not part of the copy."""
+    files: FileReview = FileReview()
 
 
 def with_aligned_volumes(inventories: Mapping[str, Inventory]) -> dict[str, Inventory]:

@@ -11,8 +11,9 @@ from typing import Protocol, cast
 
 from laila.errors import BadConfig
 from laila.lab.topology import FileSpec, NodeSpec, Topology, check_name
+from laila.peering.services import RELAY
 from laila.pools.pool_registry import ALPHA
-from laila.selfcheck.inventory import Inventory
+from laila.selfcheck.inventory import Inventory, PoolInventory, Surroundings
 
 PORTS = {"peers": 7400, "status": 7480}
 STATE_DIR = "/var/lib/laila"
@@ -131,10 +132,16 @@ class _HasNodes(Protocol):
 
     is_deployment: bool
     inventories: Mapping[str, Inventory]
+    surroundings: Surroundings
 
     def node(self, topology: Topology, name: str) -> LailaNode: ...
 
-    def surveyed(self, topology: Topology, inventories: Mapping[str, Inventory]) -> Topology: ...
+    def surveyed(
+        self,
+        topology: Topology,
+        inventories: Mapping[str, Inventory],
+        surroundings: Surroundings | None = None,
+    ) -> Topology: ...
 
 
 def laila_system(topology: Topology) -> _HasNodes:
@@ -152,34 +159,73 @@ def inventories(topology: Topology) -> Mapping[str, Inventory]:
     return laila_system(topology).inventories
 
 
-def restricts_pools(topology: Topology) -> bool:
-    """Whether a deployment has access rules, which may rightly keep the lab's clients out of its pools."""
+def surroundings(topology: Topology) -> Surroundings:
+    """Return what the lab knows about a deployment apart from its nodes' inventories."""
+    return laila_system(topology).surroundings
+
+
+def denied(topology: Topology) -> set[str]:
+    """Return the pools and services that the access rules of some node of a deployment keep from the lab's clients."""
     system = laila_system(topology)
-    return system.is_deployment and any(
-        inventory.has_access_rules for inventory in system.inventories.values()
-    )
+    if not system.is_deployment:
+        return set()
+    return {name for inventory in system.inventories.values() for name in inventory.denied}
 
 
 def pools_of(topology: Topology, name: str) -> dict[str, str]:
-    """Return the kind of each pool that a check may write to. Those in a server belong to the user."""
+    """Return the kind of each of a node's pools that a check may write to, except for those in a server."""
     if inventory := inventories(topology).get(name):
-        own = {
-            key: pool.kind
-            for key, pool in inventory.pools.items()
-            if pool.kind in _POOL_KINDS or pool.replica
-        }
+        own = {key: pool.kind for key, pool in inventory.pools.items() if not pool.hosts}
     else:
         own = {pool.name: pool.kind for pool in laila_node(topology, name).pools}
-    return own or {ALPHA: "memory"}
+    for candidates in (own, {ALPHA: "memory"}):
+        if allowed := {pool: kind for pool, kind in candidates.items() if pool not in denied(topology)}:
+            return allowed
+    return {}
+
+
+def relays_calls(topology: Topology) -> bool:
+    """Whether the lab's clients may work on the memory of every node, through every other."""
+    return RELAY not in denied(topology) and all(pools_of(topology, name) for name in topology.names)
 
 
 def durable_pool(topology: Topology) -> str:
     """Return the name of a pool that should survive a crash on every node, or '' if a check can use none."""
-    if restricts_pools(topology):
+    if not relays_calls(topology):
         return ""
     first, *others = (pools_of(topology, name) for name in topology.names)
     common = [pool for pool in first if all(pool in pools for pools in others)]
     return next((pool for pool in common if pool == "durable" or first[pool] in _DURABLE_KINDS), "")
+
+
+def shared_pools(topology: Topology) -> dict[str, PoolInventory]:
+    """Return the pools that are meant to be the same on all nodes, because they are replicated or in a server."""
+    pools: dict[str, PoolInventory] = {}
+    for inventory in inventories(topology).values():
+        pools = {name: pool for name, pool in inventory.pools.items() if pool.is_shared} | pools
+    return pools
+
+
+def writable_shared_pools(topology: Topology) -> list[str]:
+    """Return the shared pools that a check may write to."""
+    spared = {*denied(topology), *surroundings(topology).spared_pools}
+    return [name for name in shared_pools(topology) if name not in spared]
+
+
+def cluster_pool(topology: Topology) -> str:
+    """Return the shared pool for the workloads of nodes whose store the clients cannot use directly, or ''."""
+    pools = shared_pools(topology)
+    store = store_of(topology)
+    usable = (name for name in writable_shared_pools(topology) if pools[name].replica in ("", store))
+    return next(usable, "")
+
+
+def has_usable_store(topology: Topology) -> bool:
+    """Whether the nodes have a store, and let the lab's clients call its replicas."""
+    from laila.replication.links import SERVICE  # most client programs need no replication
+
+    store = store_of(topology)
+    return bool(store) and f"service:{SERVICE}{store}" not in denied(topology)
 
 
 def replicas_of(topology: Topology, name: str) -> dict[str, str]:

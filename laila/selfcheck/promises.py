@@ -1,7 +1,7 @@
 """laila's three promises, and the steps of a check on which each verdict rests.
 
-A `Promise` only names steps, so the lab knows nothing about laila's. A promise that the nodes do not make, or that no
-workload of the check tests, is "not checked", with the reason.
+A `Promise` only names steps, so the lab knows nothing about laila's. A promise that the nodes do not make, that no
+workload of the check tests, or that rests on a stand-in, is "not checked", with the reason.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ from dataclasses import dataclass
 
 from laila.lab.report.result import Promise
 from laila.lab.topology import Topology
-from laila.selfcheck.nodes import MIN_REPLICAS, inventories, replicas_of, restricts_pools, store_of
+from laila.selfcheck.nodes import MIN_REPLICAS, cluster_pool, inventories, replicas_of, store_of
+from laila.selfcheck.stand_ins import LOCK_KEPT, LOCKING, PEERING, REPLICAS, WRITE_KEPT, gaps_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,21 +27,21 @@ class _Definition:
 
 
 _PEERING = _Definition(
-    "symmetric peering",
-    ("links", "lists", "memory", "stranger", "crash", "durable"),
+    PEERING,
+    ("links", "application", "lists", "memory", "stranger", "crash", "durable"),
     ("memory",),
     {"both ends agree on every link, and lost links return": ("peering", "crash")},
 )
 _LOCKING = _Definition(
-    "file locking",
-    ("mounts", "volume", "full", "read-only", "damage", "removed", "alive"),
+    LOCKING,
+    ("mounts", "volume", LOCK_KEPT, "full", "read-only", "damage", "removed", "alive"),
     ("locks", "shared", "agents"),
     {"one holder at a time on the volume": ("lock",), "no update lost": ("lock", "cas", "registrations")},
 )
 _REPLICAS = _Definition(
-    "replica consistency",
-    ("store", "majority", "hurt", "members", "disk"),
-    ("replicas", "entries"),
+    REPLICAS,
+    ("store", "servers", "visible", WRITE_KEPT, "majority", "hurt", "members", "disk"),
+    ("replicas", "entries", "cluster"),
     {"reads return the newest write": ("register", "cas", "set"), "replicas converge": ("convergence",)},
 )
 
@@ -49,6 +50,7 @@ def promises_of(
     topology: Topology, steps: Collection[str], workloads: Mapping[str, str]
 ) -> tuple[Promise, ...]:
     """Return the three promises for a check with these steps, and these workloads with their kinds of client."""
+    gaps = gaps_of(topology, steps)
 
     def promise(definition: _Definition, not_made: str = "", left_out: Collection[str] = ()) -> Promise:
         own_steps = [key for key in definition.steps if key in steps]
@@ -57,11 +59,14 @@ def promises_of(
         statement = ", ".join(
             claim for claim, needed in definition.claims.items() if tests.intersection(needed)
         )
-        not_checked = not_made
-        if not statement and not not_made:
+        own_gaps = [gap for gap in gaps if gap.promise == definition.title]
+        not_checked = next((gap.reason for gap in own_gaps if not gap.is_partial), not_made)
+        if not statement and not not_checked:
             not_checked = f"this run does not have the workload {next(iter(definition.claims.values()))[0]}"
         if left_out:
             statement += f"; no workload ran on {', '.join(left_out)}"
+        if parts := [gap.reason for gap in own_gaps if gap.is_partial]:
+            statement += f"; not checked: {'; '.join(parts)}"
         keys = (*own_steps, *(f"judge-{name}" for name in own_workloads))
         return Promise(definition.title, statement, keys, not_checked)
 
@@ -72,9 +77,7 @@ def promises_of(
         f"the store {name}" for name in replicas_of(topology, first) if name != store_of(topology)
     ]
     return (
-        promise(
-            _PEERING, left_out=["the pools, which have access rules"] if restricts_pools(topology) else ()
-        ),
+        promise(_PEERING),
         promise(_LOCKING, _no_volume(topology), other_volumes),
         promise(_REPLICAS, _no_store(topology), other_stores),
     )
@@ -92,7 +95,7 @@ def _no_volume(topology: Topology) -> str:
 
 
 def _no_store(topology: Topology) -> str:
-    if store_of(topology):
+    if store_of(topology) or cluster_pool(topology):
         return ""
     if any(replicas_of(topology, name) for name in topology.names):
         return f"it takes at least {MIN_REPLICAS} nodes that all serve a replica of one store"

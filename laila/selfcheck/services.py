@@ -1,11 +1,14 @@
-"""Recognize laila nodes among the services of a compose project, or among containers, before any of them is asked."""
+"""Recognize laila nodes among compose services, containers and Kubernetes workloads, before any of them is asked."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+from laila.errors import BadConfig
+
+Table = dict[str, Any]
 _RUNS_NODE = re.compile(r"(^|[\s/;&])laila(\.cli\.main)?\s+node(\s|$)")
 _NODE_VARIABLES = ("LAILA_PEERS", "LAILA_CONFIG", "LAILA_ADVERTISE")
 """Variables that only a node has. An application has a name and a secret too, and may copy the nodes' common ones."""
@@ -27,7 +30,9 @@ def is_node(service: Mapping[str, Any]) -> bool:
     command = service.get("command") or []
     if _RUNS_NODE.search(" ".join([*entrypoint, *command])):
         return True
-    if any(secret["source"].endswith("_credential") for secret in service.get("secrets", ())):
+    if any(
+        secret["source"].endswith(("_credential", "-credential")) for secret in service.get("secrets", ())
+    ):
         return False  # a node needs the secret itself
     has_settings = any(service["environment"].get(name) for name in _NODE_VARIABLES)
     if entrypoint:  # it may be a script that starts the node
@@ -38,3 +43,52 @@ def is_node(service: Mapping[str, Any]) -> bool:
     # `node server.js` is Node.js.
     has_only_flags = all(word.startswith("--") for word in command[1:2])
     return command[0] == "node" and has_only_flags and (has_settings or has_image or "--config" in command)
+
+
+def node_workloads(workloads: Sequence[Table], objects: Sequence[Table]) -> list[tuple[Table, str]]:
+    """Return the workloads that run `laila node`, each with the name of that container.
+
+    Raises BadConfig if they form several clusters, such as two copies of the chart.
+    """
+    settings = {
+        item["metadata"]["name"]: item.get("data") or {} for item in objects if item["kind"] == "ConfigMap"
+    }
+    found = []
+    clusters = {}
+    for workload in workloads:
+        pod = workload["spec"]["template"]["spec"]
+        services = {one["name"]: _as_service(one, pod, settings) for one in pod["containers"]}
+        if container := next((name for name, service in services.items() if is_node(service)), ""):
+            found.append((workload, container))
+            if (workload["spec"].get("replicas") or 1) > 1:
+                clusters[services[container]["environment"].get("LAILA_PEERS")] = workload
+    if len(clusters) > 1:
+        first, *others = clusters.values()
+        selector = ",".join(
+            f"{key}={value}" for key, value in first["spec"]["selector"]["matchLabels"].items()
+        )
+        raise BadConfig(
+            f"{first['metadata']['name']} and {others[0]['metadata']['name']} are separate clusters; check one at a "
+            f'time, with `selector = "{selector}"` in [kubernetes]'
+        )
+    return found
+
+
+def _as_service(container: Table, pod: Table, config_maps: Mapping[str, Table]) -> Table:
+    """Describe a container of a pod with the keys of a compose service."""
+    environment: dict[str, str] = {}
+    for source in container.get("envFrom") or ():
+        environment |= config_maps.get(source.get("configMapRef", {}).get("name"), {})
+    for variable in container.get("env") or ():
+        environment[variable["name"]] = str(variable.get("value") or variable.get("valueFrom") or "")
+    mounted = {mount["name"] for mount in container.get("volumeMounts") or ()}
+    secrets = [
+        one["secret"] for one in pod.get("volumes") or () if one["name"] in mounted and one.get("secret")
+    ]
+    return {
+        "image": container.get("image", ""),
+        "entrypoint": container.get("command"),
+        "command": container.get("args"),
+        "environment": environment,
+        "secrets": [{"source": secret["secretName"]} for secret in secrets],
+    }

@@ -5,30 +5,34 @@ Every operation of a step goes through `LailaSession.op`, so that it is in the h
 
 from __future__ import annotations
 
+import ipaddress
 import json
 import operator
 import secrets
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from laila.errors import LabError
+from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.client_connection import OperationResult, RemoteClient
-from laila.lab.drivers.compose import stand_ins
+from laila.lab.drivers.deployment import Deployment, NodeLimits, note_written, uses_real_storage
 from laila.lab.report.result import Summary
 from laila.lab.run.client import Client, ProgramClient
 from laila.lab.run.client_programs import START_TIMEOUT, ProgramKey
-from laila.lab.run.session import SystemSession
+from laila.lab.run.session import OUT_OF_MEMORY, SystemSession
 from laila.lab.run.steps import SkipStep, StepContext
 from laila.lab.topology import Topology, VolumeSpec
 from laila.lab.workloads.base import ClientId, Workload
 from laila.selfcheck.commands import client_argv, command, common_options, run_directory
-from laila.selfcheck.inventory import Inventory
+from laila.selfcheck.inventory import Inventory, Surroundings
 from laila.selfcheck.link_monitor import LinkMonitor
-from laila.selfcheck.nodes import durable_pool, inventories, laila_system, peer_names, restricts_pools
+from laila.selfcheck.nodes import durable_pool, inventories, laila_system, peer_names, surroundings
 from laila.selfcheck.summary import summarize
 from laila.selfcheck.thresholds import LailaThresholds
 from laila.system.concurrency import in_parallel, wait_until
+from laila.system.display import terminal
 from laila.system.tables import build
 
 UNSAFE = "the volume is UNSAFE, and stores refuse to work on it"
@@ -36,6 +40,8 @@ NEED_SAFE_VOLUME = frozenset({"shared", "agents"})
 """The kinds of clients that refuse to work on an UNSAFE volume."""
 PATIENT = "patient"
 """The variant of a `replicas` program whose operations wait until a step's fault is healed."""
+_EXIT_DELAY = 2.0
+"""Seconds that a driver may take to notice that a node has exited."""
 
 
 class LailaSession(SystemSession):
@@ -56,6 +62,12 @@ class LailaSession(SystemSession):
         self.links = LinkMonitor(context.history, context.topology.all_names)
         self.clients: dict[str, ProgramClient] = {}
         """The client of each node's memory."""
+        self.applications: dict[str, ProgramClient] = {}
+        """The clients that run apart from the nodes, by the origin of their entrance."""
+        self.limits: dict[str, NodeLimits] = {}
+        """The limits that the deployment sets for each node, as far as the lab has raised them."""
+        self.key_prefix = terminal.key_prefix(context.driver.run.run_id, "")
+        """Begins the names of everything that steps write to shared storage."""
         self.findings: dict[str, Any] = {}
         """What the steps have measured, as JSON for the report."""
         self.victim = ""
@@ -83,10 +95,54 @@ class LailaSession(SystemSession):
             return build(Inventory, answer, f"the inventory of {node}")
 
         names_before = peer_names(self.topology)
-        self.driver.topology = laila_system(self.topology).surveyed(self.topology, self.each(ask))
+        answers = self.each(ask)
+        known = None if self._deployment is None else self._surroundings(self._deployment, answers)
+        self.driver.topology = laila_system(self.topology).surveyed(self.topology, answers, known)
         if peer_names(self.topology) != names_before:
             self.each(self.detach)
             self.each(self.join)
+
+    @property
+    def _deployment(self) -> Deployment | None:
+        if not laila_system(self.topology).is_deployment or unsupported_reason(self.driver, Deployment):
+            return None
+        return self.driver.require(Deployment)
+
+    def _surroundings(self, deployment: Deployment, nodes: Mapping[str, Inventory]) -> Surroundings:
+        outside = {
+            name: pool
+            for node, inventory in nodes.items()
+            for name, pool in inventory.pools.items()
+            if pool.hosts and not self._is_in_copy(deployment, node, name, pool.hosts)
+        }
+        may_write = uses_real_storage(self.topology)
+        if may_write:
+            entries = f"entries whose nicknames begin with {self.key_prefix.removesuffix('-')}"
+            places = (
+                f"the pool {name} at {','.join(pool.hosts)} ({entries})" for name, pool in outside.items()
+            )
+            note_written(self.driver, places)
+        return replace(
+            surroundings(self.topology),
+            storage={node: deployment.storage(node) for node in nodes},
+            entrances=tuple(deployment.entrances(nodes[self.names[0]].ports["peers"])),
+            spared_pools=() if may_write else tuple(outside),
+        )
+
+    def _is_in_copy(self, deployment: Deployment, node: str, pool: str, hosts: Sequence[str]) -> bool:
+        """Whether the server of a node's pool ends with the run. A pooler in the copy may lead to one that does not."""
+        if not all(map(deployment.is_inside, hosts)):
+            return False
+        identity = wait_until(
+            lambda: self.op(node, "identify", pool=pool),
+            self.thresholds.ready_within,
+            interval=0.5,
+            done=lambda outcome: outcome.ok,
+        )
+        if not identity.ok:
+            raise LabError(f"{node} cannot use its pool {pool}: {identity}")
+        ip = identity.result["server_ip"]
+        return not ip or ipaddress.ip_address(ip).is_loopback or deployment.is_inside(ip)
 
     def wait_started(self, node: str) -> None:
         self.join(node)  # faster than the health check of a container
@@ -131,18 +187,32 @@ class LailaSession(SystemSession):
         summary = summarize(
             self.findings, self.names, self.history.events, bool(self.context.trial.judgements)
         )
-        if replaced := self.driver.run.facts.get(stand_ins.REPLACED):
-            caveat = (
-                f"To spare their data, local directories stood in for these volumes: {', '.join(replaced)}"
-            )
-            return replace(summary, caveat=caveat)
-        return summary
+        caveats = self._warnings()
+        if path := surroundings(self.topology).files.missing_secret:
+            caveats.append(f"{path} does not exist yet, so the lab made a secret")
+        return replace(summary, caveat=". ".join(caveats))
+
+    def causes(self) -> list[str]:
+        hints = []
+        if (deployment := self._deployment) is not None:
+            hints = [hint for node in self.names for hint in deployment.hints(node)]
+        return [*super().causes(), *dict.fromkeys(hints), *self._warnings()]
+
+    def _warnings(self) -> list[str]:
+        """Return what the nodes say about their settings, each once."""
+        nodes: dict[str, list[str]] = {}
+        for node, inventory in inventories(self.topology).items():
+            for warning in inventory.warnings:
+                nodes.setdefault(warning, []).append(node)
+        return [f"On {', '.join(names)}, {warning}" for warning, names in nodes.items()]
 
     def close(self) -> None:
         super().close()
         if laila_system(self.topology).is_deployment:
             self._clean_volumes()
         in_parallel(self.detach, self.clients)
+        for program in self.applications.values():
+            program.client.close()
         self.links.close()
 
     def _clean_volumes(self) -> None:
@@ -214,10 +284,6 @@ class LailaSession(SystemSession):
     def must(self, client: str | ProgramClient, op: str, **fields: Any) -> dict[str, Any]:
         """Return the result of an operation that must succeed; the step fails if it does not."""
         outcome = self.op(client, op, **fields)
-        if outcome.error == "AccessDenied" and restricts_pools(self.topology):
-            raise LabError(
-                f"the nodes' access rules deny `{op}` to the lab's clients; check a copy without `access`"
-            )
         if not outcome.ok:
             name = client if isinstance(client, str) else client.name
             at = fields.get("at")
@@ -227,23 +293,33 @@ class LailaSession(SystemSession):
     def join(self, name: str) -> None:
         """Connect a client to a node that was just started, and monitor the node's links from now on.
 
-        Raises LabError with the node's last log line.
+        Raises LabError with the cause that the node or its driver gives.
         """
         timeout = self.thresholds.ready_within
         runs = self.context.is_running
         try:
+            self._make_room(name, has_started=False)
             argv = command("node", wait=f"{timeout:g}", **common_options(self.topology))
             client = RemoteClient(self.driver.open(name, argv), name)
             client.handshake(f"the client on {name}", timeout + START_TIMEOUT, wanted=lambda: runs(name))
+            self._make_room(name, has_started=True)
         except LabError as error:
+            # The node may be exiting for the reason that has ended its client.
+            if wait_until(lambda: not runs(name), _EXIT_DELAY) and self.ran_out_of_memory(name):
+                raise LabError(f"{name} {OUT_OF_MEMORY}") from error
             what = f"{error}; {name} says" if runs(name) else f"{name} exited right after it started"
-            lines = self.driver.logs(name).decode("utf-8", "replace").strip().splitlines()
-            raise LabError(f"{what}: {lines[-1] if lines else 'nothing'}") from error
+            raise LabError(f"{what}: {_last_words(self.driver.logs(name))}") from error
         former = self.clients.get(name)
         self.clients[name] = ProgramClient(client, name=name)
         if former is not None:  # the client of the node's previous run
             former.client.close(0.1)
         self.links.follow(client)
+
+    def _make_room(self, name: str, *, has_started: bool) -> None:
+        if (deployment := self._deployment) is not None:
+            limits = deployment.make_room(name, has_started=has_started)
+            if has_started and name in self.names:
+                self.limits[name] = limits
 
     def wait_for_links(self, timeout: float, since: str = "", node: str = "") -> None:
         """Wait until all directed links are up, or those of one node; the step fails if they do not come up.
@@ -267,13 +343,27 @@ class LailaSession(SystemSession):
             self.fail(f"{count} did not come up within {timeout:g} s{since}: {missing[0]}", missing)
 
     def _link_error(self, node: str, peer: str) -> str:
-        """Return the node's last logged error about its link to the peer as the end of a sentence, or ''."""
+        """Return what a node's status says about its link to a peer as the end of a sentence, or ''."""
+        if node not in self.clients or not (answer := self.clients[node].client.call("status")).ok:
+            return ""
         address = self.driver.peer_address(peer, seen_from=node)
-        for line in reversed(self.driver.logs(node).decode("utf-8", "replace").splitlines()):
-            try:
-                record = json.loads(line)
-            except ValueError:
-                continue
-            if isinstance(record, dict) and record.get("address") == address and record.get("error"):
-                return f"; its log says: {record['error']}"
-        return ""
+        failing = [dialer for dialer in answer.result["status"]["dialers"] if dialer["state"] != "up"]
+        failing.sort(key=lambda dialer: dialer["address"] != address)
+        if errors := [dialer["last_error"] for dialer in failing if dialer["last_error"]]:
+            return f"; it says: {errors[0]}"
+        return "" if answer.result["status"]["dialers"] else "; it dials nobody (LAILA_PEERS)"
+
+
+def _last_words(log: bytes) -> str:
+    """Return the most telling lines of a node's log: its hints about settings, and the error that has ended it."""
+    messages = []
+    for line in log.decode("utf-8", "replace").splitlines():
+        record = None
+        with suppress(ValueError):
+            record = json.loads(line)
+        if not isinstance(record, dict):
+            messages.append(line)
+        elif record.get("level") in ("error", "critical") or "did you mean" in str(record.get("event")):
+            messages.append(": ".join(str(record[key]) for key in ("event", "error") if key in record))
+    hints = [message for message in messages if "did you mean" in message]
+    return "; ".join(dict.fromkeys((*hints, *messages[-1:]))) or "it logged no error"

@@ -19,12 +19,21 @@ from laila.lab.run.system import Defaults
 from laila.lab.topology import KubernetesSpec, Topology, VolumeSpec
 from laila.peering.transport.authorities import credential
 from laila.selfcheck import steps
-from laila.selfcheck.inventory import Inventory, with_aligned_volumes
-from laila.selfcheck.nodes import SECRET_FILE, durable_pool, restricts_pools, store_of
+from laila.selfcheck.compose_review import CREDENTIALS
+from laila.selfcheck.inventory import Inventory, Surroundings, with_aligned_volumes
+from laila.selfcheck.nodes import (
+    SECRET_FILE,
+    cluster_pool,
+    durable_pool,
+    has_usable_store,
+    relays_calls,
+    shared_pools,
+    writable_shared_pools,
+)
 from laila.selfcheck.promises import undecided_promises
+from laila.selfcheck.stand_ins import volume_storage
 from laila.selfcheck.system import DETECTION_MARGIN, LailaSystem
 from laila.selfcheck.thresholds import SHORT, LailaThresholds
-from laila.system.keyring import Role
 
 SHORT_DEAD_AFTER = 2.0
 """Seconds of silence after which a node of the main job gives up a link."""
@@ -51,8 +60,8 @@ class PromisesSystem(LailaSystem):
         return self.fixed_thresholds or SHORT
 
     def steps(self, topology: Topology) -> Sequence[Step]:
-        keys = ["lists"] if restricts_pools(topology) else ["lists", "memory"]
-        if topology.common_volume is not None:
+        keys = ["lists", "memory"] if relays_calls(topology) else ["lists"]
+        if _has_real_volume(topology):
             keys.append("volume")
         if self.is_deployment and topology.extra_nodes and "memory" in keys:
             keys.append("stranger")
@@ -66,16 +75,18 @@ class PromisesSystem(LailaSystem):
         outage = topology.dead_after + 0.5
         long_outage = 2 * topology.dead_after + DETECTION_MARGIN + 2
         faults = [f"isolate:for={long_outage:g}", f"one-way:for={outage:g}", f"pause:for={outage:g}"]
-        faults.append("kill:for=1" if topology.common_volume is None else "kill-holder:node=1:for=1")
+        faults.append("kill-holder:node=1:for=1" if _has_real_volume(topology) else "kill:for=1")
         if isinstance(topology.source, KubernetesSpec):
             faults.append("evict")
         # A fault lasts until some operations have ended, so a long wait for a paused holder's lock would prolong it.
         # The pauses leave two cores enough time for the faults and their proofs.
         workloads = ["peering"]
-        if topology.common_volume is not None:
+        if _has_real_volume(topology):
             workloads += ["lock:wait=1", "cas=shared:deletes=0:pause=0.1"]
-        if store_of(topology):
+        if has_usable_store(topology):
             workloads += ["register:pause=0.05", "convergence:pause=0.3"]
+        elif cluster_pool(topology):
+            workloads.append("register:pause=0.05")
         return Defaults(tuple(workloads), tuple(faults), settle=1.0)
 
 
@@ -88,15 +99,23 @@ class DeploymentSystem(PromisesSystem):
 
     is_deployment: ClassVar[bool] = True
     secret_name: str = SECRET_FILE
-    """The secret of a compose project that holds the cluster's secret, if it has none of the usual name."""
+    """The secret of a compose project that holds the cluster's secret."""
 
     def is_known(self, topology: Topology) -> bool:
         return bool(self.inventories)
 
-    def surveyed(self, topology: Topology, inventories: Mapping[str, Inventory]) -> Topology:
+    def surveyed(
+        self,
+        topology: Topology,
+        inventories: Mapping[str, Inventory],
+        surroundings: Surroundings | None = None,
+    ) -> Topology:
         inventories = with_aligned_volumes(inventories)
+        topology = super().surveyed(topology, inventories, surroundings)
         volumes = topology.volumes
-        if not volumes and all(inventory.volumes for inventory in inventories.values()):
+        # Different real volumes may lead to the same files, which their stand-ins do not.
+        is_one = len({storage.stand_in_for for storage in volume_storage(topology)} - {""}) <= 1
+        if not volumes and is_one and all(inventory.volumes for inventory in inventories.values()):
             volumes = (VolumeSpec("shared", inventories[topology.names[0]].volumes[0], topology.names),)
         learned = replace(
             topology,
@@ -109,31 +128,58 @@ class DeploymentSystem(PromisesSystem):
                 name: argv for name, argv in topology.roles.items() if argv != self.roles(topology).get(name)
             },
         )
-        return super().surveyed(learned, inventories).completed()
+        return learned.completed()
 
     def compose_secrets(self, names: Collection[str], token: Callable[[str], str]) -> Mapping[str, str]:
         """Return new contents for the project's secrets.
 
         With a secret of the run's own, these nodes cannot join the real ones. Applications get its credentials.
         """
-        name = SECRET_FILE if SECRET_FILE in names else self.secret_name
-        if name not in names:
+        if self.secret_name not in names:
             return {}
         secret = token("main")
         return {
-            name: secret,
-            "laila_write_credential": credential(secret, Role.WRITE),
-            "laila_read_credential": credential(secret, Role.READ),
+            self.secret_name: secret,
+            **{key: credential(secret, role) for key, role in CREDENTIALS.items()},
         }
 
     def preconditions(self, topology: Topology) -> Sequence[Step]:
         chosen = []
         if any(inventory.volumes for inventory in self.inventories.values()):
             chosen.append(steps.MOUNTS)
-        has_replicas = any(inventory.replicas for inventory in self.inventories.values())
-        return [*chosen, steps.ONE_STORE if has_replicas else steps.USABLE]
+        if any(pool.hosts for pool in shared_pools(topology).values()):
+            chosen.append(steps.ONE_SERVER)
+        if any(inventory.replicas for inventory in self.inventories.values()):
+            chosen.append(steps.ONE_STORE)
+        elif steps.ONE_SERVER not in chosen:
+            chosen.append(steps.USABLE)
+        if any(not entrance.not_checked for entrance in self.surroundings.entrances):
+            chosen.append(steps.APPLICATION)
+        if writable_shared_pools(topology):
+            chosen.append(steps.VISIBLE)
+        return chosen
+
+    def steps(self, topology: Topology) -> Sequence[Step]:
+        chosen = list(super().steps(topology))
+        is_copy = topology.source.defines_nodes and not topology.source.borrowed
+        if is_copy and _has_real_volume(topology):
+            chosen.append(steps.LOCK_OUTLASTS_NODE)
+        if is_copy and (has_usable_store(topology) or cluster_pool(topology)):
+            chosen.append(steps.WRITE_OUTLASTS_NODES)
+        return chosen
+
+    def final_steps(self, topology: Topology) -> Sequence[Step]:
+        if topology.source.borrowed or not topology.source.defines_nodes:
+            return super().final_steps(topology)
+        return steps.WITHIN_LIMITS, *super().final_steps(topology)
 
     def promises(
         self, topology: Topology, steps: Collection[str], workloads: Mapping[str, str]
     ) -> Sequence[Promise]:
         return super().promises(topology, steps, workloads) if self.inventories else undecided_promises()
+
+
+def _has_real_volume(topology: Topology) -> bool:
+    """Whether the nodes share a volume on which a trial shows something about the real one."""
+    is_stand_in = any(storage.stand_in_for for storage in volume_storage(topology))
+    return topology.common_volume is not None and not is_stand_in

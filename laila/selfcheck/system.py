@@ -27,17 +27,22 @@ from laila.lab.topology import (
     VolumeSpec,
 )
 from laila.lab.topology.image_recipe import ImageRecipe
+from laila.peering.verbs.versioned_operations import SERVICE as VERSIONS
 from laila.selfcheck import SYSTEM_NAME, chart, steps
 from laila.selfcheck.images import NODE, VOLUMES
-from laila.selfcheck.inventory import Inventory
+from laila.selfcheck.inventory import Inventory, Surroundings
 from laila.selfcheck.nodes import (
     STORE,
     LailaNode,
     as_command,
     as_service,
+    cluster_pool,
+    denied,
     durable_pool,
+    has_usable_store,
     leader_command,
     replicas_of,
+    shared_pools,
     store_of,
 )
 from laila.selfcheck.promises import promises_of
@@ -59,6 +64,9 @@ DETECTION_MARGIN = 1.0
 """Seconds that a node may take beyond `dead_after` to report that a peer is gone."""
 MIN_LOCK_WAITS = 10
 """How many times a client must have waited for a lock on a volume before there is a verdict."""
+
+DESTROY_VOLUMES = frozenset({"lose-volume", "node-pool-upgrade"})
+"""The faults after which a node's own pools are empty, as documented. The workload `sessions` runs on one of those."""
 
 LEADER = "leader"
 """The role of the node whose replica leads the store."""
@@ -108,6 +116,7 @@ class LailaSystem(System):
         stranger: The settings of the extra node, which dials the others with the wrong secret in one step.
         fixed_thresholds: Thresholds to use instead of those that suit the topology.
         inventories: What the running nodes have said about themselves, by name.
+        surroundings: What the files and the driver of a deployment say about it.
     """
 
     name: ClassVar[str] = SYSTEM_NAME
@@ -118,10 +127,17 @@ class LailaSystem(System):
     stranger: LailaNode = field(default_factory=lambda: LailaNode(secret=STRANGER))
     fixed_thresholds: LailaThresholds | None = None
     inventories: Mapping[str, Inventory] = field(default_factory=dict)
+    surroundings: Surroundings = field(default_factory=Surroundings)
 
-    def surveyed(self, topology: Topology, inventories: Mapping[str, Inventory]) -> Topology:
-        """Return the topology with what its running nodes have said about themselves."""
-        return replace(topology, system=replace(self, inventories=inventories))
+    def surveyed(
+        self,
+        topology: Topology,
+        inventories: Mapping[str, Inventory],
+        surroundings: Surroundings | None = None,
+    ) -> Topology:
+        """Return the topology with what its running nodes have said about themselves, and what else is known now."""
+        system = replace(self, inventories=inventories, surroundings=surroundings or self.surroundings)
+        return replace(topology, system=system)
 
     def node(self, topology: Topology, name: str) -> LailaNode:
         """Return the settings of a node. Raises BadConfig for an unknown node."""
@@ -141,6 +157,7 @@ class LailaSystem(System):
             topology = replace(topology, extra_nodes=(NodeSpec(unused),))
         services = topology.source.defines_nodes or self.is_deployment
         has_replicas = any(replicas_of(replace(topology, system=self), name) for name in topology.names)
+        own_variables = {"LAILA_SECRET_FILE": "{random:main}", "LAILA_IMAGE": "{image}"}
         no_locks = {"kill-holder": f"the nodes of {topology.name} share no volume, so no client holds a lock"}
         return replace(
             topology,
@@ -154,11 +171,7 @@ class LailaSystem(System):
             volumes_image=topology.volumes_image or VOLUMES.name,
             user=topology.user or UID,
             package=PACKAGE,
-            compose_variables={
-                **({} if self.is_deployment else {"LAILA_SECRET_FILE": "{random:main}"}),
-                "LAILA_IMAGE": "{image}",
-                **topology.compose_variables,
-            },
+            compose_variables={**({} if self.is_deployment else own_variables), **topology.compose_variables},
             failover=False,  # an election does not wait for `dead_after`
             roles={**self.roles(topology), **topology.roles},
             data_files=topology.data_files or ("replica/*.maif" if has_replicas else ""),
@@ -259,6 +272,11 @@ class LailaSystem(System):
             clients[name] = kind or available[name]
         return clients
 
+    def workloads_under(self, topology: Topology, faults: Collection[str]) -> Sequence[str]:
+        if DESTROY_VOLUMES.isdisjoint(faults):
+            return ()
+        return [name for name in offered_workloads(topology) if name != "sessions"]
+
     def workload_options(self, topology: Topology, name: str) -> dict[str, Any]:
         if name == "peering":
             return {"grace": topology.dead_after + DETECTION_MARGIN}
@@ -281,6 +299,11 @@ def offered_workloads(topology: Topology) -> dict[str, str]:
         offered["sessions"] = "memory"
     if topology.common_volume is not None:
         offered |= {"register": "shared", "cas": "shared", "lock": "locks", "registrations": "agents"}
-    if store_of(topology):
+    if has_usable_store(topology):
         offered |= {"register": "replicas", "cas": "entries", "set": "replicas", "convergence": "replicas"}
+    elif pool := cluster_pool(topology):
+        offered["register"] = "cluster"
+        # Pools refuse conditional writes on some S3 servers.
+        if shared_pools(topology)[pool].kind != "s3" and f"service:{VERSIONS}" not in denied(topology):
+            offered["cas"] = "cluster"
     return offered

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -17,13 +18,17 @@ from laila.lab.topology import (
     PLAIN,
     VOLUME_KINDS,
     Commands,
+    ComposeSpec,
     KubernetesSpec,
     NodeSpec,
     Topology,
     VolumeSpec,
 )
+from laila.selfcheck import compose_review
 from laila.selfcheck.file_server.session import SERVER_KINDS
 from laila.selfcheck.file_server.system import file_server
+from laila.selfcheck.images import NODE
+from laila.selfcheck.inventory import Surroundings
 from laila.selfcheck.nodes import (
     DEFAULT_POOLS,
     MIN_REPLICAS,
@@ -33,7 +38,7 @@ from laila.selfcheck.nodes import (
     LailaNode,
     ReplicaSpec,
 )
-from laila.selfcheck.services import node_services
+from laila.selfcheck.services import node_services, node_workloads
 from laila.selfcheck.short_checks import SHORT_DEAD_AFTER, DeploymentSystem, PromisesSystem
 from laila.selfcheck.stateless.system import KINDS, stateless
 from laila.selfcheck.system import STRANGER, LailaSystem
@@ -132,13 +137,14 @@ def from_table(table: Table, services: Table, source: str) -> Topology:
             raise BadConfig(
                 f"{source}: the lab adds no node to a chart, manifests or a running project; remove [stranger]"
             )
-        return deployment(topology_file.from_services(fields, {}, source))
+        return deployment(topology_file.from_services(fields, {}, source, node_workloads))
     if stranger or STRANGER not in settings:
         fields["extra_nodes"] = [_lab_keys({"name": STRANGER, **stranger}, {})]
     topology = topology_file.from_dict(fields, source=source)
     if services:
-        first = services.get(_service_name(fields["nodes"][0]), {})
-        return _of_services(topology, first, _settings({**dataclasses.asdict(_STRANGER), **stranger}, source))
+        return _of_services(
+            topology, services, _settings({**dataclasses.asdict(_STRANGER), **stranger}, source)
+        )
     if topology.name in SHIPPED and topology.source == Commands():
         topology = replace(topology, source=SHIPPED[topology.name](MIN_REPLICAS).source)
     system = LailaSystem(nodes=settings, stranger=_settings({"secret": STRANGER, **stranger}, source))
@@ -150,18 +156,34 @@ def deployment(topology: Topology) -> Topology:
     return replace(topology, system=DeploymentSystem()).completed()
 
 
-def _of_services(topology: Topology, first: Table, stranger: LailaNode) -> Topology:
-    """Return the deployment of a compose file, with the image and the secret of its `first` node's service."""
-    # The lab builds that one, perhaps with another tag.
-    if not topology.image and first.get("image") != _DEFAULT_IMAGE:
-        topology = replace(topology, image=first.get("image", ""))
-    file = Path(first.get("environment", {}).get("LAILA_SECRET_FILE") or SECRET_FILE).name
-    secrets = {
-        Path(secret.get("target") or secret["source"]).name: secret["source"]
-        for secret in first.get("secrets", ())
+def _of_services(topology: Topology, services: Table, stranger: LailaNode) -> Topology:
+    """Return the deployment of a compose file. Raises BadConfig if a copy of it cannot work."""
+    nodes = {
+        name: services[name] for node in topology.nodes if (name := node.service or node.name) in services
     }
-    system = DeploymentSystem(stranger=stranger, secret_name=secrets.get(file, SECRET_FILE))
-    return replace(topology.prepared(spares_data=True), system=system).completed()
+    if any(service.get("image") == _DEFAULT_IMAGE != NODE.name for service in nodes.values()):
+        # The lab builds that image under another tag.
+        topology = replace(
+            topology, compose_variables={"LAILA_IMAGE": NODE.name, **topology.compose_variables}
+        )
+    name = _secret_name(list(nodes.values()))
+    assert isinstance(topology.source, ComposeSpec)
+    files = compose_review.review(topology.source, nodes, name)
+    system = DeploymentSystem(stranger=stranger, secret_name=name, surroundings=Surroundings(files=files))
+    return replace(topology.prepared(spares_data=True, allows_stand_ins=True), system=system).completed()
+
+
+def _secret_name(nodes: Sequence[Table]) -> str:
+    """Return the secret of the project in which most nodes find the cluster's secret."""
+    names = Counter[str]()
+    for node in nodes:
+        file = Path(node["environment"].get("LAILA_SECRET_FILE") or SECRET_FILE).name
+        names.update(
+            secret["source"]
+            for secret in node.get("secrets", ())
+            if Path(secret.get("target") or secret["source"]).name == file
+        )
+    return SECRET_FILE if SECRET_FILE in names or not names else names.most_common(1)[0][0]
 
 
 def _service_name(node: Table) -> str:

@@ -178,8 +178,12 @@ class Manifests:
 
 def matches(selector: Thing, labels: Mapping[str, str]) -> bool:
     """A label selector; an empty one matches everything."""
-    assert set(selector) <= {"matchLabels"}, f"these tests know matchLabels only: {selector}"
-    return all(labels.get(key) == value for key, value in selector.get("matchLabels", {}).items())
+    terms = selector.get("matchExpressions", ())
+    assert all(term["operator"] == "In" for term in terms), (
+        f"these tests know only the operator In: {selector}"
+    )
+    has_labels = selector.get("matchLabels", {}).items() <= labels.items()
+    return has_labels and all(labels.get(term["key"]) in term["values"] for term in terms)
 
 
 def quantity(text: str | int) -> float:

@@ -30,6 +30,7 @@ HELM_ONLY = {
     "app.kubernetes.io/version",
     "helm.sh/chart",
     "helm.sh/resource-policy",
+    "laila.cluster",
     "laila.topology",
     "namespace",
 }
@@ -62,6 +63,7 @@ def leaves(value: Any) -> list[Any]:
     return [leaf for item in value for leaf in leaves(item)] if isinstance(value, list) else [value]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("major", [3, 4])
 @pytest.mark.parametrize("topology", ["replicated", "shared-volume"])
 def test_the_overlays_equal_the_chart(clusters: dict[str, Manifests], topology: str, major: int) -> None:

@@ -2,10 +2,10 @@
 {{- define "laila.fullname" -}}
 {{- if .Values.fullnameOverride -}}
 {{ .Values.fullnameOverride }}
-{{- else if contains "laila" .Release.Name -}}
+{{- else if contains .Chart.Name .Release.Name -}}
 {{ .Release.Name }}
 {{- else -}}
-{{ .Release.Name }}-laila
+{{ .Release.Name }}-{{ .Chart.Name }}
 {{- end -}}
 {{- end }}
 
@@ -46,11 +46,12 @@
 {{- end -}}
 {{- end }}
 
-{{/* Selects the nodes of this release, and none of its other pods. */}}
+{{/* Selects these nodes, and no other pods of the release, which may have this chart twice. */}}
 {{- define "laila.selectorLabels" -}}
 app.kubernetes.io/name: laila
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/component: node
+laila.cluster: {{ include "laila.fullname" . }}
 {{- end }}
 
 {{/* Pods have no version labels, so that a new chart restarts them only if it changes them. */}}

@@ -15,6 +15,7 @@ spec:
     matchLabels:
       app.kubernetes.io/name: laila
       app.kubernetes.io/instance: {{ .Release.Name | quote }}
+      laila.cluster: {{ $name }}
   endpoints:
     - port: status # only the headless Service has it, so pods that are not ready are scraped too
       path: /metrics

@@ -16,8 +16,8 @@ spec:
             matchLabels:
               {{- include "laila.selectorLabels" . | nindent 14 }}
         - podSelector:
-            matchLabels:
-              {{- include "laila.clientLabel" . | nindent 14 }}
+            matchExpressions:
+              - {key: {{ include "laila.fullname" . }}.peer, operator: In, values: [allowed]}
         {{- with $policy.clients }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -28,8 +28,8 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
         - podSelector:
-            matchLabels:
-              {{ include "laila.fullname" . }}.metrics: allowed
+            matchExpressions:
+              - {key: {{ include "laila.fullname" . }}.metrics, operator: In, values: [allowed]}
       ports:
         - {port: 7480, protocol: TCP}
   egress:

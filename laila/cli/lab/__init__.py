@@ -158,6 +158,10 @@ _NODES = (
         "--confirm-namespace NAME", "allow faults in the existing namespace that the topology attaches to"
     ),
     option(
+        "--use-real-storage",
+        "allow writes to storage that outlives the lab, such as an NFS export, retained volumes or a database outside",
+    ),
+    option(
         "--volume KIND",
         "volume type for shared-volume: docker (default, a local file system), nfs, nfs3, smb, ganesha, "
         "glusterfs, glusterfs-default, sshfs or s3fs",

@@ -13,9 +13,9 @@ from typing import ClassVar, Self
 from laila.errors import BadConfig
 
 _REPEATED = (
-    "driver", "volume", "context", "confirm_namespace", "nodes", "image", "faults", "duration", "settle", "time",
-    "workloads", "clients", "shrink", "allow_incomplete", "shard", "copies", "changed", "test", "accept", "strict",
-    "request", "values", "known", "fail_on", "seed",
+    "driver", "volume", "context", "confirm_namespace", "use_real_storage", "nodes", "image", "faults", "duration",
+    "settle", "time", "workloads", "clients", "shrink", "allow_incomplete", "shard", "copies", "changed", "test",
+    "accept", "strict", "request", "values", "known", "fail_on", "seed",
 )  # fmt: skip
 """The options that the command line to reproduce a run must repeat, in their order."""
 _FOR_TEST_COMMANDS = ("changed", "test", "strict", "values", "fail_on")
@@ -43,6 +43,7 @@ class NodeArguments(Arguments):
     driver: str = "auto"
     context: str = ""
     confirm_namespace: str = ""
+    use_real_storage: bool = False
     volume: str = ""
     nodes: int | None = None
     image: str = ""

@@ -50,6 +50,10 @@ def load_topology(arguments: NodeArguments) -> Topology:
         if not (isinstance(source, KubernetesSpec) and source.borrowed):
             raise BadConfig("--confirm-namespace applies only to a topology with `attach` in [kubernetes]")
         source = replace(source, confirmed=arguments.confirm_namespace)
+    if arguments.use_real_storage:
+        if not source.defines_nodes:
+            raise BadConfig("--use-real-storage applies only to compose files, charts and manifests")
+        topology = topology.prepared(uses_real_storage=True)
     return replace(topology, source=source)
 
 
@@ -103,6 +107,7 @@ def report(arguments: Arguments, result: RunResult, more: Sequence[str] = ()) ->
     text += f"\n{result.verdict.value.upper()}: {result.sentence}{result.errors}"
     if result.causes and isinstance(arguments, CheckArguments):  # the findings of a search say the same
         text += f"\n{causes.as_text(result.causes)}"
+    text += "".join(f"\nleft behind: data in {storage}" for storage in result.written_storage)
     text += "".join(f"\n{line}" for line in more)
     path_line = f"report: {result.directory / run_folder.REPORT}"
     text += f"\n{path_line}"

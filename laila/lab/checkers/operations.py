@@ -75,7 +75,7 @@ class Op:
             OK: short(self.result) if self.result is not None else "done",
             FAIL: f"refused ({self.error})",
         }
-        response = responses.get(self.outcome, f"no response ({self.error})")
+        response = responses.get(self.outcome, f"outcome unknown ({self.error})")
         when = f"{self.start:.4f} to {self.end:.4f} s" if self.end < math.inf else f"from {self.start:.4f} s"
         return f"{request} of {self.key} by {self.client}: {response} ({when})"
 
@@ -196,7 +196,7 @@ def times(op: Op) -> str:
     return (
         f"({op.start:.4f} to {op.end:.4f} s)"
         if op.end < math.inf
-        else f"(from {op.start:.4f} s, no response)"
+        else f"(from {op.start:.4f} s, outcome unknown)"
     )
 
 

@@ -76,7 +76,12 @@ def line(error: Mapping[str, Any]) -> str:
     return f"{times} ({', '.join(error['ops'])} at {', '.join(error['nodes'])}): {error['text']}"
 
 
-def summarize(errors: Sequence[Mapping[str, Any]]) -> str:
+def repeated(errors: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    """Return the errors that occurred more than once."""
+    return [error for error in errors if error["count"] > 1]
+
+
+def summarize(errors: Sequence[Mapping[str, Any]], heading: str = "most common client errors") -> str:
     """The most common errors of a run, as lines for the end of a verdict; empty when there were none."""
     lines = "".join(f"\n  {line(error)}" for error in errors[:MAX_IN_VERDICT])
-    return lines and f"\nmost common client errors:{lines}"
+    return lines and f"\n{heading}:{lines}"

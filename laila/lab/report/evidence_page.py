@@ -45,7 +45,15 @@ MAX_EVENTS = 2000
 """The maximum number of events listed; the latest are kept."""
 _ENDINGS: Mapping[str, str] = {"kill": "killed", "exit": "exited by itself", "down": "stopped"}
 """Events that end a node, with the page's words for them."""
-_DRAWN_SEPARATELY = ("judgements", "causes", "faults", "operations", "trial_operations", "client_errors")
+_DRAWN_SEPARATELY = (
+    "judgements",
+    "causes",
+    "faults",
+    "operations",
+    "trial_operations",
+    "client_errors",
+    "errors_without_faults",
+)
 """The large fields of a result, which the page gets in another form."""
 _LIFE = ("up", *_ENDINGS)
 
@@ -83,7 +91,7 @@ def page_data(run: SavedRun) -> dict[str, Any]:
         "causes": [_cause_data(cause) for cause in causes],
         "affected": affected.groups(result.judgements),
         "faults": injected,
-        "clientErrors": list(map(client_errors.line, result.client_errors)) if result.errors else [],
+        "clientErrors": list(map(client_errors.line, result.listed_errors)),
         "lanes": node_rows,
         "test": test,
         "roles": role_spans(events, end),
@@ -252,7 +260,7 @@ def describe_operation(row: Mapping[str, Any]) -> str:
     if row["outcome"] == FAIL:
         parts.append("(refused)")
     elif row["outcome"] == UNKNOWN:
-        parts.append("(no response)")
+        parts.append("(outcome unknown)")
     elif result is not None or op in ("read", "get", "dequeue"):
         answer = "nothing" if result is None else format_value(result)
         parts.append(answer if len(parts) == 2 else f"→ {answer}")

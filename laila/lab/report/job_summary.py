@@ -51,7 +51,7 @@ def section(result: RunResult, title: str) -> str:
     if result.verdict is not RunVerdict.OK:
         parts += [_block(step.evidence) for step in result.bad_steps if not result.causes_explain(step)]
         parts.append(_block(causes.as_text(result.causes).splitlines()))
-        parts.append(_block(result.errors.strip().splitlines()))
+    parts.append(_block(result.errors.strip().splitlines()))
     parts += ["<ul>", *(f"<li>{fact}</li>" for fact in _facts(result)), "</ul>"]
     parts += ["<details><summary>Steps</summary><table>", *map(_row, result.steps), "</table></details>"]
     return "\n".join(filter(None, parts)) + "\n\n"

@@ -148,10 +148,14 @@ class RunResult:
     """The number of operations of the trial, by workload and outcome."""
     client_errors: tuple[Record, ...] = ()
     """The most common errors that clients reported."""
+    errors_without_faults: tuple[Record, ...] = ()
+    """The errors that clients of the trial reported repeatedly while no fault was active."""
     summary: Summary = field(default_factory=Summary)
     promises: tuple[Promise, ...] = ()
     left_behind: tuple[str, ...] = ()
     """What the lab could not remove."""
+    written_storage: tuple[str, ...] = ()
+    """The storage that outlives the run, and may hold data that it wrote."""
     directory: Path = field(default=Path(), compare=False)
     """The directory with the run's report, history and logs. It is not saved in `result.json`."""
 
@@ -247,8 +251,22 @@ class RunResult:
 
     @property
     def errors(self) -> str:
-        """The most common client errors, as lines that follow the sentence; empty when the verdict is ok."""
-        return "" if self.verdict is RunVerdict.OK else client_errors.summarize(self.client_errors)
+        """The most common client errors, as lines that follow the sentence.
+
+        After an ok verdict, these are only the errors that no fault explains. The report's page has the others too.
+        """
+        if self.verdict is RunVerdict.OK:
+            return client_errors.summarize(self.errors_without_faults, "repeated errors with no fault active")
+        return client_errors.summarize(self.client_errors)
+
+    @property
+    def listed_errors(self) -> Sequence[Record]:
+        """The client errors that the report's page lists. After an ok verdict, these are the repeated ones."""
+        if self.verdict is not RunVerdict.OK:
+            return self.client_errors
+        first = {error["text"] for error in self.errors_without_faults}
+        others = [error for error in client_errors.repeated(self.client_errors) if error["text"] not in first]
+        return [*self.errors_without_faults, *others]
 
     @property
     def _promises_sentence(self) -> str:

@@ -21,7 +21,7 @@ from typing import Any
 from laila.errors import LabError
 from laila.lab import drivers
 from laila.lab.checkers.verdict import Judgement
-from laila.lab.drivers import run_registry
+from laila.lab.drivers import deployment, run_registry
 from laila.lab.drivers.base import ALIVE, Driver, NodeState
 from laila.lab.drivers.capabilities import Pausing
 from laila.lab.drivers.interception import Interception
@@ -449,6 +449,8 @@ class LabController:
                 self.close()
             if self.options.keep and self._started:
                 return f"kept as requested; remove it with: laila lab down {self.run_id}"
+            if written := deployment.written(self.driver):
+                return f"removed, except for what it wrote to {'; '.join(written)}"
             return "nothing of this run is left"
 
         return Step("remove", "remove the lab", remove, explanation=_REMOVE_EXPLANATION)
@@ -505,8 +507,10 @@ class LabController:
             operations=dict(history.counts),
             trial_operations=trial.operations,
             client_errors=tuple(history.errors.most_common()),
+            errors_without_faults=tuple(trial.errors_without_faults),
             summary=trial.summary or context.session.summary(),
             left_behind=tuple(self._left_behind),
+            written_storage=tuple(deployment.written(self.driver)),
             directory=directory,
         )
         if report_if is not None:

@@ -19,7 +19,7 @@ from laila.lab.run.node import Node
 from laila.lab.run.rules.runner import RuleRunner, WorkloadFactory, resolve
 from laila.lab.run.steps import Step
 from laila.lab.run.system import DEFAULT_FAULTS, system_of
-from laila.lab.topology import Topology
+from laila.lab.topology import ComposeSpec, Topology
 from laila.lab.workloads import user_code
 from laila.lab.workloads.base import Workload
 from laila.system.files.paths import local_path
@@ -153,9 +153,14 @@ class Plan:
     def for_trial(self, topology: Topology, nodes: Mapping[str, Node]) -> Plan:
         """Return the plan with the topology's defaults, and new instances of the user's workloads. Raises BadConfig."""
         topology.check_nodes("clients_on", self.clients_on)
-        requested = self.workloads or (topology.workloads if self.trial and self.client is None else ())
+        plan = self.with_faults_of(topology)
+        requested = self.workloads
+        if not requested and self.trial and self.client is None:
+            requested = topology.workloads or tuple(
+                system_of(topology).workloads_under(topology, plan.kinds())
+            )
         return replace(
-            self.with_faults_of(topology),
+            plan,
             workloads=tuple(
                 resolve(workload, nodes, topology.test_name, overtime=self.overtime) for workload in requested
             ),
@@ -207,6 +212,8 @@ def plan_check(topology: Topology, trial: Plan | None = None) -> tuple[Topology,
     Returns the topology with everything that the steps and faults need, and the plan.
     """
     system = system_of(topology)
+    if isinstance(topology.source, ComposeSpec):
+        topology = topology.prepared(spares_data=True)
     plan = trial
     if plan is None and (defaults := system.defaults(topology)) is not None:
         plan = Plan(defaults.workloads, default_faults=defaults.faults, settle=defaults.settle)
@@ -245,7 +252,10 @@ def _promises(topology: Topology, plan: Plan) -> tuple[Promise, ...]:
     has_workloads = (
         plan.trial and plan.client is None and (names or not (plan.workloads or topology.workloads))
     )
-    promises = system.promises(topology, steps, system.workloads(topology, names) if has_workloads else {})
+    clients = {}
+    if has_workloads:
+        clients = system.workloads(topology, names or system.workloads_under(topology, plan.kinds()))
+    promises = system.promises(topology, steps, clients)
     if plan.faults == NONE:
         return tuple(replace(one, not_checked=one.not_checked or "no fault was injected") for one in promises)
     return tuple(promises)

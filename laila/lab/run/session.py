@@ -17,6 +17,8 @@ from laila.lab.workloads.base import ClientId, Workload
 from laila.system.concurrency import wait_until
 from laila.system.host_port import split_address
 
+OUT_OF_MEMORY = "was killed for lack of memory; raise its memory limit"
+
 
 @dataclass(frozen=True, slots=True)
 class Thresholds:
@@ -116,6 +118,19 @@ class SystemSession:
     def skip_reason(self, kind: str) -> str:
         """Return why a step has ruled out this kind of client, or ''. The trial leaves out its workloads."""
         return ""
+
+    def causes(self) -> list[str]:
+        """Return what the nodes and their driver know about a failure. The lab adds it to the first step that fails."""
+        return [
+            f"{node} {OUT_OF_MEMORY}" for node in self.driver.topology.names if self.ran_out_of_memory(node)
+        ]
+
+    def ran_out_of_memory(self, node: str) -> bool:
+        """Whether a node is down because the kernel has killed it for lack of memory."""
+        try:
+            return self.driver.state(node) is NodeState.EXITED and self.driver.exit_status(node).oom
+        except LabError:
+            return False
 
     def summary(self) -> Summary:
         """Return what the system's steps add to the report."""

@@ -69,7 +69,8 @@ class StepRunner:
         if self.interrupt is not None:
             raise self.interrupt
         for result in self.results:
-            if isinstance(error := self._errors.get(result.key), LailaError):
+            error = self._errors.get(result.key)
+            if isinstance(error, LailaError) and str(error) == result.detail:
                 raise error
             if error is not None:
                 raise LabError("; ".join((result.detail, *result.evidence[:3]))) from error
@@ -112,10 +113,21 @@ class StepRunner:
             self._record(_result(step, "error", "interrupted"), began)
             raise
         except Exception as error:
-            self._errors[step.key] = error
             result = _result_of_error(step, error)
+            is_first = all(earlier.state in ("ok", "skipped") for earlier in self.results)
+            if is_first and self.results and result.state != "skipped":
+                result = self._with_causes(result)
+            self._errors[step.key] = error
         self._record(result, began)
         return result.state in ("ok", "skipped")
+
+    def _with_causes(self, result: StepResult) -> StepResult:
+        """Add what the nodes and the driver know, unless the step has said it already."""
+        try:
+            causes = [cause for cause in self._context.session.causes() if cause not in result.detail]
+        except LailaError:  # it would hide the error that it should explain
+            return result
+        return replace(result, detail="; ".join((result.detail, *causes)))
 
     def _skip(self, step: Step, reason: str) -> None:
         self._record(_result(step, "skipped", reason), self._context.history.now())

@@ -7,7 +7,7 @@ error means that nothing could be judged.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NoReturn, TypeVar
 
@@ -73,6 +73,7 @@ class TrialRecord:
     skipped_faults: dict[str, str] = field(default_factory=dict)
     unaffected_volumes: list[str] = field(default_factory=list)
     exits: str = ""
+    errors_without_faults: list[Mapping[str, Any]] = field(default_factory=list)
     operations: dict[str, dict[str, int]] = field(default_factory=dict)
     summary: Summary | None = None
     """A summary for the report that replaces the system's own."""

@@ -147,6 +147,13 @@ class System:
             )
         return dict.fromkeys(workloads.parse(requested or topology.client.workloads), "")
 
+    def workloads_under(self, topology: Topology, faults: Collection[str]) -> Sequence[str]:
+        """Return the workloads of a trial that names none, given its kinds of fault. Empty means all that are offered.
+
+        A fault may destroy what a workload relies on, and what the system has never promised to keep.
+        """
+        return ()
+
     def workload_options(self, topology: Topology, name: str) -> dict[str, Any]:
         """Return the default options of a workload on this system."""
         return {}

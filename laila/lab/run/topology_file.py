@@ -7,7 +7,7 @@ import os
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from laila.errors import BadConfig, BadValue
 from laila.lab.drivers.compose import file as compose_file
@@ -23,6 +23,9 @@ from laila.lab.topology import (
 )
 from laila.system.secret import read_text
 from laila.system.tables import build, parse_toml
+
+if TYPE_CHECKING:
+    from laila.lab.drivers.kubernetes.manifests import Narrowing
 
 T = TypeVar("T")
 Table = Mapping[str, Any]
@@ -76,13 +79,18 @@ def read(path: Path) -> str:
 def parse(text: str, source: str) -> dict[str, Any]:
     """Parse TOML to a resolved table: relative paths are relative to the file `source`. Raises BadConfig."""
     table = _resolve_paths(parse_toml(text, source), Path(source).parent)
+    if "uses_real_storage" in table:
+        raise BadConfig(f"{source}: a file cannot allow writes to real storage; use --use-real-storage")
     if "kubernetes" in table:
         table["kubernetes"] = asdict(_resolve_kubernetes(table, source))
     return table
 
 
-def from_services(table: Table, services: Table, source: str) -> Topology:
-    """Build a topology whose nodes are these services or the selected pods, unless the table lists its nodes."""
+def from_services(table: Table, services: Table, source: str, narrow: Narrowing | None = None) -> Topology:
+    """Build a topology whose nodes are these services or the selected pods, unless the table lists its nodes.
+
+    `narrow` tells the workloads of a system from those of its applications.
+    """
     if services and not table.get("nodes"):
         table = {**table, "nodes": nodes_of(services)}
     if (spec := _build(KubernetesSpec, table.get("kubernetes", {}), source)).names_pods and not table.get(
@@ -90,7 +98,7 @@ def from_services(table: Table, services: Table, source: str) -> Topology:
     ):
         from laila.lab.drivers.kubernetes import manifests  # only these topologies need it
 
-        table = {**table, "nodes": [asdict(node) for node in manifests.nodes_of(spec)]}
+        table = {**table, "nodes": [asdict(node) for node in manifests.nodes_of(spec, narrow)]}
     return from_dict(table, source=source)
 
 

@@ -1,8 +1,8 @@
 """A trial: clients work, faults are injected in turns, and checkers judge the history.
 
-A trial proves nothing, and so raises an error, if it has too few operations before, during or after a fault, if a
-client gives invalid answers, or if its network faults hit none of the system's own traffic. Operations are recorded as
-they complete, so an interrupted trial can be judged too.
+A trial proves nothing, and so raises an error, if it has too few operations before, during or after a fault, if a node
+never completes some kind of operation, if a client gives invalid answers, or if its network faults hit none of the
+system's own traffic. Operations are recorded as they complete, so an interrupted trial can be judged too.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ import random
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, suppress
 from dataclasses import KW_ONLY, dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from laila.errors import LabError
 from laila.lab.checkers.operations import FAIL, Op
@@ -25,7 +25,7 @@ from laila.lab.drivers.client_connection import MARGIN
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, FaultRecord, NotServed, Unrecovered
 from laila.lab.faults.schedule import FaultSpec, Schedule
 from laila.lab.faults.turns import ScheduledFault, run_turn
-from laila.lab.history.client_errors import in_code
+from laila.lab.history.client_errors import ErrorCounts, in_code
 from laila.lab.history.record import History
 from laila.lab.report import idle_links
 from laila.lab.run.client import Client, ClientFailure, ClientProcess
@@ -38,6 +38,7 @@ from laila.lab.run.steps import CheckFailed
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import ClientId, Workload
 from laila.system.concurrency import wait_until
+from laila.system.display.formatting import quantity
 from laila.system.threads import PollingLock, in_threads
 
 PROGRESS_TIMEOUT = 60.0
@@ -51,6 +52,14 @@ RECOVERY_GRACE = 5.0
 """Seconds after a fault in which it may still cause client failures, except for clients that have worked since."""
 _SETTLE_ATTEMPTS = 3
 """How many times the settling period may start, if nodes exit during it and their policies restart them."""
+
+
+class _NodeKind(NamedTuple):
+    """One kind of operation of a workload, as the clients of one node run it."""
+
+    node: str
+    workload: str
+    kind: str
 
 
 @dataclass(slots=True)
@@ -105,6 +114,12 @@ class Trial:
     """By workload, when each of its operations began. Those of observers are left out."""
     _latest: dict[tuple[str, str, bool], Op] = field(default_factory=dict)
     """By workload and kind: the last operation that succeeded (True), and the last that did not."""
+    _completed: set[_NodeKind] = field(default_factory=set)
+    """The kinds of operation that have succeeded on each node."""
+    _never_completed: dict[_NodeKind, list[Op]] = field(default_factory=dict)
+    """The attempts of the kinds of operation that have not succeeded on a node yet."""
+    _errors: list[tuple[Op, float]] = field(default_factory=list)
+    """The operations that ended with an error, each with the time at which the client learned that."""
     _noted: set[int] = field(default_factory=set)
     """The indexes in `records` of the faults whose healing is already in the history."""
     _lock: PollingLock = field(default_factory=PollingLock)
@@ -129,6 +144,7 @@ class Trial:
                 with in_threads({client.client_id.name: client.run for client in self.clients}, self._over):
                     try:
                         self._inject_faults(began)
+                        incomplete = self._wait_for_every_kind()
                     finally:
                         self.pace.end()
                     for record in self.active_faults:  # manual faults that outlast the trial
@@ -148,12 +164,23 @@ class Trial:
         self._check_clients()
         if not self.plan.brief:
             self._check_traffic()
+        if incomplete:
+            raise LabError(incomplete)
         if teardown_errors:
             raise LabError(teardown_errors[0])
 
     def proven_faults(self) -> list[dict[str, Any]]:
         """Return the faults whose effect was proven, as JSON for the report."""
         return [record.to_dict(self.history.began) for record in self.records if record.proof]
+
+    def errors_without_faults(self) -> ErrorCounts:
+        """Count the errors of the operations that overlapped no fault, except for locks that another client held."""
+        errors = ErrorCounts()
+        for op, ended in self._errors:
+            started = self.history.began + op.start
+            if all(ended < record.injecting or 0 < record.healed < started for record in self.records):
+                errors.add(op)
+        return errors
 
     def fault_injected(self, record: FaultRecord) -> None:
         """Record a fault, scheduled or manual. Clients need not be served until its `healed` is set."""
@@ -226,8 +253,19 @@ class Trial:
             if not client_id.observer:
                 self._starts[workload.name].append(op.start)
                 self._latest[workload.name, protocol.kind(op), op.ok] = op
+                self._count(_NodeKind(client_id.node, workload.name, protocol.kind(op)), op)
         if self.records_operations:
             self.history.invoke(workload.name, op)
+
+    def _count(self, key: _NodeKind, op: Op) -> None:
+        if op.ok:
+            self._completed.add(key)
+            self._never_completed.pop(key, None)
+            return
+        if key not in self._completed:
+            self._never_completed.setdefault(key, []).append(op)
+        if not _waits_for_lock(op):
+            self._errors.append((op, time.monotonic()))
 
     def _check_answering_node(self, op: Op) -> None:
         if op.node != self.context.driver.topology.test_name:
@@ -469,11 +507,7 @@ class Trial:
         """
         began = time.monotonic()
         while not self.active_faults and (refused := self._only_refused(since - self.history.began)):
-            # Another client holds the lock.
-            waits_for_lock = all(op.op == "acquire" and op.outcome == FAIL for op in refused)
-            seconds = (
-                self.progress_timeout if waits_for_lock else min(self.progress_timeout, self.refusal_timeout)
-            )
+            seconds = self._patience_with(refused)
             if time.monotonic() > began + seconds:
                 op = max(refused, key=lambda op: op.start)
                 if op.start < since - self.history.began:
@@ -484,6 +518,28 @@ class Trial:
                     f"{protocol.kind(op)}, which worked before; {op.client} was refused with {op.error}"
                 )
             time.sleep(POLL_INTERVAL)
+
+    def _patience_with(self, refused: Iterable[Op]) -> float:
+        """Return the seconds for which operations like these may go on failing."""
+        if all(map(_waits_for_lock, refused)):
+            return self.progress_timeout
+        return min(self.progress_timeout, self.refusal_timeout)
+
+    def _wait_for_every_kind(self) -> str:
+        """Wait until each node has completed each kind of operation that it has tried. Describes one that has not.
+
+        The checkers accept any number of errors, so they would pass a node that can only read.
+        """
+        began = time.monotonic()
+        while not (self.plan.brief or self._aborted or self.active_faults):
+            with self._lock:
+                attempts = {key: ops[:] for key, ops in self._never_completed.items()}
+            if not attempts:
+                break
+            if time.monotonic() > began + self._patience_with(ops[-1] for ops in attempts.values()):
+                return _describe_incomplete(attempts, began - self.history.began)
+            time.sleep(POLL_INTERVAL)
+        return ""
 
     def _only_refused(self, since: float) -> list[Op]:
         """Return the last refusal of each kind of operation that succeeded before `since` but not after."""
@@ -572,6 +628,24 @@ class Trial:
 
 def _kinds(records: Sequence[FaultRecord]) -> str:
     return "+".join(dict.fromkeys(record.kind for record in records))
+
+
+def _waits_for_lock(op: Op) -> bool:
+    """Whether an operation may have failed only because another client holds the lock."""
+    return op.op == "acquire" and op.outcome == FAIL
+
+
+def _describe_incomplete(attempts: Mapping[_NodeKind, Sequence[Op]], since: float) -> str:
+    """Describe the kind of operation that has failed most often. One that nobody has tried `since` does not count."""
+    current = [key for key, ops in attempts.items() if ops[-1].start >= since]
+    if not current:
+        return ""
+    key = max(current, key=lambda key: len(attempts[key]))
+    return (
+        f"{key.node} could never {key.kind} in the workload {key.workload}, even with no fault active: "
+        f"{quantity(len(attempts[key]), 'attempt')}, the last with {attempts[key][-1].error or 'no reason'}. If that "
+        "is intended, send such operations to another node, or choose the nodes with `clients_on`"
+    )
 
 
 def _raise_if_client_bug(client: str, error: str) -> None:

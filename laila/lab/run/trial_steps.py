@@ -14,6 +14,7 @@ from laila.lab import workloads
 from laila.lab.checkers.verdict import Verdict, format_excuses, format_remarks
 from laila.lab.faults.base import FaultContext, Unrecovered
 from laila.lab.faults.schedule import HOOK, NONE
+from laila.lab.history import client_errors
 from laila.lab.report import causes, idle_links
 from laila.lab.report.result import counted
 from laila.lab.run import fault_selection
@@ -140,6 +141,7 @@ def _run_trial(plan: Plan, observer: Observer, key_suffix: str, context: StepCon
         record.faults = trial.proven_faults()
         record.unaffected_volumes = trial.context.unaffected_volumes
         record.exits = trial.exits.summary()
+        record.errors_without_faults = client_errors.repeated(trial.errors_without_faults().most_common())
         record.operations = {name: dict(Counter(op.outcome for op in ops)) for name, ops in trial.ops.items()}
         trial.context.close_agents()
     skipped = ", ".join(context.trial.skipped_faults)
@@ -263,7 +265,7 @@ def _summarize(trial: Trial) -> str:
     return (
         f"{counts.total()} operations of {quantity(len(trial.workloads), 'workload')} "
         f"through {quantity(len(trial.context.names), 'node')}, "
-        f"{counts['unknown']} unanswered{format_excuses(trial.judgements)}; {'; '.join(parts)}"
+        f"{counts['unknown']} with an unknown outcome{format_excuses(trial.judgements)}; {'; '.join(parts)}"
     )
 
 

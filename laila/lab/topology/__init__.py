@@ -91,7 +91,13 @@ class Preparation:
     for_command: bool = False
     """Whether a compose project keeps its fixed host ports, and gets its own of everything that it could write to."""
     spares_data: bool = False
-    """Whether a compose project gets its own of everything that it could write to, because it may hold real data."""
+    """Whether a compose project must not write to storage that outlives it, because that may hold real data."""
+    allows_stand_ins: bool = False
+    """Whether such a project gets empty directories for that storage, and networks of its own. The system then says
+    what that leaves unchecked.
+    """
+    uses_real_storage: bool = False
+    """Whether the user has allowed writes to storage that outlives the run."""
     test_service: str = ""
     """The service that the command runs. It is not started with the others."""
     one_shots: tuple[str, ...] = ()

@@ -159,7 +159,13 @@ def result_from_value(op: str, value: Any, requested: Any = None) -> Any:
 
 
 def kind(op: Op) -> str:
-    """Return the name of an operation. A transaction is an `append` or a `read`, as a store may refuse only appends."""
+    """Return the kind of an operation, as a verb.
+
+    A transaction is an `append` or a `read`, and a shared lock is a kind of its own: a store may refuse only appends,
+    and a volume only exclusive locks.
+    """
+    if op.op == "acquire" and op.value is not None:
+        return "acquire a shared lock"
     if op.op != "txn":
         return op.op
     return "append" if any(step[0] == "append" for step in op.value) else "read"

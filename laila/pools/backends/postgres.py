@@ -35,7 +35,9 @@ from laila.pools.backend import (
     Backend,
     BatchRemoving,
     Peek,
+    PoolIdentity,
     Searchable,
+    Served,
     Shared,
     Tagged,
     Usage,
@@ -139,7 +141,7 @@ class PostgresPool(Pool):
         self.server = self.backend.server
 
 
-class PostgresBackend(Backend, BatchRemoving, Searchable, Shared, Tagged):
+class PostgresBackend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged):
     def __init__(self, options: ServerOptions) -> None:
         self.name = options.name
         self.timeout = options.timeout
@@ -248,6 +250,10 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Shared, Tagged):
     def probe(self) -> None:
         self._prepare()
         self._use("use", lambda session: self._confirm(session, self._markers(session, None)))
+
+    def identity(self) -> PoolIdentity:
+        ((started, database, schema, ip),) = self._use("identify", lambda session: session.read(sql.IDENTITY))
+        return PoolIdentity(f"{_text(database)}.{_text(schema)}, pool {self.name}", str(started), _text(ip))
 
     def _server_time(self) -> float:
         microseconds = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint"
@@ -567,6 +573,10 @@ def _reason(failed: Failed) -> str:
     if "authentication" in text or "pg_hba.conf" in text or "password" in text:
         return "EACCES"
     return system_reason(failed.error)
+
+
+def _text(column: bytes) -> str:
+    return bytes(column).decode()
 
 
 def _tag(digest: bytes, size: int) -> str:

@@ -151,3 +151,17 @@ SELECT EXISTS (TABLE changed), (TABLE marker),
   (SELECT pg_notify('{channel(listening_lock)}', encode($2, 'hex'))::text FROM changed WHERE has_listener)
 FROM suitable
 """
+
+
+IDENTITY = """
+SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint,
+       convert_to(current_database(), 'UTF8'),
+       convert_to(coalesce(
+         (SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = to_regclass('laila_records')),
+         current_schema(), ''), 'UTF8'),
+       convert_to(coalesce(host(inet_server_addr()), ''), 'UTF8')
+"""
+"""The server's start time, the database and schema of the pools, and the server's address.
+
+The start time tells servers apart without any privilege, even if one is a copy of the other with its system identifier.
+"""

@@ -22,11 +22,13 @@ from functools import partial
 from typing import Any, ClassVar
 
 from laila.codec import Buffer, Encoded
-from laila.errors import LimitExceeded
+from laila.errors import LimitExceeded, StorageError
 from laila.pools.backend import (
     Backend,
     Peek,
+    PoolIdentity,
     Searchable,
+    Served,
     Shared,
     Usage,
     after_change,
@@ -139,7 +141,7 @@ class RedisPool(Pool):
         self.server = self.backend.server
 
 
-class RedisBackend(Backend, Searchable, Shared):
+class RedisBackend(Backend, Searchable, Served, Shared):
     durability = "depends on the server"
 
     def __init__(self, options: ServerOptions) -> None:
@@ -226,6 +228,15 @@ class RedisBackend(Backend, Searchable, Shared):
 
     def probe(self) -> None:
         self._refuse_eviction("use", self._execute("use", ("EVAL", _PROBE, 1, self._hash, _NO_KEY)))
+
+    def identity(self) -> PoolIdentity:
+        place = f"database {self._client.database}, pool {self.name}"
+        try:
+            (info,) = self._execute("identify", ("INFO", "server")).results
+        except StorageError:
+            self.probe()  # if that works, the user may only not run INFO
+            return PoolIdentity(place)
+        return PoolIdentity(place, str(info.get("run_id", "")))
 
     # -- reading -----------------------------------------------------------------------------------------
 

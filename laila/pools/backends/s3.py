@@ -42,7 +42,9 @@ from laila.pools.backend import (
     Backend,
     BatchRemoving,
     Peek,
+    PoolIdentity,
     Searchable,
+    Served,
     Shared,
     Tagged,
     Usage,
@@ -202,7 +204,7 @@ class S3Pool(Pool):
         self.bucket = self.backend.bucket
 
 
-class S3Backend(Backend, BatchRemoving, Searchable, Shared, Tagged):
+class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged):
     durability = "depends on the server"
     peeks_cheaply = True
     writes_in_order = False
@@ -368,6 +370,9 @@ class S3Backend(Backend, BatchRemoving, Searchable, Shared, Tagged):
                 self._put(name, [b"probe"], {})
             with contextlib.suppress(StorageError):  # a user who may not delete can still store entries
                 self._delete(name, {})
+
+    def identity(self) -> PoolIdentity:
+        return PoolIdentity(f"{self.bucket}/{self._prefix}")  # the protocol has no id of a server
 
     # -- reading -----------------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from laila.selfcheck.clients.base import ClientBase
 
 KINDS = {
     "node": "node.NodeClient",
+    "application": "node.ApplicationClient",
     "cluster": "cluster.ClusterClient",
     "memory": "node.MemoryClient",
     "replicas": "replicas.ReplicasClient",

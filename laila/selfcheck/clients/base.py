@@ -22,6 +22,8 @@ from laila.system import startup
 from laila.system.closable import Closable
 from laila.system.json_lines import LineServer
 
+CLIENT_NAME = "lab-client"
+"""The peer name of these programs. They are not nodes, so lists of peers leave them out."""
 DEFAULT_TIMEOUT = 10.0
 MAX_TIMEOUT = 600.0
 _MAX_REQUEST = 1 << 28

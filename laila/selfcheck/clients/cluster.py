@@ -20,7 +20,7 @@ POOL = "cluster"
 
 
 class ClusterClient(NodeClient):
-    """A client of the pool `cluster`, with the options of `NodeClient`. Every key is the nickname of an entry.
+    """A client of `cluster` or another `pool`, with the options of `NodeClient`. Every key is the nickname of an entry.
 
     If the node's server keeps locks, the client also acquires and releases those.
     """
@@ -29,6 +29,7 @@ class ClusterClient(NodeClient):
 
     def open(self, options: Mapping[str, str]) -> None:
         super().open({"wait": "40", **options})
+        self._pool = options.get("pool", POOL)
         if file := os.environ.get(LOCKS_FILE):
             address = Path(file).read_text(encoding="utf-8").strip()
             locks = self.resources.enter_context(LocksClient({"service": f"{address}&ttl={LOCK_TTL}"}))
@@ -50,7 +51,7 @@ class ClusterClient(NodeClient):
         key = string_field(request, "key")
         value = request.get("value")
         if value is None:
-            self.node(None).forget(nickname=key, pool=POOL, missing_ok=True).wait(timeout)
+            self.node(None).forget(nickname=key, pool=self._pool, missing_ok=True).wait(timeout)
         else:
             self._store(key, value, timeout)
         return {}
@@ -72,12 +73,12 @@ class ClusterClient(NodeClient):
     def _read(self, key: str, timeout: float) -> tuple[Any, dict[str, Any]]:
         """Return the value, and the condition that it is unchanged."""
         try:
-            entry = self.node(None).remember(nickname=key, pool=POOL, versioned=True).wait(timeout)
+            entry = self.node(None).remember(nickname=key, pool=self._pool, versioned=True).wait(timeout)
         except EntryNotFound:
             return None, {"if_absent": True}
         return json.loads(entry.data), {"if_version": entry.version}
 
     def _store(self, key: str, value: Any, timeout: float, **condition: Any) -> None:
-        self.node(None).memorize(constant(json.dumps(value), nickname=key), pool=POOL, **condition).wait(
-            timeout
-        )
+        self.node(None).memorize(
+            constant(json.dumps(value), nickname=key), pool=self._pool, **condition
+        ).wait(timeout)

@@ -18,14 +18,21 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from laila.errors import BadValue, DeadlineExceeded, EntryNotFound, LinkError
+from laila.errors import AccessDenied, BadValue, DeadlineExceeded, EntryNotFound, LailaError, LinkError
 from laila.pools.entries import constant
 from laila.selfcheck import values
-from laila.selfcheck.clients.base import ClientBase, Request, mapping_option, option, string_field
+from laila.selfcheck.clients.base import (
+    CLIENT_NAME,
+    ClientBase,
+    Request,
+    mapping_option,
+    option,
+    string_field,
+)
 from laila.system.host_port import split_address
+from laila.system.keyring import Role
+from laila.system.secret import read_secret
 
-CLIENT_NAME = "lab-client"
-"""The peer name of these programs. They are not nodes, so lists of peers leave them out."""
 _LOOPBACK = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104  it is not bound
 
 
@@ -60,7 +67,8 @@ class NodeClient(ClientBase):
     ops: tuple[str, ...] = (
         *("memorize", "remember", "forget", "exists", "send", "wait"),
         *("peers", "ping", "status", "metrics"),
-        *("inventory", "mark", "find_marks", "remove_directory"),
+        *("inventory", "identify", "footprint", "credential"),
+        *("mark", "take_turn", "find_marks", "remove_directory"),
     )
 
     def open(self, options: Mapping[str, str]) -> None:
@@ -147,7 +155,12 @@ class NodeClient(ClientBase):
 
     def peers(self, request: Request, timeout: float) -> dict[str, Any]:
         """The node's own list of its links, without client programs like this one."""
-        return {"peers": self._in_lab_names(self.node(request.get("at")).peers)}
+        try:
+            return {"peers": self._in_lab_names(self.node(request.get("at")).peers)}
+        except AccessDenied:
+            if request.get("at") is not None:
+                raise
+            return {"peers": self.status(request, timeout)["status"]["peers"]}
 
     def _in_lab_names(self, peers: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
         nodes = {name: node for node, name in self._peer_names.items()}
@@ -180,9 +193,26 @@ class NodeClient(ClientBase):
 
     def inventory(self, request: Request, timeout: float) -> dict[str, Any]:
         """Return the node's `Inventory`, whose digests depend on the request's `salt`."""
-        from laila.selfcheck.clients.own_node import take_inventory  # it imports the node's settings
+        from laila.selfcheck.clients.survey import take_inventory
 
         return asdict(take_inventory(string_field(request, "salt")))
+
+    def identify(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Return the `PoolIdentity` of the node's `pool`, which is in a server."""
+        from laila.selfcheck.clients.survey import identify_pool
+
+        return identify_pool(string_field(request, "pool"))._asdict()
+
+    def footprint(self, request: Request, timeout: float) -> dict[str, Any]:
+        from laila.selfcheck.clients.survey import footprint
+
+        return footprint()
+
+    def credential(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Derive the write credential from the node's secret, as an operator does for applications."""
+        from laila.peering.transport.authorities import credential
+
+        return {"credential": credential(read_secret(Path(own_secret_file())), Role.WRITE)}
 
     def mark(self, request: Request, timeout: float) -> dict[str, Any]:
         """Create the directory `path` on a volume, and a mark called `name` in it, or return the `problem`."""
@@ -197,6 +227,17 @@ class NodeClient(ClientBase):
             (directory / f"{string_field(request, 'name')}.mark").touch()
         return {"problem": problem}
 
+    def take_turn(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Take and release an exclusive lock in the directory `path`, or return the `problem`."""
+        from laila.locks.flock import UnguardedFlockService
+
+        try:
+            with UnguardedFlockService(string_field(request, "path")) as service:
+                service.lock("turn").acquire(timeout / 2, purpose="a check of the lab").release()
+        except LailaError as error:
+            return {"problem": str(error)}
+        return {"problem": ""}
+
     def find_marks(self, request: Request, timeout: float) -> dict[str, Any]:
         """Return those of the `names` that have a mark in `path`. A network volume could serve an old listing."""
         directory = Path(string_field(request, "path"))
@@ -207,6 +248,31 @@ class NodeClient(ClientBase):
         with contextlib.suppress(FileNotFoundError):
             shutil.rmtree(string_field(request, "path"))
         return {}
+
+
+class ApplicationClient(NodeClient):
+    """A client that runs apart from the nodes. It has no secret, and works on the node that it last connected to."""
+
+    ops = ("connect", "memorize", "forget")
+
+    def open(self, options: Mapping[str, str]) -> None:
+        self._peer_names = {}
+
+    def hello(self, request: Request, timeout: float) -> dict[str, Any]:
+        return ClientBase.hello(self, request, timeout)
+
+    def connect(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Dial `address` with `credential`, and return the name of the `node` that answers."""
+        from laila.peering.policy import Policy
+
+        self.resources.close()  # an open link to the same node would hide an address that leads nowhere
+        self.policy = self.resources.enter_context(Policy(name=CLIENT_NAME))
+        communication = self.policy.communication
+        host, port = split_address(string_field(request, "address"))
+        self.own = str(
+            communication.add_tcpip_peer(host, port, string_field(request, "credential"), timeout=timeout)
+        )
+        return {"node": communication.links()[0].peer_name}
 
 
 class MemoryClient(NodeClient):

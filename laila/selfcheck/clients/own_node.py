@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import hmac
 import itertools
 import os
 from pathlib import Path
 
 from laila.node import config as node_config
-from laila.selfcheck.inventory import Inventory, PoolInventory, ReplicaInventory
 from laila.system.concurrency import wait_until
-from laila.system.files.mounts import mount_of
-from laila.system.keyring import ReloadingKeyring
 
 START_TIMEOUT = 60.0
 """Seconds that the entrypoint of a container may work before it starts the node."""
@@ -27,7 +23,7 @@ def inherit_settings() -> None:
     nor what an entrypoint has exported. Raises LabError if no node runs, and BadConfig.
     """
     (process, *_) = wait_until(
-        _node_processes,
+        node_processes,
         START_TIMEOUT,
         what="`laila node` to run here; if this service is no node, list the nodes in a topology file",
     )
@@ -45,43 +41,7 @@ def inherit_settings() -> None:
     )
 
 
-def take_inventory(salt: str) -> Inventory:
-    """Describe the node whose settings are in the environment. `salt` goes into the digests of its secrets."""
-    config = node_config.load({}, os.environ)
-    secrets = ReloadingKeyring([config.secret_file, *config.also_accept]).secrets
-    message = f"laila lab inventory\0{salt}".encode()
-    return Inventory(
-        name=config.name,
-        listens_on_loopback=config.listen.host in ("127.0.0.1", "::1", "localhost"),
-        has_access_rules=bool(config.access),
-        advertise=str(config.advertise or ""),
-        ports={"peers": config.listen.port, "status": config.status.port},
-        dead_after=config.limits.dead_after,
-        secret_digests=tuple(hmac.digest(secret.encode(), message, "sha256").hex() for secret in secrets),
-        volumes=tuple(map(str, config.volumes)),
-        pools={
-            pool.name: PoolInventory(
-                pool.kind, pool.replica or "", tuple(sorted(map(str, pool.initial_members)))
-            )
-            for pool in config.pools
-        },
-        replicas={
-            replica.name: ReplicaInventory(str(replica.path.absolute()), _ephemeral_storage(replica.path))
-            for replica in config.replicas
-        },
-    )
-
-
-def _ephemeral_storage(path: Path) -> str:
-    mount = mount_of(path)
-    if mount.fstype in ("tmpfs", "ramfs"):
-        return mount.fstype
-    if "/kubernetes.io~empty-dir/" in mount.root:  # where the kubelet keeps such volumes
-        return "an emptyDir"
-    return "the container's own file system" if mount.point == "/" else ""
-
-
-def _node_processes() -> list[Path]:
+def node_processes() -> list[Path]:
     """Return the directories in /proc of this container's `laila node`, the newest process first.
 
     An init process has the node's arguments too, and containers may share their process namespace.

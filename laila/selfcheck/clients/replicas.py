@@ -22,6 +22,7 @@ from laila.peering.policy import Policy
 from laila.pools.entries import constant, payload
 from laila.replication.pool import ReplicatedPool
 from laila.selfcheck.clients.base import (
+    CLIENT_NAME,
     ClientBase,
     Request,
     RequestRefused,
@@ -31,7 +32,7 @@ from laila.selfcheck.clients.base import (
     option,
     string_field,
 )
-from laila.selfcheck.clients.node import CLIENT_NAME, own_address, status_page
+from laila.selfcheck.clients.node import own_address, status_page
 from laila.selfcheck.nodes import ENTRY, STORE
 from laila.system.concurrency import wait_until
 from laila.system.files.durable_files import sync_directory

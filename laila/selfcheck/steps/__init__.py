@@ -12,7 +12,18 @@ from typing import cast
 from laila.lab.run.steps import Step
 from laila.lab.run.system import START
 from laila.selfcheck.session import LailaSession
-from laila.selfcheck.steps import agents, crashes, deployment, links, members, replicas, volume
+from laila.selfcheck.stand_ins import LOCK_KEPT, WRITE_KEPT
+from laila.selfcheck.steps import (
+    agents,
+    applications,
+    crashes,
+    deployment,
+    links,
+    members,
+    replacements,
+    replicas,
+    volume,
+)
 
 
 def _step(key: str, title: str, run: Callable[[LailaSession], str], explanation: str, **flags: bool) -> Step:
@@ -66,6 +77,47 @@ USABLE = _step(
     deployment.nodes_are_ready,
     "A node that is not ready gets no traffic, and stops a rollout. It gives its own reason.",
     vital=True,
+)
+ONE_SERVER = _step(
+    "servers",
+    "all nodes use one pool in one server",
+    deployment.servers_are_the_same,
+    "Stateless nodes give the same answers only if their addresses lead to the same pool of the same server.",
+    vital=True,
+)
+APPLICATION = _step(
+    "application",
+    "an application can connect",
+    applications.application_connects,
+    "An application runs in a pod or container of its own, has only the write credential, and must pass the Service "
+    "and the network's rules. The lab's other clients run inside the nodes' containers, and pass none of that.",
+    vital=True,
+)
+VISIBLE = _step(
+    "visible",
+    "every node reads what it wrote",
+    applications.writes_are_visible,
+    "An application may reach any node, so every node must serve what it has written to a pool that they share.",
+    vital=True,
+)
+LOCK_OUTLASTS_NODE = _step(
+    LOCK_KEPT,
+    "a lock outlasts another node's start",
+    replacements.lock_outlasts_a_start,
+    "A new pod or container must leave the volume as it is. A lock file that it removes is not stale: the next node "
+    "creates another one, and then two hold the same lock.",
+)
+WRITE_OUTLASTS_NODES = _step(
+    WRITE_KEPT,
+    "a write outlasts all nodes",
+    replacements.write_outlasts_all_nodes,
+    "After an outage all nodes start again at once, and no other replica can repair what their starts have removed.",
+)
+WITHIN_LIMITS = _step(
+    "limits",
+    "the nodes kept their limits",
+    deployment.limits_were_kept,
+    "The lab raises a node's limits for its own clients. Under the real ones, this node would have been killed.",
 )
 PEERING: tuple[Step, ...] = (
     _step(

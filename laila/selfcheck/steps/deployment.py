@@ -9,16 +9,17 @@ import operator
 from collections import defaultdict
 from collections.abc import Mapping
 from functools import partial
-from pathlib import PurePosixPath
 from typing import Any
 
 from laila.errors import LabError
-from laila.lab.drivers.compose import stand_ins
+from laila.lab.drivers.deployment import REAL_STORAGE_OPTION
 from laila.lab.topology import ComposeSpec
+from laila.pools.backend import PoolIdentity
 from laila.selfcheck.commands import run_directory
 from laila.selfcheck.inventory import PoolInventory, ReplicaInventory
-from laila.selfcheck.nodes import MIN_REPLICAS, inventories, store_of
+from laila.selfcheck.nodes import MIN_REPLICAS, inventories, shared_pools, store_of, writable_shared_pools
 from laila.selfcheck.session import LailaSession
+from laila.selfcheck.stand_ins import storage_at
 from laila.selfcheck.steps import replicas
 from laila.system.concurrency import wait_until
 
@@ -37,13 +38,22 @@ def volumes_are_shared(session: LailaSession) -> str:
     session.uses_volumes = True
     for paths in zip(*volumes.values(), strict=True):
         _require_shared(session, dict(zip(volumes, paths, strict=True)))
-    return f"{len(volumes)} nodes write to {', '.join(volumes[session.names[0]])}, and see each other's files"
+    paths = volumes[session.names[0]]
+    names = [storage_at(session.topology, session.names[0], path).stand_in_for for path in paths]
+    where = [f"{path} (a stand-in)" if name else path for path, name in zip(paths, names, strict=True)]
+    return f"{len(volumes)} nodes write to {', '.join(where)}, and see each other's files"
 
 
 def _require_shared(session: LailaSession, paths: Mapping[str, str]) -> None:
     def call(op: str, node: str, **fields: Any) -> dict[str, Any]:
         return session.must(node, op, path=run_directory(session.driver, paths[node]), **fields)
 
+    storage = {node: storage_at(session.topology, node, path) for node, path in paths.items()}
+    _fail_on(
+        session, [f"{real.stand_in_for} is UNSAFE: {real.unsafe}" for real in storage.values() if real.unsafe]
+    )
+    if len({real.stand_in_for for real in storage.values()} - {""}) > 1:
+        return  # the real volumes may lead to the same files
     problems = {node: call("mark", node, name=node)["problem"] for node in paths}
     _fail_on(session, [f"on {node}, {problem}" for node, problem in problems.items() if problem])
     largest_group = max((call("find_marks", node, names=list(paths))["names"] for node in paths), key=len)
@@ -56,6 +66,12 @@ def _require_shared(session: LailaSession, paths: Mapping[str, str]) -> None:
             if node not in largest_group or len(largest_group) == 1
         ],
     )
+    # A lock file belongs to the node that creates it, and nodes of other users may be unable to open it.
+    for creator in paths:
+        for node in (creator, *(other for other in paths if other != creator)):
+            directory = f"{run_directory(session.driver, paths[node])}/locks-of-{creator}"
+            if problem := session.must(node, "take_turn", path=directory)["problem"]:
+                session.fail(f"{node} cannot take a lock that {creator} has used: {problem}")
 
 
 def replicas_form_one_store(session: LailaSession) -> str:
@@ -85,13 +101,60 @@ def replicas_form_one_store(session: LailaSession) -> str:
     return f"{len(nodes)} nodes keep `{served[session.names[0]]}` on persistent storage{joined}"
 
 
+def servers_are_the_same(session: LailaSession) -> str:
+    """Each pool that is in a server is the same one on all nodes, by what its server says about itself."""
+    _require_same_pools(session)
+    if not any(inventory.replicas for inventory in inventories(session.topology).values()):
+        nodes_are_ready(session)  # otherwise the step on the store waits for that
+    pools = [name for name, pool in shared_pools(session.topology).items() if pool.hosts]
+    for name in pools:
+        _require_same_server(session, name)
+    return f"{len(session.names)} nodes use the same pool {', '.join(pools)}"
+
+
+def _require_same_server(session: LailaSession, pool: str) -> None:
+    identities = session.each(lambda node: PoolIdentity(**session.must(node, "identify", pool=pool)))
+    nodes = inventories(session.topology)
+    hosts = {node: ",".join(inventory.pools[pool].hosts) for node, inventory in nodes.items()}
+    problem = f"the pool {pool} is not the same on all nodes"
+    remedy = "give all of them the same address"
+    _require_equal(session, {node: one.place for node, one in identities.items()}, problem, remedy)
+    if all(one.server for one in identities.values()):
+        numbers = list(dict.fromkeys(one.server for one in identities.values()))
+        servers = {node: f"server {numbers.index(one.server) + 1}" for node, one in identities.items()}
+        if len(numbers) > 1:
+            session.fail(
+                f"{problem} ({_grouped({n: f'{servers[n]} at {hosts[n]}' for n in nodes})}); {remedy}"
+            )
+    elif len(set(hosts.values())) > 1 and pool not in writable_shared_pools(session.topology):
+        raise LabError(
+            f"only a write can show whether the pool {pool} is the same at these hosts ({_grouped(hosts)}); {remedy}, "
+            f"or allow that with {REAL_STORAGE_OPTION}"
+        )
+
+
+def limits_were_kept(session: LailaSession) -> str:
+    """Compare what each node has needed by itself with the limits that the lab has raised for its clients."""
+    limited = {node: limits for node, limits in session.limits.items() if limits.memory or limits.pids}
+    if not limited:
+        return "the lab has raised none"
+    used = session.each(lambda node: session.must(node, "footprint"), list(limited))
+    for node, limits in limited.items():
+        if 0 < limits.memory < used[node]["memory"]:
+            session.fail(
+                f"{node} needed {used[node]['memory'] >> 20} MiB of memory by itself; raise its memory limit of "
+                f"{limits.memory >> 20} MiB"
+            )
+        if 0 < limits.pids < used[node]["pids"]:
+            session.fail(f"{node} has {used[node]['pids']} threads; raise its limit of {limits.pids} `pids`")
+    return f"without the lab's clients, a node needed at most {max(one['memory'] for one in used.values()) >> 20} MiB"
+
+
 def _ephemeral_storage(session: LailaSession, node: str, replica: ReplicaInventory) -> str:
     """Name the storage of a replica if it is not persistent, as far as the node or the driver can tell."""
     if not session.topology.source.defines_nodes:  # a test's own containers need not outlive it
         return ""
-    mounts: dict[str, str] = session.driver.run.facts.get(stand_ins.STORAGE, {}).get(node, {})
-    above = [point for point in mounts if PurePosixPath(replica.path).is_relative_to(point)]
-    return replica.ephemeral_storage or mounts.get(max(above, key=len, default=""), "")
+    return storage_at(session.topology, node, replica.path).ephemeral or replica.ephemeral_storage
 
 
 def _add_later_members(session: LailaSession) -> list[str]:
@@ -120,10 +183,7 @@ def _add_later_members(session: LailaSession) -> list[str]:
 
 def _require_same_pools(session: LailaSession) -> None:
     nodes = inventories(session.topology)
-    replicated = {
-        name for inventory in nodes.values() for name, pool in inventory.pools.items() if pool.replica
-    }
-    for name in sorted(replicated):
+    for name in shared_pools(session.topology):
         pools = {
             node: inventory.pools.get(name, PoolInventory("no such pool"))
             for node, inventory in nodes.items()

@@ -14,8 +14,9 @@ from typing import Any
 
 from laila.errors import LabError
 from laila.lab.topology import Topology
+from laila.peering.services import PEER_LIST, RELAY
 from laila.selfcheck import values
-from laila.selfcheck.nodes import inventories, laila_system, pools_of, restricts_pools
+from laila.selfcheck.nodes import denied, inventories, laila_system, pools_of, surroundings
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.thresholds import LailaThresholds
 
@@ -34,8 +35,8 @@ def all_links_connect(session: LailaSession) -> str:
 def _require_compatible(session: LailaSession) -> None:
     """Fail at once, and with the cause, where waiting for the links would only show that they are missing."""
     nodes = inventories(session.topology)
-    if restricts_pools(session.topology):
-        session.each(lambda node: session.must(node, "peers"))
+    if problem := surroundings(session.topology).files.secret_problem:
+        session.fail(problem)
     refusing = {
         node: [
             other for other in nodes if set(inventory.secret_digests).isdisjoint(nodes[other].secret_digests)
@@ -68,11 +69,12 @@ def peer_lists_agree(session: LailaSession) -> str:
     """Compare three views of each node's peers: its own, its status page, and the view through every other node."""
     wrong = []
     views = 0
+    may_relay = denied(session.topology).isdisjoint((PEER_LIST, RELAY))
     for name in session.names:
         expected = sorted(set(session.names) - {name})
         views_of_node = {"itself": session.must(name, "peers")["peers"]}
         views_of_node["its status page"] = session.must(name, "status")["status"]["peers"]
-        for other in expected:
+        for other in expected if may_relay else ():
             views_of_node[f"a query through {other}"] = session.must(other, "peers", at=name)["peers"]
         for source, own_views in views_of_node.items():
             views += 1
@@ -83,7 +85,8 @@ def peer_lists_agree(session: LailaSession) -> str:
                     f"{name}, according to {source}, lists {listed or 'nobody'} instead of {expected}"
                 )
     session.fail_on(wrong, f"{len(wrong)} of {views} views are wrong")
-    return f"{views} views agree: the node's own, its status page's, and through every other node"
+    relayed = ", and through every other node" if may_relay else ""
+    return f"{views} views agree: the node's own, its status page's{relayed}"
 
 
 # -- the nodes' logs

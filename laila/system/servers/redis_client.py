@@ -63,6 +63,7 @@ class RedisClient:
         self._clients = {timeout: _new_client(url, timeout)}  # redis-py has one timeout per client
         options = self._clients[timeout].connection_pool.connection_kwargs
         where = options.get("path") or f"{options.get('host', 'localhost')}:{options.get('port', 6379)}"
+        self.database = int(options.get("db") or 0)
         self.server = ServerAddress("Redis", where, options.get("password") or "")
 
     def execute(

@@ -242,7 +242,7 @@ def test_what_was_not_checked_has_its_reason_once() -> None:
         ({"op": "cas", "value": [1, 2], "result": True}, "c swaps [1,2] → true"),
         ({"op": "cas", "value": ["a" * 40, "b"], "result": False}, f"c swaps [{'a' * 40}, b] → false"),
         ({"op": "acquire", "result": {"token": 3}}, 'c acquires {"token":3}'),
-        ({"op": "release", "outcome": "unknown", "end": None}, "c releases (no response)"),
+        ({"op": "release", "outcome": "unknown", "end": None}, "c releases (outcome unknown)"),
         ({"op": "write", "value": "x", "outcome": "fail"}, "c writes x (refused)"),
         ({"op": "push", "value": "x"}, "c pushes x"),
     ],

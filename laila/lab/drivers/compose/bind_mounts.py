@@ -7,8 +7,8 @@ when the lab runs in a container, or the engine is remote, each source is handle
 - If only this process can see it, it is copied into a volume of the run. The nodes' changes are not copied back.
 - Anything else is left unchanged, such as /proc or a directory that exists only on the engine's machine.
 
-For a command, the services must not change the user's files either. They get an overlay of each directory, which costs
-nothing however large that is. If the engine cannot mount one, they get a copy.
+For a command or a check, the services must not change the user's files either. They get an overlay of each directory,
+which costs nothing however large that is. If the engine cannot mount one, they get a copy.
 """
 
 from __future__ import annotations
@@ -28,12 +28,10 @@ from docker.types import Mount
 from docker.utils import version_gte
 
 from laila.errors import LabError
-from laila.lab.drivers.compose.file import Table, is_bind
+from laila.lab.drivers.compose.file import Table, is_bind, is_kernel_path
 
 MAX_COPIED = 1 << 30
 """The maximum number of bytes that are sent to an engine on another machine for one run."""
-_KERNEL = ("/proc", "/sys", "/dev")
-_SHARED_MEMORY = Path("/dev/shm")  # noqa: S108  it holds ordinary files
 _TARGET = "/files"
 _SUBPATH_VERSION = "1.45"
 """The version of the engine's API from which a part of a volume can be mounted."""
@@ -91,12 +89,13 @@ class BindSources:
             root = self._copy(image, {path for _, _, path in local}) if local else ""
         _redirect(local, root)
 
-    def protect(self, table: Table, *, is_local: bool) -> None:
-        """Keep the writable mounts from changing their sources. Raises as `relocate` does.
+    def protect(self, table: Table, *, is_local: bool, but: Collection[str] = ()) -> None:
+        """Keep the writable mounts from changing their sources, except those in `but`. Raises as `relocate` does.
 
         A read-only mount of a part of such a source goes on showing what the other services write there.
         """
-        mounts = [(mount, Path(mount[key]).resolve()) for mount, key in sources(table) if key == "source"]
+        binds = [mount for mount, key in sources(table) if key == "source" and mount[key] not in but]
+        mounts = [(mount, Path(mount["source"]).resolve()) for mount in binds]
         mounts = [
             (mount, path) for mount, path in mounts if not os.path.lexists(path) or _can_be_copied(path)
         ]
@@ -243,9 +242,8 @@ def _redirect(mounts: Iterable[tuple[Table, str, Path]], root: str) -> None:
 
 
 def _can_be_copied(path: Path) -> bool:
-    is_kernel_path = path == path.parent or any(path.is_relative_to(root) for root in _KERNEL)
     exists = os.path.isfile(path) or os.path.isdir(path)  # noqa: PTH112, PTH113  those of Path raise without permission
-    return (not is_kernel_path or _SHARED_MEMORY in path.parents) and exists
+    return exists and not is_kernel_path(path)
 
 
 def _pack(file: Any, paths: Collection[Path]) -> None:

@@ -17,6 +17,7 @@ from laila.lab.drivers.capabilities import Clients, Clocks, Disks, DiskThrottlin
 from laila.lab.drivers.clients import LocalPrograms, ProgramClients
 from laila.lab.drivers.compose import attached
 from laila.lab.drivers.compose.commands import CommandAccess
+from laila.lab.drivers.compose.deployment import ComposeDeployment
 from laila.lab.drivers.compose.health import READY_TIMEOUT
 from laila.lab.drivers.compose.inspection import Inspection
 from laila.lab.drivers.compose.lifecycle import OwnedServices
@@ -24,6 +25,7 @@ from laila.lab.drivers.compose.nodes import compose_files, peer_address
 from laila.lab.drivers.compose.project import ComposeProject, read_services
 from laila.lab.drivers.compose.services import project_of, running_services, service_of
 from laila.lab.drivers.compose.source import ContainerSource
+from laila.lab.drivers.deployment import Deployment
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.capabilities import container_capabilities
 from laila.lab.drivers.docker.clients import ContainerClientLauncher
@@ -82,6 +84,7 @@ class ComposeDriver(Driver):
         self._capabilities[Clients] = ProgramClients(
             self, self._local_clients, ContainerClientLauncher(self._nodes)
         )
+        self._capabilities[Deployment] = ComposeDeployment(self._project, self._nodes)
         if isinstance(self._source, attached.AttachedContainers):
             for capability in (Disks, StateDisks, DiskThrottling):
                 self._capabilities[capability] = attached.NO_DISKS

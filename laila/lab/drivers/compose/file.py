@@ -54,6 +54,8 @@ ON_DEMAND = "laila-on-demand"
 
 _DEFAULT_NAMES = [f"{stem}.{end}" for stem in ("compose", "docker-compose") for end in ("yml", "yaml")]
 """The names of files that compose finds by itself, in the order in which it looks for their overrides."""
+_KERNEL = ("/proc", "/sys", "/dev")
+_SHARED_MEMORY = Path("/dev/shm")  # noqa: S108  it holds ordinary files
 
 Table = dict[str, Any]
 
@@ -236,6 +238,16 @@ def network_owner(service: Mapping[str, Any]) -> str:
     return owner if kind == "service" else ""
 
 
+def own_names(table: Table) -> set[str]:
+    """The names and fixed addresses of the project's own containers."""
+    names = set(table["services"])
+    for service in table["services"].values():
+        names.add(service.get("hostname", ""))
+        for network in (service.get("networks") or {}).values():
+            names.update((network or {}).get("aliases", ()), [(network or {}).get("ipv4_address", "")])
+    return names
+
+
 def default_nodes(services: Mapping[str, Any]) -> list[str]:
     """Return the services that are nodes if a topology lists none: all but the one-shot services that others wait for.
 
@@ -315,12 +327,28 @@ def adapt(
 
 
 def detach_resources(table: Table) -> None:
-    """Replace the volumes and networks that another project may use too with new ones.
+    """Replace the volumes and networks that another project may use too with new ones. Raises as `isolate` does.
 
     A volume that binds a directory becomes the bind mount that it stands for, which `bind_mounts` then protects.
-
-    Raises BadConfig if a service reaches into a container outside the project.
     """
+    isolate(table)
+    for mount in (mount for service in table["services"].values() for mount in service.get("volumes", ())):
+        options = (table.get("volumes", {}).get(mount.get("source")) or {}).get("driver_opts") or {}
+        if mount["type"] == "volume" and is_bind(options):
+            as_bind_mount(mount, Path(options["device"]))
+    for name, volume in (table.get("volumes") or {}).items():
+        if volume and (volume.get("driver_opts") or {}).get("type") != "tmpfs":
+            table["volumes"][name] = {}
+
+
+def as_bind_mount(mount: Table, directory: Path) -> None:
+    """Change the mount of a volume into a bind mount of the directory that holds its files."""
+    source = directory / mount.pop("volume", {}).get("subpath", "")
+    mount |= {"type": "bind", "source": str(source)}
+
+
+def isolate(table: Table) -> None:
+    """Replace external networks with new ones. Raises BadConfig if a service reaches into a container outside."""
     for name, service in table["services"].items():
         references = [(key, service.get(key) or "") for key in ("network_mode", "pid", "ipc")]
         references += [
@@ -329,20 +357,18 @@ def detach_resources(table: Table) -> None:
         for key, text in references:
             if text.startswith("container:"):
                 raise BadConfig(
-                    f"{name} has `{key}: {text}`, so the command could change a container that is not the lab's; "
+                    f"{name} has `{key}: {text}`, so the run could change a container that is not the lab's; "
                     "make that container a service of the compose file"
                 )
-    for mount in (mount for service in table["services"].values() for mount in service.get("volumes", ())):
-        options = (table.get("volumes", {}).get(mount.get("source")) or {}).get("driver_opts") or {}
-        if mount["type"] == "volume" and is_bind(options):
-            source = Path(options["device"], mount.pop("volume", {}).get("subpath", ""))
-            mount |= {"type": "bind", "source": str(source)}
-    for name, volume in (table.get("volumes") or {}).items():
-        if volume and (volume.get("driver_opts") or {}).get("type") != "tmpfs":
-            table["volumes"][name] = {}
     for name, network in (table.get("networks") or {}).items():
         if network and network.get("external"):
             table["networks"][name] = {}
+
+
+def is_kernel_path(path: Path) -> bool:
+    """Whether the source of a bind mount shows the machine itself, rather than ordinary files."""
+    is_below = path == path.parent or any(path.is_relative_to(root) for root in _KERNEL)
+    return is_below and _SHARED_MEMORY not in path.parents
 
 
 def is_bind(options: Mapping[str, str]) -> bool:

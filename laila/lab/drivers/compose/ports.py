@@ -24,8 +24,9 @@ from pathlib import Path
 from socket import gethostname
 from typing import Any
 
-from laila.lab.drivers.compose.file import PROJECT_LABEL, Table, is_fixed
+from laila.lab.drivers.compose.file import PROJECT_LABEL, Table, is_fixed, own_names
 from laila.lab.drivers.docker.engine import RUN_LABEL
+from laila.lab.topology.image_recipe import PACKAGE
 
 _HOST_NAMES = (
     "host-gateway",
@@ -82,7 +83,7 @@ def host_reference(table: Table, directory: str, engine_host: str = "") -> str:
     """
     if not (ports := {number for port in fixed_ports(table) for number in port.numbers}):
         return ""
-    own = _own_names(table)
+    own = own_names(table)
     searched = set[Path]()
     for name, service in table["services"].items():
         if service.get("network_mode") == "host":
@@ -113,16 +114,6 @@ def conflict(client: Any, ports: Sequence[FixedPort], project: str) -> str:
 
 
 # -- references to the host
-
-
-def _own_names(table: Table) -> set[str]:
-    """The names and fixed addresses of the project's own containers."""
-    names = set(table["services"])
-    for service in table["services"].values():
-        names.add(service.get("hostname", ""))
-        for network in (service.get("networks") or {}).values():
-            names.update((network or {}).get("aliases", ()), [(network or {}).get("ipv4_address", "")])
-    return names
 
 
 def _settings(table: Table, service: Table) -> str:
@@ -189,8 +180,18 @@ def _files(table: Table, service: Table, directory: Path, searched: set[Path]) -
 
 def _walk(top: Path) -> Iterator[Path]:
     for parent, directories, files in os.walk(top):
+        if _is_laila(Path(parent)):
+            directories.clear()
+            continue
         directories[:] = sorted(name for name in directories if name[0] != "." and name not in _SKIPPED)
         yield from (Path(parent, name) for name in sorted(files) if not name.endswith(".md"))
+
+
+def _is_laila(directory: Path) -> bool:
+    """Whether a directory is laila's package or its checkout. They list names of the host, but dial none."""
+    is_checkout = os.path.exists(directory / "images/node/Dockerfile")  # noqa: PTH110  Path raises without permission
+    package = directory / PACKAGE.name if is_checkout else directory
+    return os.path.exists(package / Path(__file__).relative_to(PACKAGE))  # noqa: PTH110
 
 
 def _read(file: Path) -> str:

@@ -13,6 +13,7 @@ import shutil
 import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import asdict
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -23,11 +24,12 @@ from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.capabilities import DataDirectory
 from laila.lab.drivers.compose import disks as compose_disks
 from laila.lab.drivers.compose import file as compose_file
-from laila.lab.drivers.compose import health, stand_ins
+from laila.lab.drivers.compose import health, storage
 from laila.lab.drivers.compose import ports as compose_ports
 from laila.lab.drivers.compose.file import PROJECT_LABEL, SERVICE_LABEL, Table
 from laila.lab.drivers.compose.nodes import NodeServices, compose_files
 from laila.lab.drivers.compose.services import containers_of, project_of, service_of
+from laila.lab.drivers.deployment import REAL_STORAGE_OPTION, note_written, uses_real_storage
 from laila.lab.drivers.docker import podman
 from laila.lab.drivers.docker.engine import NODE_LABEL, has_start_interval, tar_of
 from laila.lab.drivers.docker.job_container import in_container
@@ -276,6 +278,7 @@ class ComposeProject:
         directory = compose_file.directory(compose_files(topology))
         self._host_reference = compose_ports.host_reference(table, directory, engine.client.endpoint.machine)
         self.original_name = table.get("name", "")
+        real_directories: Collection[str] = ()
         if topology.preparation.for_command:
             everything = table
             with suppress(BadConfig):  # an inactive service may need a file or a variable that is missing
@@ -283,7 +286,7 @@ class ComposeProject:
             compose_file.add_on_demand(table, everything, topology.preparation.test_service)
             compose_file.detach_resources(table)
         elif topology.preparation.spares_data:
-            self._spare_data(table, names)
+            real_directories = self._spare_data(table)
         keep = bool(self._host_reference) or topology.preparation.for_command
         adapted = compose_file.adapt(table, self.name, engine.labels(), labels, publish, keep_ports=keep)
         self._add_disks(adapted, names)
@@ -292,16 +295,46 @@ class ComposeProject:
         if topology.preparation.eager_health_checks and has_start_interval(engine.client):
             health.concentrate_at_start(adapted["services"].values())
         adapt_to_engine(adapted, engine.client)
-        self._share_files(adapted)
+        self._share_files(adapted, real_directories)
         return adapted
 
-    def _spare_data(self, table: Table, names: Mapping[str, str]) -> None:
-        storage = stand_ins.ephemeral_storage(table, names, is_local=not self._engine.remote_reason)
-        replaced = stand_ins.replace_volumes(table, names, self._driver.run.path / "volumes")
-        record(self._driver, **{stand_ins.STORAGE: storage, stand_ins.REPLACED: replaced})
-        compose_file.detach_resources(table)
+    def _spare_data(self, table: Table) -> set[str]:
+        """Keep the services away from storage that outlives the run, and return the sources that stay real.
 
-    def _share_files(self, table: Table) -> None:
+        Raises BadConfig if such storage can neither be used nor replaced.
+        """
+        mounts = storage.ProjectStorage(table, self._inspect_volume, is_local=not self._engine.remote_reason)
+        mounts.examine()
+        outside = list(dict.fromkeys(real.stand_in_for for _, real in mounts.outside))
+        sources: set[str] = set()
+        if uses_real_storage(self._topology):
+            sources = mounts.keep_outside()
+            note_written(self._driver, outside)
+        elif self._topology.preparation.allows_stand_ins:
+            mounts.replace_outside(self._driver.run.path / "volumes")
+        elif outside:
+            raise BadConfig(
+                f"the services would write to storage that outlives the lab: {', '.join(outside)}. Replace it in an "
+                f"override file, mount it read-only, or allow that with {REAL_STORAGE_OPTION}"
+            )
+        facts = {
+            service: {point: asdict(real) for point, real in points.items()}
+            for service, points in mounts.storage.items()
+        }
+        record(self._driver, **{storage.FACT: facts})
+        if self._topology.preparation.allows_stand_ins:
+            compose_file.isolate(table)
+        return sources
+
+    def _inspect_volume(self, name: str) -> Mapping[str, Any] | None:
+        def inspect() -> Mapping[str, Any] | None:
+            with suppress(self._engine.errors.NotFound):
+                return dict(self._engine.client.api.inspect_volume(name))
+            return None
+
+        return self._engine.request(f"inspect the volume {name}", inspect)
+
+    def _share_files(self, table: Table, real_directories: Collection[str]) -> None:
         """Make bind-mounted files visible to an engine that may not see this process's file system.
 
         For a command, the services cannot change the user's files, and share a directory with the lab.
@@ -318,7 +351,7 @@ class ComposeProject:
             job_mounts = None if engine.job is None else engine.job.mounts()
             if protects:
                 copies = BindSources(engine.client, job_mounts, engine.name("copies"), engine.labels())
-                copies.protect(table, is_local=bool(is_local))
+                copies.protect(table, is_local=bool(is_local), but=real_directories)
             if preparation.for_command:
                 self.command_directory.mkdir(mode=0o755)
                 shared = {"type": "bind", "source": str(self.command_directory), "target": COMMAND_DIR}

@@ -309,7 +309,14 @@ def usage_of(api: Any, container: str) -> Usage:
     )
 
 
-def set_limits(api: Any, container: str, memory: int | None, swap: int | None, pids: int | None) -> None:
+def set_limits(
+    api: Any,
+    container: str,
+    memory: int | None,
+    swap: int | None,
+    pids: int | None,
+    nano_cpus: int | None = None,
+) -> None:
     """Set the limits. An engine cannot remove a memory limit, so 0 sets it to the total memory."""
     limits: dict[str, int] = {}
     if memory is not None:
@@ -317,6 +324,8 @@ def set_limits(api: Any, container: str, memory: int | None, swap: int | None, p
         limits["MemorySwap"] = (swap or -1) if memory == 0 or swap is not None else memory
     if pids is not None:
         limits["PidsLimit"] = pids or -1
+    if nano_cpus is not None:
+        limits["NanoCpus"] = nano_cpus
     updates = [limits]
     if limits.get("MemorySwap") == -1:
         # Docker leaves the swap limit of a running container as it is, and cgroup v1 refuses more memory than that.

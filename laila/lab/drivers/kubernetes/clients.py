@@ -13,6 +13,7 @@ from laila.lab.drivers.clients import ClientLauncher, client_command, read_files
 from laila.lab.drivers.kubernetes import pod_status
 from laila.lab.drivers.kubernetes.cluster import write_file
 from laila.lab.drivers.kubernetes.helpers import DIRECTORY, HelperPods
+from laila.lab.drivers.kubernetes.manifests import Object
 from laila.lab.drivers.kubernetes.pods import NodePods
 from laila.lab.drivers.supervised import with_marks
 from laila.lab.topology import ClientSpec
@@ -95,20 +96,9 @@ class ClientPod(Clients):
                 self._pods.cluster.in_background(channel.close, 0.5)
 
     def _create(self) -> None:
-        pod = self._helpers.template(_PURPOSE, self._spec.image)
         user = self._topology.user or _NOBODY
-        pod["metadata"]["labels"] |= self._spec.labels
-        # These may be the labels of an application, whose Service must not send its requests here.
-        pod["spec"]["readinessGates"] = [{"conditionType": "laila.lab/never"}]
-        pod["spec"]["securityContext"] = {
-            "runAsNonRoot": True,
-            "runAsUser": user,
-            "runAsGroup": user,
-            "fsGroup": user,
-            "seccompProfile": {"type": "RuntimeDefault"},
-        }
+        pod = restricted_pod(self._helpers, _PURPOSE, self._spec.image, self._spec.labels, user)
         container = pod["spec"]["containers"][0]
-        container["securityContext"] = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
         for number, (secret, directory) in enumerate(self._spec.secrets.items()):
             volume = f"secret-{number}"
             pod["spec"]["volumes"].append(
@@ -116,3 +106,23 @@ class ClientPod(Clients):
             )
             container["volumeMounts"].append({"name": volume, "mountPath": directory, "readOnly": True})
         self._helpers.create(pod)
+
+
+def restricted_pod(
+    helpers: HelperPods, purpose: str, image: str, labels: Mapping[str, str], user: int
+) -> Object:
+    """Return the pod of a helper that has these labels, and that the restricted Pod Security level admits."""
+    pod = helpers.template(purpose, image)
+    pod["metadata"]["labels"] |= labels
+    # These may be the labels of an application, whose Service must not send its requests here.
+    pod["spec"]["readinessGates"] = [{"conditionType": "laila.lab/never"}]
+    pod["spec"]["securityContext"] = {
+        "runAsNonRoot": True,
+        "runAsUser": user,
+        "runAsGroup": user,
+        "fsGroup": user,
+        "seccompProfile": {"type": "RuntimeDefault"},
+    }
+    container = pod["spec"]["containers"][0]
+    container["securityContext"] = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+    return pod

@@ -43,10 +43,12 @@ from laila.lab.drivers.capabilities import (
     StateDisks,
 )
 from laila.lab.drivers.clients import LocalPrograms, ProgramClients
+from laila.lab.drivers.deployment import Deployment
 from laila.lab.drivers.kubernetes.capabilities import PodAgents, PodPackets, PodRelays
 from laila.lab.drivers.kubernetes.clients import ClientPod, PodClientLauncher
 from laila.lab.drivers.kubernetes.cluster import Cluster, PodProgram, spec_of, write_file
 from laila.lab.drivers.kubernetes.containers import PodContainers, PodSignals
+from laila.lab.drivers.kubernetes.deployment import PodDeployment
 from laila.lab.drivers.kubernetes.forwarding import PortForwards
 from laila.lab.drivers.kubernetes.helpers import HelperPods
 from laila.lab.drivers.kubernetes.logs import PodLogs
@@ -154,6 +156,7 @@ class KubernetesDriver(Driver):
             Pausing: signals,
             Shells: PodShells(self),
             Pods: self._placement,
+            Deployment: PodDeployment(self, pods, self._helpers),
             Agents: PodAgents(self.topology.test_name, pods, self._machines, self._client_pod),
             SdkOutput: self._sdk_output,
             Packets: packets,

@@ -127,6 +127,18 @@ class HelperPods:
         )
         return job
 
+    def add_policy(self, job: Any, spec: Object) -> None:
+        """Create a NetworkPolicy that is deleted with a helper's Job."""
+        owner = {"apiVersion": "batch/v1", "kind": "Job", "name": job.metadata.name, "uid": job.metadata.uid}
+        metadata = {
+            "generateName": f"{job.metadata.name}-",
+            "labels": run_labels(self._driver.run),
+            "ownerReferences": [{**owner, "blockOwnerDeletion": True}],
+        }
+        create = self._cluster.networking.create_namespaced_network_policy
+        body = {"metadata": metadata, "spec": spec}
+        self._cluster.request("add a policy for a helper", create, self._pods.namespace, body)
+
     def ensure(self, purpose: str, create: Callable[[], object], files: Mapping[str, bytes]) -> str:
         """Return the name of a running helper that has these files. Calls `create` if the run has none."""
         with self._locks[purpose]:

@@ -19,7 +19,7 @@ from laila.lab.drivers.kubernetes import pod_status
 from laila.lab.drivers.kubernetes.cluster import error_summary, spec_of
 from laila.lab.drivers.kubernetes.helpers import DIRECTORY, PERMISSIONS, HelperPods
 from laila.lab.drivers.kubernetes.manifests import ClusterTools, Object
-from laila.lab.drivers.kubernetes.namespace import ENFORCE, RUN_LABEL, run_labels
+from laila.lab.drivers.kubernetes.namespace import ENFORCE, RUN_LABEL
 from laila.lab.drivers.kubernetes.pods import NodePods
 from laila.lab.drivers.remote_program import remote_program
 from laila.lab.remote import program
@@ -172,12 +172,6 @@ class MachineHelpers:
             {"protocol": protocol, "port": PROBE_PORTS[0], "endPort": PROBE_PORTS[-1]}
             for protocol in ("TCP", "UDP")
         ]
-        owner = {"apiVersion": "batch/v1", "kind": "Job", "name": job.metadata.name, "uid": job.metadata.uid}
-        metadata = {
-            "generateName": f"{job.metadata.name}-",
-            "labels": run_labels(self._driver.run),
-            "ownerReferences": [{**owner, "blockOwnerDeletion": True}],
-        }
         request = cluster.networking.list_namespaced_network_policy
         for policy in cluster.request(
             "list policies", request, namespace, label_selector=f"!{RUN_LABEL}"
@@ -188,5 +182,4 @@ class MachineHelpers:
                 "ingress": [{"from": [{"podSelector": {}}], "ports": ports}],
                 "egress": [{"to": [{"podSelector": {}}], "ports": ports}],
             }
-            create = cluster.networking.create_namespaced_network_policy
-            cluster.request("admit the lab's probes", create, namespace, {"metadata": metadata, "spec": spec})
+            self.helpers.add_policy(job, spec)

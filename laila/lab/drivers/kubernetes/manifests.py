@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import json
 import os
 import re
 import shutil
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from laila.errors import BadConfig, LabError
@@ -19,7 +20,10 @@ from laila.lab.topology import KubernetesSpec, NodeSpec, node_name
 from laila.system.line_channel import LocalProgram, run_to_end
 
 Object = dict[str, Any]
+Narrowing = Callable[[Sequence[Object], Sequence[Object]], Sequence[tuple[Object, str]]]
+"""Given the selected workloads and all objects, returns the workloads that run a system, each with its container."""
 DEFAULT_CONTAINER = "kubectl.kubernetes.io/default-container"
+NAMESPACE_NAME = "kubernetes.io/metadata.name"
 INSTALL_TIMEOUT = 600
 """Seconds that a chart's hooks may take."""
 _KEY = r"[\w./-]+"
@@ -103,14 +107,13 @@ class ClusterTools:
         return documents
 
 
-def nodes_of(spec: KubernetesSpec) -> tuple[NodeSpec, ...]:
+def nodes_of(spec: KubernetesSpec, narrow: Narrowing | None = None) -> tuple[NodeSpec, ...]:
     """Return a node for each selected pod that the topology installs or attaches to. Raises BadConfig or LabError."""
     if spec.attach:
-        return select_nodes(spec, _running_workloads(spec))
+        return select_nodes(spec, _running_workloads(spec), narrow)
     tools = ClusterTools()
-    return select_nodes(
-        spec, tools.plain_objects(spec) + tools.chart_objects(spec, spec.namespace or "laila-lab")
-    )
+    objects = tools.plain_objects(spec) + tools.chart_objects(spec, spec.namespace or "laila-lab")
+    return select_nodes(spec, objects, narrow)
 
 
 def _running_workloads(spec: KubernetesSpec) -> list[Object]:
@@ -126,22 +129,26 @@ def _running_workloads(spec: KubernetesSpec) -> list[Object]:
         ]
 
 
-def select_nodes(spec: KubernetesSpec, objects: Sequence[Object]) -> tuple[NodeSpec, ...]:
+def select_nodes(
+    spec: KubernetesSpec, objects: Sequence[Object], narrow: Narrowing | None = None
+) -> tuple[NodeSpec, ...]:
     """Return a node for each pod of the StatefulSets and Deployments that the selector matches. Raises BadConfig."""
-    nodes: list[NodeSpec] = []
+    selected = []
     seen = []
     for workload in (resource for resource in objects if resource["kind"] in ("StatefulSet", "Deployment")):
-        try:
+        with _reading(workload["kind"]):
             labels = workload["spec"]["template"]["metadata"]["labels"]
             seen.append(
                 f"{workload['metadata']['name']} ({','.join(f'{key}={labels[key]}' for key in labels)})"
             )
             if matches(spec.selector, labels):
-                nodes += _replicas(workload, spec.container)
-        except (LookupError, TypeError) as error:
-            raise BadConfig(
-                f"a {workload['kind']} in the manifests is incomplete or invalid: {error}"
-            ) from error
+                selected.append(workload)
+    with _reading("workload"):
+        containers = (narrow and narrow(selected, objects)) or [(workload, "") for workload in selected]
+    nodes: list[NodeSpec] = []
+    for workload, container in containers:
+        with _reading(workload["kind"]):
+            nodes += _replicas(workload, spec.container or container)
     if not nodes:
         where = f"the namespace {spec.attach}" if spec.attach else "the manifests"
         matching = f" that match {spec.selector!r}" if spec.selector else ""
@@ -149,6 +156,14 @@ def select_nodes(spec: KubernetesSpec, objects: Sequence[Object]) -> tuple[NodeS
             f"no StatefulSet or Deployment in {where} has pods{matching}; found: {', '.join(seen) or 'none'}"
         )
     return tuple(nodes)
+
+
+@contextlib.contextmanager
+def _reading(kind: str) -> Iterator[None]:
+    try:
+        yield
+    except (LookupError, TypeError) as error:
+        raise BadConfig(f"a {kind} in the manifests is incomplete or invalid: {error}") from error
 
 
 def _replicas(workload: Object, container: str) -> Iterator[NodeSpec]:
@@ -195,6 +210,44 @@ def matches(selector: str, labels: Mapping[str, str]) -> bool:
     return all(results)
 
 
+def nested(value: object, key: str) -> Iterator[Object]:
+    """Yield the tables that have a value for this key, at any depth. Custom resources may have pod specs too."""
+    if isinstance(value, dict) and value.get("kind") != "CustomResourceDefinition":
+        if value.get(key):
+            yield value
+        value = list(value.values())
+    if isinstance(value, list | tuple):
+        for item in value:
+            yield from nested(item, key)
+
+
+def require_local_addresses(objects: Sequence[Object], namespace: str) -> None:
+    """Raise BadConfig if an object names one of these Services in another namespace, where the real nodes may run."""
+    services = [re.escape(item["metadata"].get("name", "")) for item in objects if item["kind"] == "Service"]
+    if not services:
+        return
+    address = re.compile(rf"(?<![\w-])(?:{'|'.join(services)})\.([a-z0-9][a-z0-9-]*)(?:\.svc(?![\w-])|:\d)")
+    for resource in objects:
+        encoded = (resource.get("data") or {}).values() if resource["kind"] == "Secret" else ()
+        text = " ".join([json.dumps(resource), *map(_decoded, encoded)])
+        if other := next((name for name in address.findall(text) if name != namespace), ""):
+            raise _other_namespace(resource, other)
+
+
+def _decoded(value: str) -> str:
+    with contextlib.suppress(ValueError, TypeError):  # the API server reports that
+        return base64.b64decode(value).decode("utf-8", "replace")
+    return ""
+
+
+def _other_namespace(resource: Object, namespace: str) -> BadConfig:
+    return BadConfig(
+        f"the {resource['kind']} {resource['metadata'].get('name')} has an address in the namespace {namespace}, and "
+        f'the copy runs in another one: let the lab create that namespace, with `namespace = "{namespace}"` in '
+        "[kubernetes], or leave the namespace out of the address"
+    )
+
+
 def named_namespaces(objects: Sequence[Object]) -> set[str]:
     """Return the namespaces that these objects define or belong to."""
     names = (
@@ -222,10 +275,11 @@ def move(objects: Sequence[Object], namespace: str) -> None:
         for resource in objects:
             # The nodes would dial whatever runs in that namespace, perhaps in production.
             if re.search(rf"({address})(?![\w-])", json.dumps(resource)):
-                raise BadConfig(
-                    f"the {resource['kind']} {resource['metadata'].get('name')} has an address in the namespace {old}: "
-                    f'let the lab create that namespace, with `namespace = "{old}"` in [kubernetes]'
-                )
+                raise _other_namespace(resource, old)
             for reference in (resource["metadata"], *(resource.get("subjects") or ())):
                 if reference.get("namespace") == old:
                     reference["namespace"] = namespace
+            for peer in nested(resource, "namespaceSelector"):
+                labels = peer["namespaceSelector"].get("matchLabels") or {}
+                if labels.get(NAMESPACE_NAME) == old:
+                    labels[NAMESPACE_NAME] = namespace

@@ -15,9 +15,11 @@ from typing import Any
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers import launch, run_registry
 from laila.lab.drivers.base import Driver, record
+from laila.lab.drivers.deployment import REAL_STORAGE_OPTION, note_written, uses_real_storage
 from laila.lab.drivers.kubernetes import manifests
 from laila.lab.drivers.kubernetes.cluster import Cluster, spec_of
 from laila.lab.drivers.kubernetes.manifests import ClusterTools, Object
+from laila.lab.drivers.kubernetes.storage import ClusterStorage, missing_objects
 from laila.system.concurrency import wait_until
 
 RUN_LABEL = "laila.lab/run"
@@ -66,13 +68,20 @@ class RunNamespace:
         plain = tools.plain_objects(spec)
         manifests.move(plain, self._name)
         of_chart = self._chart_objects() if spec.chart else []
+        secrets = self._secrets()
+        manifests.require_local_addresses([*plain, *of_chart, *secrets], self._name)
+        self._require_own_storage(plain + of_chart)
         own: Object = next(
             (resource["metadata"] for resource in plain if resource["kind"] == "Namespace"), {}
         )
         plain = [resource for resource in plain if resource["kind"] != "Namespace"]
         self._create(own.get("labels") or {}, own.get("annotations") or {})
         new = self._claim_cluster_objects(plain + of_chart)
-        self._create_secrets()
+        for secret in secrets:
+            create = self._cluster.core.create_namespaced_secret
+            self._cluster.request(
+                f"create the Secret {secret['metadata']['name']}", create, self._name, secret
+            )
         definitions = [
             resource for resource in plain if resource["kind"] == _DEFINITION and _reference(resource) in new
         ]
@@ -86,6 +95,70 @@ class RunNamespace:
             self._driver,
             cluster_uids=[resource["metadata"]["uid"] for resource in self._own_objects().values()],
         )
+        self._suspend_cron_jobs(plain + of_chart)
+        self._require_references(plain + of_chart)
+
+    def _require_own_storage(self, objects: Sequence[Object]) -> None:
+        outliving = ClusterStorage(self._cluster).outliving(objects)
+        if outliving and not uses_real_storage(self._driver.topology):
+            raise BadConfig(
+                f"the copy would write to storage that outlives it: {'; '.join(outliving)}. Nothing was installed. "
+                f"Check with a storage class that deletes its volumes, or allow this with {REAL_STORAGE_OPTION}"
+            )
+        if outliving:
+            record(self._driver, outliving_storage=outliving)
+
+    def _note_written_storage(self) -> None:
+        """Name the volumes that the claims have got, which only the cluster knows, and the storage without claims."""
+        if not (outliving := self._driver.run.facts.get("outliving_storage")):
+            return
+        note_written(self._driver, outliving)
+        with contextlib.suppress(LabError):  # the user may not list volumes
+            volumes = self._cluster.request("list volumes", self._cluster.core.list_persistent_volume).items
+            retained = [
+                volume.metadata.name
+                for volume in volumes
+                if volume.spec.claim_ref
+                and volume.spec.claim_ref.namespace == self._name
+                and volume.spec.persistent_volume_reclaim_policy == "Retain"
+                and f"persistentvolume/{volume.metadata.name}"
+                not in self._driver.run.facts.get("cluster_objects", ())
+            ]
+            if retained:
+                advice = "empty each, and remove its `claimRef`, before a release uses it"
+                note_written(
+                    self._driver, [f"the released PersistentVolumes {', '.join(retained)} ({advice})"]
+                )
+
+    def _suspend_cron_jobs(self, objects: Sequence[Object]) -> None:
+        """Keep the copy's schedules from running: a backup would go to the real bucket, and delete older ones there."""
+        if uses_real_storage(self._driver.topology):
+            return
+        patch = self._cluster.batch.patch_namespaced_cron_job
+        for name in (item["metadata"]["name"] for item in objects if item["kind"] == "CronJob"):
+            self._cluster.find(
+                f"suspend the CronJob {name}", patch, name, self._name, {"spec": {"suspend": True}}
+            )
+
+    def _require_references(self, objects: Sequence[Object]) -> None:
+        """Raise BadConfig if the nodes' pods need an object that nothing creates. They would wait for minutes."""
+        if any(item["kind"] == "Job" or not _is_built_in(item) for item in objects):
+            return  # a Job or an operator may take its time
+        workloads = {node.workload for node in self._driver.topology.nodes}
+        for item in objects:
+            if f"{item['kind'].lower()}/{item['metadata'].get('name')}" in workloads:
+                pod = item["spec"]["template"]["spec"]
+                templates = {
+                    claim["metadata"]["name"] for claim in item["spec"].get("volumeClaimTemplates") or ()
+                }
+                pod = {
+                    **pod,
+                    "volumes": [one for one in pod.get("volumes") or () if one["name"] not in templates],
+                }
+                if missing_objects(self._cluster, self._name, pod, self._spec):
+                    raise BadConfig(
+                        "; ".join(missing_objects(self._cluster, self._name, pod, self._spec, optional=True))
+                    )
 
     def _chart_objects(self) -> list[Object]:
         """Render the chart with this cluster's capabilities, on which its objects may depend."""
@@ -121,17 +194,18 @@ class RunNamespace:
                 f"the namespace {self._name} already exists: `attach` to it, or name another"
             ) from error
 
-    def _create_secrets(self) -> None:
+    def _secrets(self) -> list[Object]:
+        """Return the Secrets of the topology."""
         contents = launch.RunFiles()
-        create = self._cluster.core.create_namespaced_secret
+        secrets = []
         for name, files in self._spec.secrets.items():
             read = contents.read(files, f"the Secret {name}")
             data = {}
             for file in files:  # a token may become an environment variable, so it gets no newline
                 value = read[file.name].data
                 data[file.name] = base64.b64encode(value.strip() if file.random else value).decode()
-            body = {"metadata": {"name": name}, "data": data}
-            self._cluster.request(f"create the Secret {name}", create, self._name, body)
+            secrets.append({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": data})
+        return secrets
 
     def _claim_cluster_objects(self, objects: Sequence[Object]) -> list[str]:
         """Record the cluster-scoped objects that the run will create, and return their references.
@@ -208,6 +282,7 @@ class RunNamespace:
         """Delete the namespace and the run's cluster-scoped objects, and wait until they are gone."""
         cluster = self._cluster
         try:
+            self._note_written_storage()
             self._delete_cluster_objects()
         finally:
             if self._exists():
@@ -244,6 +319,11 @@ class RunNamespace:
             namespace is not None
             and (namespace.metadata.labels or {}).get(RUN_LABEL) == self._driver.run.run_id
         )
+
+
+def _is_built_in(resource: Object) -> bool:
+    group = resource["apiVersion"].rpartition("/")[0]
+    return "." not in group or group.endswith(".k8s.io")
 
 
 def _reference(resource: Object) -> str:

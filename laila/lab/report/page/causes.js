@@ -80,7 +80,7 @@
           el(
             "span",
             {class: "time"},
-            open ? `${row.from.toFixed(4)} s, no response` : `${row.from.toFixed(4)} – ${row.to.toFixed(4)} s`,
+            open ? `${row.from.toFixed(4)} s, outcome unknown` : `${row.from.toFixed(4)} – ${row.to.toFixed(4)} s`,
           ),
         ),
       );

@@ -398,7 +398,7 @@
         key("border:1.5px dashed var(--gap);background:none", "node is down"),
       ops.n && key("background:var(--op)", "succeeded"),
       ops.n && key("background:var(--refused)", "refused"),
-      ops.n && key("background:linear-gradient(90deg,var(--open),transparent)", "no response (outcome unknown)"),
+      ops.n && key("background:linear-gradient(90deg,var(--open),transparent)", "outcome unknown (a timeout or an error)"),
       ops.kinds.some((kind) => kind.category === "rule") && key("background:var(--soft);width:4px", "rule evaluated"),
       ...data.affected.map((group) => key("background:var(--lost)", group.noun)),
       data.roles.length && key("background:var(--role)", "node has the role"),

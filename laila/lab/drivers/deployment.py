@@ -1,0 +1,119 @@
+"""What a driver knows about a user's deployment that its nodes cannot see for themselves.
+
+A check runs a copy of a compose project or of Kubernetes objects. The copy must write to no storage that outlives it,
+so a driver replaces such storage or refuses to start, unless the user has allowed the real one.
+"""
+
+from __future__ import annotations
+
+import abc
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from laila.lab.drivers.base import Driver, record
+from laila.lab.drivers.capabilities import Capability
+from laila.lab.topology import Topology
+from laila.system.line_channel import LineChannel
+
+REAL_STORAGE_OPTION = "--use-real-storage"
+REAL_STORAGE_VARIABLE = "LAILA_LAB_USE_REAL_STORAGE"
+"""Set to 1, this environment variable has the effect of the option, also in pytest."""
+CLIENT_MEMORY = 1 << 30
+"""The bytes by which a node's memory limit is raised for the lab's clients."""
+TIGHT_MEMORY = 256 << 20
+"""A memory limit in bytes below which even the first client may not fit."""
+_WRITTEN = "written_storage"
+
+
+def uses_real_storage(topology: Topology) -> bool:
+    """Whether the user has allowed writes to storage that outlives the run."""
+    return topology.preparation.uses_real_storage or os.environ.get(REAL_STORAGE_VARIABLE) == "1"
+
+
+def note_written(driver: Driver, storage: Iterable[str]) -> None:
+    """Record that the run writes to storage that outlives it. Each item names one place, for people."""
+    record(driver, **{_WRITTEN: list(dict.fromkeys((*written(driver), *storage)))})
+
+
+def written(driver: Driver) -> list[str]:
+    """Return the storage that outlives the run and may hold its data."""
+    return list(driver.run.facts.get(_WRITTEN, ()))
+
+
+@dataclass(frozen=True, slots=True)
+class Storage:
+    """What the real deployment has at one mount point of a node. The default is persistent, and tested as it is."""
+
+    ephemeral: str = ""
+    """Names the storage if its data ends with the container or the pod."""
+    stand_in_for: str = ""
+    """Names the real storage if the copy has something in its place that may behave differently."""
+    unsafe: str = ""
+    """Why files cannot be locked on the real storage, if its options or an earlier check say so."""
+    init_containers: tuple[str, ...] = ()
+    """The init containers that can write there."""
+
+
+@dataclass(frozen=True, slots=True)
+class Entrance:
+    """The way in which applications reach the nodes."""
+
+    origin: str
+    """Describes where such an application runs, as in `a pod with the label laila.peer=allowed`."""
+    addresses: Mapping[str, str] = field(default_factory=dict)
+    """Each `host:port` that it may dial, with a description such as `the Service laila`."""
+    place: Mapping[str, str] = field(default_factory=dict)
+    """What the driver needs to start a program there."""
+    problem: str = ""
+    """Why no application can get in, if the deployment's objects show that."""
+    not_checked: str = ""
+    """Why the lab cannot go this way."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeLimits:
+    """The limits that a deployment sets for a node. 0 means that the lab has not raised this one."""
+
+    memory: int = 0
+    """In bytes."""
+    pids: int = 0
+    """The number of processes and threads."""
+
+
+class Deployment(Capability):
+    """Reads a deployment's own description of its nodes, and runs programs where its applications run."""
+
+    missing = "the nodes of the {driver} driver are not those of a deployment"
+
+    @abc.abstractmethod
+    def storage(self, name: str) -> Mapping[str, Storage]:
+        """Return the storage at each mount point of a node."""
+
+    @abc.abstractmethod
+    def entrances(self, port: int) -> Sequence[Entrance]:
+        """Return the ways in which applications reach this port of the nodes."""
+
+    @abc.abstractmethod
+    def open_application(self, entrance: Entrance, argv: Sequence[str]) -> LineChannel:
+        """Start a program of the nodes' image in a container of its own, which has none of their files."""
+
+    def secret(self, name: str, key: str) -> str:
+        """Return a value that the deployment keeps for its applications; empty if there is none."""
+        return ""
+
+    @abc.abstractmethod
+    def is_inside(self, host: str) -> bool:
+        """Whether a host name or IP address leads to a container that ends with the run."""
+
+    @abc.abstractmethod
+    def make_room(self, name: str, *, has_started: bool) -> NodeLimits:
+        """Raise the limits of a node's container for the lab's clients, and return the deployment's own.
+
+        Until the node `has_started`, only limits that leave no room for one client are raised, and only once the node
+        has run within them. Calls may be repeated. If the limits cannot be changed, they stay as they are.
+        """
+
+    def hints(self, name: str) -> list[str]:
+        """Return what the description of a node that does not work says about the cause."""
+        return []
