@@ -12,7 +12,8 @@ from types import FrameType
 
 from laila.cli.command import Option, command, option
 from laila.cli.output import show
-from laila.node.config import KEYS, Key, load
+from laila.errors import BadConfig
+from laila.node.config import KEYS, Key, load, misspelled_variables
 
 _DESCRIPTION = """\
 Run a node until it receives SIGTERM or SIGINT. It then finishes running requests within the grace
@@ -63,6 +64,15 @@ def _flag(key: Key) -> Option:
     json="print a configuration error as JSON",
 )
 def node(arguments: argparse.Namespace) -> None:
+    try:
+        _run_node(arguments)
+    except BadConfig as error:  # a node logs these warnings only once it has started
+        if warnings := misspelled_variables(os.environ):
+            raise BadConfig(f"{error}. Also, {' '.join(warnings)}") from error
+        raise
+
+
+def _run_node(arguments: argparse.Namespace) -> None:
     config = load(vars(arguments), os.environ, config_file=arguments.config)
     if arguments.check:
         show(config.summary())

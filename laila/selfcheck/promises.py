@@ -14,6 +14,9 @@ from laila.lab.topology import Topology
 from laila.selfcheck.nodes import MIN_REPLICAS, cluster_pool, inventories, replicas_of, store_of
 from laila.selfcheck.stand_ins import LOCK_KEPT, LOCKING, PEERING, REPLICAS, WRITE_KEPT, gaps_of
 
+ON_VOLUME = ("locks", "shared", "agents")
+"""The kinds of clients that work on the shared volume."""
+
 
 @dataclass(frozen=True, slots=True)
 class _Definition:
@@ -35,7 +38,7 @@ _PEERING = _Definition(
 _LOCKING = _Definition(
     LOCKING,
     ("mounts", "volume", LOCK_KEPT, "full", "read-only", "damage", "removed", "alive"),
-    ("locks", "shared", "agents"),
+    ON_VOLUME,
     {"one holder at a time on the volume": ("lock",), "no update lost": ("lock", "cas", "registrations")},
 )
 _REPLICAS = _Definition(
@@ -60,7 +63,8 @@ def promises_of(
             claim for claim, needed in definition.claims.items() if tests.intersection(needed)
         )
         own_gaps = [gap for gap in gaps if gap.promise == definition.title]
-        not_checked = next((gap.reason for gap in own_gaps if not gap.is_partial), not_made)
+        bypassed = next((gap.reason for gap in own_gaps if not gap.is_partial), "")
+        not_checked = bypassed or not_made
         if not statement and not not_checked:
             not_checked = f"this run does not have the workload {next(iter(definition.claims.values()))[0]}"
         if left_out:
@@ -68,7 +72,7 @@ def promises_of(
         if parts := [gap.reason for gap in own_gaps if gap.is_partial]:
             statement += f"; not checked: {'; '.join(parts)}"
         keys = (*own_steps, *(f"judge-{name}" for name in own_workloads))
-        return Promise(definition.title, statement, keys, not_checked)
+        return Promise(definition.title, statement, keys, not_checked, bool(bypassed))
 
     first = topology.names[0]
     inventory = inventories(topology).get(first)

@@ -21,7 +21,7 @@ from laila.lab.drivers.deployment import Deployment, NodeLimits, note_written, u
 from laila.lab.report.result import Summary
 from laila.lab.run.client import Client, ProgramClient
 from laila.lab.run.client_programs import START_TIMEOUT, ProgramKey
-from laila.lab.run.session import OUT_OF_MEMORY, SystemSession
+from laila.lab.run.session import SystemSession
 from laila.lab.run.steps import SkipStep, StepContext
 from laila.lab.topology import Topology, VolumeSpec
 from laila.lab.workloads.base import ClientId, Workload
@@ -187,7 +187,7 @@ class LailaSession(SystemSession):
         summary = summarize(
             self.findings, self.names, self.history.events, bool(self.context.trial.judgements)
         )
-        caveats = self._warnings()
+        caveats = [f"A warning of {warning}" for warning in self._warnings()]
         if path := surroundings(self.topology).files.missing_secret:
             caveats.append(f"{path} does not exist yet, so the lab made a secret")
         return replace(summary, caveat=". ".join(caveats))
@@ -196,7 +196,11 @@ class LailaSession(SystemSession):
         hints = []
         if (deployment := self._deployment) is not None:
             hints = [hint for node in self.names for hint in deployment.hints(node)]
-        return [*super().causes(), *dict.fromkeys(hints), *self._warnings()]
+        return [
+            *super().causes(),
+            *dict.fromkeys(hints),
+            *(f"a warning of {one}" for one in self._warnings()),
+        ]
 
     def _warnings(self) -> list[str]:
         """Return what the nodes say about their settings, each once."""
@@ -204,7 +208,7 @@ class LailaSession(SystemSession):
         for node, inventory in inventories(self.topology).items():
             for warning in inventory.warnings:
                 nodes.setdefault(warning, []).append(node)
-        return [f"On {', '.join(names)}, {warning}" for warning, names in nodes.items()]
+        return [f'{", ".join(names)}: "{warning}"' for warning, names in nodes.items()]
 
     def close(self) -> None:
         super().close()
@@ -304,16 +308,24 @@ class LailaSession(SystemSession):
             client.handshake(f"the client on {name}", timeout + START_TIMEOUT, wanted=lambda: runs(name))
             self._make_room(name, has_started=True)
         except LabError as error:
-            # The node may be exiting for the reason that has ended its client.
-            if wait_until(lambda: not runs(name), _EXIT_DELAY) and self.ran_out_of_memory(name):
-                raise LabError(f"{name} {OUT_OF_MEMORY}") from error
-            what = f"{error}; {name} says" if runs(name) else f"{name} exited right after it started"
-            raise LabError(f"{what}: {_last_words(self.driver.logs(name))}") from error
+            raise LabError(self._why_not_joined(name, error)) from error
         former = self.clients.get(name)
         self.clients[name] = ProgramClient(client, name=name)
         if former is not None:  # the client of the node's previous run
             former.client.close(0.1)
         self.links.follow(client)
+
+    def _why_not_joined(self, name: str, error: LabError) -> str:
+        # The node may be exiting for the reason that has ended its client.
+        if not wait_until(lambda: not self.context.is_running(name), _EXIT_DELAY):
+            return f"{error}; {name} says: {_last_words(self.driver.logs(name))}"
+        if cause := self.lack_of_memory():
+            return cause
+        code = None
+        with suppress(LabError):  # it has just been restarted
+            code = self.driver.exit_status(name).code
+        how = "" if code is None else f" (exit code {code})"
+        return f"{name} exited right after it started: {_last_words(self.driver.logs(name))}{how}"
 
     def _make_room(self, name: str, *, has_started: bool) -> None:
         if (deployment := self._deployment) is not None:
@@ -366,4 +378,4 @@ def _last_words(log: bytes) -> str:
         elif record.get("level") in ("error", "critical") or "did you mean" in str(record.get("event")):
             messages.append(": ".join(str(record[key]) for key in ("event", "error") if key in record))
     hints = [message for message in messages if "did you mean" in message]
-    return "; ".join(dict.fromkeys((*hints, *messages[-1:]))) or "it logged no error"
+    return "; ".join(dict.fromkeys((*hints, *messages[-1:]))) or "no error"

@@ -45,8 +45,9 @@ from laila.selfcheck.nodes import (
     shared_pools,
     store_of,
 )
-from laila.selfcheck.promises import promises_of
+from laila.selfcheck.promises import ON_VOLUME, promises_of
 from laila.selfcheck.session import LailaSession
+from laila.selfcheck.stand_ins import volume_storage
 from laila.selfcheck.thresholds import NETWORKED, SHARED, LailaThresholds
 from laila.version import VERSION
 
@@ -273,9 +274,11 @@ class LailaSystem(System):
         return clients
 
     def workloads_under(self, topology: Topology, faults: Collection[str]) -> Sequence[str]:
-        if DESTROY_VOLUMES.isdisjoint(faults):
-            return ()
-        return [name for name in offered_workloads(topology) if name != "sessions"]
+        offered = offered_workloads(topology)
+        unfit = set() if DESTROY_VOLUMES.isdisjoint(faults) else {"sessions"}
+        if any(storage.stand_in_for for storage in volume_storage(topology)):
+            unfit |= {name for name, kind in offered.items() if kind in ON_VOLUME}
+        return [name for name in offered if name not in unfit] if unfit else ()
 
     def workload_options(self, topology: Topology, name: str) -> dict[str, Any]:
         if name == "peering":

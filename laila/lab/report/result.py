@@ -74,12 +74,14 @@ class Promise:
         statement: What an ok verdict means.
         steps: The keys of the steps that test it. The step that judges a workload has the key `judge-WORKLOAD`.
         not_checked: Why the run says nothing about it, unless one of its steps goes wrong.
+        is_bypassed: Whether the system makes the promise, and the lab has replaced what it rests on.
     """
 
     title: str
     statement: str
     steps: tuple[str, ...]
     not_checked: str = ""
+    is_bypassed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -302,6 +304,8 @@ class RunResult:
         ]
         if count := sum(count_excused(judgement.get("excuses", "")) for judgement in self.judgements):
             caveats.append(f"The report explains {quantity(count, 'inconclusive result')}")
+        if skipped := [promise.title for promise in self.promises if promise.is_bypassed]:
+            caveats.append(f"This says nothing about {' and '.join(skipped)}")
         if excused := [step.title for step in self.steps if step.excused]:
             caveats.append(f"Not checked here: {', '.join(excused)}")
         return "".join(f" {caveat}." for caveat in caveats if caveat)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from laila.errors import LabError
@@ -16,8 +17,6 @@ from laila.lab.run.client_programs import ProgramKey, Programs
 from laila.lab.workloads.base import ClientId, Workload
 from laila.system.concurrency import wait_until
 from laila.system.host_port import split_address
-
-OUT_OF_MEMORY = "was killed for lack of memory; raise its memory limit"
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,16 +120,15 @@ class SystemSession:
 
     def causes(self) -> list[str]:
         """Return what the nodes and their driver know about a failure. The lab adds it to the first step that fails."""
-        return [
-            f"{node} {OUT_OF_MEMORY}" for node in self.driver.topology.names if self.ran_out_of_memory(node)
-        ]
+        return [cause] if (cause := self.lack_of_memory()) else []
 
-    def ran_out_of_memory(self, node: str) -> bool:
-        """Whether a node is down because the kernel has killed it for lack of memory."""
-        try:
-            return self.driver.state(node) is NodeState.EXITED and self.driver.exit_status(node).oom
-        except LabError:
-            return False
+    def lack_of_memory(self) -> str:
+        """Say which node is down because the kernel has killed it for lack of memory; empty if none is."""
+        for node in self.driver.topology.names:
+            with suppress(LabError):  # it has just been restarted
+                if self.driver.state(node) is NodeState.EXITED and self.driver.exit_status(node).oom:
+                    return f"{node} was killed for lack of memory; raise its memory limit"
+        return ""
 
     def summary(self) -> Summary:
         """Return what the system's steps add to the report."""

@@ -29,7 +29,8 @@ def inherit_settings() -> None:
     )
     variables = (item.partition("=") for item in _strings(process / "environ"))
     os.environ.update({name: value for name, _, value in variables if name.startswith("LAILA_")})
-    os.chdir(process / "cwd")
+    with contextlib.suppress(PermissionError):  # the node cannot use relative paths there either
+        os.chdir(process / "cwd")
     _export_flags(_strings(process / "cmdline"))
     config = node_config.load({}, os.environ)
     os.environ.update(

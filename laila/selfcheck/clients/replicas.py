@@ -17,7 +17,7 @@ from typing import Any
 
 from laila.artifacts import create_maif
 from laila.artifacts.stores.replicated.store import ReplicatedStore
-from laila.errors import ArtifactNotFound, BadValue, DeadlineExceeded, MixedReplicas, QuorumLost
+from laila.errors import AccessDenied, ArtifactNotFound, BadValue, DeadlineExceeded, MixedReplicas, QuorumLost
 from laila.peering.policy import Policy
 from laila.pools.entries import constant, payload
 from laila.replication.pool import ReplicatedPool
@@ -221,7 +221,8 @@ def _open_store(replicas: list[str], timeout: float, policy: Policy, deadline: f
     while True:
         try:
             return ReplicatedStore(replicas, timeout=timeout, policy=policy)
-        except (QuorumLost, MixedReplicas):  # the second from a node that lacks a link itself
+        # A node that lacks a link itself reports MixedReplicas. A call without a link needs a relay, which may deny it.
+        except (QuorumLost, MixedReplicas, AccessDenied):
             if time.monotonic() > deadline:
                 raise
             time.sleep(0.1)

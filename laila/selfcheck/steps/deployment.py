@@ -24,6 +24,8 @@ from laila.selfcheck.steps import replicas
 from laila.system.concurrency import wait_until
 
 _POLL_INTERVAL = 0.5
+_OVERHEAD = 12 << 20
+"""Bytes that a container needs beside its node: 9 MiB for `laila health` or a hook, and 3 for the kernel (measured)."""
 
 
 def volumes_are_shared(session: LailaSession) -> str:
@@ -139,15 +141,16 @@ def limits_were_kept(session: LailaSession) -> str:
     if not limited:
         return "the lab has raised none"
     used = session.each(lambda node: session.must(node, "footprint"), list(limited))
+    memory = {node: footprint["memory"] + _OVERHEAD for node, footprint in used.items()}
     for node, limits in limited.items():
-        if 0 < limits.memory < used[node]["memory"]:
+        if 0 < limits.memory < memory[node]:
             session.fail(
-                f"{node} needed {used[node]['memory'] >> 20} MiB of memory by itself; raise its memory limit of "
-                f"{limits.memory >> 20} MiB"
+                f"{node} needs {memory[node] >> 20} MiB of memory, without the lab's clients; raise its memory limit "
+                f"of {limits.memory >> 20} MiB"
             )
         if 0 < limits.pids < used[node]["pids"]:
             session.fail(f"{node} has {used[node]['pids']} threads; raise its limit of {limits.pids} `pids`")
-    return f"without the lab's clients, a node needed at most {max(one['memory'] for one in used.values()) >> 20} MiB"
+    return f"a node needs at most {max(memory.values()) >> 20} MiB, without the lab's clients"
 
 
 def _ephemeral_storage(session: LailaSession, node: str, replica: ReplicaInventory) -> str:

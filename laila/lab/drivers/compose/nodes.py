@@ -29,6 +29,7 @@ _COPIED = (
     "security_opt",
     "deploy",
     "user",
+    "group_add",
     "init",
     "healthcheck",
 )

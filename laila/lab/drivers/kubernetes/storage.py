@@ -55,6 +55,7 @@ _CONTENTS = {
     "also-accept": 'source = "/dev/null"',
 }
 """What to suggest for the keys of a Secret that need no file of the user's."""
+_FROM_FILE = 'source = "FILE"'
 
 
 class ClusterStorage:
@@ -179,7 +180,11 @@ def missing_objects(
     for kind, name, is_optional in dict.fromkeys(_references(pod)):
         with suppress(LabError):  # the user may not read it
             if (optional or not is_optional) and not cluster.find("read", requests[kind], name, namespace):
-                remedy = "create it" if spec.attach else _remedy(kind, name, pod, spec)
+                remedy = _manifest_advice(name, spec)
+                if spec.attach:
+                    remedy = "create it"
+                elif kind == "Secret":
+                    remedy = _secret_advice(name, pod, _settings(cluster, namespace, pod))
                 missing.append(f"the {kind} {name} does not exist in the namespace {namespace}: {remedy}")
     return missing
 
@@ -194,17 +199,30 @@ def _references(pod: Object) -> Iterator[tuple[str, str, bool]]:
                 yield kind, name, bool(reference.get("optional"))
 
 
-def _remedy(kind: str, name: str, pod: Object, spec: KubernetesSpec) -> str:
-    if kind == "Secret":
-        files = ", ".join(f'{{ name = "{key}", {_content(key)} }}' for key in _keys_of(name, pod))
-        return f'add `secrets."{name}" = [{files}]` to [kubernetes]'
+def _settings(cluster: Cluster, namespace: str, pod: Object) -> str:
+    """Return the values of a pod's variables, including those from ConfigMaps, as one string."""
+    values = [variable["value"] for variable in nested(pod["containers"], "value")]
+    for source in nested(pod["containers"], "configMapRef"):
+        name = source["configMapRef"]["name"]
+        if config_map := cluster.find("read", cluster.core.read_namespaced_config_map, name, namespace):
+            values += (config_map.data or {}).values()
+    return " ".join(map(str, values))
+
+
+def _secret_advice(name: str, pod: Object, settings: str) -> str:
+    keys = _keys_of(name, pod, settings)
+    files = ", ".join(f'{{ name = "{key}", {_CONTENTS.get(key, _FROM_FILE)} }}' for key in keys)
+    return f'add `secrets."{name}" = [{files}]` to [kubernetes]'
+
+
+def _manifest_advice(name: str, spec: KubernetesSpec) -> str:
     remedy = f'write its manifest, and add `manifests = ["{name}.yaml"]` to [kubernetes]'
     if key := _value_with(name, spec):
         return f'add `set.{key} = ""` to [kubernetes], or {remedy}'
     return remedy
 
 
-def _keys_of(secret: str, pod: Object) -> list[str]:
+def _keys_of(secret: str, pod: Object, settings: str) -> list[str]:
     """Return the keys of a Secret that the containers' variables name, directly or as files below its mount."""
     references = (holder["secretKeyRef"] for holder in nested(pod, "secretKeyRef"))
     keys = [reference["key"] for reference in references if reference["name"] == secret]
@@ -212,15 +230,10 @@ def _keys_of(secret: str, pod: Object) -> list[str]:
         one["name"] for one in pod.get("volumes") or () if one.get("secret", {}).get("secretName") == secret
     ]
     for container in pod["containers"]:
-        values = " ".join(variable.get("value") or "" for variable in container.get("env") or ())
         for mount in container.get("volumeMounts") or ():
             if mount["name"] in volumes:
-                keys += re.findall(rf"{re.escape(mount['mountPath'])}/([\w.-]+)", values)
+                keys += re.findall(rf"{re.escape(mount['mountPath'])}/([\w.-]+)", settings)
     return list(dict.fromkeys(keys)) or ["KEY"]
-
-
-def _content(key: str) -> str:
-    return _CONTENTS.get(key, 'source = "FILE"')
 
 
 def _value_with(name: str, spec: KubernetesSpec) -> str:
