@@ -54,7 +54,7 @@ def review(spec: ComposeSpec, nodes: Collection[str], secret_name: str) -> FileR
         if isinstance(error, FileNotFoundError) and Path(where).name == _DEFAULT_SECRET:
             return FileReview(missing_secret=where, application_problem=problem, distant_application=distant)
         unread = f"{where} cannot be read ({error.strerror})"
-        return FileReview(unread_secret=unread, application_problem=problem, distant_application=distant)
+        return FileReview(why_unread=unread, application_problem=problem, distant_application=distant)
     if flaw := _flaw_of(secrets):
         return FileReview(secret_problem=f"no node accepts the secret in {where}: {flaw}")
     problem = problem or next(_wrong_credentials(definitions, secrets, where), "")

@@ -68,7 +68,7 @@ class FileReview:
 
     secret_problem: str = ""
     """Why no node would accept the secret."""
-    unread_secret: str = ""
+    why_unread: str = ""
     """Why the lab could not judge the secret."""
     missing_secret: str = ""
     """The path of the secret, if that is the default one and has not been created yet."""

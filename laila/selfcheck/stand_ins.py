@@ -6,7 +6,7 @@ the promise's own line says "not checked" with the reason:
 
     file locking  not checked  an empty directory stood in for the nfs volume shared
 
-A change that makes the copy differ in a new way needs an entry here. docs/lab/selfcheck.md has the same table, and a
+A change that makes the copy differ in a new way needs an entry here. docs/lab/selfcheck.md has the same list, and a
 test keeps the two equal.
 """
 
@@ -54,6 +54,7 @@ class StandIn:
 
     real: str
     instead: str
+    """What the lab does instead."""
     judged: str
     """How the real thing is judged."""
     gaps: Callable[[Topology, Collection[str]], Iterator[Gap]] | None = None
@@ -95,7 +96,7 @@ def _replaced_storage(topology: Topology, steps: Collection[str]) -> Iterator[Ga
 
 
 def _unread_secret(topology: Topology, steps: Collection[str]) -> Iterator[Gap]:
-    if reason := surroundings(topology).files.unread_secret:
+    if reason := surroundings(topology).files.why_unread:
         yield Gap(PEERING, f"a new secret stood in for the real one: {reason}")
 
 
@@ -140,75 +141,77 @@ def _unreplaced_pods(topology: Topology, steps: Collection[str]) -> Iterator[Gap
 
 STAND_INS = (
     StandIn(
-        "the secret and credentials of Compose",
-        "new ones, with the same owner and mode",
-        "the real files are read, and must be valid and belong together",
+        "The secret and credentials of a compose project",
+        "The copy gets new ones, so that it cannot join the real nodes.",
+        "The real files must be valid, belong together, and have an owner and mode that let the nodes read them.",
         _unread_secret,
     ),
     StandIn(
-        "Secrets, claims and ConfigMaps of a namespace",
-        "those that the topology names",
-        "a missing one stops the check, which names the key to add",
+        "Secrets, claims and ConfigMaps of your namespace",
+        "The copy has only those that the topology names.",
+        "A missing one stops the check, which names the key to add.",
     ),
     StandIn(
-        "a directory or an external volume on a local disk",
-        "an overlay of it",
-        "its files, owner, mode and read-only state carry over",
+        "A directory or an external volume on a local disk",
+        "The copy writes to an overlay.",
+        "Its files, owner, mode and read-only state carry over.",
     ),
     StandIn(
-        "a network volume or directory",
-        "an empty directory",
-        "harmful mount options fail; otherwise not checked",
+        "A network volume or directory of a compose project",
+        "The copy gets an empty directory.",
+        "Harmful options such as `nolock` fail; otherwise its promise is not checked.",
         _replaced_storage,
     ),
     StandIn(
-        "the volumes of claims",
-        "new ones of the same class",
-        "storage that would outlive the copy stops the check",
+        "Claims and other volumes of pods",
+        "The copy gets new volumes of the same class.",
+        "Prepared or retained volumes, NFS exports and host paths stop the check before it installs anything.",
     ),
     StandIn(
-        "a server outside the copy",
-        "no writes by the lab",
-        "all nodes must see one pool; the rest is not checked",
+        "A server outside the copy",
+        "The nodes connect to it, and create their empty tables if those are missing. The lab writes no entry there.",
+        "All nodes must see one pool, by the server's own account; the rest is not checked.",
         _spared_servers,
     ),
     StandIn(
-        "the namespace, or external networks",
-        "new ones",
-        "an address that names the real ones stops the check",
+        "Your namespace, or your external networks",
+        "The copy runs in new ones.",
+        "An address that names the real ones stops the check before it starts.",
     ),
     StandIn(
-        "applications",
-        "clients in the nodes' containers",
-        "one client goes their way, with the write credential",
+        "Applications",
+        "The lab's clients run in the nodes' containers.",
+        "One more runs in a pod or container of its own, and connects through the Service and the policies with the "
+        "write credential. Every node must serve what it writes.",
         _unreached_applications,
     ),
     StandIn(
-        "peers that access rules allow by id",
-        "clients with new ids",
-        "what the rules deny them is not checked",
+        "Peers that access rules allow by their ids",
+        "The lab's clients have new ids.",
+        "What the rules deny to them is not checked.",
         _denied_access,
     ),
     StandIn(
-        "limits on memory, processes and CPU",
-        "higher ones, for the clients",
-        "a node starts within its own, and its peak is compared with them",
+        "Limits on memory, processes and CPU",
+        "The lab raises them for its clients, on Kubernetes from 1.33 on.",
+        "A node starts within its own limits, and what it needs by itself is compared with them.",
     ),
     StandIn(
-        "health checks and probes",
-        "the nodes' own status",
-        "they must pass before the application's client connects",
+        "Health checks and probes",
+        "The lab asks the nodes for their status.",
+        "The real checks must pass before the application's client connects.",
     ),
     StandIn(
-        "the replacement of pods",
-        "faults that restart containers",
-        "the pods' spec is read, and two steps replace pods",
+        "New pods",
+        "Most faults only restart a container.",
+        "The pods' spec is read, and two steps replace pods: one while a lock is held elsewhere, and all after a "
+        "write. With Compose, they restart the containers.",
         _unreplaced_pods,
     ),
     StandIn(
-        "restart policies, host ports, log drivers, CronJobs",
-        "restarts by the lab, free ports, local logs, no runs",
-        "no promise depends on them",
+        "Restart policies, host ports, log drivers and CronJobs",
+        "The lab restarts nodes itself, publishes at free ports, keeps the logs, and suspends schedules.",
+        "No promise depends on them.",
     ),
 )
 

@@ -164,9 +164,10 @@ def test_a_copy_of_app_publishes_its_port_and_builds_nothing(operator: Operator,
     operator.run(f"export COMPOSE_FILE=compose/{file}.yaml; touch compose/write-credential.txt")
     web = json.loads(operator.run("docker compose config --format json"))["services"]["web"]
     assert "build" not in web
+    assert not web["healthcheck"].get("disable"), "Compose 2 would fail `up --wait`"
     assert "peers" in web["networks"]
     assert "LAILA_SECRET_FILE" in web["environment"]  # only laila's image sets it
-    address = operator.run("docker compose up -d web && docker compose port web 8000").strip()
+    address = operator.run("docker compose up -d --wait web && docker compose port web 8000").strip()
 
     def answers() -> bool:
         try:

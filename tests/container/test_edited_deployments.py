@@ -6,16 +6,20 @@ import copy
 import functools
 import json
 import re
+import secrets
 import shlex
 from collections.abc import Callable
 from pathlib import Path
+from urllib.parse import urlsplit
 
+import psycopg
 import pytest
 
 import laila
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose.file import Table
 from laila.selfcheck.images import NODE
+from laila.testing import topologies
 from tests.support.effort import amount
 from tests.support.labs import lab
 
@@ -99,7 +103,37 @@ def renamed_store(table: Table, directory: Path) -> None:
     replace_in_settings(table["services"]["node3"], "store", "mine")
 
 
+def other_user(table: Table, directory: Path) -> None:
+    (directory / "share").mkdir()
+    (directory / "share").chmod(0o777)
+    for service in table["services"].values():
+        service["volumes"] = [f"{directory}/share:/mnt/shared"]
+        service["environment"] |= {"LAILA_POOLS": "", "LAILA_STATE_DIR": "/tmp/state"}  # noqa: S108  in a container
+    table["services"]["node3"]["user"] = "1000:1000"
+
+
+def without_locks(table: Table, directory: Path) -> None:
+    table["volumes"]["shared"] = {
+        "driver_opts": {"type": "nfs", "device": ":/never", "o": "nfsvers=3,nolock"}
+    }
+
+
+def weak_secret(table: Table, directory: Path) -> None:
+    (directory / "secret.txt").write_text("changeme")
+    table["secrets"]["laila_secret"] = {"file": "./secret.txt"}
+
+
+def removes_locks(table: Table, directory: Path) -> None:
+    script = "import pathlib; [path.unlink(True) for path in pathlib.Path('/mnt/shared').rglob('*.lock')]"
+    for service in table["services"].values():
+        service["entrypoint"] = ["sh", "-c", f"python3 -c {shlex.quote(script)}; exec laila node"]
+
+
 MISTAKES = {
+    other_user: ("shared-volume", "file locking +FAILED +node3 cannot take a lock that node1 has used"),
+    without_locks: ("shared-volume", "file locking +FAILED +the nfs volume .* is UNSAFE: .* nolock"),
+    weak_secret: ("replicated", "symmetric peering +FAILED +no node accepts the secret"),
+    removes_locks: ("shared-volume", "file locking +FAILED +node2 got a lock that node1 still held"),
     anonymous: ("replicated", "replica consistency +FAILED +the replica of node2 is on an anonymous volume"),
     same_address: ("replicated", "symmetric peering +FAILED +node2 and node3 both advertise node2:7400"),
     on_loopback: ("replicated", "symmetric peering +FAILED +node3 listens only on loopback"),
@@ -117,20 +151,115 @@ MISTAKES = {
 }
 
 
-@pytest.mark.thorough(but=["own_volume"])
+@pytest.mark.thorough(but=["own_volume", "other_user"])
 @pytest.mark.parametrize("edit", MISTAKES)
 def test_a_mistake_is_named_in_the_verdict(edit: Edit, tmp_path: Path) -> None:
     """tests/selfcheck/test_deployment_steps.py checks secrets and replicas in every run, on edited inventories."""
     name, verdict = MISTAKES[edit]
     code, output = check(name, edit, tmp_path)
     assert code == 1, output
-    assert re.search(f"^{verdict}", output, re.MULTILINE), output
+    assert re.search(verdict, " ".join(output.split())), output
+
+
+def limit_memory(mib: int) -> Edit:
+    def edit(table: Table, directory: Path) -> None:
+        for service in table["services"].values():
+            service["deploy"]["resources"]["limits"]["memory"] = f"{mib}M"
+            service["memswap_limit"] = f"{mib}M"
+
+    return edit
+
+
+def misspelled(table: Table, directory: Path) -> None:
+    table["services"]["node2"]["environment"] |= {"LAILA_SECRET_FILE": "/none", "LAILA_SECRET_FIL": "/secret"}
+
+
+@pytest.mark.parametrize(
+    ("edit", "cause"),
+    [(limit_memory(16), "killed for lack of memory"), (misspelled, "did you mean LAILA_SECRET_FILE")],
+    ids=["memory", "misspelled"],
+)
+def test_a_node_that_does_not_start_gives_its_cause(edit: Edit, cause: str, tmp_path: Path) -> None:
+    code, output = check("replicated", edit, tmp_path)
+    assert code == 2, output
+    assert cause in " ".join(output.partition("UNKNOWN: ")[2].split())
+
+
+def test_each_node_runs_the_image_that_the_file_gives_it(tmp_path: Path) -> None:
+    table = copy.deepcopy(shipped("replicated"))
+    table["services"]["node1"]["image"] = "pinned:1"
+    (tmp_path / "mine.yaml").write_text(json.dumps(table))
+    assert topologies.load(str(tmp_path / "mine.yaml")).compose_variables.get("LAILA_IMAGE") != "{image}"
+
+
+def on_database(address: str, **others: str) -> Edit:
+    def edit(table: Table, directory: Path) -> None:
+        for node, service in table["services"].items():
+            file = directory / f"{node}.txt"
+            file.write_text(others.get(node, address))
+            file.chmod(0o644)
+            table["secrets"][node] = {"file": str(file)}
+            service["secrets"] = ["laila_secret", {"source": node, "target": "laila_server"}]
+        del table["secrets"]["laila_server"]
+
+    return edit
+
+
+@pytest.fixture
+def databases(postgres_for_containers: str) -> list[str]:
+    """The addresses of two new databases."""
+    names = [f"edited_{secrets.token_hex(4)}" for _ in range(2)]
+    with psycopg.connect(postgres_for_containers, autocommit=True) as connection:
+        for name in names:
+            connection.execute(f"CREATE DATABASE {name}")
+    return [urlsplit(postgres_for_containers)._replace(path=name).geturl() for name in names]
+
+
+def count_entries(database: str) -> int:
+    with psycopg.connect(database) as connection:
+        return connection.execute("SELECT count(*) FROM laila_records").fetchone()[0]
+
+
+def test_stateless_nodes_on_two_databases_fail_without_a_write(databases: list[str], tmp_path: Path) -> None:
+    code, output = check("stateless", on_database(databases[0], node3=databases[1]), tmp_path)
+    assert code == 1, output
+    assert re.search(
+        "replica consistency FAILED the pool cluster is not the same .* node3: ", " ".join(output.split())
+    )
+    assert list(map(count_entries, databases)) == [0, 0]
+
+
+@pytest.mark.long
+def test_a_server_outside_gets_workloads_only_if_that_is_allowed(
+    databases: list[str], tmp_path: Path
+) -> None:
+    code, output = check(
+        "stateless", on_database(databases[0]), tmp_path, "--faults", "none", "--settle", "0"
+    )
+    assert (code, count_entries(databases[0])) == (0, 0), output
+    assert "not checked the server of the pool cluster is outside the copy" in " ".join(output.split())
+    options = "--workloads", "register:pause=0.2", "--faults", "pause:for=1", "--use-real-storage"
+    code, output = check("stateless", on_database(databases[0]), tmp_path, *options)
+    assert code == 0, output
+    assert re.search("^replica consistency +OK", output, re.MULTILINE)
+    assert "left behind: data in the pool cluster at" in output
+    assert count_entries(databases[0])
+
+
+@pytest.mark.thorough
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["replicated", "shared-volume", "stateless"])
+def test_a_shipped_file_passes_all_faults(name: str, databases: list[str], tmp_path: Path) -> None:
+    edit = on_database(databases[0]) if name == "stateless" else lambda table, directory: None
+    code, output = check(name, edit, tmp_path, "--faults", "all", "--use-real-storage")
+    assert code == 0, output
 
 
 @pytest.mark.thorough
 def test_a_secret_that_the_nodes_cannot_read_is_not_hidden(tmp_path: Path) -> None:
     def private_secret(table: Table, directory: Path) -> None:
         (directory / "secret.txt").touch(0o600)
+        (directory / "secret.txt").write_text(laila.new_secret())
         table["secrets"]["laila_secret"] = {"file": "./secret.txt"}
 
     code, output = check("replicated", private_secret, tmp_path)
@@ -171,6 +300,8 @@ def make_it_ours(table: Table, directory: Path) -> None:
             **model,
             "command": f"node --config /etc/node.toml --advertise {name}:7411",
             "environment": {"LAILA_LISTEN": ""},  # the image sets it
+            "mem_limit": "96M",  # enough for a node, but not for the lab's clients too
+            "memswap_limit": "96M",
             "volumes": [
                 {"type": "volume", "source": "real", "target": STATE, "volume": {"subpath": name}},
                 "./team:/srv/team",
@@ -179,7 +310,12 @@ def make_it_ours(table: Table, directory: Path) -> None:
         }
         for name in names
     }
-    table["volumes"]["real"] = {"external": True, "name": "laila-test-never-created"}
+    for name in names:
+        (directory / "real" / name).mkdir(parents=True)
+        (directory / "real" / name).chmod(0o777)
+    table["volumes"]["real"] = {
+        "driver_opts": {"type": "none", "o": "bind", "device": str(directory / "real")}
+    }
     table["services"]["db_3"]["user"] = "4242:0"
     table["secrets"]["alias"] = table["secrets"]["laila_secret"]
     table["services"]["db_2"]["secrets"] = [{"source": "alias", "target": "laila_secret"}]
@@ -194,6 +330,7 @@ def make_it_ours(table: Table, directory: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.disk
 def test_a_sound_deployment_keeps_all_promises_and_its_data(tmp_path: Path) -> None:
     workloads = "peering:every=0.5,lock:hold=0.3:pause=0.2,register:pause=0.4:keys=1"
     options = amount(("--workloads", workloads, "--faults", "pause:for=1"), ())
@@ -202,7 +339,7 @@ def test_a_sound_deployment_keeps_all_promises_and_its_data(tmp_path: Path) -> N
     assert re.search(
         "^symmetric peering +OK .*\nfile locking +OK .*\nreplica consistency +OK", output, re.MULTILINE
     )
-    assert "local directories stood in for these volumes: real" in output
+    assert "an application can connect" in output
     (log,) = tmp_path.glob("runs/*/logs/app*")
     assert "connected" in log.read_text()
-    assert list((tmp_path / "team").iterdir()) == []
+    assert [*tmp_path.glob("team/*"), *tmp_path.glob("real/*/*")] == []

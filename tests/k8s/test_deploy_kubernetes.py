@@ -51,6 +51,18 @@ class TestOneRelease:
         assert shell.run(SECRET) == rotated
         shell.wait_for("hello", READ)
 
+    def test_move_to_another_namespace(self, shell: UserShell) -> None:
+        shell.environ["TARGET"] = f"{shell.namespace}-moved"
+        try:
+            shell.follow("Move to another namespace")
+            moved = 'kubectl --namespace "$TARGET"'
+            assert "hello" in shell.run(READ.replace("kubectl", moved))
+            assert shell.run(SECRET.replace("kubectl", moved)) == shell.run(SECRET)
+        finally:
+            shell.run("""
+                kubectl --namespace "$TARGET" delete statefulsets --all --cascade=foreground --timeout=180s
+                kubectl delete namespace "$TARGET" --timeout=360s""")
+
     def test_back_up_and_restore(self, shell: UserShell) -> None:
         shell.environ["BACKUP"] = re.findall(r"/backups/(\S+)", shell.follow("Back up"))[0]
         shell.run("helm get values laila -o yaml >kept-values.yaml")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import subprocess
 import tomllib
 from pathlib import Path
@@ -221,3 +222,38 @@ def test_the_published_chart_names_the_published_image(tmp_path: Path) -> None:
     published = template(MONITORING, chart=tmp_path / f"laila-{version}.tgz")
     assert published.node["image"] == f"registry.example.org/node:{version}"
     assert published.one("PrometheusRule")["spec"]["groups"]
+
+
+@pytest.mark.parametrize("values", [{}, {name: {"fullnameOverride": name} for name in ("orders", "cache")}])
+def test_two_copies_in_one_parent_stay_apart(values: Thing, tmp_path: Path) -> None:
+    shutil.copytree(CHART, tmp_path / "charts/laila")
+    copies = [{"name": "laila", "version": "*", "alias": alias} for alias in ("orders", "cache")]
+    parent = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": copies}
+    (tmp_path / "Chart.yaml").write_text(yaml.safe_dump(parent))
+    shop = template(values, "shop", chart=tmp_path)
+    names = [(thing["kind"], thing["metadata"]["name"]) for thing in shop.things]
+    assert len(set(names)) == len(names)
+    pods = [thing["spec"]["template"]["metadata"]["labels"] for thing in shop.all("StatefulSet")]
+    selectors = [{"matchLabels": thing["spec"]["selector"]} for thing in shop.all("Service")]
+    selectors += [
+        thing["spec"]["selector"] for thing in (*shop.all("StatefulSet"), *shop.all("PodDisruptionBudget"))
+    ]
+    selectors += [thing["spec"]["podSelector"] for thing in shop.all("NetworkPolicy")]
+    assert [sum(matches(selector, labels) for labels in pods) for selector in selectors] == [1] * 10
+
+
+def test_a_common_label_of_kustomize_shuts_nobody_out(tmp_path: Path) -> None:
+    shutil.copytree(ROOT / "k8s", tmp_path / "k8s")
+    overlay = {
+        "resources": ["k8s/overlays/replicated"],
+        "components": ["k8s/components/backup"],
+        "labels": [{"pairs": {"team": "shop"}, "includeSelectors": True}],
+    }
+    (tmp_path / "kustomization.yaml").write_text(yaml.safe_dump(overlay))
+    policies = {
+        thing["metadata"]["name"]: thing["spec"] for thing in Manifests(render(tmp_path)).all("NetworkPolicy")
+    }
+    system = {"kubernetes.io/metadata.name": "kube-system"}
+    for policy in policies.values():
+        assert admits(policy, "egress", system, {"k8s-app": "kube-dns"}, 53, HERE)
+    assert admits(policies["laila"], "ingress", HERE, {"laila.peer": "allowed"}, PEERS, HERE)

@@ -4,27 +4,37 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from laila.errors import BadConfig
+from laila.lab.drivers.deployment import Storage
 from laila.lab.run.plan import Plan, plan_check
+from laila.lab.run.trial_steps import client_kinds
 from laila.lab.topology import ComposeSpec, NodeSpec, Topology
 from laila.selfcheck import steps
-from laila.selfcheck.inventory import Inventory, PoolInventory, ReplicaInventory
+from laila.selfcheck.inventory import FileReview, Inventory, PoolInventory, ReplicaInventory, Surroundings
 from laila.selfcheck.nodes import inventories, laila_system
-from laila.selfcheck.services import is_node, node_services
+from laila.selfcheck.services import is_node, node_services, node_workloads
+from laila.selfcheck.stand_ins import STAND_INS
 from laila.selfcheck.topologies import deployment
 from laila.testing import Lab
 
 BARE = Inventory("", {"peers": 7400, "status": 7480}, 6.0, (), (), {}, {})
+IN_SERVER = {"cluster": PoolInventory("postgres", hosts=("db",))}
 REPLICA = {"store": ReplicaInventory("/data")}
 
 
-def surveyed(**fields: Any) -> Topology:
+def surveyed(known: Surroundings | None = None, **fields: Any) -> Topology:
     topology = deployment(Topology("mine", tuple(map(NodeSpec, "abc")), source=ComposeSpec(("mine.yaml",))))
     answers = {name: replace(BARE, name=name, **fields) for name in topology.names}
-    return laila_system(topology).surveyed(topology, answers)
+    return laila_system(topology).surveyed(topology, answers, known)
+
+
+def everywhere(storage: Storage) -> Surroundings:
+    return Surroundings(storage={node: {"/data": storage} for node in "abc"})
 
 
 @pytest.mark.parametrize(
@@ -48,14 +58,80 @@ def test_a_promise_that_is_not_checked_says_why(
 
 def test_a_deployment_keeps_its_members_and_its_disks() -> None:
     """It may be one that is running, to which the lab has attached."""
-    _, plan = plan_check(surveyed(replicas=REPLICA))
+    topology = surveyed(replicas=REPLICA)
+    _, plan = plan_check(replace(topology, source=ComposeSpec(attach="shop")))
     assert [step.key for step in plan.steps] == ["store", "lists", "memory"]
+    _, plan = plan_check(topology)
+    assert [step.key for step in plan.steps] == ["store", "lists", "memory", "write-kept"]
 
 
-def test_pools_with_access_rules_are_left_out_and_named() -> None:
-    _, plan = plan_check(surveyed(pools={"durable": PoolInventory("sqlite")}, has_access_rules=True))
-    assert [step.key for step in plan.steps] == ["usable", "lists"]
-    assert plan.promises[0].statement.endswith("the pools, which have access rules")
+def test_only_what_access_rules_deny_is_left_out() -> None:
+    pools = {"durable": PoolInventory("sqlite"), "scratch": PoolInventory("memory")}
+    _, plan = plan_check(surveyed(pools=pools, denied=("durable",)))
+    assert [step.key for step in plan.steps] == ["usable", "lists", "memory"]
+    assert plan.promises[0].statement.endswith("not checked: durable, because of access rules")
+
+
+@pytest.mark.parametrize(
+    ("known", "fields", "number", "reason"),
+    [
+        (everywhere(Storage(stand_in_for="the NFS")), {"volumes": ("/data/a",)}, 1, "stood in for the NFS"),
+        (everywhere(Storage(stand_in_for="the NFS")), {"replicas": REPLICA}, 2, "stood in for the NFS"),
+        (everywhere(Storage(init_containers=("tidy",))), {"volumes": ("/data",)}, 1, "init container tidy"),
+        (Surroundings(spared_pools=("cluster",)), {"pools": IN_SERVER}, 2, "--use-real-storage"),
+        (Surroundings(files=FileReview(why_unread="it is root's")), {}, 0, "it is root's"),
+        (None, {"replicas": REPLICA, "denied": ("service:replica/store",)}, 2, "access rules"),
+    ],
+)
+def test_a_stand_in_causes_no_verdict(
+    known: Surroundings | None, fields: dict[str, Any], number: int, reason: str
+) -> None:
+    _, plan = plan_check(surveyed(known, **fields), Plan(faults="pause"))
+    assert reason in plan.promises[number].not_checked
+    assert plan.promises[number].is_bypassed
+
+
+def test_the_documentation_lists_every_stand_in() -> None:
+    page = " ".join((Path(__file__).parents[2] / "docs/lab/selfcheck.md").read_text().split())
+    assert " ".join(f"- **{one.real}.** {one.instead} {one.judged}" for one in STAND_INS) in page
+
+
+def test_a_server_gets_workloads_unless_it_is_spared() -> None:
+    _, plan = plan_check(surveyed(pools=IN_SERVER))
+    assert (plan.promises[2].not_checked, plan.workloads[-1]) == ("", "register:pause=0.05")
+    _, plan = plan_check(surveyed(Surroundings(spared_pools=("cluster",)), pools=IN_SERVER))
+    assert (plan.workloads, [step.key for step in plan.steps]) == (
+        ("peering",),
+        ["servers", "lists", "memory"],
+    )
+
+
+@pytest.mark.parametrize(
+    ("fault", "is_kept"), [("pause", True), ("node-pool-upgrade", False), ("lose-volume", False)]
+)
+def test_a_fault_that_destroys_volumes_leaves_out_the_nodes_own_pools(fault: str, is_kept: bool) -> None:
+    topology, plan = plan_check(surveyed(pools={"durable": PoolInventory("sqlite")}), Plan(faults=fault))
+    assert ("sessions" in client_kinds(topology, plan.for_trial(topology, {}))) == is_kept
+    assert ("judge-sessions" in plan.promises[0].steps) == is_kept
+
+
+def workload(name: str, peers: str = "", **container: Any) -> dict[str, Any]:
+    main = {
+        "name": "main",
+        "image": "laila-node:dev",
+        "env": [{"name": "LAILA_PEERS", "value": peers}],
+        **container,
+    }
+    pod = {"containers": [{"name": "proxy", "image": "envoy"}, main]}
+    spec = {"replicas": 3, "selector": {"matchLabels": {"app": name}}, "template": {"spec": pod}}
+    return {"metadata": {"name": name}, "spec": spec}
+
+
+def test_workloads_of_nodes_are_told_from_applications_and_from_each_other() -> None:
+    nodes = workload("orders", "dns:orders:7400")
+    assert node_workloads([workload("shop", command=["python3", "shop.py"]), nodes], []) == [(nodes, "main")]
+    with pytest.raises(BadConfig, match='`selector = "app=orders"`'):
+        node_workloads([nodes, workload("cache", "dns:cache:7400")], [])
 
 
 def test_volumes_correspond_by_their_paths_or_else_by_their_order() -> None:

@@ -126,3 +126,8 @@ def test_a_node_that_dials_the_host_reaches_this_run_and_a_second_run_is_refused
         why = f"the container laila-{lab.driver.run.run_id}-web-1 has the host's port {port}"
         with pytest.raises(LabError, match=why), running(file):
             pass
+
+
+def test_the_labs_own_source_is_no_reference(tmp_path: Path) -> None:
+    """Our compose files build from the checkout, which has the list of the host's names, and tests of it."""
+    assert reference(tmp_path, {"build": {"context": str(Path(__file__).parents[3])}}) == ""

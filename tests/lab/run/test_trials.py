@@ -197,6 +197,7 @@ def test_a_client_releases_its_lock_after_an_unknown_outcome(tmp_path: Path, una
     assert [op.op for op in running.ops["lock"]] == invoked[:-1]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(("op", "replaced"), [("acquire", True), ("release", True), ("read", False)])
 def test_a_program_that_may_hold_a_lock_unnoticed_is_replaced(
     monkeypatch: pytest.MonkeyPatch, op: str, replaced: bool
@@ -667,3 +668,36 @@ def test_an_interrupt_does_not_wait_for_final_reads(tmp_path: Path) -> None:
             assert time.monotonic() - began < 30
         finally:
             free.set()
+
+
+class ReadOnly:
+    """The way into a store on a node that cannot write."""
+
+    def __init__(self, store: Store) -> None:
+        self.store = store
+
+    def invoke(self, asked: Invocation) -> ClientResult:
+        if asked.op == "write":
+            raise PermissionError("the volume is not writable")
+        return self.store.invoke(asked)
+
+
+def test_a_node_that_never_completes_some_kind_of_operation_prevents_a_pass(tmp_path: Path) -> None:
+    store = Store()
+
+    def start(workload: Workload, client_id: ClientId) -> Client:
+        return ObjectClient(ReadOnly(store) if client_id.node == NODES[-1] else store)
+
+    for running in trial(tmp_path, start, "register"):
+        running.refusal_timeout = 3.0
+        with pytest.raises(LabError, match=f"{NODES[-1]} could never write .* PermissionError: the volume"):
+            running.run()
+    failed = next(op for op in running.ops["register"] if not op.ok)
+    assert "outcome unknown (PermissionError" in str(failed)
+
+
+def test_errors_count_as_unexplained_only_outside_of_faults(tmp_path: Path) -> None:
+    running = play(tmp_path, Doubtful(), "register")
+    assert "not now" in [error["text"] for error in running.errors_without_faults().most_common()]
+    running.records.append(SimpleNamespace(injecting=running.history.began, healed=time.monotonic()))
+    assert running.errors_without_faults().most_common() == []

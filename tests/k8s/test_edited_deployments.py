@@ -1,0 +1,233 @@
+"""`laila lab check` on an operator's values and overlays: sound edits end OK, and mistakes are named."""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from laila.selfcheck.chart import CHART, image_values
+from tests.k8s.drills.release import IMAGE, REPORTS
+from tests.support.labs import lab
+
+SHORT = ("--workloads", "peering,register:pause=0.05", "--faults", "pause:for=1")
+KEYS = '[{ name = "secret", random = "main" }, { name = "also-accept", source = "/dev/null" }]'
+POD = "/spec/template/spec"
+
+
+def check(directory: Path, table: str, *options: str) -> tuple[int, str]:
+    """Return the exit code, and the output on one line."""
+    (directory / "mine.toml").write_text(f'system = "laila"\n[kubernetes]\n{table}\n')
+    done = lab("check", str(directory / "mine.toml"), "--out", str(REPORTS), *options)
+    return done.returncode, " ".join((done.stdout + done.stderr).split())
+
+
+def chart(directory: Path, **values: Any) -> str:
+    (directory / "values.yaml").write_text(json.dumps({"image": image_values(IMAGE), **values}))
+    return f'chart = "{CHART}"\nrelease = "laila"\nvalues = "values.yaml"'
+
+
+def overlay(directory: Path, base: str, kind: str = "", *patch: dict[str, Any], **more: Any) -> str:
+    shutil.copytree(CHART.parent, directory / "k8s")
+    image = image_values(IMAGE)
+    kustomization = {
+        "resources": [f"k8s/overlays/{base}", *more.pop("resources", ())],
+        "images": [{"name": "laila-node", "newName": image["repository"], "newTag": image["tag"]}],
+        "patches": [{"target": {"kind": kind, "name": "laila"}, "patch": json.dumps(patch)}] if patch else [],
+        **more,
+    }
+    (directory / "kustomization.yaml").write_text(json.dumps(kustomization))
+    return f'kustomize = "."\nsecrets.laila-secret = {KEYS}'
+
+
+def add(path: str, value: Any) -> dict[str, Any]:
+    return {"op": "add", "path": path, "value": value}
+
+
+def remove(path: str) -> dict[str, Any]:
+    return {"op": "remove", "path": path}
+
+
+def init_container(volume: str, path: str, script: str) -> dict[str, Any]:
+    mounts = [{"name": volume, "mountPath": path}]
+    container = {"name": "tidy", "image": IMAGE, "command": ["python3", "-c", script], "volumeMounts": mounts}
+    return add(f"{POD}/initContainers", [container])
+
+
+def kubectl(*arguments: str, stdin: str = "") -> str:
+    return subprocess.run(
+        ["kubectl", *arguments], input=stdin, capture_output=True, text=True, check=True
+    ).stdout
+
+
+CLAIM = {"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}}
+MISTAKES = {
+    "service": (
+        ("replicated", "Service", add("/spec/selector/team", "shop")),
+        "symmetric peering FAILED the Service laila selects no pod",
+    ),
+    "target port": (
+        ("replicated", "Service", add("/spec/ports/0/targetPort", 7401)),
+        "symmetric peering FAILED a pod with the label laila.peer=allowed cannot connect to the Service laila",
+    ),
+    "policy": (
+        ("replicated", "NetworkPolicy", remove("/spec/ingress/0/from/1")),
+        "symmetric peering FAILED the NetworkPolicy laila admits no application",
+    ),
+    "dns": (
+        ("replicated", "NetworkPolicy", remove("/spec/egress/1")),
+        "symmetric peering FAILED .* laila-peers cannot be resolved",
+    ),
+    "ephemeral claims": (
+        (
+            "replicated",
+            "StatefulSet",
+            remove("/spec/volumeClaimTemplates"),
+            add(f"{POD}/volumes/-", {"name": "state", "ephemeral": {"volumeClaimTemplate": CLAIM}}),
+        ),
+        "replica consistency FAILED the replica of laila-0 is on the ephemeral volume state",
+    ),
+    "removed locks": (
+        (
+            "shared-volume",
+            "StatefulSet",
+            init_container(
+                "shared",
+                "/shared",
+                "import pathlib; [p.unlink(True) for p in pathlib.Path('/shared').rglob('*.lock')]",
+            ),
+        ),
+        "file locking FAILED laila-1 got a lock that laila-0 still held, .* the init container tidy",
+    ),
+    "removed replicas": (
+        (
+            "replicated",
+            "StatefulSet",
+            init_container(
+                "state", "/state", "import shutil; shutil.rmtree('/state/replica', ignore_errors=True)"
+            ),
+        ),
+        "replica consistency FAILED an acknowledged write is gone .* the init container tidy",
+    ),
+}
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_a_mistake_is_named_in_the_verdict(mistake: str, tmp_path: Path) -> None:
+    edit, verdict = MISTAKES[mistake]
+    code, output = check(tmp_path, overlay(tmp_path, *edit))
+    assert code == 1, output
+    assert re.search(verdict, output), output
+
+
+@pytest.mark.parametrize(
+    ("values", "advice"),
+    [
+        ({"secret": {"existingSecret": "mine"}}, 'add `secrets."mine" = ['),
+        (
+            {"topology": "shared-volume", "sharedVolume": {"existingClaim": "a"}},
+            'set.sharedVolume.existingClaim = ""',
+        ),
+        (
+            {"topology": "shared-volume", "sharedVolume": {"nfs": {"server": "127.0.0.1"}}},
+            "the NFS export 127.0.0.1:/",
+        ),
+        ({"env": {"LAILA_PEERS": "dns:laila-peers.prod.svc:7400"}}, '`namespace = "prod"`'),
+        ({"podSecurityContext": {"fsGroup": None}}, "the pods have no `fsGroup`"),
+        (
+            {"resources": {"requests": {"memory": "24Mi"}, "limits": {"memory": "24Mi"}}},
+            "killed for lack of memory",
+        ),
+    ],
+    ids=["secret", "claim", "nfs", "namespace", "fsGroup", "memory"],
+)
+def test_a_copy_that_cannot_start_says_what_to_do(
+    values: dict[str, Any], advice: str, tmp_path: Path
+) -> None:
+    code, output = check(tmp_path, chart(tmp_path, **values))
+    assert code == 2, output
+    assert advice in output.partition("UNKNOWN: ")[2]
+
+
+def test_sound_edits_end_ok(tmp_path: Path) -> None:
+    """An application beside the nodes, a label in all selectors, and a limit that leaves no room for clients."""
+    container = {"name": "web", "image": IMAGE, "command": ["python3", "-m", "http.server"]}
+    pod = {"metadata": {"labels": {"app": "shop"}}, "spec": {"containers": [container]}}
+    spec = {"selector": {"matchLabels": {"app": "shop"}}, "template": pod}
+    shop = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "shop"}, "spec": spec}
+    (tmp_path / "shop.yaml").write_text(json.dumps(shop))
+    small = add(f"{POD}/containers/0/resources", {"limits": {"memory": "96Mi"}})
+    labels = [{"pairs": {"team": "shop"}, "includeSelectors": True}]
+    table = overlay(tmp_path, "replicated", "StatefulSet", small, resources=["shop.yaml"], labels=labels)
+    code, output = check(tmp_path, table, *SHORT)
+    assert code == 0, output
+    assert "replica consistency OK" in output
+
+
+@pytest.fixture
+def prepared_volumes(tmp_path: Path) -> Iterator[list[str]]:
+    """Three PersistentVolumes in a class of their own, which has the name of the first."""
+    names = [f"disk-{secrets.token_hex(4)}" for _ in range(3)]
+    for name in names:
+        spec = {
+            "accessModes": ["ReadWriteOnce"],
+            "capacity": {"storage": "10Gi"},
+            "hostPath": {"path": str(tmp_path / name), "type": "DirectoryOrCreate"},
+            "persistentVolumeReclaimPolicy": "Retain",
+            "storageClassName": names[0],
+        }
+        volume = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec}
+        kubectl("create", "-f", "-", stdin=json.dumps(volume))
+    yield names
+    kubectl("delete", "pv", *names, "--wait=false")
+
+
+def test_prepared_volumes_are_used_only_if_allowed_and_then_named(
+    prepared_volumes: list[str], tmp_path: Path
+) -> None:
+    def phases() -> set[str]:
+        return set(kubectl("get", "pv", *prepared_volumes, "-o", "jsonpath={.items[*].status.phase}").split())
+
+    table = chart(tmp_path, persistence={"storageClass": prepared_volumes[0]})
+    code, output = check(tmp_path, table, *SHORT)
+    assert (code, phases()) == (2, {"Available"}), output
+    assert all(name in output for name in (*prepared_volumes, "--use-real-storage"))
+    _, output = check(tmp_path, table, *SHORT, "--use-real-storage")
+    left = output.partition("left behind: ")[2]
+    assert "nothing of this run is left" not in output
+    assert all(name in left for name in (*prepared_volumes, "claimRef")), output
+
+
+def documented_faults() -> list[str]:
+    """The cluster faults of docs/lab/faults.md, and those of the commands in docs/lab/kubernetes.md."""
+    docs = CHART.parents[1] / "docs/lab"
+    table = (docs / "faults.md").read_text().partition("## Cluster faults")[2].partition("\n## ")[0]
+    cells = " ".join(re.findall(r"^\| (`.*?) \|", table, re.MULTILINE))
+    commands = ",".join(re.findall(r"--faults (\S+)", (docs / "kubernetes.md").read_text()))
+    return list(dict.fromkeys([*re.findall("`(.*?)`", cells), *commands.split(",")]))
+
+
+@pytest.mark.parametrize(
+    ("source", "topology"),
+    [
+        ("chart", "replicated"),
+        ("overlay", "shared-volume"),
+        pytest.param("overlay", "replicated", marks=pytest.mark.thorough),
+        pytest.param("chart", "shared-volume", marks=pytest.mark.thorough),
+    ],
+)
+def test_a_shipped_deployment_passes_every_documented_fault(
+    source: str, topology: str, tmp_path: Path
+) -> None:
+    """tests/k8s_manifests keeps the overlays equal to the chart."""
+    table = chart(tmp_path, topology=topology) if source == "chart" else overlay(tmp_path, topology)
+    assert {"node-pool-upgrade", "scale:by=-1", "partition"} <= set(documented_faults())
+    code, output = check(tmp_path, table, "--faults", ",".join(documented_faults()))
+    assert code == 0, output
