@@ -66,8 +66,6 @@ class LailaSession(SystemSession):
         """The clients that run apart from the nodes, by the origin of their entrance."""
         self.limits: dict[str, NodeLimits] = {}
         """The limits that the deployment sets for each node, as far as the lab has raised them."""
-        self.key_prefix = terminal.key_prefix(context.driver.run.run_id, "")
-        """Begins the names of everything that steps write to shared storage."""
         self.findings: dict[str, Any] = {}
         """What the steps have measured, as JSON for the report."""
         self.victim = ""
@@ -228,6 +226,11 @@ class LailaSession(SystemSession):
                     self.context.progress.print(f"note: {node} could not remove {path}: {outcome}")
 
     # -- called by steps
+
+    @property
+    def key_prefix(self) -> str:
+        """The beginning of the names of everything that steps write to shared storage."""
+        return terminal.key_prefix(self.driver.run.run_id, "")
 
     @property
     def stranger(self) -> str:

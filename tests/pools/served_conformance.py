@@ -95,6 +95,14 @@ class ServedPoolConformance(SharedPoolConformance):
 
     # -- several pools --------------------------------------------------------------------------------------
 
+    def test_the_identity_tells_pools_apart(self, server: Server) -> None:
+        identities = []
+        for name in ("one", "one", "two"):
+            with self.make_at(server.at(pool=name)) as pool:
+                identities.append(pool.backend.identity())
+        assert identities[0] == identities[1] != identities[2]
+        assert bool(identities[0].server) == (self.kind != "s3")
+
     def test_pools_of_different_names_do_not_see_each_other(self, server: Server) -> None:
         with self.make_at(server.at(pool="one")) as one, self.make_at(server.at(pool="two")) as two:
             one.put("k", record(b"one"))

@@ -48,7 +48,7 @@ def test_every_operation_of_the_workloads_for_laila_has_a_subject() -> None:
 
 
 def test_an_unknown_subject_is_answered_with_those_that_exist() -> None:
-    with pytest.raises(BadConfig, match="choose from node, cluster, memory, replicas"):
+    with pytest.raises(BadConfig, match="choose from node, application, cluster, memory, replicas"):
         clients.kind("nothing")
 
 

@@ -236,7 +236,8 @@ class RedisBackend(Backend, Searchable, Served, Shared):
         except StorageError:
             self.probe()  # if that works, the user may only not run INFO
             return PoolIdentity(place)
-        return PoolIdentity(place, str(info.get("run_id", "")))
+        fields = dict(line.split(":", 1) for line in bytes(info).decode().splitlines() if ":" in line)
+        return PoolIdentity(place, fields.get("run_id", ""))
 
     # -- reading -----------------------------------------------------------------------------------------
 
