@@ -164,6 +164,10 @@ def without_scope(key):
     return ":".join(key.split(":")[:3])
 
 
+def keys_in(findings):
+    return {key for finding in findings for key in (finding["key"], *finding["other_keys"])}
+
+
 def edit(file, old, new):
     text = Path(file).read_text()
     assert old in text
@@ -344,6 +348,19 @@ def test_copies_share_no_session_whatever_its_scope(use, races, monkeypatch):
     )
 
 
+@pytest.mark.parametrize("autoflush", ["", "1"])
+def test_the_unflushed_changes_of_a_test_precede_its_request(use, races, monkeypatch, autoflush):
+    use("postgresql+asyncpg")
+    monkeypatch.setenv("AUTOFLUSH", autoflush)
+    result = races("--", *UNITTEST, "unflushed_tests")
+    assert "call session.flush() before the request" in result["reasons"].pop("POST /locked")
+    assert (result["reasons"], result["routes"]["without_write"]) == ({}, ["POST /idle"])
+    assert keys_in(result["failures"]) == {
+        f"race-value:unflushed_tests.score:members@db:POST_/{path}:points"
+        for path in ("other-row", "same-row", "added", "deleted", "unshared")
+    }
+
+
 @pytest.mark.parametrize("driver", ["psycopg2", "pymysql"])
 @pytest.mark.thorough
 def test_a_driver_without_an_orm(use, races, driver):
@@ -514,8 +531,7 @@ def test_each_inline_handler_has_its_own_key(use, races, node_modules, monkeypat
     monkeypatch.chdir("node")
     Path("node_modules").symlink_to(node_modules)
     result = races("--", "node_modules/.bin/jest", "--testTimeout=60000", "inline.test")
-    findings = *result["failures"], *result["suspicions"]
-    assert {key for finding in findings for key in (finding["key"], *finding["other_keys"])} == {
+    assert keys_in([*result["failures"], *result["suspicions"]]) == {
         "race-error:inline.test:settings@db:GET_/theme",
         "race-error:inline.test:settings@db:GET_/layout",
         "race-error:inline.test:settings@db:middleware",

@@ -7,6 +7,7 @@ the real one does in production. They keep their connections from one trial to t
 from __future__ import annotations
 
 import contextvars
+import dataclasses
 import functools
 import itertools
 import re
@@ -276,6 +277,16 @@ class _Copy:
     def send(self, worker: int, request: int, pauses: bool) -> None:
         self._workers[worker].send(self._requests[request], pauses)
 
+    def flush(self, worker: int, request: int) -> None:
+        original = self._requests[request]
+
+        def send() -> tuple[int, bytes]:
+            for commit in original.unflushed:
+                commit()
+            return 200, b""
+
+        self._workers[worker].send(dataclasses.replace(original, send=send), pauses=False)
+
     def pause(self, worker: int) -> None:
         self._workers[worker].pause()
 
@@ -295,7 +306,7 @@ def serve(lab: link.Link, database: tracing.Database, requests: Mapping[int, tra
     _copy = _Copy(database, requests)
     tracing.forget_the_tests_requests()
     lab.answer(tracing.now())
-    commands = "start_keeper", "enter", "routes", "reset", "send", "pause", "resume", "wait", "stack"
+    commands = "start_keeper", "enter", "routes", "reset", "send", "flush", "pause", "resume", "wait", "stack"
     lab.serve({name: getattr(_copy, name) for name in commands})
 
 

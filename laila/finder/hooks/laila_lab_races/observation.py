@@ -18,6 +18,8 @@ from .runners import RUNNER
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+ON_REQUEST: list[Callable[[], None]] = []
+"""The adapters' functions that save the state of their libraries before a request."""
 _KEPT = 20
 """How many writing requests a fork can send, including its own. `races.in_process.planning` relies on this."""
 _numbers = itertools.count()
@@ -26,14 +28,15 @@ _reported: set[int] = set()
 
 
 class Observation(tracing.Trace):
-    """A request of the test. Its adapter sets `status`, and may set `route`."""
+    """A request of the test. Its adapters set `status`, and may set `route`, `obstacle` and `unflushed`."""
 
     def __init__(self) -> None:
         super().__init__()
         self.status = 500
         self.route = ""
+        self.obstacle = ""
+        self.unflushed: list[Callable[[], None]] = []
         self._test = RUNNER.test
-        self._obstacle = ""
         self._database: tracing.Database | None = None
         self._link: link.Link | None = None
         self._is_finished = False
@@ -53,7 +56,7 @@ class Observation(tracing.Trace):
             return
         self._database = database
         if len(tracing.IN_PROGRESS) > 1:
-            self._obstacle = "its test sends other requests at the same time"
+            self.obstacle = "its test sends other requests at the same time"
             return
         described = {name: getattr(database, name) for name in ("protocol", "server", "name", "library")}
         with link.reporting_errors("read the rows before a request"):
@@ -85,7 +88,7 @@ class Observation(tracing.Trace):
 
     def _report_read(self, request: tracing.Request, statements: list[tracing.Statement]) -> None:
         """Tell the lab of a request that is not raced, if its route or one of its queries is new."""
-        route = hash((request.method, self.route, self.status, self._obstacle, bool(statements)))
+        route = hash((request.method, self.route, self.status, self.obstacle, bool(statements)))
         new = [each for each in statements if hash(each.text) not in _reported]
         if new or route not in _reported:
             _reported.update([route], (hash(each.text) for each in new))
@@ -95,7 +98,8 @@ class Observation(tracing.Trace):
         files = {file for statement in statements for file, _, _ in statement.stack}
         return {
             "method": request.method,
-            "obstacle": self._obstacle,
+            "obstacle": self.obstacle,
+            "has_unflushed_changes": bool(self.unflushed),
             "route": self.route,
             "headers": request.headers,
             "body": request.body[: tracing.MAX_BODY].decode("latin-1"),
@@ -119,6 +123,10 @@ def observing(describe: Callable[[], tracing.Request]) -> Iterator[Observation]:
         request = describe()
         request.restore = caches.save()
         request.cached = observation.cached
+        request.unflushed = observation.unflushed
+        if not tracing.IN_PROGRESS:  # otherwise that state is in use, and neither request is raced
+            for save in ON_REQUEST:
+                save()
     if request is None:
         yield observation
         return

@@ -89,6 +89,7 @@ class Request:
         routes: Lists the method and the route of everything that the application serves; "" stands for any method.
         restore: Resets the in-memory caches to their state before the request.
         cached: The entries of shared caches that it has used, as they were before.
+        unflushed: For each session in which it has flushed changes of its test, a function that commits only those.
     """
 
     method: str
@@ -99,6 +100,7 @@ class Request:
     routes: Callable[[], Iterable[tuple[str, str]]]
     restore: Callable[[], None] = lambda: None
     cached: CacheEntries = field(default_factory=dict)
+    unflushed: list[Callable[[], None]] = field(default_factory=list)
 
 
 @dataclass

@@ -144,6 +144,10 @@ class ProcessCopy:
         """Begin a request. If it `pauses`, it does so before each write and each COMMIT."""
         self._link.call("send", object, worker=worker, request=exchange.number, pauses=pauses)
 
+    def flush(self, worker: int, exchange: Exchange) -> None:
+        """Begin to commit the changes that a request's test has left unflushed. That runs like a request."""
+        self._link.call("flush", object, worker=worker, request=exchange.number)
+
     def pause(self, worker: int) -> None:
         """Make a running request pause before its next statement, even if that only reads."""
         self._link.call("pause", object, worker=worker)

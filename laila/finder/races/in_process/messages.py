@@ -71,6 +71,7 @@ class Exchange(Struct, frozen=True):
         number: Identifies it in a copy of its process.
         source_checksum: A checksum of the source files that have sent its statements.
         obstacle: Why it cannot be copied, if the agent knows that already.
+        has_unflushed_changes: Whether it has flushed changes that its test had left in a shared session.
     """
 
     method: str
@@ -81,6 +82,7 @@ class Exchange(Struct, frozen=True):
     number: int = 0
     source_checksum: int = 0
     obstacle: str = ""
+    has_unflushed_changes: bool = False
 
 
 class Progress(Struct, frozen=True):

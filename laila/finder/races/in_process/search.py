@@ -211,7 +211,8 @@ class InProcessSearch:
     def _note(self, request: TestRequest) -> None:
         with self._changed:
             self._planner.note(request)
-            self.tally.own_writes.note(request.footprint)
+            if not request.exchange.has_unflushed_changes:  # some of its writes are those of its test
+                self.tally.own_writes.note(request.footprint)
             self._routes.note_request(request)
             self._has_statements |= bool(request.statements)
             if request.exchange.response.status < HTTPStatus.BAD_REQUEST:
@@ -370,12 +371,12 @@ class InProcessSearch:
         self._progress.set_status(f"race {self._ledger.coverage.races + 1}: {race}")
         try:
             if len(race.requests) == 1:
-                shadow.load(race.snapshots[0])
+                stage.load(race.snapshots[0], race.requests[0])
                 experiment.race_with_itself()
             elif race.insertion:
-                experiment = _race_inserts(shadow, stage, race.snapshots, race.insertion.table)
+                experiment = _race_inserts(stage, race, race.insertion.table)
             else:
-                experiment.race_pair(_load_for_pair(shadow, stage, race))
+                experiment.race_pair(_load_for_pair(stage, race))
         except ChangesNothing:
             with self._changed:
                 self.tally.finish(race.kind.candidate)
@@ -445,24 +446,24 @@ def _intended_changes(alone: Recording) -> Sequence[RowChange]:
     return [change for change in alone.changes if not (change.new and all(map(is_time, change.new.values())))]
 
 
-def _race_inserts(shadow: Shadow, stage: CopyStage, snapshots: Sequence[Snapshot], table: str) -> Experiment:
+def _race_inserts(stage: CopyStage, race: InProcessRace, table: str) -> Experiment:
     """Race two requests from the first rows at which both can insert. Raises ChangesNothing if there are none."""
-    for snapshot in snapshots:
-        shadow.load(snapshot)
+    for snapshot, request in zip(race.snapshots, race.requests, strict=True):
         with suppress(Unfaithful, ChangesNothing):
+            stage.load(snapshot, request)
             experiment = Experiment(stage)
             experiment.race_inserts(table)
             return experiment
     raise ChangesNothing
 
 
-def _load_for_pair(shadow: Shadow, stage: CopyStage, race: InProcessRace) -> str:
+def _load_for_pair(stage: CopyStage, race: InProcessRace) -> str:
     """Load rows from which both requests change the same one, and return its table. Raises ChangesNothing."""
     shares_a_row = False
     is_possible = False
-    for snapshot in race.snapshots:
-        shadow.load(snapshot)
+    for snapshot, request in zip(race.snapshots, race.requests, strict=True):
         with suppress(Unfaithful):
+            stage.load(snapshot, request)
             earlier, later = (stage.run(Schedule(order)) for order in (ALONE, (1,)))
             if table := shared_table(_intended_changes(earlier), _intended_changes(later)):
                 shares_a_row = True

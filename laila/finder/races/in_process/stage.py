@@ -28,6 +28,7 @@ from laila.finder.races.in_process.calls import (
     statement_calls,
 )
 from laila.finder.races.in_process.messages import Progress, Response
+from laila.finder.races.shadows.base import Snapshot
 from laila.finder.races.shadows.shadow import Shadow
 from laila.lab.faults.base import Miss
 from laila.lab.remote.calls import Call, Hit, Outcome, Protocol, Write
@@ -59,7 +60,7 @@ class CopyStage:
     """The stage for one request or one pair. Besides the usual errors, `run` raises Unusable and LabError.
 
     Args:
-        shadow: The database, with the rows from before the first request.
+        shadow: The database, which `load` fills.
         check_time: Called before each run. It may raise to end the search.
 
     Attributes:
@@ -86,10 +87,29 @@ class CopyStage:
         self.has_waited_in_process = False
         self._unseen: set[str] | None = None
         """The tables that the first run has changed although no recorded write names them, as with COPY."""
+        self._written_by_test: set[tuple[str, str]] = set()
+        """The verb and the table of each write with which a request has only flushed a change of its test."""
         self._held_for = 0.0
         self._changes: list[RowChange] = []
         self._held: int | None = None
         """The position of the held statement in the first request."""
+
+    def load(self, snapshot: Snapshot, request: TestRequest) -> None:
+        """Let all runs begin with the rows from before a request, and the changes that its test had not flushed."""
+        self._shadow.load(snapshot)
+        if not request.exchange.has_unflushed_changes:
+            return
+        self._copy.flush(0, request.exchange)
+        response = self._wait(0).response
+        if response.exception:
+            raise Unfaithful(
+                f"the changes that its test leaves unflushed raise {response.exception} without the request "
+                "(call session.flush() before it)"
+            )
+        self._written_by_test = {
+            (call.verb, call.subject) for call in statement_calls(response) if call.write
+        }
+        self._shadow.keep()
 
     def can_hold(self, hold: Hold) -> bool:
         return not hold.table
@@ -280,6 +300,8 @@ class CopyStage:
             return
         copied = effective_writes(statement_calls(responses[0]))
         for write in self._requests[0].writes:
+            if (write.verb, write.subject) in self._written_by_test:
+                continue
             if not (alike := [call for call in copied if call.subject == write.subject]):
                 raise Unfaithful(f"its copy does not write to {write.subject}")
             if not any(_is_same_write(write, call) for call in alike):
@@ -287,9 +309,9 @@ class CopyStage:
                     f"its copy skips the write at {write.stack[0]}; a mock may have had only one answer"
                 )
         if schedule.order == ALONE and not self._changes:
-            is_committed = any(map(recording.is_committed, effective_writes(recording.calls)))
+            writes = effective_writes(recording.calls)
             call = self._requests[0].call
-            if call.write and call.succeeded and not is_committed:
+            if call.write and call.succeeded and writes and not any(map(recording.is_committed, writes)):
                 raise Unfaithful("its copy commits nothing; the tests may have disabled commits")
             raise ChangesNothing
         if schedule.order == TWICE and responses[1].status >= 500:

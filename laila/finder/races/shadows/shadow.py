@@ -98,6 +98,12 @@ class Shadow:
         self._rows |= self.dialect.read(self._query, replaced)
         self._snapshot = Snapshot(snapshot.schema, dict(self._rows))
 
+    def keep(self) -> None:
+        """Make the current rows those that `restore` brings back."""
+        schema = self._snapshot.schema
+        self._rows = dict(self.dialect.read(self._query, schema.tables))
+        self._snapshot = Snapshot(schema, dict(self._rows))
+
     def restore(self) -> Sequence[Table]:
         """Bring back the loaded rows, and return the tables that needed it. Sequences go on, as after an undo."""
         schema = self._snapshot.schema

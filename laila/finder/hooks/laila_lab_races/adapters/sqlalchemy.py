@@ -6,6 +6,7 @@ each request gets its own instead, which really commits.
 
 from __future__ import annotations
 
+import contextvars
 import functools
 import weakref
 from collections import UserDict
@@ -13,17 +14,23 @@ from contextlib import suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from .. import copies, link, origins, tracing
+from .. import copies, link, observation, origins, tracing
+from . import unflushed
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 _CHANGES = "the origin of each change that has not been flushed"
 _LOADS = "the query that has loaded each object"
+_CANNOT_COPY = (
+    "its test leaves an object unflushed that cannot be copied (call session.flush() before the request)"
+)
 _dialects: weakref.WeakSet[Any] = weakref.WeakSet()
 _connections: weakref.WeakSet[Any] = weakref.WeakSet()
 _sessions: weakref.WeakSet[Any] = weakref.WeakSet()
 _scoped_sessions: weakref.WeakSet[Any] = weakref.WeakSet()
+_unflushed: weakref.WeakKeyDictionary[Any, unflushed.Changes | None] = weakref.WeakKeyDictionary()
+"""The changes that each session had before the current request; None if they cannot be copied."""
 
 
 def hook_engines(module: Any) -> None:
@@ -33,6 +40,8 @@ def hook_engines(module: Any) -> None:
 
 def hook_sessions(module: Any) -> None:
     tracing.wrap(module.Session, "__init__", _create_session)
+    tracing.wrap(module.Session, "flush", _flush)
+    observation.ON_REQUEST.append(_save_unflushed)
     copies.ON_ENTRY.append(_follow_objects)
 
 
@@ -82,6 +91,42 @@ def _create_session(original: Callable[..., None], session: Any, /, *args: Any, 
     _sessions.add(session)
     if copies.has_shadow():
         _after_request(session.close)
+
+
+# -- the test's own changes
+
+
+def _save_unflushed() -> None:
+    _unflushed.clear()
+    for session in list(_sessions):
+        try:
+            if session.new or session.dirty or session.deleted:
+                _unflushed[session] = unflushed.Changes(session)
+        except Exception:  # this matters only if the request flushes that session
+            _unflushed[session] = None
+
+
+def _flush(original: Callable[..., None], session: Any, /, *args: Any, **kwargs: Any) -> None:
+    """Note if a request flushes changes of its test. Those in a session that it does not share never reach it."""
+    trace = tracing.current()
+    if isinstance(trace, observation.Observation) and session in _unflushed:
+        if changes := _unflushed.pop(session):
+            context = contextvars.copy_context()
+            trace.unflushed.append(functools.partial(_commit_unflushed, session, changes, context))
+        else:
+            trace.obstacle = _CANNOT_COPY
+    original(session, *args, **kwargs)
+
+
+def _commit_unflushed(session: Any, changes: unflushed.Changes, context: contextvars.Context) -> None:
+    """Commit the test's changes in the context of their flush, in which Flask-SQLAlchemy finds its engines."""
+
+    def commit() -> None:
+        changes.repeat_in(session)
+        session.commit()
+
+    context.run(tracing.CURRENT.set, copies.worker())
+    context.run(_run, commit)
 
 
 # -- objects
