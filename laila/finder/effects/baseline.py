@@ -106,7 +106,7 @@ class Baseline:
     def role(self, effect: Effect) -> Role:
         cause = self.cause(effect)
         return replace(
-            Role.of(effect, self.last, self.name(cause) if cause else self.subject, {}),
+            Role.of(effect, self.last, self.name(cause) if cause else self.subject),
             is_awaited=self._is_awaited(effect),
             is_side_effect=cause is not None and bool(cause.name) and not cause.write,
             is_linked=effect.target in self._linked,

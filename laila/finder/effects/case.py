@@ -13,7 +13,6 @@ from typing import Any
 import msgspec
 
 from laila.errors import BadConfig
-from laila.finder.effects.facts import TableUsage
 from laila.finder.effects.recording import Recording
 from laila.finder.effects.rows import is_field_name
 from laila.finder.effects.writes import Target
@@ -31,14 +30,12 @@ class Setting:
     Attributes:
         idle: A recording without a command.
         patterns: The names of the calls that have a varying word, with `*` for that.
-        usage: How the whole command uses each table.
         late: The effects that have come after the replies of a race experiment, with their columns or "".
         strict: The keys and the subjects of the suspicions that the user counts as violations.
     """
 
     idle: Recording | None = None
     patterns: tuple[str, ...] = ()
-    usage: Mapping[str, TableUsage] = field(default_factory=dict)
     late: tuple[tuple[Target, str], ...] = ()
     strict: tuple[str, ...] = ()
 

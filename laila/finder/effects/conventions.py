@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 
-from laila.finder.effects.facts import Facts, Role, words_in
+from laila.finder.effects.facts import Facts, Role, is_identifier, is_log_entry, refers_to_rows, words_in
 from laila.finder.effects.findings import Doubt, Rule, Symptom
 from laila.finder.effects.rows import Operation, RowChange, is_number, is_time
 from laila.lab.remote.calls import Outcome, Protocol, Write
@@ -33,7 +33,6 @@ _LAST_CLIENT = re.compile(r"(?i)last_?(?:\w+_)?(?:ip|ip_?address|user_?agent)")
 _SORT_KEY = re.compile(r"(?i)sort|(?:sort_?|display_?)?order(?:ing)?")
 _VERSION = re.compile(r"(?i)(?:version|revision|^__v|^_?rev)$")
 _SLOW_CALL = 1.0
-_IDENTIFIER = re.compile(r"(?i:(?:\b|_)(?:id|ids|pk|uuid))$|[a-z]I[dD]s?$")
 
 
 def doubt_about(facts: Facts) -> Doubt | None:
@@ -78,8 +77,7 @@ def _is_script(facts: Facts) -> bool:
 
 @_convention("written-by-read", "a request that asks for no write makes it, as when it fills a cache")
 def _is_written_by_read(facts: Facts) -> bool:
-    role = facts.role
-    return role.is_side_effect or (role.usage.is_filled_by_reads and facts.symptom.rule is Rule.RACE)
+    return facts.role.is_side_effect
 
 
 @_convention("named-like-bookkeeping", "its name is that of a log, a history, a cache, a limit or a lock")
@@ -95,7 +93,7 @@ def _is_purpose_of_its_route(facts: Facts) -> bool:
     """Whether the requests of a race write nothing but one table, as a music player may do with `track`."""
     role = facts.role
     is_only_table = all(other.target[:2] == role.target[:2] for other in facts.siblings)
-    is_shared = role.usage.routes > 1 or any(call.is_from_middleware for call in facts.trial.calls)
+    is_shared = any(call.is_from_middleware for call in facts.trial.calls)
     return facts.symptom is Symptom.VALUE and is_only_table and not is_shared
 
 
@@ -234,7 +232,7 @@ def _may_be_cache_beside(main: Role, facts: Facts) -> bool:
 
 def _has_lookup_key(change: RowChange) -> bool:
     """Whether a row's primary key is something that a request knows, such as a name, and not an id."""
-    return bool(change.key) and not any(map(_IDENTIFIER.search, change.key))
+    return bool(change.key) and not any(map(is_identifier, change.key))
 
 
 def _is_read_without(main: Role, facts: Facts) -> bool:
@@ -282,19 +280,22 @@ def _differs_only_in_statuses(facts: Facts) -> bool:
 
 @_convention("event-log", "requests only append to it beside their other writes, as to a log of events")
 def _is_event_log(facts: Facts) -> bool:
+    if facts.is_background:
+        return False
     is_parent_of_data = facts.is_referenced and any(
         other.target.operation is Operation.INSERT and other.refers_to(facts.role)
         for other in facts.siblings
-        if not (_is_only_appended(other) or _is_bookkeeping(other, facts))
+        if not (_is_only_appended(other, facts) or _is_bookkeeping(other, facts))
     )
-    return _is_only_appended(facts.role) and not (facts.is_read_by_request or is_parent_of_data)
+    return _is_only_appended(facts.role, facts) and not (facts.is_read_by_request or is_parent_of_data)
 
 
-def _is_only_appended(role: Role) -> bool:
-    usage = role.usage
-    if role.is_named_by_request:
+def _is_only_appended(role: Role, facts: Facts) -> bool:
+    """Whether the requests only add entries to a table, beside their other writes."""
+    in_table = [other for other in facts.siblings if other.target[:2] == role.target[:2]]
+    if role.is_named_by_request or len(in_table) == len(facts.siblings):
         return False
-    return usage.is_shared_log or not (usage.is_read or usage.is_updated or usage.is_written_alone)
+    return all(is_log_entry(other.change) for other in (role, *in_table))
 
 
 @_convention(
@@ -304,7 +305,7 @@ def _is_cache_table(facts: Facts) -> bool:
     role = facts.role
     if facts.symptom is not Symptom.MORE or facts.is_referenced or not facts.is_read_by_request:
         return False
-    if role.is_named_by_request or role.usage.is_updated or role.usage.is_written_alone:
+    if role.is_named_by_request or role.change is None or refers_to_rows(role.change):
         return False
     return any(
         other.is_named_by_request and other.change and other.change.is_substantial for other in facts.siblings
@@ -336,7 +337,7 @@ def _is_new_id(facts: Facts) -> bool:
         return False
     inserts = any(change.operation is Operation.INSERT for change in facts.trial.changes)
     refers_to_old_row = facts.role.target.operation is Operation.UPDATE and not facts.varies
-    return inserts and not refers_to_old_row and bool(_IDENTIFIER.search(facts.column))
+    return inserts and not refers_to_old_row and is_identifier(facts.column)
 
 
 @_convention("as-if-once", "the two copies have left what one of them leaves, and nothing is counted")

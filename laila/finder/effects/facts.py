@@ -3,74 +3,56 @@
 from __future__ import annotations
 
 import re
-from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from laila.finder.effects.findings import Symptom
 from laila.finder.effects.recording import Recording
-from laila.finder.effects.rows import Operation, RowChange
+from laila.finder.effects.rows import Operation, RowChange, is_number
 from laila.finder.effects.writes import Effect, Target
 from laila.lab.remote.calls import Call, Protocol, Write
 
-_MANY_ROUTES = 3
+_IDENTIFIER = re.compile(r"(?i:(?:\b|_)(?:id|ids|pk|uuid))$|[a-z]I[dD]s?$")
+_LOG_TABLE = re.compile(r"(?:event|action|change|notification|feed|journal|timeline|trail)s?")
+_LOG_COLUMN = re.compile(r"(?i)(?:event|action)(?:_?(?:type|name))?|verb|message|what")
+_AMOUNTS = frozenset({
+    "amount", "balance", "cents", "cost", "credit", "credits", "debit", "delta", "fee", "points", "price", "qty",
+    "quantity", "total",
+})  # fmt: skip
 _MEANINGLESS = frozenset({
     "api", "app", "test", "tests", "public", "core", "with", "the", "and", "for", "new", "all", "not",
 })  # fmt: skip
 
 
-@dataclass(frozen=True, slots=True)
-class TableUsage:
-    """How a whole run of the command uses a table. The defaults describe ordinary data.
+def is_identifier(column: str) -> bool:
+    return bool(_IDENTIFIER.search(column))
 
-    Attributes:
-        routes: The number of different requests that insert into it.
-        is_written_alone: Whether some request inserts into it and changes nothing else.
-        is_filled_by_reads: Whether only requests that ask for no write insert into it.
+
+def refers_to_rows(change: RowChange) -> bool:
+    """Whether a new row has the id of another one, such as its owner."""
+    own_ids = {"id", "_id", "uuid"}
+    if len(change.key) == 1:
+        own_ids.update(change.key)
+    return any(
+        is_identifier(column) and value is not None and column not in own_ids
+        for column, value in change.new.items()
+    )
+
+
+def is_log_entry(change: RowChange | None) -> bool:
+    """Whether a change inserts a row that only tells what has happened, unlike a payment or a ticket.
+
+    The row alone decides. How other requests use its table would say more, but that changes with the tests that run.
     """
-
-    routes: int = 0
-    is_read: bool = True
-    is_updated: bool = True
-    is_written_alone: bool = True
-    is_filled_by_reads: bool = False
-
-    @property
-    def is_shared_log(self) -> bool:
-        return self.routes >= _MANY_ROUTES and not self.is_written_alone
-
-
-def usage_in(recording: Recording) -> dict[str, TableUsage]:
-    """Return the usage of each table that a request has inserted into."""
-    writes: dict[Call, set[tuple[str, str]]] = defaultdict(set)
-    for change, writer in recording.writers.items():
-        if (root := recording.roots.get(writer, writer)) is not writer and change.is_substantial:
-            writes[root].add((change.table, change.operation))
-    updated = {change.table for change in recording.changes if change.columns}
-    return usage_of(writes, tables_read(recording, recording.calls), updated)
-
-
-def usage_of(
-    writes: Mapping[Call, Collection[tuple[str, str]]], read: Collection[str], updated: Collection[str]
-) -> dict[str, TableUsage]:
-    """Return the usage of each table, given the writes of each request and all tables that are read or updated."""
-    inserters: dict[str, set[Call]] = defaultdict(set)
-    written: dict[Call, set[str]] = defaultdict(set)
-    for root, targets in writes.items():
-        for table, operation in targets:
-            written[root].add(table)
-            if operation == Operation.INSERT:
-                inserters[table].add(root)
-    return {
-        table: TableUsage(
-            routes=len({root.name for root in roots}),
-            is_read=table in read,
-            is_updated=table in updated,
-            is_written_alone=any(len(written[root]) == 1 for root in roots),
-            is_filled_by_reads=all(root.name and not root.write for root in roots),
-        )
-        for table, roots in inserters.items()
-    }
+    if change is None or change.operation is not Operation.INSERT:
+        return False
+    columns = {name: value for name, value in change.new.items() if "." not in name}  # not those of a payload
+    if any(is_number(value) and words_in(name) & _AMOUNTS for name, value in columns.items()):
+        return False
+    noun = re.split(r"_|(?<=[a-z])(?=[A-Z])", change.table)[-1].lower()
+    if _LOG_TABLE.fullmatch(noun) or any(map(_LOG_COLUMN.fullmatch, columns)):
+        return True
+    return not refers_to_rows(change)
 
 
 def tables_read(recording: Recording, calls: Collection[Call]) -> set[str]:
@@ -97,19 +79,17 @@ class Role:
     change: RowChange | None = None
     write: Write = Write.NONE
     protocol: Protocol = Protocol.UNKNOWN
-    usage: TableUsage = TableUsage()
     is_awaited: bool = True
     is_side_effect: bool = False
     is_linked: bool = False
     transaction: Call | None = None
 
     @classmethod
-    def of(cls, effect: Effect, recording: Recording, request: str, usage: Mapping[str, TableUsage]) -> Role:
+    def of(cls, effect: Effect, recording: Recording, request: str) -> Role:
         call = effect.call
         transaction = recording.transactions[call][0] if call else None
         if effect.change or call is None:
-            table_usage = usage.get(effect.target.subject, TableUsage())
-            return cls(effect.target, request, effect.change, usage=table_usage, transaction=transaction)
+            return cls(effect.target, request, effect.change, transaction=transaction)
         expires = call.write is not Write.SUBMISSION and any(
             other.write is Write.EXPIRING and (other.target, other.subject) == (call.target, call.subject)
             for other in recording.calls

@@ -17,8 +17,6 @@ from laila.lab.report.finding import ReportedFinding
 
 ReplayLine = Callable[[Sequence[str]], str]
 """Returns the command `laila lab races` with further options."""
-Review = Callable[[Result], Result]
-"""Judges a result again, with what the tests have shown since its experiment."""
 _OF_INSERTS = Mistake.DUPLICATE_ROW, Mistake.DUPLICATE_VALUE, Mistake.UNHANDLED_CONFLICT
 
 
@@ -74,32 +72,29 @@ class Sighting:
 class Findings:
     """Collects the sightings of one search, and reports one finding for each cause."""
 
-    def __init__(self, ledger: Ledger, replay_line: ReplayLine, review: Review) -> None:
+    def __init__(self, ledger: Ledger, replay_line: ReplayLine) -> None:
         self._ledger = ledger
         self._replay_line = replay_line
-        self._review = review
         self._sightings: list[Sighting] = []
         self._announced: set[Key] = set()
         self._published: list[ReportedFinding] = []
 
     def add(self, sighting: Sighting) -> str:
-        """Note a sighting. Return its title if it is a new violation, as far as the tests have run."""
+        """Note a sighting. Return its title if it is a new violation."""
         self._sightings.append(sighting)
-        result = sighting.result
-        if result.finding.doubt or _on_any_route(result.finding) in self._announced:
+        finding = sighting.finding
+        if finding.doubt or _on_any_route(finding) in self._announced:
             return ""
-        finding = self._review(result).finding
-        if finding.doubt or self._ledger.failures.acceptance(finding, finding.title):
+        if self._ledger.failures.acceptance(finding, finding.title):
             return ""
-        self._announced.add(_on_any_route(result.finding))
+        self._announced.add(_on_any_route(finding))
         return f"{finding.title} ({finding.cause.write})" if finding.cause else finding.title
 
-    def publish(self) -> int:
-        """Bring the findings in the ledger up to date. Return how many of the announced ones are now in doubt."""
-        reviewed = [replace(each, result=self._review(each.result)) for each in self._sightings]
-        proven = {_on_any_route(each.finding) for each in reviewed if not each.finding.doubt}
+    def publish(self) -> None:
+        """Bring the findings in the ledger up to date."""
+        proven = {_on_any_route(each.finding) for each in self._sightings if not each.finding.doubt}
         by_status: dict[tuple[bool, bool], list[Sighting]] = defaultdict(list)
-        for sighting in reviewed:
+        for sighting in self._sightings:
             finding = sighting.finding
             if not (finding.doubt and _on_any_route(finding) in proven):
                 is_accepted = bool(self._ledger.failures.acceptance(finding, finding.title))
@@ -109,7 +104,6 @@ class Findings:
         others = [finding for finding in failures.races if finding not in self._published]
         self._published = list(map(self._report, causes))
         failures.races = others + self._published
-        return len(self._announced - proven)
 
     def _report(self, sightings: Sequence[Sighting]) -> ReportedFinding:
         keys = {each.finding.key for each in sightings}

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
-from laila.finder.effects.facts import TableUsage, tables_read
+from laila.finder.effects.facts import is_log_entry, tables_read
 from laila.finder.effects.handling import Handling
 from laila.finder.effects.rows import Operation
 from laila.finder.effects.writes import Effect
@@ -94,14 +94,9 @@ def _in_transaction(handling: Handling, effects: Sequence[Effect]) -> Iterator[H
 
 
 def _only_appends(handling: Handling, effects: Sequence[Effect]) -> bool:
-    """Whether a transaction only adds to logs, which many requests write and this one does not read."""
+    """Whether a transaction only adds to logs, which this request does not read."""
     read = tables_read(handling.recording, handling.calls)
-    return all(
-        operation is Operation.INSERT
-        and table not in read
-        and handling.setting.usage.get(table, TableUsage()).is_shared_log
-        for _, table, operation in (effect.target for effect in effects)
-    )
+    return all(is_log_entry(effect.change) and effect.target.subject not in read for effect in effects)
 
 
 def _may_check_by_itself(handling: Handling, effects: Sequence[Effect]) -> bool:

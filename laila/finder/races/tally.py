@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from laila.finder.campaign.candidates import Candidate
 from laila.finder.campaign.harness import Ledger
 from laila.finder.races.experiment import Experiment
-from laila.finder.races.findings import Findings, ReplayLine, Review, Sighting
+from laila.finder.races.findings import Findings, ReplayLine, Sighting
 from laila.finder.races.own_writes import OwnWrites, Reach
 from laila.finder.races.pairs import Footprint
 from laila.lab.run.progress import ProgressDisplay
@@ -27,13 +27,7 @@ class Tally:
         unjudged: The effects and the overlaps that could not be judged, each with the reason.
     """
 
-    def __init__(
-        self,
-        ledger: Ledger,
-        progress: ProgressDisplay,
-        replay_line: ReplayLine,
-        review: Review = lambda result: result,
-    ) -> None:
+    def __init__(self, ledger: Ledger, progress: ProgressDisplay, replay_line: ReplayLine) -> None:
         self._ledger = ledger
         self._progress = progress
         self._completed: set[str] = set()
@@ -42,7 +36,7 @@ class Tally:
         self._reaches: dict[str, dict[str, tuple[Footprint, Reach]]] = defaultdict(dict)
         self._runs = 0
         self.own_writes = OwnWrites()
-        self.findings = Findings(ledger, replay_line, review)
+        self.findings = Findings(ledger, replay_line)
         self.raced: set[str] = set()
         self.unjudged: dict[str, None] = {}
 

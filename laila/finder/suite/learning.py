@@ -28,7 +28,6 @@ from laila.finder.command.runner import TIMEOUT, Runner, Selection
 from laila.finder.effects import names
 from laila.finder.effects.baseline import Baseline
 from laila.finder.effects.case import Setting
-from laila.finder.effects.facts import usage_in
 from laila.finder.effects.recording import CommandRun, Recording
 from laila.finder.suite.suite import Suite
 from laila.lab.faults.schedule import FaultSpec, Schedule
@@ -139,9 +138,7 @@ class Learning:
             runs += self._second_run()
         if patterns is None:
             patterns = names.varying([recording.calls for recording in runs])
-        self.setting = Setting(
-            recorder.background.idle, tuple(patterns), usage_in(runs[0]), strict=lab.topology.strict
-        )
+        self.setting = Setting(recorder.background.idle, tuple(patterns), strict=lab.topology.strict)
         self.suite = Suite(runs, recorder.background, patterns)
 
     def _second_run(self) -> list[Recording]:

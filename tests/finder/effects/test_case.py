@@ -10,7 +10,6 @@ import pytest
 
 from laila.errors import BadConfig
 from laila.finder.effects.case import FORMAT, Case, SavedCase, Setting, decode, encode
-from laila.finder.effects.facts import TableUsage
 from laila.finder.effects.judge import judge, verdicts
 from laila.finder.effects.recording import CommandRun, Recording
 from laila.finder.effects.rows import Operation
@@ -19,8 +18,10 @@ from laila.lab.remote.calls import Protocol
 from tests.finder.effects.recordings import (
     DOUBLE_INSERT,
     LOST_ROW,
+    MISS,
     ORDER,
     READ,
+    STORE,
     UNANSWERED,
     call,
     fault_case,
@@ -32,10 +33,9 @@ from tests.finder.effects.recordings import (
 
 ENCODED = encode(SavedCase(LOST_ROW, {}))
 APPEND, APPEND_AGAIN = update("orders", note=("", "a")), update("orders", note=("a", "aa"))
-CACHED = Setting(
-    usage={"orders": TableUsage(is_filled_by_reads=True)},
-    late=((Target("db", "jobs", Operation.INSERT), ""),),
-)
+LATE = Setting(late=((Target("db", "jobs", Operation.INSERT), ""),))
+FILL = [READ, MISS, STORE]
+CACHED = race_case(FILL, [[*FILL, READ]], [READ, MISS, *FILL, STORE])
 
 
 def reply_case(path: str) -> Case:
@@ -51,8 +51,8 @@ def reply_case(path: str) -> Case:
         (LOST_ROW, "lost"),
         (fault_case([ORDER, APPEND], record(ORDER, APPEND | UNANSWERED, APPEND_AGAIN)), "repeated"),
         (DOUBLE_INSERT, "race-more"),
-        (replace(DOUBLE_INSERT, setting=CACHED), "written-by-read?"),
-        (replace(DOUBLE_INSERT, setting=replace(CACHED, strict=("orders",))), "race-more"),
+        (replace(CACHED, setting=LATE), "written-by-read?"),
+        (replace(CACHED, setting=replace(LATE, strict=("orders",))), "race-more"),
         (replace(DOUBLE_INSERT, replays=DOUBLE_INSERT.references[-1:]), "unrepeated?"),
         (reply_case("items.likes"), "race-reply"),
     ],

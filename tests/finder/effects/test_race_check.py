@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 
-from laila.finder.effects.case import Case, Setting
-from laila.finder.effects.facts import TableUsage
+from laila.finder.effects.case import Case
 from laila.finder.effects.judge import judge, verdicts
 from laila.finder.races.experiment import ALONE, BACKWARD, FORWARD, TWICE
 from laila.lab.remote.calls import Hit, Outcome, Protocol, SourceLine, Write
@@ -128,8 +127,7 @@ def test_a_row_to_which_data_refers_is_no_log(column: str, damages_data: bool) -
 
     overlap = [*alone(4), order(500), MISS, insert("baskets", id=5), STORE | REFUSED]
     case = race_case(alone(1), [[*alone(id), ORDER] for id in (2, 3)], overlap)
-    usage = TableUsage(is_read=False, is_updated=False, is_written_alone=False)
-    (finding,) = judge(replace(case, setting=Setting(usage={"baskets": usage}))).findings
+    (finding,) = judge(case).findings
     assert finding.damages_data == damages_data
 
 
@@ -147,6 +145,12 @@ def test_a_counter_beside_another_write_may_be_bookkeeping() -> None:
     assert verdict(alone, sequential, [*alone, ORDER, STORE, count | NO_ROWS]) == "named-like-bookkeeping?"
 
 
+def verdict_on_second_write(*calls: Fields) -> str:
+    """Judge some calls that follow the closing of an order, which sequentially only the first request does."""
+    alone = [ORDER, CLOSE, *calls]
+    return verdict(alone, [*alone, ORDER], [*alone, ORDER, CLOSE_AGAIN, *calls])
+
+
 NOTE = insert("changes")
 LOOKUP = statement("SELECT changes", stack=(SourceLine("log.py", 1, "note"),))
 
@@ -160,10 +164,34 @@ LOOKUP = statement("SELECT changes", stack=(SourceLine("log.py", 1, "note"),))
     ],
 )
 def test_a_request_may_reload_its_entry_of_a_log(calls: Run, expected: str) -> None:
-    alone = [ORDER, *calls]
-    case = race_case(alone, [[*alone, ORDER]], [*alone, *alone])
-    usage = {"changes": TableUsage(routes=3, is_written_alone=False)}
-    assert summary(judge(replace(case, setting=Setting(usage=usage))).findings) == expected
+    assert verdict_on_second_write(*calls) == expected
+
+
+@pytest.mark.parametrize(
+    ("row", "expected"),
+    [
+        (insert("shop_events", order_id=1, payload={"amount": 5}), "event-log?"),
+        (insert("zebra", user_id=1, action="closed"), "event-log?"),
+        (insert("zebra", id=1, text="closed"), "event-log?"),
+        (insert("journal", amount=5), "race-more"),
+        (insert("event_tickets", event_id=1, seat="a"), "race-more"),
+    ],
+)
+def test_a_row_shows_by_itself_whether_it_is_an_entry_of_a_log(row: Fields, expected: str) -> None:
+    assert verdict_on_second_write(row) == expected
+
+
+def test_an_entry_is_data_if_its_request_writes_nothing_else() -> None:
+    alone = [ORDER, NOTE]
+    assert verdict(alone, [*alone, ORDER], [*alone, *alone]) == "race-more"
+
+
+@pytest.mark.parametrize(
+    ("row", "expected"), [({"html": "a"}, "cache-table?"), ({"user_id": 1}, "race-more")]
+)
+def test_a_row_that_has_an_owner_is_no_cache(row: Fields, expected: str) -> None:
+    alone = [ORDER, STORE, statement("SELECT zebra", empty=True), insert("zebra", **row)]
+    assert verdict(alone, [*alone, ORDER, STORE], [*alone, *alone]) == expected
 
 
 def test_an_error_of_the_client_is_a_race_if_a_failed_statement_causes_it() -> None:

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from laila.finder.effects.case import Setting
-from laila.finder.effects.facts import TableUsage
 from laila.finder.effects.handling import Handling
 from laila.finder.races.experiment import ALONE
 from laila.finder.races.holds import Hold, holds_in
@@ -33,11 +32,10 @@ from tests.finder.effects.recordings import (
 EDIT = update("orders", name=("a", "b"))
 AT_INSERT, AT_UPDATE = Hold("db", "INSERT orders"), Hold("db", "UPDATE orders")
 AT_COMMIT, IN_DATABASE = Hold("db", "COMMIT", "INSERT orders"), Hold("db", table="orders")
-SETTING = Setting(usage={"events": TableUsage(routes=5, is_written_alone=False)})
 
 
 def holds(run: Run, table: str = "", **fields: Any) -> list[Hold]:
-    return holds_in(Handling(sent([ORDER, *run], ALONE, **fields), SETTING), table)
+    return holds_in(Handling(sent([ORDER, *run], ALONE, **fields), Setting()), table)
 
 
 @pytest.mark.parametrize(

@@ -426,6 +426,14 @@ def test_different_inserts_are_overlapped_and_only_own_writes_count(use, races):
     assert races("--changed", "--", *UNITTEST, "inserts_tests")["reasons"] == result["reasons"]
 
 
+def test_other_tests_change_no_verdict(use, races):
+    use("sqlite3")
+    for tests in ("journal_tests.Closing", "journal_tests"):
+        result = races("--", *UNITTEST, tests)
+        assert keys_in(result["failures"]) == {"race-more:journal_tests.refund:refunds@db:POST_/refund"}
+        assert keys_in(result["suspicions"]) == {"race-more:journal_tests.close:journal@db:POST_/close"}
+
+
 def test_a_request_that_never_commits_is_not_tried(use, races):
     use("sqlite3")
     edit(

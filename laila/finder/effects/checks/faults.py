@@ -56,7 +56,7 @@ class FaultCheck:
         baseline = self._baseline
         role = baseline.role(usual)
         new_effects = [
-            Role.of(effects[0], self._trial, role.request, {})
+            Role.of(effects[0], self._trial, role.request)
             for target, effects in self._effects.items()
             if not any(target in known for known in baseline.effects)
         ]

@@ -495,7 +495,7 @@ class RaceCheck:
         )
 
     def _role(self, run: Handling, effect: Effect) -> Role:
-        role = Role.of(effect, run.recording, " ".join(run.names), self._setting.usage)
+        role = Role.of(effect, run.recording, " ".join(run.names))
         return replace(role, is_side_effect=all(call.verb == "GET" for call in run.requests))
 
     def _in_mails(self, reference: Handling) -> Iterator[_Difference]:

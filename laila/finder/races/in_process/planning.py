@@ -9,12 +9,10 @@ from dataclasses import dataclass, field
 
 from laila.finder.campaign.candidates import Candidate
 from laila.finder.campaign.outcome import Aim, version_of
-from laila.finder.effects.facts import TableUsage, usage_of
 from laila.finder.effects.rows import Operation
 from laila.finder.races.in_process.calls import TestRequest
 from laila.finder.races.pairs import Insertion, partners_of
 from laila.finder.races.shadows.base import Snapshot
-from laila.lab.remote.calls import Call
 
 _MAX_ATTEMPTS = 3
 """How many requests of one kind are tried until a copy is faithful. Another test may have other mocks or data."""
@@ -64,21 +62,6 @@ class Planner:
             lambda: deque(maxlen=_KEPT)
         )
         self._bodies: dict[object, list[int]] = defaultdict(list)
-        self._read: set[str] = set()
-        self._writes: dict[Call, set[tuple[str, str]]] = {}
-
-    @property
-    def usage(self) -> dict[str, TableUsage]:
-        """How all requests so far use each table, whether or not they are raced."""
-        updated = {
-            table for writes in self._writes.values() for table, verb in writes if verb == Operation.UPDATE
-        }
-        return usage_of(self._writes, self._read, updated)
-
-    def note(self, request: TestRequest) -> None:
-        self._read.update(table for call in request.statements if not call.write for table in call.tables)
-        if request.writes:
-            self._writes[request.call] = {(call.subject, call.verb) for call in request.writes}
 
     def races_of(self, process: int, request: TestRequest, snapshot: Snapshot) -> Iterator[InProcessRace]:
         earlier = self._earlier[process]

@@ -9,7 +9,6 @@ import traceback
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import replace
 from http import HTTPStatus
 from pathlib import Path
 
@@ -17,7 +16,6 @@ from laila.errors import LabError
 from laila.finder.campaign.harness import Ledger, OutOfTime
 from laila.finder.campaign.options import Scope
 from laila.finder.effects.case import Setting
-from laila.finder.effects.judge import judge
 from laila.finder.effects.recording import Recording
 from laila.finder.effects.rows import Masker, RowChange, is_time
 from laila.finder.races.experiment import (
@@ -26,7 +24,6 @@ from laila.finder.races.experiment import (
     ChangesNothing,
     Experiment,
     Impossible,
-    Result,
     Schedule,
     Unfaithful,
 )
@@ -45,7 +42,6 @@ from laila.finder.races.tally import Tally
 from laila.lab.remote.calls import Outcome, Protocol
 from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.signals import uninterruptible
-from laila.system.display.formatting import quantity
 
 _MAX_SHADOWS = 4
 """How many races run at once."""
@@ -80,7 +76,7 @@ class InProcessSearch:
         self._ledger = ledger
         self._progress = progress
         self._scope = scope
-        self.tally = Tally(ledger, progress, replay_line, self._judge_again)
+        self.tally = Tally(ledger, progress, replay_line)
         self._planner = Planner()
         self._routes = Routes(self.tally)
         self._shadows = Shadows(min(_MAX_SHADOWS, os.cpu_count() or 1))
@@ -111,11 +107,7 @@ class InProcessSearch:
                     with uninterruptible():
                         self.stop()
         finally:
-            if demoted := self.tally.findings.publish():
-                remark = (
-                    f"The rest of the suite has turned {quantity(demoted, 'early finding')} into a suspicion."
-                )
-                self._remarks[remark] = None
+            self.tally.findings.publish()
             if not self._scope.requests:  # the user may be asking for the race of a middleware
                 self.tally.discount_incidental_races()
             self._ledger.coverage.routes = self._routes.details() if self.has_requests else {}
@@ -152,16 +144,6 @@ class InProcessSearch:
         if not self._has_statements:
             return "no request used a database through a library that the lab knows (docs/finder/races.md lists them)"
         return ""
-
-    def _judge_again(self, result: Result) -> Result:
-        """Judge a violation with the usage of tables so far, because only the whole suite shows which are mere logs."""
-        if result.finding.doubt:
-            return result
-        # A single test does not show that, so then every table counts as ordinary data.
-        setting = Setting(usage={} if self._scope.test else self._planner.usage, strict=self._scope.strict)
-        findings = judge(case := replace(result.case, setting=setting)).findings
-        same = (finding for finding in findings if finding.key.general == result.finding.key.general)
-        return Result(next(same, findings[0] if findings else result.finding), result.schedule, case)
 
     def stop(self) -> None:
         """End all copies, and remove the shadows."""
@@ -210,7 +192,6 @@ class InProcessSearch:
 
     def _note(self, request: TestRequest) -> None:
         with self._changed:
-            self._planner.note(request)
             if not request.exchange.has_unflushed_changes:  # some of its writes are those of its test
                 self.tally.own_writes.note(request.footprint)
             self._routes.note_request(request)
