@@ -34,11 +34,13 @@ def cause_in(
     read = _stale_read(trial, sequential, write, is_lost=is_lost)
     read_stack = read.stack if read else ()
     callers = list(write.callers or map(Caller, write.stack))
-    if read_stack and all(caller.is_generic and caller.layer is not Layer.VIEW for caller in callers):
-        # The writer only stores what the view has queued.
-        callers = [Caller(line, is_generic=True) for line in read_stack]
     if not callers:
         return None
+    storing_line = None
+    if read_stack and all(caller.is_generic and caller.layer is not Layer.VIEW for caller in callers):
+        # The writer only stores what the view has queued, so the function that reads decides.
+        storing_line = callers[-1].line
+        callers = [Caller(line, is_generic=True) for line in read_stack]
     other_reads = [call.stack for call in _reads_before(trial, write) if call.subject == write.subject]
     junction, line = _deciding_lines(callers, [read_stack, *other_reads])
     return Cause(
@@ -46,6 +48,7 @@ def cause_in(
         write.subject,
         write.target,
         line,
+        storing_line or line,
         _reading_line(read_stack, line, write.stack),
         _route_of(trial, write, read_stack, line),
         junction,
@@ -65,7 +68,7 @@ def _route_of(trial: Handling, write: Call, read_stack: Sequence[SourceLine], de
 def _deciding_lines(
     callers: Sequence[Caller], reads: Sequence[Sequence[SourceLine]]
 ) -> tuple[SourceLine, SourceLine]:
-    """Return `Cause.junction` and `Cause.write`, given the stacks of the stale read and of its substitutes."""
+    """Return `Cause.junction` and `Cause.decision`, given the stacks of the stale read and of its substitutes."""
     view_class = next((caller.line for caller in callers if is_class(caller.line)), None)
     around_class = dropwhile(lambda caller: caller.line != view_class, callers)
     # An override such as `dispatch` only hands the request on to the generic view.

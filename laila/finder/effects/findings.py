@@ -137,18 +137,20 @@ class Cause(NamedTuple):
 
     Attributes:
         node: The node that has the table.
-        write: The line that decides on a write to the table.
+        decision: The line that decides on a write to the table.
+        write: That line; or if the write is queued on an unknown line and stored later, the line that stores it.
         read: The line whose read was out of date by then.
         route: The name of the request that runs them. It is `middleware` if any request would, and `GET` for a GET
             in a named function, since only one of those with the same write is raced.
         junction: The innermost line that leads to the write from a function that also leads to the read. It differs
-            from `write` if that function is a generic helper.
+            from `decision` if that function is a generic helper.
         statements: The innermost lines that send the read and the write.
     """
 
     mistake: Mistake
     table: str
     node: str
+    decision: SourceLine
     write: SourceLine
     read: SourceLine | None
     route: str
@@ -163,8 +165,8 @@ class Cause(NamedTuple):
     @property
     def place(self) -> str:
         """The function that decides, or the module of an anonymous one. Unlike a line, it survives unrelated edits."""
-        module = self.write.file.rpartition(".")[0].replace("/", ".").lstrip(".")
-        return f"{module}.{self.write.function.replace('.<locals>', '')}".rstrip(".")
+        module = self.decision.file.rpartition(".")[0].replace("/", ".").lstrip(".")
+        return f"{module}.{self.decision.function.replace('.<locals>', '')}".rstrip(".")
 
 
 @dataclass(frozen=True, slots=True)

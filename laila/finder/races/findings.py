@@ -132,7 +132,7 @@ class Findings:
 
 def _on_any_route(finding: Finding) -> Key:
     """Return the key that all routes of a finding's function share. An anonymous one is known only by its route."""
-    is_anonymous = finding.cause is not None and not finding.cause.write.function
+    is_anonymous = finding.cause is not None and not finding.cause.decision.function
     return finding.key if is_anonymous else finding.key.general
 
 
@@ -179,9 +179,9 @@ def _identities(sighting: Sighting) -> Iterator[object]:
     if is_class(cause.junction) and cause.mistake in _OF_INSERTS:  # it shares no code with the view's updates
         yield "creation", cause.junction, cause.table
     else:
-        yield "function", cause.place if cause.write.function else cause.write, cause.table
+        yield "function", cause.place if cause.decision.function else cause.decision, cause.table
         yield "helper", cause.junction, cause.table
-        yield "write", cause.write, cause.route
+        yield "write", cause.decision, cause.route
     if cause.mistake is Mistake.UNHANDLED_CONFLICT:  # its read is only a guess
         yield "conflict", cause.route, cause.table
         return

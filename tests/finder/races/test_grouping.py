@@ -24,7 +24,7 @@ def from_outside(symptom, table, *requests, cause=None):
 
 def in_source(symptom, table, function, line, mistake=Mistake.STALE_DECISION, route=""):
     read, write = (SourceLine("app.py", number, function) for number in (line, line + 1))
-    cause = Cause(mistake, table, "db", write, read, route or function, write, HELPERS)
+    cause = Cause(mistake, table, "db", write, write, read, route or function, write, HELPERS)
     return from_outside(symptom, table, function, cause=cause)
 
 

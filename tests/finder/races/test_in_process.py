@@ -168,6 +168,11 @@ def keys_in(findings):
     return {key for finding in findings for key in (finding["key"], *finding["other_keys"])}
 
 
+def line_with(file, text):
+    lines = enumerate(Path(file).read_text().splitlines(), 1)
+    return next(f"{file}:{number}" for number, line in lines if text in line)
+
+
 def edit(file, old, new):
     text = Path(file).read_text()
     assert old in text
@@ -264,7 +269,36 @@ def test_a_finding_names_the_line_that_decides(layers):
         "race-value:layers.promote:members@db:POST_/after_another_read:stars",
         "race-more:layers.ensure_category:categories@db:POST_/irregular_plural",
     }
-    assert all(finding["write"]["text"].endswith("# decides") for finding in result["failures"])
+    for finding in result["failures"]:
+        assert finding["write"]["text"].endswith("# stores" if "queued" in finding["key"] else "# decides")
+
+
+def test_the_lines_of_a_finding_read_and_write_whoever_sends_the_statements(use, races, monkeypatch):
+    use("postgresql+psycopg2")
+    paths = "executor", "threadpool", "task", "unawaited", "beside-a-change", "assigned-twice"
+    monkeypatch.setenv("PATHS", " ".join(paths))
+    result = races("--", *UNITTEST, "handover_tests")
+    marks = {
+        finding["test"].rpartition("test_")[2]: [
+            finding[role] and finding[role]["text"].partition("# ")[2] for role in ("read", "write")
+        ]
+        for finding in result["failures"]
+    }
+    assert (result["reasons"], marks) == ({}, {path: ["reads", "writes"] for path in paths})
+
+
+@pytest.mark.long
+def test_a_reason_names_the_line_that_has_stopped_the_race(use, races, monkeypatch):
+    use("sqlite")
+    monkeypatch.setenv("DATABASE_URL", "sqlite:///club.db")
+    monkeypatch.setenv("PATHS", "stuck-in-thread stuck-in-task once locked")
+    result = races("--", *UNITTEST, "handover_tests")
+    assert f"one request waits at {line_with('handover.py', 'with lock')} while" in result["remarks"][-1]
+    assert result["reasons"] == {
+        "POST /stuck-in-thread": f"its copy is still at {line_with('handover.py', 'acquire()')} after 20 s",
+        "POST /stuck-in-task": f"its copy is still at {line_with('handover.py', 'Event()')} after 20 s",
+        "POST /once": "its copy skips the write to members at " + line_with("handover.py", "# is skipped"),
+    }
 
 
 def test_known_findings_hide_neither_a_new_route_nor_a_new_counter(layers, monkeypatch):
@@ -439,7 +473,10 @@ def test_a_request_that_never_commits_is_not_tried(use, races):
     edit(
         "plain.py", "connection.commit()", "'UPDATE' in sql and connection.rollback() or connection.commit()"
     )
-    assert "commits nothing" in races("--", *PLAIN, tests_pass=False)["reasons"]["POST /points"]
+    assert (
+        "does not commit the write at plain.py"
+        in races("--", *PLAIN, tests_pass=False)["reasons"]["POST /points"]
+    )
 
 
 def test_a_pool_of_asyncpg(use, races):
@@ -569,7 +606,7 @@ def test_nothing_passes_silently_or_leaves_the_guard_in_node(use, races, node_mo
         f"POST /{path}" for path in ("badges", "koa/*", "length", "spy", "timeout")
     ]
     reasons = {
-        "POST /mock": "a mock may have had only one answer",
+        "POST /mock": "its copy skips the write to members at styles.test.js",
         "one form of POST /spy": "did not succeed in the second",
         "POST /archive": "beyond the temporary database",
         "POST /signal": "sends a signal",

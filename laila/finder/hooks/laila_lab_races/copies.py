@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextvars
 import dataclasses
 import functools
+import inspect
 import itertools
 import re
 import signal
@@ -22,8 +23,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Event, Lock, Thread, Timer
-from time import process_time, thread_time
-from typing import TYPE_CHECKING, Any
+from time import process_time, sleep, thread_time
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from . import guard, keeper, link, origins, processes, sources, tracing
 
@@ -35,9 +36,8 @@ ON_ENTRY: list[Callable[[], None]] = []
 CACHED: tracing.CacheEntries = {}
 """The cache that the two workers share; see `adapters.shared_caches`."""
 _MYSQL_DRIVERS = {"pymysql.connections", "MySQLdb.connections", "aiomysql.connection"}
-_LEAVES_SHADOW = "one of its statements would reach beyond the temporary database"
 _JOIN_TIMEOUT = 5.0
-_JOIN_INTERVAL = 0.05
+_JOIN_INTERVAL = 0.005
 _STUCK = 120
 """Seconds without a command after which the kernel ends a fork, even one whose interpreter is blocked."""
 _copy: _Copy | None = None
@@ -52,7 +52,9 @@ class Worker(tracing.Trace):
         on_success: The functions to call before `cleanup`, unless the response is an error.
         status: The status of its response; 0 until it has one.
         has_met_cache_lock: Whether the current request has had to wait for a lock in the cache.
-        threads: The threads that the application's own code has started. They count as part of the request.
+        jobs: For each thread of the application and each job in a pool, a function that tells whether it still runs.
+            They count as part of the request.
+        coroutines: Those of the request's tasks.
     """
 
     def __init__(self) -> None:
@@ -60,7 +62,8 @@ class Worker(tracing.Trace):
         self.cleanup = ExitStack()
         self.status = 0
         self.on_success: list[Callable[[], object]] = []
-        self.threads: list[Thread] = []
+        self.jobs: list[Callable[[], bool]] = []
+        self.coroutines: list[object] = []
         self.has_met_cache_lock = False
         self._requests: SimpleQueue[tracing.Request] = SimpleQueue()
         self._has_stopped = Event()
@@ -91,7 +94,7 @@ class Worker(tracing.Trace):
     def note_exception(self, error: BaseException) -> None:
         frames = list(traceback.walk_tb(error.__traceback__))[::-1]
         if isinstance(error, RuntimeError) and frames and "/asyncio/" in frames[0][0].f_code.co_filename:
-            guard.note("it uses an object that belongs to another event loop")
+            guard.note(f"asyncio raises a RuntimeError{sources.place_of(frames)}")
         if error.__cause__ and frames and sources.is_own(frames[0][0].f_code.co_filename):
             self.note_exception(error.__cause__)  # the project's error handler has only translated it
         if "exception" not in self._response:  # a later one comes from the handler of errors
@@ -106,7 +109,7 @@ class Worker(tracing.Trace):
 
     def before(self, statement: tracing.Statement) -> None:
         if self._state == "done":
-            guard.refuse("a thread uses the database after the response")
+            guard.refuse(f"a thread uses the database{_here()} after the response")
         statement.stack = sources.lines_in(sources.current_frames())
         if statement.writes and not statement.callers:
             statement.callers = origins.Origin().callers(origins.target_of(statement.text))
@@ -129,7 +132,8 @@ class Worker(tracing.Trace):
         self.status = 0
         self._response = {"start": tracing.now()}
         self.on_success = []
-        self.threads = []
+        self.jobs = []
+        self.coroutines = []
         self.has_met_cache_lock = False
         self.resume(pauses)
         self._requests.put(request)
@@ -166,7 +170,18 @@ class Worker(tracing.Trace):
         return progress
 
     def stack(self) -> list[tuple[str, int, str]]:
-        return sources.lines_in(traceback.walk_stack(sys._current_frames()[self._thread.ident or 0]))
+        """Return the project's lines at which the request waits: in this thread, in another one, or in a task."""
+        frames = sys._current_frames()
+        helpers = [each for each in threading.enumerate() if getattr(each, "laila_lab_trace", None) is self]
+        stacks = itertools.chain(
+            (
+                traceback.walk_stack(frames[each.ident])
+                for each in (self._thread, *helpers)
+                if each.ident in frames
+            ),
+            map(sources.frames_of_coroutine, reversed(self.coroutines)),
+        )
+        return next(filter(None, map(sources.own_lines, stacks)), [])
 
     def _stop(self, state: str) -> None:
         self._state = state
@@ -186,7 +201,7 @@ class Worker(tracing.Trace):
                 try:
                     self.status, body = request.send()
                 finally:
-                    self._join_threads()
+                    self._join_jobs()
                 for finish in self.on_success if self.status < 400 else ():
                     finish()
             self._response["body"] = body[: tracing.MAX_BODY].decode("latin-1")
@@ -198,18 +213,18 @@ class Worker(tracing.Trace):
             self._pauses = False
             self._stop("done")
 
-    def _join_threads(self) -> None:
-        """Wait for the threads that the request has started.
+    def _join_jobs(self) -> None:
+        """Wait for the jobs that the request has started.
 
-        The time of a hold does not count. Once a thread has outlasted the wait, later requests do not wait.
+        The time of a hold does not count. Once a job has outlasted the wait, later requests do not wait.
         """
         waited = 0.0
-        while thread := next(filter(Thread.is_alive, self.threads), None):
+        while any(is_running() for is_running in self.jobs):
             if waited >= self._join_timeout:
                 self._join_timeout = 0.0
                 return
             self._may_go_on.wait()
-            thread.join(_JOIN_INTERVAL)
+            sleep(_JOIN_INTERVAL)
             waited += _JOIN_INTERVAL
 
 
@@ -252,13 +267,15 @@ class _Copy:
         self._workers = [Worker(), Worker()]
         tracing.wrap(Thread, "start", _start_with_trace)
         tracing.wrap(ThreadPoolExecutor, "submit", _submit)
+        if "asyncio" in sys.modules:
+            tracing.wrap(sys.modules["asyncio"].BaseEventLoop, "create_task", _create_task)
+        if "anyio.to_thread" in sys.modules:
+            tracing.wrap(sys.modules["anyio.to_thread"], "run_sync", _run_in_thread)
         for name in sys.modules.keys() & {"unittest.mock", "mock.mock"}:
             tracing.wrap(sys.modules[name].CallableMixin, "__call__", _call_mock)
         for name in sys.modules.keys() & _MYSQL_DRIVERS:
             tracing.wrap(sys.modules[name].Connection, "query", _query_mysql)
-            tracing.wrap(
-                sys.modules[name].Connection, "select_db", lambda *_, **__: guard.refuse(_LEAVES_SHADOW)
-            )
+            tracing.wrap(sys.modules[name].Connection, "select_db", lambda *_, **__: _refuse_statement())
         for enter in ON_ENTRY:
             enter()
         return gaps
@@ -322,7 +339,7 @@ def has_shadow() -> bool:
 def worker() -> Worker:
     trace = tracing.CURRENT.get() or getattr(threading.current_thread(), "laila_lab_trace", None)
     if not isinstance(trace, Worker):
-        guard.refuse("a thread uses the database outside of any request")
+        guard.refuse(f"a thread uses the database{_here()} outside of any request")
     return trace
 
 
@@ -373,7 +390,15 @@ def forward(shared: Any, create: Callable[[], Any], *, is_persistent: bool = Fal
 def _require_allowed(sql: str) -> None:
     assert _copy is not None
     if any(match.lastgroup != "inert" for match in re.finditer(_copy.forbidden, sql)):
-        guard.refuse(_LEAVES_SHADOW)
+        _refuse_statement()
+
+
+def _refuse_statement() -> NoReturn:
+    guard.refuse(f"its statement{_here()} would reach beyond the temporary database")
+
+
+def _here() -> str:
+    return sources.place_of(sources.current_frames())
 
 
 def _query_mysql(query: Callable[..., Any], connection: Any, sql: Any, *args: Any, **kwargs: Any) -> Any:
@@ -386,7 +411,7 @@ def _start_with_trace(start: Callable[[Thread], None], thread: Any) -> None:
     trace = tracing.current()
     thread.laila_lab_trace = trace
     if isinstance(trace, Worker) and not isinstance(thread, Timer) and sources.is_called_by_project():
-        trace.threads.append(thread)
+        trace.jobs.append(thread.is_alive)
     start(thread)
 
 
@@ -396,14 +421,32 @@ def _submit(submit: Callable[..., Any], pool: Any, function: Any, /, *args: Any,
     An inherited pool would wait for its threads, which a fork does not have.
     """
     trace = tracing.current()
+    callers = tuple(sources.current_frames())
 
     def run() -> Any:
         vars(threading.current_thread())["laila_lab_trace"] = trace
-        return function(*args, **kwargs)
+        return sources.call_for(callers, function, *args, **kwargs)
 
     if not all(thread.is_alive() for thread in list(pool._threads)):
         pool = vars(pool).setdefault("laila_lab_pool", ThreadPoolExecutor(pool._max_workers))
-    return submit(pool, run)
+    future = submit(pool, run)
+    if isinstance(trace, Worker):
+        trace.jobs.append(lambda: not future.done())
+    return future
+
+
+def _run_in_thread(run_sync: Callable[..., Any], func: Any, *args: Any, **options: Any) -> Any:
+    """Pass the stack on to a thread of anyio, which is behind Starlette's `run_in_threadpool`."""
+    return run_sync(sources.call_for, tuple(sources.current_frames()), func, *args, **options)
+
+
+def _create_task(create: Callable[..., Any], loop: Any, coro: Any, **options: Any) -> Any:
+    """Pass the stack on to a task. Its own has no view, so its statements would pass for those of middleware."""
+    trace = tracing.current()
+    if not isinstance(trace, Worker) or not inspect.iscoroutine(coro):
+        return create(loop, coro, **options)
+    trace.coroutines.append(coro)
+    return create(loop, sources.await_for(tuple(sources.current_frames()), coro), **options)
 
 
 def _call_mock(call: Callable[..., Any], mock: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -414,6 +457,6 @@ def _call_mock(call: Callable[..., Any], mock: Any, /, *args: Any, **kwargs: Any
             mock.side_effect = itertools.chain([next(answers)], iter(answers.__next__, object()))
         except StopIteration:
             guard.note(
-                "a mock has no answer left for a copy (use return_value instead of a list in side_effect)"
+                f"a mock has no answer left{_here()} (use return_value instead of a list in side_effect)"
             )
     return call(mock, *args, **kwargs)

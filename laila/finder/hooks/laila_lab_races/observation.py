@@ -45,7 +45,7 @@ class Observation(tracing.Trace):
         if self._is_finished:  # a task that the request has started
             self.statements.clear()
         else:
-            statement.stack = sources.own_lines()
+            statement.stack = sources.own_lines(sources.current_frames())
 
     def before_write(self, database: tracing.Database, execute: tracing.Execute) -> None:
         """Let the lab read all rows before the request's first write.

@@ -56,13 +56,20 @@ class Origin:
     def __init__(self) -> None:
         frames = list(sources.current_frames())
         self._code = sources.code_in(frames)
+        self._nearby_code = sources.code_in(sources.before_handover(frames))
         self._layer = sources.layer_of(frames)
 
     def callers(self, target: Target | None) -> list[tuple[tuple[str, int, str], bool, bool, str]]:
-        """Return the fields of `laila.lab.remote.calls.Caller` for each line, the innermost first."""
+        """Return the fields of `laila.lab.remote.calls.Caller` for each line, the innermost first.
+
+        The code that has handed the work to a thread or a task counts only if that does not name the data itself.
+        """
+        lines = self._code
+        if target and any(pair in lines and not _is_generic(pair[1], target) for pair in self._nearby_code):
+            lines = self._nearby_code
         return [
             (line, target is not None and _is_generic(code, target), _calls_super(code), self._layer)
-            for line, code in self._code
+            for line, code in lines
         ]
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import itertools
 import os
 import re
 import sys
@@ -43,17 +44,52 @@ _MAX_LINES = 24
 _awaiting_frames: ContextVar[tuple[tuple[FrameType, int], ...]] = ContextVar("laila_lab_frames", default=())
 
 
+def call_for(callers: Sequence[tuple[FrameType, int]], function: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Call a function that another thread has handed over. `current_frames` goes on with that thread's `callers`."""
+    return function(*args, **kwargs)
+
+
+async def await_for(callers: Sequence[tuple[FrameType, int]], coroutine: Any) -> Any:
+    """Await a coroutine that another task has handed over. `current_frames` goes on with that task's `callers`."""
+    return await coroutine
+
+
+_HANDOVERS = call_for.__code__, await_for.__code__
+
+
 def current_frames() -> Iterator[tuple[FrameType, int]]:
-    """Yield the stack from the inside out. SQLAlchemy runs the statements of a coroutine in a greenlet."""
-    for frame, number in traceback.walk_stack(inspect.currentframe()):
+    """Yield the stack from the inside out, and then that of the code which has handed the work over."""
+    for frame, number in _frames_of_thread():
         if frame.f_code.co_name == "thread_handler" and _awaiting_frames.get():
             yield from _awaiting_frames.get()
             return
         yield frame, number
+        if frame.f_code in _HANDOVERS:
+            yield from frame.f_locals["callers"]
+            return
+
+
+def _frames_of_thread() -> Iterator[tuple[FrameType, int]]:
+    """Yield this thread's stack. SQLAlchemy runs the statements of a coroutine in a greenlet."""
+    yield from traceback.walk_stack(inspect.currentframe())
     greenlet = sys.modules["greenlet"].getcurrent().parent if "greenlet" in sys.modules else None
     while greenlet is not None and greenlet.gr_frame is not None:
         yield from traceback.walk_stack(greenlet.gr_frame)
         greenlet = greenlet.parent
+
+
+def frames_of_coroutine(coroutine: Any) -> list[tuple[FrameType, int]]:
+    """Return the stack at which a coroutine waits, from the inside out."""
+    frames = []
+    while frame := getattr(coroutine, "cr_frame", None):
+        frames.append((frame, frame.f_lineno))
+        coroutine = coroutine.cr_await
+    return frames[::-1]
+
+
+def before_handover(frames: Iterable[tuple[FrameType, int]]) -> list[tuple[FrameType, int]]:
+    """Return the frames of the thread or the task that does the work, without those that have handed it over."""
+    return list(itertools.takewhile(lambda pair: pair[0].f_code not in _HANDOVERS, frames))
 
 
 def lines_in(frames: Iterable[tuple[FrameType, int]]) -> list[tuple[str, int, str]]:
@@ -130,15 +166,20 @@ def _wrapped_by(value: Any) -> list[Any]:
     return [value]
 
 
-def own_lines() -> list[tuple[str, int, str]]:
-    """Return the project's lines in the current request. This is much quicker than `lines_in`."""
+def own_lines(frames: Iterable[tuple[FrameType, int]]) -> list[tuple[str, int, str]]:
+    """Return the project's lines in a request. This is much quicker than `lines_in`."""
     lines = []
-    for frame, number in current_frames():
+    for frame, number in frames:
         if (file := frame.f_code.co_filename) in _ENTRIES:
             break
         if is_own(file) or _is_test(file):
             lines.append((_shown(file), number, ""))
     return lines
+
+
+def place_of(frames: Iterable[tuple[FrameType, int]]) -> str:
+    """Return words such as ` at app.py:7` for the project's innermost line; empty if there is none."""
+    return "".join(f" at {file}:{number}" for file, number, _ in own_lines(frames)[:1])
 
 
 def is_called_by_project() -> bool:

@@ -367,9 +367,8 @@ class InProcessSearch:
             return
         except Impossible as error:
             reason = str(error)
-        if stage.has_waited_in_process:
-            why = "a lock in its process, or a pool of one connection, has kept the requests apart"
-            experiment.unjudged[f"{race} in two processes, because {why}"] = None
+        if stage.wait_in_process:
+            experiment.unjudged[f"{race} in two processes, because {stage.wait_in_process}"] = None
         self._collect(race, experiment, stage.blind_spot or reason, library)
 
     def _collect(self, race: InProcessRace, experiment: Experiment, blind_spot: str, library: str) -> None:
@@ -440,19 +439,20 @@ def _race_inserts(stage: CopyStage, race: InProcessRace, table: str) -> Experime
 
 def _load_for_pair(stage: CopyStage, race: InProcessRace) -> str:
     """Load rows from which both requests change the same one, and return its table. Raises ChangesNothing."""
-    shares_a_row = False
-    is_possible = False
+    at_shared_row: list[Unfaithful] = []
+    alone: list[Unfaithful] = []
     for snapshot, request in zip(race.snapshots, race.requests, strict=True):
-        with suppress(Unfaithful):
+        table = ""
+        try:
             stage.load(snapshot, request)
             earlier, later = (stage.run(Schedule(order)) for order in (ALONE, (1,)))
             if table := shared_table(_intended_changes(earlier), _intended_changes(later)):
-                shares_a_row = True
                 stage.run(Schedule(FORWARD))
                 return table
-            is_possible = True
-    if shares_a_row:
-        raise Unfaithful("the later request needs the result of the earlier one")
-    if not is_possible:
-        raise Unfaithful("the earlier request cannot be sent again")
+        except Unfaithful as error:
+            (at_shared_row if table else alone).append(error)
+    if at_shared_row:
+        raise at_shared_row[0]
+    if len(alone) == len(race.snapshots):
+        raise alone[0]
     raise ChangesNothing

@@ -31,7 +31,7 @@ from laila.finder.races.in_process.messages import Progress, Response
 from laila.finder.races.shadows.base import Snapshot
 from laila.finder.races.shadows.shadow import Shadow
 from laila.lab.faults.base import Miss
-from laila.lab.remote.calls import Call, Hit, Outcome, Protocol, Write
+from laila.lab.remote.calls import Call, Hit, Outcome, Protocol, SourceLine, Write
 from laila.lab.remote.protocols.base import REQUEST
 
 _TIMEOUT = 20.0
@@ -45,7 +45,6 @@ _BUSY = 0.002
 """The processor time between two polls from which a copy counts as working."""
 _MAX_TURNS = 6
 _ANY_TABLE = ""
-LOCKED = 'SQLite answered an overlap with "database is locked"'
 
 
 class Unusable(Exception):
@@ -53,7 +52,7 @@ class Unusable(Exception):
 
 
 class Hanging(Unusable):
-    """A copy hangs, perhaps because it waits for a thread of the test's process, which a fork does not have."""
+    """A copy does not end, as when it waits for a used-up mock, or for a thread that a fork does not have."""
 
 
 class CopyStage:
@@ -65,7 +64,7 @@ class CopyStage:
 
     Attributes:
         blind_spot: Why the experiment may have missed a race although it has run; empty if there is no such reason.
-        has_waited_in_process: Whether a request has sent no statement at all while the other one was held.
+        wait_in_process: Where a request has waited without any statement while the other one was held, as a clause.
     """
 
     def __init__(
@@ -84,7 +83,7 @@ class CopyStage:
         self._masker = masker
         self._check_time = check_time
         self.blind_spot = ""
-        self.has_waited_in_process = False
+        self.wait_in_process = ""
         self._unseen: set[str] | None = None
         """The tables that the first run has changed although no recorded write names them, as with COPY."""
         self._written_by_test: set[tuple[str, str]] = set()
@@ -123,12 +122,10 @@ class CopyStage:
         requests = [self._requests[number] for number in schedule.order]
         responses = (self._overlap if schedule.overlaps else self._in_turn)(requests, schedule.hold)
         recording = self._assemble(schedule, requests, responses)
-        if any(
-            call.protocol is Protocol.SQLITE and call.outcome is Outcome.UNAVAILABLE
-            for call in recording.calls
-        ):
-            self.blind_spot = LOCKED
-            raise Impossible(LOCKED)
+        for call in recording.calls:
+            if call.protocol is Protocol.SQLITE and call.outcome is Outcome.UNAVAILABLE:
+                self.blind_spot = f'SQLite answers its statement{_at(call.stack)} with "database is locked"'
+                raise Impossible(self.blind_spot)
         if not schedule.overlaps and schedule.order[0] == 0:
             self._require_faithful(schedule, responses, recording)
         return recording
@@ -209,7 +206,9 @@ class CopyStage:
             if progress.statements > previous.statements:
                 silent = 0.0
             if silent > _MAX_SILENCE + lead or idle > _LONGEST_HOLD + lead or polled > began + _TIMEOUT / 2:
-                self.has_waited_in_process |= not progress.statements
+                if not progress.statements:
+                    where = _at(self._copy.stack(worker))
+                    self.wait_in_process = f"one request waits{where} while the other is held"
                 return None
             previous = progress
         return progress.response
@@ -233,10 +232,8 @@ class CopyStage:
             if progress.state == "done" or (progress.state == "paused" and worker not in releasing):
                 return progress
             if time.monotonic() > deadline:
-                where = "".join(f" at {line}" for line in self._copy.stack(worker)[:1])
-                raise Hanging(
-                    f"its copy waited{where} for {_TIMEOUT:.0f} s, perhaps for a thread of the tests"
-                )
+                where = _at(self._copy.stack(worker)) or " running"
+                raise Hanging(f"its copy is still{where} after {_TIMEOUT:.0f} s")
 
     def _poll(self, worker: int, seconds: float) -> Progress:
         progress = self._copy.wait(worker, seconds)
@@ -295,24 +292,22 @@ class CopyStage:
             self._requests, responses[: 2 if schedule.order == FORWARD else 1], strict=False
         ):
             if response.status != (usual := request.exchange.response.status):
-                raise Unfaithful(f"its copy is answered with {_outcome_of(response)} instead of {usual}")
+                copy = "its copy" if len(self._requests) == 1 else f"the copy of {request.call.name}"
+                raise Unfaithful(f"{copy} is answered with {_outcome_of(response)} instead of {usual}")
         if len(self._requests) > 1:
             return
         copied = effective_writes(statement_calls(responses[0]))
         for write in self._requests[0].writes:
             if (write.verb, write.subject) in self._written_by_test:
                 continue
-            if not (alike := [call for call in copied if call.subject == write.subject]):
-                raise Unfaithful(f"its copy does not write to {write.subject}")
-            if not any(_is_same_write(write, call) for call in alike):
-                raise Unfaithful(
-                    f"its copy skips the write at {write.stack[0]}; a mock may have had only one answer"
-                )
+            if not any(call.subject == write.subject and _is_same_write(write, call) for call in copied):
+                where = _at(_lines_beyond(write, statement_calls(responses[0])) or write.stack)
+                raise Unfaithful(f"its copy skips the write to {write.subject}{where}")
         if schedule.order == ALONE and not self._changes:
             writes = effective_writes(recording.calls)
             call = self._requests[0].call
             if call.write and call.succeeded and writes and not any(map(recording.is_committed, writes)):
-                raise Unfaithful("its copy commits nothing; the tests may have disabled commits")
+                raise Unfaithful(f"its copy does not commit the write{_at(writes[0].stack)}")
             raise ChangesNothing
         if schedule.order == TWICE and responses[1].status >= 500:
             self.blind_spot = (
@@ -332,6 +327,16 @@ def _is_same_write(original: Call, copied: Call) -> bool:
     return any((line.file, line.line) == (innermost.file, innermost.line) for line in copied.stack)
 
 
+def _lines_beyond(original: Call, copied: Sequence[Call]) -> list[SourceLine]:
+    """Return the lines of a statement without those that a copy has run too, such as a helper for all statements."""
+    reached = {(line.file, line.line) for call in copied for line in call.stack}
+    return [line for line in original.stack if (line.file, line.line) not in reached]
+
+
+def _at(stack: Sequence[SourceLine]) -> str:
+    return f" at {stack[0]}" if stack else ""
+
+
 def _outcome_of(response: Response) -> str:
-    where = f" at {response.stack[0]}" if response.stack else ""
+    where = _at(response.stack)
     return f"{response.status} ({response.exception}{where})" if response.exception else str(response.status)

@@ -53,7 +53,7 @@ def begin():
 def end(response):
     with flask.g.session as session:
         for statement in flask.g.queue:
-            session.execute(text(statement))
+            session.execute(text(statement))  # stores
         session.commit()
     return response
 
@@ -175,7 +175,7 @@ def preloaded():
 
 @route
 def queued():
-    flask.g.queue.append(f"UPDATE members SET points = {lookup().points + 1}")  # decides
+    flask.g.queue.append(f"UPDATE members SET points = {lookup().points + 1}")
 
 
 @route

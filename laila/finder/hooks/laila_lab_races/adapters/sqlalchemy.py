@@ -25,6 +25,7 @@ _LOADS = "the query that has loaded each object"
 _CANNOT_COPY = (
     "its test leaves an object unflushed that cannot be copied (call session.flush() before the request)"
 )
+_is_flushing = contextvars.ContextVar("laila_lab_is_flushing", default=False)
 _dialects: weakref.WeakSet[Any] = weakref.WeakSet()
 _connections: weakref.WeakSet[Any] = weakref.WeakSet()
 _sessions: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -115,7 +116,11 @@ def _flush(original: Callable[..., None], session: Any, /, *args: Any, **kwargs:
             trace.unflushed.append(functools.partial(_commit_unflushed, session, changes, context))
         else:
             trace.obstacle = _CANNOT_COPY
-    original(session, *args, **kwargs)
+    token = _is_flushing.set(True)
+    try:
+        original(session, *args, **kwargs)
+    finally:
+        _is_flushing.reset(token)
 
 
 def _commit_unflushed(session: Any, changes: unflushed.Changes, context: contextvars.Context) -> None:
@@ -176,7 +181,8 @@ def _delete(original: Callable[..., None], session: Any, instance: Any) -> None:
 
 def _assign(original: Callable[..., None], attribute: Any, instance: Any, value: Any) -> None:
     original(attribute, instance, value)
-    _note_change("UPDATE", instance, origins.snake_case(attribute.key))
+    if import_module("sqlalchemy").inspect(instance).attrs[attribute.key].history.has_changes():
+        _note_change("UPDATE", instance, origins.snake_case(attribute.key))
 
 
 def _changes() -> dict[_Change, _Source]:
@@ -223,7 +229,7 @@ def _execute(original: Callable[..., Any], cursor: Any, statement: str, *args: A
     recorded.locks_rows = (
         getattr(getattr(context.compiled, "statement", None), "_for_update_arg", None) is not None
     )
-    if recorded.writes:
+    if recorded.writes and _is_flushing.get():
         _link_to_change(recorded)
     with tracing.executing(trace, recorded, args[:1], cursor, database, tracing.executor_of(connection)):
         return original(cursor, statement, *args, **kwargs)
