@@ -587,6 +587,23 @@ def test_each_inline_handler_has_its_own_key(use, races, node_modules, monkeypat
     }
 
 
+@pytest.mark.long
+def test_a_copy_that_never_ends_spoils_no_other_test_in_node(use, races, node_modules, monkeypatch):
+    use("postgresql")
+    monkeypatch.chdir("node")
+    Path("node_modules").symlink_to(node_modules)
+    result = races("--", "node_modules/.bin/vitest", "run", "--globals", "--testTimeout=60000", "stuck.test")
+    assert result["reasons"] == {
+        "POST /hangs": f"its copy is still at {line_with('stuck.test.js', '// waits')} after 20 s",
+        "POST /abandons": "its copy is answered with 500 instead of 200",
+        "POST /fails": "its copy is answered with 500 instead of 200",
+    }
+    assert keys_in(result["failures"]) == {
+        f"race-value:stuck.test.score:members@db:POST_/after-{path}:points"
+        for path in ("hangs", "abandons", "fails", "polls")
+    }
+
+
 def test_nothing_passes_silently_or_leaves_the_guard_in_node(use, races, node_modules, monkeypatch):
     database = use("mongodb")
     monkeypatch.chdir("node")

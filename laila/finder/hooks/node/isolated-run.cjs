@@ -2,15 +2,18 @@
 "use strict";
 
 const {spawn, spawnSync} = require("child_process");
+const {once} = require("events");
 const fs = require("fs");
 const path = require("path");
 const {sleep, tell} = require("./common.cjs");
 const files = require("./files.cjs");
 const firstRun = require("./first-run.cjs");
+const restarts = require("./restarts.cjs");
 
 const directory = process.env.LAILA_LAB_RUN_DIRECTORY;
 // Seconds without a request after which the tests are taken to wait for something that the guard has stopped.
 const IDLE_TIMEOUT = 90 + Number(process.env.LAILA_LAB_SECONDS);
+const MAX_RESTARTS = 20;
 const REFUSED_FILES = files.refusedList(directory);
 const LAUNCHER = `
 import sys
@@ -36,7 +39,8 @@ function launcher(env) {
   return python ? [python, ...words] : [];
 }
 
-async function runIsolated() {
+// Returns when the runner has ended, or has been killed.
+async function runOnce(mayRestart) {
   console.error("\nlaila lab: running the tests again on temporary databases; their results there do not count");
   const heartbeat = path.join(directory, "heartbeat");
   fs.writeFileSync(heartbeat, "");
@@ -44,6 +48,7 @@ async function runIsolated() {
   const env = {
     ...process.env,
     LAILA_LAB_ISOLATED: process.pid,
+    LAILA_LAB_MAY_RESTART: mayRestart ? "1" : "",
     LAILA_LAB_WRITABLE: [directory, ...files.runnerCaches()].join("\n"),
     NODE_OPTIONS: process.env.LAILA_LAB_NODE_OPTIONS,
     NODE_COMPILE_CACHE: "",
@@ -53,11 +58,23 @@ async function runIsolated() {
   const [program, ...words] = [...launcher(env), process.execPath, ...process.argv.slice(2)];
   const runner = spawn(program, words, {env, stdio: "inherit"});
   while (runner.exitCode === null && runner.signalCode === null) {
-    await sleep(0.05);
+    if (restarts.isRequested()) {
+      runner.kill("SIGKILL");
+      return once(runner, "exit");
+    }
     if (Date.now() - (fs.statSync(heartbeat, {throwIfNoEntry: false})?.mtimeMs ?? 0) > 1000 * IDLE_TIMEOUT) {
       runner.kill("SIGKILL");
       return tell("problem", {text: `the isolated run of the tests sent no request for ${Math.round(IDLE_TIMEOUT)} s`});
     }
+    await sleep(0.05);
+  }
+}
+
+async function runIsolated() {
+  await runOnce(true);
+  for (let count = 1; restarts.isRequested(); count++) {
+    await restarts.prepare();
+    await runOnce(count < MAX_RESTARTS);
   }
 }
 
@@ -72,7 +89,7 @@ async function main() {
   if (change) await tell("problem", {text: `the guard has stopped the tests' copy (${change})`});
   const reasons = new Set([...files.linesOf(path.join(directory, "refused")), ...changes]);
   let obstacle = "it did not succeed in the second, isolated run of the tests";
-  if (reasons.size) obstacle += ` (the guard stopped the suite there: ${[...reasons].slice(0, 3).join("; ")})`;
+  if (reasons.size) obstacle += ` (what the guard refused there: ${[...reasons].slice(0, 3).join("; ")})`;
   if (!hasDriver) obstacle = "the application uses neither pg nor mongodb";
   // The lab takes the last requests of a route for those that the isolated run has not sent.
   succeeded.sort((one, other) => one.isInjected - other.isInjected);

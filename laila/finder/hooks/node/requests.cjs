@@ -9,6 +9,7 @@ const {inspect} = require("util");
 const {Link, now, sleep, sqlstateOf, tell, unguardedSocket, wrap} = require("./common.cjs");
 const firstRun = require("./first-run.cjs");
 const {connectsTo, current, gaps, refusalsOf, refusedChanges} = require("./guard.cjs");
+const restarts = require("./restarts.cjs");
 const {hasRoute, routeOf, routesOf} = require("./routes.cjs");
 const sources = require("./sources.cjs");
 
@@ -20,6 +21,7 @@ const MAX_BODY = 1 << 16;
 const MAX_STATEMENT = 20000;
 const QUIET = 0.005; // seconds without a statement after which a request's work is taken to be done
 const LONGEST_AFTERMATH = 2; // seconds to wait for the rest of a request's work
+const LONGEST_REQUEST = 20; // seconds after which a request is taken to wait for something that a copy has kept
 const RUNNER_TIMER = /\/(jest-circus|jest-jasmine2|@vitest\/runner)\//;
 const TEST_TIMEOUT = 60_000; // milliseconds
 const earlier = new Map();
@@ -28,6 +30,9 @@ const inProgress = new Set();
 let realm = globalThis;
 let count = 0;
 let usualRequests;
+let hasFailedCopy = false;
+let hasAbandonedTransaction = false;
+let needsRestart = false;
 
 // Remembers the global object that jest has made for a test file, which only that file's modules can reach.
 exports.noteRealm = (loadedFunction) => (realm = loadedFunction.constructor("return globalThis")());
@@ -38,11 +43,18 @@ exports.noteLateWrite = function () {
   if (current.getStore() instanceof Worker) current.getStore().obstacles.push("it writes long after its response");
 };
 
+// Returns the name of a test of vitest after those of its suites, as jest gives it. Two suites may have equal tests.
+function fullNameOf(task) {
+  if (!task || task.filepath) return "";
+  return `${fullNameOf(task.suite)} ${task.name}`.trim();
+}
+
 function currentTest() {
   const {testPath, currentTestName} = realm.expect?.getState?.() || {};
   const vitest = globalThis.__vitest_worker__;
   const file = vitest?.filepath || testPath;
-  return file ? `${path.relative(process.cwd(), file)} › ${vitest?.current?.name || currentTestName || "*"}` : "";
+  const name = fullNameOf(vitest?.current) || currentTestName || "*";
+  return file ? `${path.relative(process.cwd(), file)} › ${name}` : "";
 }
 
 // The statements of one request.
@@ -51,6 +63,7 @@ class Trace {
     this.statements = [];
     this.obstacles = [];
     this.sites = [];
+    this.awaited = new Map();
     this.pending = 0;
     this.isFinished = false;
     this.start = now();
@@ -108,14 +121,36 @@ class Trace {
 
 // A request of the test.
 class Observation extends Trace {
+  constructor() {
+    super();
+    this.test = currentTest();
+    this.isAnswered = false;
+    this.obstaclesOfCopies = [];
+  }
+
+  // Gives up on this request and on the others in progress. One that an earlier test has left waiting is no obstacle,
+  // as long as it does nothing.
+  checkForOthers() {
+    const test = currentTest();
+    for (const other of inProgress) {
+      if (other === this || !(other.test === test || other.isAnswered)) continue;
+      let reason = "its test sends other requests at the same time";
+      if (other.test !== this.test) reason = "a request of another test runs at the same time";
+      for (const each of [this, other]) {
+        each.obstacles.push(reason);
+        each.obstaclesOfCopies.push(reason);
+      }
+    }
+  }
+
   async before({writes}, {database, shadow}) {
+    this.checkForOthers();
     if (!writes) return;
     if (this.link) {
       if (shadow !== this.shadow) this.obstacles.push(`it also uses a second database (${database.name})`);
       return;
     }
     this.shadow = shadow;
-    this.test = currentTest();
     this.link = new Link("write", {test: this.test, database, shadow});
     await this.link.serve();
   }
@@ -133,6 +168,8 @@ class Observation extends Trace {
   }
 
   async report(server, request, route, status) {
+    this.isAnswered = true;
+    this.checkForOthers();
     await this.finish();
     const exchange = {
       method: request.method,
@@ -142,6 +179,7 @@ class Observation extends Trace {
       response: {status, statements: this.statements},
       source_checksum: sources.checksumOfFiles(this.sites),
       obstacle: this.obstacleFor(request.method, route),
+      is_repeated: restarts.noteRequest(this.test, request.method, route, status),
     };
     if (!this.link) return tell("read", {exchange});
     exchange.number = count++;
@@ -150,7 +188,8 @@ class Observation extends Trace {
     this.link.send({result: exchange});
     if ((await this.link.serve()) !== "fork") return;
     this.link.send({result: now()});
-    await this.link.serve(commandsFor(server, this.test));
+    await this.link.serve(commandsFor(server, this.test, this.obstaclesOfCopies));
+    if (needsRestart) await restarts.request();
   }
 }
 
@@ -194,8 +233,18 @@ class Worker extends Trace {
       this.status = 500;
     }
     await this.finish();
+    const lastOfEachConnection = new Map(this.statements.map((statement) => [statement.connection, statement]));
+    if ([...lastOfEachConnection.values()].some(({uncommitted}) => uncommitted)) hasAbandonedTransaction = true;
+    if (this.status >= 500) hasFailedCopy = true;
     this.end = now();
     this.stop("done");
+  }
+
+  // Returns the lines of the statement or of the latest `await` for which it waits; none if it waits for a callback.
+  stack() {
+    const last = this.statements.at(-1);
+    if (last && !last.end) return last.stack;
+    return sources.linesOf([...this.awaited.values()].at(-1) ?? []);
   }
 
   async wait(seconds) {
@@ -209,8 +258,7 @@ class Worker extends Trace {
   }
 }
 
-function commandsFor(server, test) {
-  const obstacles = [];
+function commandsFor(server, test, obstacles) {
   return {
     enter: gaps,
     routes: ({request}) => routesOf(earlier.get(request).application),
@@ -229,11 +277,14 @@ function commandsFor(server, test) {
       if (currentTest() !== test) obstacles.push("its test did not wait for the response while it was raced");
       return progress;
     },
-    stack: ({worker}) => workers[worker].statements.at(-1)?.stack || [],
+    stack: ({worker}) => workers[worker].stack(),
     async settle() {
       for (const worker of workers) worker.resume(false);
       await Promise.all(workers.map((worker) => worker.wait(LONGEST_AFTERMATH)));
       for (const worker of workers) worker.response?.destroy();
+      const isSpoilt = hasAbandonedTransaction || workers.some(({state}) => state !== "done");
+      needsRestart = isSpoilt && restarts.isPossible;
+      return !needsRestart;
     },
   };
 }
@@ -280,14 +331,22 @@ function holdResponse(response, mayBeRaced, beforeEnd) {
   });
 }
 
+// Restarts the run if a request gets no answer, because a copy that has failed may not have released its lock.
+function restartIfStuck(observation, response) {
+  if (!(hasFailedCopy && restarts.isPossible)) return;
+  const check = () => {
+    if (inProgress.has(observation) && !response.headersSent) restarts.request();
+  };
+  setTimeout(check, 1000 * LONGEST_REQUEST).unref();
+}
+
 function observe(server, request, response) {
   const observation = new Observation();
   const saved = {method: request.method, url: request.url, headers: {...request.headers}, chunks: []};
   inProgress.add(observation);
   response.once("close", () => inProgress.delete(observation));
-  if (inProgress.size > 1) {
-    for (const each of inProgress) each.obstacles.push("its test sends other requests at the same time");
-  }
+  observation.checkForOthers();
+  restartIfStuck(observation, response);
   writeFileSync(HEARTBEAT, "request");
   wrap(request, "push", (push, args) => {
     if (args[0]) saved.chunks.push(args[0]);
@@ -327,7 +386,7 @@ function extendTimeouts() {
 
 exports.install = function () {
   extendTimeouts();
-  sources.followWhile(exports.currentTrace);
+  sources.follow(exports.currentTrace);
   answerUncaughtErrors();
   wrap(http.Server.prototype, "emit", function (emit, args) {
     if (args[0] !== "request") return emit(...args);

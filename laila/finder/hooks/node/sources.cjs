@@ -20,6 +20,7 @@ const ROUTER = /\/node_modules\/(express|router|koa-compose|fastify)\//;
 // The lines at which a middleware calls the next one.
 const handovers = new Set();
 const origins = new WeakMap();
+const awaitedBy = new Map();
 // For targets before ES2017, TypeScript turns the body of an async function into an anonymous generator, and writes the
 // helper that runs it to the top of the file.
 const AWAITER = "__awaiter";
@@ -108,9 +109,27 @@ exports.caller = () =>
     .map(fileOf)
     .find((file) => file && !file.startsWith(__dirname)) || "";
 
-exports.followWhile = function (isWanted) {
-  const init = (_id, _type, _trigger, resource) => isWanted() && origins.set(resource, exports.ownSites());
-  createHook({init}).enable();
+// Follows the code of each request. `traceOf` returns the current one, whose map `awaited` gets the frames of each
+// pending promise that the application has made itself, as it does with every `await`.
+exports.follow = function (traceOf) {
+  function init(id, type, _trigger, resource) {
+    const trace = traceOf();
+    if (!trace) return;
+    const sites = exports.ownSites();
+    const isInherited = !sites.length || sites === origins.get(executionAsyncResource());
+    origins.set(resource, sites);
+    if (type === "PROMISE" && !isInherited) {
+      trace.awaited.set(id, sites);
+      awaitedBy.set(id, trace.awaited);
+    }
+  }
+
+  function promiseResolve(id) {
+    awaitedBy.get(id)?.delete(id);
+    awaitedBy.delete(id);
+  }
+
+  createHook({init, promiseResolve}).enable();
 };
 
 // Returns the name of the innermost function. An anonymous callback takes that of the caller that has passed it on.

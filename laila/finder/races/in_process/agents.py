@@ -162,9 +162,9 @@ class ProcessCopy:
         """Return the lines at which a worker is, as far as they are known."""
         return self._link.call("stack", list[SourceLine], worker=worker)
 
-    def settle(self) -> None:
-        """Let the copy's requests end. That is needed only in Node, where the test goes on afterwards."""
-        self._link.call("settle", object)
+    def settle(self) -> bool:
+        """Let the requests of a copy in Node end. Return whether its test goes on; otherwise its run is restarted."""
+        return self._link.call("settle", bool)
 
     def close(self) -> None:
         self._link.close()

@@ -72,6 +72,7 @@ class Exchange(Struct, frozen=True):
         source_checksum: A checksum of the source files that have sent its statements.
         obstacle: Why it cannot be copied, if the agent knows that already.
         has_unflushed_changes: Whether it has flushed changes that its test had left in a shared session.
+        is_repeated: Whether Node's isolated run has already reported it, before a restart.
     """
 
     method: str
@@ -83,6 +84,7 @@ class Exchange(Struct, frozen=True):
     source_checksum: int = 0
     obstacle: str = ""
     has_unflushed_changes: bool = False
+    is_repeated: bool = False
 
 
 class Progress(Struct, frozen=True):

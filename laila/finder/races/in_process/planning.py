@@ -29,11 +29,13 @@ class Kind:
     Attributes:
         attempts: For each of them that has been taken, an event that is set when it has been tried.
         is_settled: Whether no other is needed, usually because one has been raced.
+        hangs: Whether a copy has not ended.
     """
 
     candidate: Candidate
     attempts: list[threading.Event] = field(default_factory=list)
     is_settled: bool = False
+    hangs: bool = False
 
     @property
     def wants_attempt(self) -> bool:
@@ -65,18 +67,25 @@ class Planner:
 
     def races_of(self, process: int, request: TestRequest, snapshot: Snapshot) -> Iterator[InProcessRace]:
         earlier = self._earlier[process]
-        if earlier and earlier[-1][1].schema.checksum != snapshot.schema.checksum:
-            earlier.clear()
+        if earlier:
+            last, rows = earlier[-1]
+            # In Node, the numbers begin again in each file of vitest and after a restart, where a new agent runs.
+            has_new_agent = request.exchange.number <= last.exchange.number
+            if has_new_agent or rows.schema.checksum != snapshot.schema.checksum:
+                earlier.clear()
         kept = [each for each in earlier if request.exchange.number - each[0].exchange.number <= _KEPT]
         earlier.append((request, snapshot))
-        yield self._race([request], [snapshot])
+        if request.exchange.is_repeated:
+            return
+        yield (alone := self._race([request], [snapshot]))
         partners = partners_of(request.footprint, [other.footprint for other, _ in kept])
         # A request of another test comes last, because without its mocks the guard may stop the whole copy.
         for index, insertion in sorted(
             partners, key=lambda partner: kept[partner[0]][0].test != request.test
         ):
             other, rows = kept[index]
-            yield self._race([other, request], [rows, snapshot], insertion)
+            if not (alone.kind.hangs or self._race([other], [rows]).kind.hangs):
+                yield self._race([other, request], [rows, snapshot], insertion)
 
     def _race(
         self,

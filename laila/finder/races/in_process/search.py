@@ -196,7 +196,7 @@ class InProcessSearch:
                 self.tally.own_writes.note(request.footprint)
             self._routes.note_request(request)
             self._has_statements |= bool(request.statements)
-            if request.exchange.response.status < HTTPStatus.BAD_REQUEST:
+            if request.exchange.response.status < HTTPStatus.BAD_REQUEST and not request.exchange.is_repeated:
                 self._succeeded[request.exchange.method, route_name(request.exchange.route)] += 1
             if (obstacle := request.exchange.obstacle) and request.call.write:
                 self.tally.note_untried(request.call.name, obstacle)
@@ -301,6 +301,7 @@ class InProcessSearch:
                     self._give_up(races, str(error))
                     if isinstance(error, Hanging):  # another attempt would take as long
                         races[0].kind.is_settled = True
+                        races[0].kind.hangs = True
         except OutOfTime:
             with self._changed:
                 for race in races:
@@ -323,8 +324,8 @@ class InProcessSearch:
         try:
             yield shadow
         finally:
-            copy.settle()
-            shadow.load(after_request)  # its test goes on
+            if copy.settle():
+                shadow.load(after_request)
 
     def _enter(self, copy: ProcessCopy, shadow: Shadow, race: InProcessRace) -> None:
         if gaps := copy.enter(shadow, race.snapshots[0].schema):
