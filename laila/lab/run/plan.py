@@ -157,7 +157,7 @@ class Plan:
         requested = self.workloads
         if not requested and self.trial and self.client is None:
             requested = topology.workloads or tuple(
-                system_of(topology).workloads_under(topology, plan.kinds())
+                system_of(topology).workloads_under(topology, plan.named_kinds())
             )
         return replace(
             plan,
@@ -188,6 +188,10 @@ class Plan:
     def kinds(self) -> frozenset[str]:
         """Return the kinds of fault that the trial may inject."""
         return frozenset(spec.kind for turn in self.candidates() for spec in turn if self.trial)
+
+    def named_kinds(self) -> frozenset[str]:
+        """Return the kinds of fault in the requested schedule. The lab chooses none that destroys data by itself."""
+        return frozenset(spec.kind for turn in self.schedule() or () for spec in turn)
 
     def with_faults_of(self, topology: Topology) -> Plan:
         """Return the plan with the topology's schedule, unless it names faults itself."""
@@ -254,7 +258,7 @@ def _promises(topology: Topology, plan: Plan) -> tuple[Promise, ...]:
     )
     clients = {}
     if has_workloads:
-        clients = system.workloads(topology, names or system.workloads_under(topology, plan.kinds()))
+        clients = system.workloads(topology, names or system.workloads_under(topology, plan.named_kinds()))
     promises = system.promises(topology, steps, clients)
     if plan.faults == NONE:
         return tuple(replace(one, not_checked=one.not_checked or "no fault was injected") for one in promises)

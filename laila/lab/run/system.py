@@ -148,7 +148,7 @@ class System:
         return dict.fromkeys(workloads.parse(requested or topology.client.workloads), "")
 
     def workloads_under(self, topology: Topology, faults: Collection[str]) -> Sequence[str]:
-        """Return the workloads of a trial that names none, given its kinds of fault. Empty means all that are offered.
+        """Return the workloads of a trial that names none, given the faults that it names. Empty means all.
 
         A fault may destroy what a workload relies on, and what the system has never promised to keep.
         """

@@ -11,9 +11,10 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from laila.artifacts import create_maif
 from laila.artifacts.stores.replicated.store import ReplicatedStore
@@ -39,6 +40,7 @@ from laila.system.files.durable_files import sync_directory
 from laila.system.host_port import split_address
 from laila.system.keyring import cluster_keyring
 
+T = TypeVar("T")
 JOIN_TIMEOUT = 40.0
 """Seconds to wait for the links to come up. The DNS of a cluster may remember for 30 s that a pod had no name."""
 
@@ -71,8 +73,10 @@ class ReplicasClient(ClientBase):
         # By name, because with the process driver each node reaches the others at addresses of its own.
         replicas = list(map(self._replica_at, nodes))
         timeout = float(options.get("timeout", "5"))
-        self._store = self.resources.enter_context(_open_store(replicas, timeout, policy, deadline))
-        self._pool = self.resources.enter_context(ReplicatedPool(replicas, timeout=timeout, policy=policy))
+        store = partial(ReplicatedStore, replicas, timeout=timeout, policy=policy)
+        pool = partial(ReplicatedPool, replicas, timeout=timeout, policy=policy)
+        self._store = self.resources.enter_context(_open(store, deadline))
+        self._pool = self.resources.enter_context(_open(pool, deadline))
 
     def write(self, request: Request, timeout: float) -> dict[str, Any]:
         """Write a value. None deletes an entry."""
@@ -216,11 +220,11 @@ def _connect(policy: Policy, nodes: Mapping[str, str], deadline: float) -> None:
         time.sleep(0.005)
 
 
-def _open_store(replicas: list[str], timeout: float, policy: Policy, deadline: float) -> ReplicatedStore:
-    """Open the store. A majority is not enough for a new one, so try again while the other links come up."""
+def _open(make: Callable[[], T], deadline: float) -> T:
+    """Open a store or a pool. A majority is not enough for a new one, so try again while the other links come up."""
     while True:
         try:
-            return ReplicatedStore(replicas, timeout=timeout, policy=policy)
+            return make()
         # A node that lacks a link itself reports MixedReplicas. A call without a link needs a relay, which may deny it.
         except (QuorumLost, MixedReplicas, AccessDenied):
             if time.monotonic() > deadline:
