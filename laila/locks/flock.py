@@ -19,9 +19,9 @@ the lock; on one host no other process gets it. Limits:
   service does not.
 
 Waiters block in the kernel's queue and show themselves in a second file, so a holder that comes back at once does not
-overtake them. A third file keeps a ceiling for tokens, so they still increase after a lock file was truncated. It is
-apart from the second, because a lock on SMB also keeps others from writing. The fourth makes new readers wait for a
-writer that came before them.
+overtake them. A third file keeps a ceiling for tokens, so they still increase after a truncation or a power loss.
+It is apart from the second, because a lock on SMB also keeps others from writing. The fourth makes new readers wait for
+a writer that came before them.
 """
 
 from __future__ import annotations
@@ -99,6 +99,7 @@ class FlockService(LockService):
 
     kind: ClassVar[str] = "flock"
     capabilities = LockCapabilities(leased=False, survives_holder_pause=True)
+    _has_durable_tokens: ClassVar[bool] = True
 
     def __init__(self, directory: str | os.PathLike[str], *, node: str = "", create: bool = True) -> None:
         self.directory = local_path(directory, "the directory of lock files").absolute()
@@ -127,7 +128,9 @@ class FlockService(LockService):
         with self._mutex:
             state = self._states.get(name)
             if state is None:
-                state = LockFileState(name, self._directory, self.node)
+                state = LockFileState(
+                    name, self._directory, self.node, durable_tokens=self._has_durable_tokens
+                )
                 self._states[name] = state
             self._recent[name] = state
             self._recent.move_to_end(name)
@@ -219,6 +222,15 @@ class FlockService(LockService):
 
     def __repr__(self) -> str:
         return f"<FlockService {str(self.directory)!r}{' closed' if self.closed else ''}>"
+
+
+class StoreFlockService(FlockService):
+    """The locks of a store's artifacts, whose tokens may go back after a power loss.
+
+    A store continues from the tokens in its own files, so it saves the fsync that would prevent that.
+    """
+
+    _has_durable_tokens: ClassVar[bool] = False
 
 
 class UnguardedFlockService(FlockService):

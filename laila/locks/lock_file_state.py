@@ -96,7 +96,7 @@ def _recorded_holder(file: LockFile) -> Holder | None:
 class LockFileState:
     """A lock file, its gate file and its ceiling. Thread-safe; the lock itself guards the tokens."""
 
-    def __init__(self, name: str, directory: LockDirectory, node: str) -> None:
+    def __init__(self, name: str, directory: LockDirectory, node: str, *, durable_tokens: bool) -> None:
         self.name = name
         self.closed = False
         self._directory = directory
@@ -107,7 +107,7 @@ class LockFileState:
         self._last_content: bytes | None = None  # the last record that this process wrote, and its token
         self._last_token = 0
         self._template = b""
-        self._ceiling = TokenCeiling(f"{directory.path}/.{name}.ceiling")
+        self._ceiling = TokenCeiling(f"{directory.path}/.{name}.ceiling", durable_tokens)
         self.bounded_calls = BoundedCalls(f"laila-flock {name}")
         self.reset()
 
@@ -282,6 +282,8 @@ class LockFileState:
         """
         last = self.last_token(file)
         try:
+            if self._ceiling.is_durable and not self._last_token and not file.networked:
+                last = max(last, self._ceiling.read())  # the record may be from before a power loss
             now_us = int(since * 1_000_000)
             token = now_us if now_us > last else last + 1
             if token > self._ceiling.value:

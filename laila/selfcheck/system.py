@@ -289,6 +289,11 @@ class LailaSystem(System):
             return {"shared": 0.2, "waits": MIN_LOCK_WAITS}
         if name == "registrations" and (shared := topology.common_volume) is not None and shared.networked:
             return {"most": 4}  # every list reads all agents and results: 90 take half a minute on GlusterFS
+        if name == "registrations":
+            return {
+                "most": 300,
+                "pause": 0.1,
+            }  # in a long trial, a list of thousands would exceed its timeout
         return {}
 
     def session(self, context: StepContext) -> SystemSession:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import pairwise
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from laila.artifacts.stores.agents import DistributedAgent
 from laila.artifacts.stores.shared import SharedArtifactStore
 from laila.errors import LockLost
-from laila.locks import lock_file_state
+from laila.locks import FlockService, flock, lock_file_state, token_ceiling
 from tests.locks.kube_servers import LeaseApi
 from tests.locks.servers import EtcdServer, PostgresServer, RedisServer, running
 
@@ -89,6 +91,29 @@ def test_a_clock_that_was_ahead_when_the_power_failed(
     with SharedArtifactStore(shared) as store:
         store.create("doc", "in time")
         assert store.load("doc").sequence == 2
+
+
+def test_tokens_increase_after_a_power_loss_although_the_clock_was_ahead(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The lock file loses its last record. Only what was fsynced remains of the ceiling."""
+    lock_file = tmp_path / "doc.lock"
+    ceiling = tmp_path / ".doc.ceiling"
+    on_disk = {}
+    monkeypatch.setattr(
+        token_ceiling, "fdatasync", lambda fd: on_disk.update({ceiling: ceiling.read_bytes()})
+    )
+    with FlockService(tmp_path) as service:
+        service.lock("doc").acquire().release()
+        on_disk[lock_file] = lock_file.read_bytes()
+        with monkeypatch.context() as ahead:
+            ahead.setattr(flock, "time", SimpleNamespace(time=lambda: time.time() + 600))
+            with service.lock("doc") as hold:
+                lost = hold.token
+    for file in (lock_file, ceiling):
+        file.write_bytes(on_disk.get(file, b""))
+    with FlockService(tmp_path) as service, service.lock("doc") as hold:
+        assert hold.token > lost
 
 
 def test_an_overtaken_holder_fails_whatever_the_offset_is(

@@ -80,7 +80,8 @@ class StoreLocks:
         timeout: float | None,
         node: str,
     ) -> None:
-        from laila.locks import FlockService, connect
+        from laila.locks import connect
+        from laila.locks.flock import StoreFlockService
         from laila.locks.callers import Deadline
 
         Deadline(timeout)
@@ -88,11 +89,11 @@ class StoreLocks:
         self._volume = volume
         self._timeout = timeout
         if locks is None:
-            self.service: LockService = FlockService(directory.root, node=node)
+            self.service: LockService = StoreFlockService(directory.root, node=node)
         else:
             self.service = connect(locks, node=node) if isinstance(locks, str) else locks
         self._owns_service = self.service is not locks
-        self._on_volume = self.service.kind == FlockService.kind
+        self._on_volume = self.service.kind == StoreFlockService.kind
         self._offset_file = directory.root / ".laila" / "fencing"
 
     def claim(
