@@ -123,7 +123,7 @@ class LailaSession(SystemSession):
         return replace(
             surroundings(self.topology),
             storage={node: deployment.storage(node) for node in nodes},
-            entrances=tuple(deployment.entrances(nodes[self.names[0]].ports["peers"])),
+            entrances=tuple(deployment.entrances({node: one.ports["peers"] for node, one in nodes.items()})),
             spared_pools=() if may_write else tuple(outside),
         )
 

@@ -42,6 +42,9 @@ LARGE = 5 << 20
 """Bytes from which a version travels in a file."""
 
 
+pytestmark = pytest.mark.real
+
+
 @pytest.fixture(autouse=True)
 def own_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert os.uname().sysname == "Darwin"

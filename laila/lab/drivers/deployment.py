@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.capabilities import Capability
 from laila.lab.topology import Topology
+from laila.system.host_port import format_address, split_address
 from laila.system.line_channel import LineChannel
 
 REAL_STORAGE_OPTION = "--use-real-storage"
@@ -39,6 +40,14 @@ def note_written(driver: Driver, storage: Iterable[str]) -> None:
 def written(driver: Driver) -> list[str]:
     """Return the storage that outlives the run and may hold its data."""
     return list(driver.run.facts.get(_WRITTEN, ()))
+
+
+def address_at(driver: Driver, name: str, port: int) -> str:
+    """Return the address at which others dial this port of a node, unless the node advertises another one."""
+    address = driver.peer_address(name)
+    return (
+        address if driver.topology.node(name).advertise else format_address(split_address(address)[0], port)
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,8 +100,8 @@ class Deployment(Capability):
         """Return the storage at each mount point of a node."""
 
     @abc.abstractmethod
-    def entrances(self, port: int) -> Sequence[Entrance]:
-        """Return the ways in which applications reach this port of the nodes."""
+    def entrances(self, ports: Mapping[str, int]) -> Sequence[Entrance]:
+        """Return the ways in which applications reach the nodes, given the port of each node."""
 
     @abc.abstractmethod
     def open_application(self, entrance: Entrance, argv: Sequence[str]) -> LineChannel:

@@ -81,8 +81,8 @@ class StoreLocks:
         node: str,
     ) -> None:
         from laila.locks import connect
-        from laila.locks.flock import StoreFlockService
         from laila.locks.callers import Deadline
+        from laila.locks.flock import StoreFlockService
 
         Deadline(timeout)
         self._directory = directory

@@ -23,6 +23,7 @@ from laila.lab.drivers.deployment import (
     Entrance,
     NodeLimits,
     Storage,
+    address_at,
 )
 from laila.lab.drivers.docker import containers
 from laila.lab.drivers.docker.nodes import NodeContainers
@@ -54,7 +55,7 @@ class ComposeDeployment(Deployment):
         mounts = self._driver.run.facts.get(storage.FACT, {}).get(service, {})
         return {point: build(Storage, fields, "the run's record") for point, fields in mounts.items()}
 
-    def entrances(self, port: int) -> Sequence[Entrance]:
+    def entrances(self, ports: Mapping[str, int]) -> Sequence[Entrance]:
         """Return one entrance for each network that is needed to reach all nodes."""
         networks = {name: _networks(self._nodes.get(name)) for name in self._driver.topology.names}
         remaining = [name for name in networks if networks[name]]
@@ -63,7 +64,7 @@ class ComposeDeployment(Deployment):
             network = max(networks[remaining[0]], key=lambda one: sum(one in networks[n] for n in remaining))
             reached = [name for name in remaining if network in networks[name]]
             origin = f"a container on the network {network.removeprefix(f'{self._project.name}_')}"
-            addresses = {self._driver.peer_address(name): name for name in reached}
+            addresses = {address_at(self._driver, name, ports[name]): name for name in reached}
             entrances.append(Entrance(origin, addresses, {"network": network, "node": reached[0]}))
             remaining = [name for name in remaining if name not in reached]
         return entrances

@@ -20,6 +20,7 @@ from laila.lab.drivers.deployment import (
     Entrance,
     NodeLimits,
     Storage,
+    address_at,
 )
 from laila.lab.drivers.kubernetes import helpers, pod_status
 from laila.lab.drivers.kubernetes.clients import restricted_pod
@@ -73,7 +74,7 @@ class PodDeployment(Deployment):
 
     # -- applications
 
-    def entrances(self, port: int) -> Sequence[Entrance]:
+    def entrances(self, ports: Mapping[str, int]) -> Sequence[Entrance]:
         needed = [
             ("list", "", "services"),
             ("list", "networking.k8s.io", "networkpolicies"),
@@ -83,13 +84,12 @@ class PodDeployment(Deployment):
             return [Entrance("a pod of its own", not_checked=reason)]
         names = self._driver.topology.names
         cluster = self._cluster
-        node_port = self._node_port(names[0], port)
+        node_port = self._node_port(names[0], ports[names[0]])
         services = self._list("Services", cluster.core.list_namespaced_service)
         pods = [pod.metadata.labels or {} for pod in self._pods.all()]
-        # A Service may lead to some of the nodes only, so it fails only if it leads to none.
-        by_node = [through_services(self._node_port(name, port), services, pods) for name in names]
+        by_node = [through_services(self._node_port(name, ports[name]), services, pods) for name in names]
         addresses = {address: title for one in by_node for address, title in one.addresses.items()}
-        addresses = addresses or {self._driver.peer_address(name): name for name in names}
+        addresses = addresses or {address_at(self._driver, name, ports[name]): name for name in names}
         entrance = replace(by_node[0], addresses=addresses)
         return [past_policies(entrance, node_port, self._policies(), self._namespace_labels())]
 
