@@ -122,6 +122,8 @@ def prepare_workers(operator: Operator, file: str) -> None:
 def test_a_repeated_task_is_in_the_workers_checkpoint_once(operator: Operator) -> None:
     prepare_workers(operator, "replicated")
     operator.run("export COMPOSE_FILE=$COMPOSE_FILE:compose/workers.yaml")
+    worker = json.loads(operator.run("docker compose config --format json"))["services"]["worker"]
+    assert not worker["healthcheck"].get("disable"), "Compose 2 would fail `up --wait`"
     operator.run("TASKS=2 docker compose up --scale worker=2 worker")
     operator.run("docker compose run --rm -T app agents --store laila://node1:7400/cluster --remove finished")
     assert operator.run("TASKS=1 docker compose run --rm -T worker").splitlines() == [

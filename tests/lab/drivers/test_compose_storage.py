@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,8 +14,14 @@ from laila.lab.drivers.compose import storage
 from laila.lab.drivers.compose.file import Table, normalized
 from laila.lab.drivers.compose.storage import ProjectStorage
 from laila.lab.drivers.deployment import Storage
+from laila.lab.report.result import RunResult, RunVerdict
+from laila.lab.run.lab import LabController
+from laila.lab.run.plan import Plan, RunOptions, plan_check
 from laila.system.files.mounts import Mount
 from laila.system.files.volume_verdict import UNKNOWN
+from laila.testing.topologies import load
+from tests.support.compose_projects import IMAGE, need_engine, write
+from tests.support.lab_home import lab_home  # noqa: F401  an autouse fixture
 
 pytestmark = pytest.mark.linux
 
@@ -106,3 +113,29 @@ def test_a_directory_on_a_read_only_mount_stays_read_only(
 ) -> None:
     monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_flag=os.ST_RDONLY))
     assert mount_in(examined({"type": "bind", "source": str(tmp_path)}))["read_only"]
+
+
+def check_a_writer(folder: Path, source: str, volumes: Table) -> RunResult:
+    """Check a system that is not laila, whose node writes a file to `source` before it becomes healthy."""
+    need_engine()
+    service = {
+        "image": IMAGE,
+        "user": "0",
+        "entrypoint": ["sh", "-c", "touch /data/written && exec sleep 600"],
+        "healthcheck": {"test": ["CMD", "test", "-e", "/data/written"], "interval": "1s"},
+        "volumes": [f"{source}:/data"],
+    }
+    file = write(folder, json.dumps({"services": {"db": service}, "volumes": volumes}))
+    topology, plan = plan_check(load(str(file)), Plan(trial=False))
+    with LabController(topology, RunOptions(directory=folder / "runs")) as lab:
+        return lab.run(plan, last=True)
+
+
+@pytest.mark.container
+@pytest.mark.disk
+def test_the_check_of_any_system_spares_its_storage(tmp_path: Path) -> None:
+    (tmp_path / "data").mkdir()
+    assert check_a_writer(tmp_path, "./data", {}).verdict is RunVerdict.OK
+    assert list((tmp_path / "data").iterdir()) == []
+    refused = check_a_writer(tmp_path, "data", {"data": nfs("nfsvers=4.2")})
+    assert "outlives the lab: the nfs volume" in refused.sentence

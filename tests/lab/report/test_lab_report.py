@@ -335,3 +335,16 @@ def test_the_page_stands_alone_and_nothing_in_it_can_break_out(tmp_path: Path) -
     assert data is not None
     assert json.loads(data[1])["result"]["steps"][1]["evidence"] == [evil]
     assert "@@" not in text
+
+
+def test_an_ok_result_lists_repeated_errors_and_prints_those_that_no_fault_explains() -> None:
+    cut_off, denied, once = (
+        {"text": text, "count": count, "ops": ["write"], "nodes": ["a"]}
+        for text, count in (("cut off", 90), ("denied", 3), ("once", 1))
+    )
+    passed = result("ok", client_errors=(cut_off, denied, once), errors_without_faults=(denied,))
+    assert passed.listed_errors == [denied, cut_off]
+    assert passed.errors.splitlines()[1:] == [
+        "repeated errors with no fault active:",
+        "  3 times (write at a): denied",
+    ]
