@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+import stat
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -23,6 +24,7 @@ from laila.system.secret import check_secret
 CREDENTIALS = {"laila_write_credential": Role.WRITE, "laila_read_credential": Role.READ}
 """The secrets of a project that hold the credentials of its applications."""
 _DEFAULT_SECRET = "secret.txt"  # noqa: S105  a file name
+_IMAGE_USER = "10001:0"
 _MAX_FILE_BYTES = 1 << 16
 _HOST = re.compile(
     r"(?:(?<=@)|(?<=://))([A-Za-z][\w.-]*)(?=[/?,\s]|$)|(?<![\w.-])([A-Za-z][\w.-]*):\d{2,5}\b(?!\S*@)"
@@ -58,6 +60,7 @@ def review(spec: ComposeSpec, nodes: Collection[str], secret_name: str) -> FileR
     if flaw := _flaw_of(secrets):
         return FileReview(secret_problem=f"no node accepts the secret in {where}: {flaw}")
     problem = problem or next(_wrong_credentials(definitions, secrets, where), "")
+    problem = problem or next(_unreadable_credentials(everything), "")
     return FileReview(application_problem=problem, distant_application=distant)
 
 
@@ -102,6 +105,24 @@ def _wrong_credentials(definitions: Table, secrets: list[str], secret_file: str)
                     f"{where} is not the {kind} credential of the nodes' secret; make it again with "
                     f"`laila secret credential {kind} --secret-file {secret_file}`"
                 )
+
+
+def _unreadable_credentials(table: Table) -> Iterator[str]:
+    """Describe the credentials whose owner and mode shut out their service, if its user is known."""
+    for name, service in table["services"].items():
+        default = _IMAGE_USER if "laila-node" in service.get("image", "") else ""
+        uid, _, gid = str(service.get("user") or default).partition(":")
+        sources = [
+            secret["source"] for secret in service.get("secrets") or () if secret["source"] in CREDENTIALS
+        ]
+        for source in sources if uid.isdecimal() and int(uid) else ():
+            with suppress(KeyError, OSError):
+                file = Path(table["secrets"][source]["file"])
+                status = file.stat()
+                groups = {gid or "0", *map(str, service.get("group_add") or ())}
+                needed = stat.S_IRGRP if str(status.st_gid) in groups else stat.S_IROTH
+                if not status.st_mode & (stat.S_IRUSR if status.st_uid == int(uid) else needed):
+                    yield f"the service {name} runs as user {uid}, and cannot read {file}; run `chmod 644` on it"
 
 
 # -- networks

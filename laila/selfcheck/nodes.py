@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from pathlib import Path, PurePosixPath
 from typing import Protocol, cast
 
 from laila.errors import BadConfig
@@ -21,6 +22,8 @@ STATE_DIR = "/var/lib/laila"
 SECRET_FILE = "laila_secret"  # noqa: S105  a file name
 STORE = "store"
 """The replicated store of the topology `replicated`; each node serves one replica of it."""
+CLUSTER = "cluster"
+"""The pool that applications expect to be the same on all nodes."""
 ENTRY = "entry:"
 """Begins the keys that name an entry of the replicated pool, rather than an artifact."""
 LOCKS_FILE = "LOCKS_URL_FILE"
@@ -199,10 +202,12 @@ def durable_pool(topology: Topology) -> str:
 
 
 def shared_pools(topology: Topology) -> dict[str, PoolInventory]:
-    """Return the pools that are meant to be the same on all nodes, because they are replicated or in a server."""
+    """Return the pools that are meant to be the same on all nodes, by their kind or by their name."""
     pools: dict[str, PoolInventory] = {}
     for inventory in inventories(topology).values():
-        pools = {name: pool for name, pool in inventory.pools.items() if pool.is_shared} | pools
+        pools = {
+            name: pool for name, pool in inventory.pools.items() if pool.is_shared or name == CLUSTER
+        } | pools
     return pools
 
 
@@ -225,7 +230,27 @@ def has_usable_store(topology: Topology) -> bool:
     from laila.replication.links import SERVICE  # most client programs need no replication
 
     store = store_of(topology)
-    return bool(store) and f"service:{SERVICE}{store}" not in denied(topology)
+    return (
+        bool(store) and f"service:{SERVICE}{store}" not in denied(topology) and not has_real_store(topology)
+    )
+
+
+def has_real_store(topology: Topology) -> bool:
+    """Whether the copy has begun with the files of real replicas. Their store takes no artifact of another secret."""
+    if not (store := store_of(topology)):
+        return False
+    for node, mounts in surroundings(topology).storage.items():
+        path = PurePosixPath(replicas_of(topology, node)[store])
+        for point, storage in mounts.items():
+            if storage.directory and path.is_relative_to(point):
+                try:
+                    if any(Path(storage.directory, path.relative_to(point)).iterdir()):
+                        return True
+                except PermissionError:  # a node keeps its replica to itself
+                    return True
+                except OSError:
+                    continue
+    return False
 
 
 def replicas_of(topology: Topology, name: str) -> dict[str, str]:

@@ -5,7 +5,6 @@ Every operation of a step goes through `LailaSession.op`, so that it is in the h
 
 from __future__ import annotations
 
-import ipaddress
 import json
 import operator
 import secrets
@@ -128,7 +127,7 @@ class LailaSession(SystemSession):
         )
 
     def _is_in_copy(self, deployment: Deployment, node: str, pool: str, hosts: Sequence[str]) -> bool:
-        """Whether the server of a node's pool ends with the run. A pooler in the copy may lead to one that does not."""
+        """Whether the server of a node's pool ends with the run. A proxy in the copy may lead to one that does not."""
         if not all(map(deployment.is_inside, hosts)):
             return False
         identity = wait_until(
@@ -139,8 +138,9 @@ class LailaSession(SystemSession):
         )
         if not identity.ok:
             raise LabError(f"{node} cannot use its pool {pool}: {identity}")
-        ip = identity.result["server_ip"]
-        return not ip or ipaddress.ip_address(ip).is_loopback or deployment.is_inside(ip)
+        if ip := identity.result["server_ip"]:  # through a tunnel, that is loopback
+            return deployment.is_inside(ip)
+        return all(deployment.is_inside(host, with_volume=True) for host in hosts)
 
     def wait_started(self, node: str) -> None:
         self.join(node)  # faster than the health check of a container

@@ -8,7 +8,7 @@ not the way in which it is deployed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
@@ -31,7 +31,7 @@ from laila.selfcheck.nodes import (
     writable_shared_pools,
 )
 from laila.selfcheck.promises import undecided_promises
-from laila.selfcheck.stand_ins import volume_storage
+from laila.selfcheck.stand_ins import hooks_on, replica_storage, volume_storage
 from laila.selfcheck.system import DETECTION_MARGIN, LailaSystem
 from laila.selfcheck.thresholds import SHORT, LailaThresholds
 
@@ -157,16 +157,14 @@ class DeploymentSystem(PromisesSystem):
             chosen.append(steps.APPLICATION)
         if writable_shared_pools(topology):
             chosen.append(steps.VISIBLE)
-        return chosen
+        # What a hook does matters to every verdict, even to that of a single trial.
+        return [*chosen, *(step for step, has_hooks in _replacements(topology) if has_hooks)]
 
     def steps(self, topology: Topology) -> Sequence[Step]:
-        chosen = list(super().steps(topology))
-        is_copy = topology.source.defines_nodes and not topology.source.borrowed
-        if is_copy and _has_real_volume(topology):
-            chosen.append(steps.LOCK_OUTLASTS_NODE)
-        if is_copy and (has_usable_store(topology) or cluster_pool(topology)):
-            chosen.append(steps.WRITE_OUTLASTS_NODES)
-        return chosen
+        return [
+            *super().steps(topology),
+            *(step for step, has_hooks in _replacements(topology) if not has_hooks),
+        ]
 
     def final_steps(self, topology: Topology) -> Sequence[Step]:
         if topology.source.borrowed or not topology.source.defines_nodes:
@@ -177,6 +175,16 @@ class DeploymentSystem(PromisesSystem):
         self, topology: Topology, steps: Collection[str], workloads: Mapping[str, str]
     ) -> Sequence[Promise]:
         return super().promises(topology, steps, workloads) if self.inventories else undecided_promises()
+
+
+def _replacements(topology: Topology) -> Iterator[tuple[Step, bool]]:
+    """Yield the steps that start the nodes of a copy afresh, each with whether a hook can write to its storage."""
+    if not topology.source.defines_nodes or topology.source.borrowed:
+        return
+    if _has_real_volume(topology):
+        yield steps.LOCK_OUTLASTS_NODE, bool(hooks_on(volume_storage(topology)))
+    if has_usable_store(topology) or cluster_pool(topology):
+        yield steps.WRITE_OUTLASTS_NODES, bool(hooks_on(replica_storage(topology)))
 
 
 def _has_real_volume(topology: Topology) -> bool:

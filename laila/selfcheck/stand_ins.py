@@ -12,7 +12,7 @@ test keeps the two equal.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 
@@ -21,6 +21,7 @@ from laila.lab.topology import Topology
 from laila.selfcheck.nodes import (
     cluster_pool,
     denied,
+    has_real_store,
     has_usable_store,
     inventories,
     laila_system,
@@ -81,6 +82,11 @@ def replica_storage(topology: Topology) -> list[Storage]:
     return [storage_at(topology, node, replicas_of(topology, node)[store]) for node in topology.names]
 
 
+def hooks_on(storage: Iterable[Storage]) -> str:
+    """Name what can write to this storage when a node starts or stops; empty if nothing can."""
+    return " or ".join(dict.fromkeys(name for one in storage for name in one.hooks))
+
+
 def _by_promise(topology: Topology) -> Iterator[tuple[str, list[Storage]]]:
     yield LOCKING, volume_storage(topology)
     yield REPLICAS, replica_storage(topology)
@@ -124,26 +130,36 @@ def _denied_access(topology: Topology, steps: Collection[str]) -> Iterator[Gap]:
         return
     yield Gap(PEERING, f"{', '.join(sorted(names))}, because of access rules", is_partial=True)
     has_data = store_of(topology) or names & shared_pools(topology).keys()
-    if has_data and not has_usable_store(topology) and not cluster_pool(topology):
+    if has_data and not (has_usable_store(topology) or cluster_pool(topology) or has_real_store(topology)):
         yield Gap(REPLICAS, "the nodes' access rules keep the lab's clients out")
+
+
+def _real_store(topology: Topology, steps: Collection[str]) -> Iterator[Gap]:
+    if has_real_store(topology):
+        reason = "the store in your directories takes only artifacts that are signed under the real secret"
+        if cluster_pool(topology):
+            yield Gap(REPLICAS, f"artifacts, because {reason}", is_partial=True)
+        else:
+            yield Gap(REPLICAS, reason)
 
 
 def _unreplaced_pods(topology: Topology, steps: Collection[str]) -> Iterator[Gap]:
     for (promise, storage), step in zip(_by_promise(topology), (LOCK_KEPT, WRITE_KEPT), strict=True):
-        names = dict.fromkeys(name for one in storage for name in one.init_containers)
-        if names and step not in steps:
-            yield Gap(
-                promise,
-                f"the init container {', '.join(names)} can write to the volume, and only the standard check of a "
-                "copy tests what that does",
-            )
+        if (hooks := hooks_on(storage)) and step not in steps:
+            yield Gap(promise, f"{hooks} can write to the volume, and this run starts no node afresh")
+
+
+def _suspended_schedules(topology: Topology, steps: Collection[str]) -> Iterator[Gap]:
+    for promise, storage in _by_promise(topology):
+        for name in dict.fromkeys(name for one in storage for name in one.schedules):
+            yield Gap(promise, f"{name}, which can write to the volume", is_partial=True)
 
 
 STAND_INS = (
     StandIn(
         "The secret and credentials of a compose project",
         "The copy gets new ones, so that it cannot join the real nodes.",
-        "The real files must be valid, belong together, and have an owner and mode that let the nodes read them.",
+        "The real files must be valid, belong together, and have an owner and mode that let their services read them.",
         _unread_secret,
     ),
     StandIn(
@@ -154,7 +170,9 @@ STAND_INS = (
     StandIn(
         "A directory or an external volume on a local disk",
         "The copy writes to an overlay.",
-        "Its files, owner, mode and read-only state carry over.",
+        "Its files, owner, mode, read-only state and mounts carry over. If it holds a real store, only entries are "
+        "checked there, and no artifacts.",
+        _real_store,
     ),
     StandIn(
         "A network volume or directory of a compose project",
@@ -205,12 +223,18 @@ STAND_INS = (
         "New pods",
         "Most faults only restart a container.",
         "The pods' spec is read, and two steps replace pods: one while a lock is held elsewhere, and all after a "
-        "write. With Compose, they restart the containers.",
+        "write. With Compose, they stop the containers, run their one-shot services again, and start them.",
         _unreplaced_pods,
     ),
     StandIn(
-        "Restart policies, host ports, log drivers and CronJobs",
-        "The lab restarts nodes itself, publishes at free ports, keeps the logs, and suspends schedules.",
+        "CronJobs",
+        "They are suspended, because a backup would go to your real bucket.",
+        "One that mounts a volume of the nodes is not checked.",
+        _suspended_schedules,
+    ),
+    StandIn(
+        "Restart policies, host ports and log drivers",
+        "The lab restarts nodes itself, publishes at free ports, and keeps the logs.",
         "No promise depends on them.",
     ),
 )

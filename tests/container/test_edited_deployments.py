@@ -129,7 +129,36 @@ def removes_locks(table: Table, directory: Path) -> None:
         service["entrypoint"] = ["sh", "-c", f"python3 -c {shlex.quote(script)}; exec laila node"]
 
 
+def wipes_replicas(table: Table, directory: Path) -> None:
+    nodes = list(table["services"])
+    for name in nodes:
+        table["services"][name]["depends_on"] = {"tidy": {"condition": "service_completed_successfully"}}
+    table["services"]["tidy"] = {
+        "image": NODE.name,
+        "entrypoint": ["sh", "-c", "rm -rf /volumes/*/replica"],
+        "user": "0",
+        "volumes": [
+            {"type": "volume", "source": name, "target": f"/volumes/{name}", "volume": {"nocopy": True}}
+            for name in nodes
+        ],
+        "restart": "no",
+    }
+
+
+def private_cluster(table: Table, directory: Path) -> None:
+    for service in table["services"].values():
+        service["environment"] |= {"LAILA_POOLS": "cluster=memory", "LAILA_REPLICAS": ""}
+
+
 MISTAKES = {
+    wipes_replicas: (
+        "replicated",
+        "replica consistency FAILED an acknowledged write is gone .* the service tidy",
+    ),
+    private_cluster: (
+        "replicated",
+        "replica consistency FAILED node2 does not serve .* each node has its own",
+    ),
     other_user: ("shared-volume", "file locking +FAILED +node3 cannot take a lock that node1 has used"),
     without_locks: ("shared-volume", "file locking +FAILED +the nfs volume .* is UNSAFE: .* nolock"),
     weak_secret: ("replicated", "symmetric peering +FAILED +no node accepts the secret"),

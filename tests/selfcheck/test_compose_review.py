@@ -102,3 +102,12 @@ def test_an_address_on_a_real_network(
         return
     with pytest.raises(BadConfig, match=message):
         review()
+
+
+def test_a_credential_that_its_service_cannot_read(table: Table, tmp_path: Path) -> None:
+    (tmp_path / "secret.txt").write_text(SECRET)
+    (tmp_path / "write.txt").write_text(credential(SECRET, Role.WRITE))
+    (tmp_path / "write.txt").chmod(0o600)
+    assert review() == FileReview()  # its user is unknown
+    table["services"]["app"]["user"] = "54321:54321"
+    assert "app runs as user 54321, and cannot read" in review().application_problem

@@ -19,6 +19,7 @@ from laila.selfcheck.inventory import FileReview, Inventory, PoolInventory, Repl
 from laila.selfcheck.nodes import inventories, laila_system
 from laila.selfcheck.services import is_node, node_services, node_workloads
 from laila.selfcheck.stand_ins import STAND_INS
+from laila.selfcheck.system import offered_workloads
 from laila.selfcheck.topologies import deployment
 from laila.testing import Lab
 
@@ -77,7 +78,6 @@ def test_only_what_access_rules_deny_is_left_out() -> None:
     [
         (everywhere(Storage(stand_in_for="the NFS")), {"volumes": ("/data/a",)}, 1, "stood in for the NFS"),
         (everywhere(Storage(stand_in_for="the NFS")), {"replicas": REPLICA}, 2, "stood in for the NFS"),
-        (everywhere(Storage(init_containers=("tidy",))), {"volumes": ("/data",)}, 1, "init container tidy"),
         (Surroundings(spared_pools=("cluster",)), {"pools": IN_SERVER}, 2, "--use-real-storage"),
         (Surroundings(files=FileReview(why_unread="it is root's")), {}, 0, "it is root's"),
         (None, {"replicas": REPLICA, "denied": ("service:replica/store",)}, 2, "access rules"),
@@ -89,6 +89,32 @@ def test_a_stand_in_causes_no_verdict(
     _, plan = plan_check(surveyed(known, **fields), Plan(faults="pause"))
     assert reason in plan.promises[number].not_checked
     assert plan.promises[number].is_bypassed
+
+
+def test_a_hook_on_the_volume_is_tested_by_every_check_that_may_stop_nodes() -> None:
+    topology = surveyed(everywhere(Storage(hooks=("the hook",), schedules=("the job",))), volumes=("/data",))
+    _, plan = plan_check(topology, Plan(faults="pause"))
+    assert plan.steps[-1].key == "lock-kept"
+    assert "not checked: the job" in plan.promises[1].statement
+    for source, faults in ((topology.source, "none"), (ComposeSpec(attach="shop"), "pause")):
+        _, plan = plan_check(replace(topology, source=source), Plan(faults=faults))
+        assert "lock-kept" not in [step.key for step in plan.steps]
+        assert "the hook can write to the volume" in plan.promises[1].not_checked
+
+
+def test_a_real_store_gets_entries_but_no_artifacts(tmp_path: Path) -> None:
+    topology = surveyed(everywhere(Storage(directory=str(tmp_path))), replicas=REPLICA, pools=cluster())
+    assert offered_workloads(topology)["register"] == "replicas"
+    (tmp_path / "log").touch()
+    assert offered_workloads(topology)["register"] == "cluster"
+    assert "not checked: artifacts" in plan_check(topology)[1].promises[2].statement
+
+
+def test_a_pool_named_cluster_must_be_the_same_on_all_nodes() -> None:
+    _, plan = plan_check(
+        surveyed(replicas=REPLICA, pools={"cluster": PoolInventory("sqlite")}), Plan(faults="pause")
+    )
+    assert "visible" in plan.promises[2].steps
 
 
 def test_the_documentation_lists_every_stand_in() -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import abc
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from laila.lab.drivers.base import Driver, record
@@ -60,8 +60,12 @@ class Storage:
     """Names the real storage if the copy has something in its place that may behave differently."""
     unsafe: str = ""
     """Why files cannot be locked on the real storage, if its options or an earlier check say so."""
-    init_containers: tuple[str, ...] = ()
-    """The init containers that can write there."""
+    directory: str = ""
+    """The real directory of this machine, if the copy sees its files through an overlay."""
+    hooks: tuple[str, ...] = ()
+    """Names what runs when a node starts or stops and can write there, as in `the init container tidy`."""
+    schedules: tuple[str, ...] = ()
+    """Names the periodic jobs that can write there. A copy does not run them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,8 +116,14 @@ class Deployment(Capability):
         return ""
 
     @abc.abstractmethod
-    def is_inside(self, host: str) -> bool:
-        """Whether a host name or IP address leads to a container that ends with the run."""
+    def is_inside(self, host: str, *, with_volume: bool = False) -> bool:
+        """Whether a host name or IP address leads to a container that ends with the run.
+
+        `with_volume` requires that it has a volume to write to, as a server does and a proxy does not.
+        """
+
+    def initialize(self, names: Collection[str]) -> None:
+        """Repeat what the deployment runs before it starts these nodes, which are down. Raises LabError."""
 
     @abc.abstractmethod
     def make_room(self, name: str, *, has_started: bool) -> NodeLimits:

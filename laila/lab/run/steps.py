@@ -53,6 +53,7 @@ class Step:
         run: Performs the step and returns a sentence about its result.
         vital: If the step does not succeed, skip the later ones.
         always: Run the step even after a vital one has failed.
+        disruptive: The step stops nodes. A check without faults leaves it out.
         explanation: What the step demands and why. The report shows it if the step does not succeed.
     """
 
@@ -62,6 +63,7 @@ class Step:
     vital: bool = False
     always: bool = False
     explanation: str = ""
+    disruptive: bool = False
 
 
 @dataclass(slots=True)

@@ -14,9 +14,7 @@ from laila.pools.entries import constant
 from laila.selfcheck.clients.base import Request, RequestRefused, string_field
 from laila.selfcheck.clients.node import NodeClient
 from laila.selfcheck.clients.volume import LocksClient
-from laila.selfcheck.nodes import LOCK_TTL, LOCKS_FILE
-
-POOL = "cluster"
+from laila.selfcheck.nodes import CLUSTER, LOCK_TTL, LOCKS_FILE
 
 
 class ClusterClient(NodeClient):
@@ -29,7 +27,7 @@ class ClusterClient(NodeClient):
 
     def open(self, options: Mapping[str, str]) -> None:
         super().open({"wait": "40", **options})
-        self._pool = options.get("pool", POOL)
+        self._pool = options.get("pool", CLUSTER)
         if file := os.environ.get(LOCKS_FILE):
             address = Path(file).read_text(encoding="utf-8").strip()
             locks = self.resources.enter_context(LocksClient({"service": f"{address}&ttl={LOCK_TTL}"}))

@@ -16,8 +16,7 @@ from laila.lab.faults.process_faults import Kill, Pause
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.run.load import aimed_faults
 from laila.lab.run.steps import Step, StepContext
-from laila.selfcheck.clients.cluster import POOL
-from laila.selfcheck.nodes import PORTS
+from laila.selfcheck.nodes import CLUSTER, PORTS
 from laila.system.concurrency import in_parallel, wait_until
 from laila.system.host_port import split_address
 
@@ -63,7 +62,7 @@ def vanished_node_blocks_nothing(context: StepContext) -> str:
             return bool(admin.execute(_WAITING, ["transactionid"]).fetchone()[0])
 
         holder.execute("BEGIN; SELECT FROM laila_records FOR UPDATE")
-        thread.submit(_op, context, _WRITER, "memorize", entries=entries, pool=POOL)
+        thread.submit(_op, context, _WRITER, "memorize", entries=entries, pool=CLUSTER)
         wait_until(is_waiting, context.thresholds.heal_within, what=f"the write of {_WRITER} to begin")
         with _fault(context, Pause, _WRITER):
             if not is_waiting():
@@ -71,7 +70,7 @@ def vanished_node_blocks_nothing(context: StepContext) -> str:
             holder.execute("COMMIT")
             began = time.monotonic()
             is_free = wait_until(
-                lambda: _op(context, _OTHER, "memorize", entries=entries, pool=POOL).ok, 4 * TIMEOUT
+                lambda: _op(context, _OTHER, "memorize", entries=entries, pool=CLUSTER).ok, 4 * TIMEOUT
             )
             seconds = time.monotonic() - began
     nodes_are_ready(context)
@@ -149,7 +148,7 @@ def _unreported_outage(context: StepContext) -> list[str]:
     expected = {
         "/readyz": (503, address),
         "/status.json": (200, address),
-        "/metrics": (200, f'laila_pool_usable{{kind="{context.topology.name}",pool="{POOL}"}} 0'),
+        "/metrics": (200, f'laila_pool_usable{{kind="{context.topology.name}",pool="{CLUSTER}"}} 0'),
     }
 
     unanswered: dict[str, str] = {}  # readiness may lag, but the other pages must work from the start

@@ -106,12 +106,14 @@ LOCK_OUTLASTS_NODE = _step(
     replacements.lock_outlasts_a_start,
     "A new pod or container must leave the volume as it is. A lock file that it removes is not stale: the next node "
     "creates another one, and then two hold the same lock.",
+    disruptive=True,
 )
 WRITE_OUTLASTS_NODES = _step(
     WRITE_KEPT,
     "a write outlasts all nodes",
     replacements.write_outlasts_all_nodes,
     "After an outage all nodes start again at once, and no other replica can repair what their starts have removed.",
+    disruptive=True,
 )
 WITHIN_LIMITS = _step(
     "limits",

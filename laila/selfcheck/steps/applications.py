@@ -111,6 +111,8 @@ def _write_and_read(session: LailaSession, writer: ProgramClient, pool: str, rea
             got = session.op(node, "remember", ids=stored["ids"], pool=pool)
             if not got.ok or got.result["prints"] != stored["prints"]:
                 why = "it has another value" if got.ok else str(got)
+                if not (own := inventories(session.topology)[node].pools.get(pool)) or not own.is_shared:
+                    why = "each node has its own; make it a replicated pool, or put it in a server"
                 session.fail(
                     f"{node} does not serve what an application has written to the pool {pool}: {why}"
                 )

@@ -115,6 +115,22 @@ def test_a_directory_on_a_read_only_mount_stays_read_only(
     assert mount_in(examined({"type": "bind", "source": str(tmp_path)}))["read_only"]
 
 
+def test_mounts_below_a_directory_are_examined_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "disk").mkdir()
+    monkeypatch.setattr(
+        storage, "parse", lambda text: {1: Mount("ext4", "/dev/b", (), "8:2", point=f"{tmp_path}/disk")}
+    )
+    project = examined({"type": "bind", "source": str(tmp_path)})
+    assert project.storage["db"]["/data/disk"].directory == f"{tmp_path}/disk"
+
+
+def test_a_stand_in_has_the_directories_that_variables_name(tmp_path: Path) -> None:
+    project = of_volume(nfs("nfsvers=4.2"))
+    project.table["services"]["db"]["environment"]["VOLUMES"] = "/data/team,/elsewhere"
+    project.replace_outside(tmp_path)
+    assert [path.name for path in Path(mount_in(project)["source"]).iterdir()] == ["team"]
+
+
 def check_a_writer(folder: Path, source: str, volumes: Table) -> RunResult:
     """Check a system that is not laila, whose node writes a file to `source` before it becomes healthy."""
     need_engine()

@@ -27,8 +27,9 @@ from docker.errors import APIError
 from docker.types import Mount
 from docker.utils import version_gte
 
-from laila.errors import LabError
+from laila.errors import LabError, StorageError
 from laila.lab.drivers.compose.file import Table, is_bind, is_kernel_path
+from laila.system.files.mounts import mount_of
 
 MAX_COPIED = 1 << 30
 """The maximum number of bytes that are sent to an engine on another machine for one run."""
@@ -100,12 +101,14 @@ class BindSources:
             (mount, path) for mount, path in mounts if not os.path.lexists(path) or _can_be_copied(path)
         ]
         written = {path for mount, path in mounts if not mount.get("read_only")}
-        roots = sorted(path for path in written if written.isdisjoint(path.parents))
+        roots = sorted(
+            path for path in written if not any(_is_part(path, other) for other in written - {path})
+        )
         if not roots:
             return
         with self._empty_image() as image:
             for number, root in enumerate(roots):
-                inside = [(mount, path) for mount, path in mounts if path.is_relative_to(root)]
+                inside = [(mount, path) for mount, path in mounts if _is_part(path, root)]
                 source = str(root) if is_local else self._on_engines_machine(root)
                 volume = f"{self._volume}-{number}"
                 if source and self._overlay(image, volume, source, root, {path for _, path in inside}):
@@ -213,6 +216,20 @@ class BindSources:
         with self._container(image, Mount(_TARGET, self._volume)) as container:
             container.put_archive(_TARGET + directory, archive)
         return self._mountpoint
+
+
+def _is_part(path: Path, directory: Path) -> bool:
+    """Whether an overlay of a directory shows a path. It does not show what is mounted below the directory."""
+    between = [one for one in (path, *path.parents) if directory in one.parents]
+    return path.is_relative_to(directory) and not any(map(_is_mount_point, between))
+
+
+def _is_mount_point(path: Path) -> bool:
+    """Unlike `os.path.ismount`, this also sees a bind mount within one file system."""
+    try:
+        return mount_of(path).point == str(path)
+    except StorageError:  # the user may not look there
+        return False
 
 
 def _directory(name: str, like: os.stat_result | None = None) -> tarfile.TarInfo:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -13,7 +13,8 @@ from laila.errors import LabError
 from laila.lab.drivers.base import NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import ResourceLimits
 from laila.lab.drivers.compose import storage
-from laila.lab.drivers.compose.file import PROJECT_LABEL
+from laila.lab.drivers.compose.file import PROJECT_LABEL, one_shot_dependencies
+from laila.lab.drivers.compose.lifecycle import COMPLETION_TIMEOUT
 from laila.lab.drivers.compose.project import ComposeProject
 from laila.lab.drivers.compose.services import service_of
 from laila.lab.drivers.deployment import (
@@ -27,6 +28,7 @@ from laila.lab.drivers.deployment import (
 )
 from laila.lab.drivers.docker import containers
 from laila.lab.drivers.docker.nodes import NodeContainers
+from laila.lab.drivers.docker.run_engine import LAB_MOUNTS
 from laila.system.concurrency import wait_until
 from laila.system.line_channel import LineChannel
 from laila.system.tables import build
@@ -90,7 +92,7 @@ class ComposeDeployment(Deployment):
 
         return LineChannel(self._engine.request(f"start {entrance.origin}", start))
 
-    def is_inside(self, host: str) -> bool:
+    def is_inside(self, host: str, *, with_volume: bool = False) -> bool:
         if self._driver.borrowed:
             return False
         filters = {"label": f"{PROJECT_LABEL}={self._project.name}"}
@@ -103,8 +105,27 @@ class ComposeDeployment(Deployment):
                     *addresses,
                     *(network.get("Aliases") or ()),
                 ):
-                    return True
+                    mounts = container.attrs["Mounts"]
+                    return not with_volume or any(
+                        one["RW"] and one["Destination"] not in LAB_MOUNTS for one in mounts
+                    )
         return False
+
+    def initialize(self, names: Collection[str]) -> None:
+        services = self._project.services
+        nodes = [service_of(self._driver.topology, name) for name in names]
+        for service in dict.fromkeys(
+            other for node in nodes for other in one_shot_dependencies(services, node)
+        ):
+            container = self._project.container(service)
+            self._engine.request(f"start {service}", container.start)
+            ended = self._engine.request(
+                f"wait for {service}", partial(container.wait, timeout=COMPLETION_TIMEOUT)
+            )
+            if code := ended["StatusCode"]:
+                raise LabError(
+                    f"{service} exited with code {code} when it ran again, as at every `docker compose up`"
+                )
 
     def make_room(self, name: str, *, has_started: bool) -> NodeLimits:
         if self._driver.borrowed or unsupported_reason(self._driver, ResourceLimits):

@@ -266,6 +266,15 @@ def default_nodes(services: Mapping[str, Any]) -> list[str]:
     return own or [name for name in long_running if network_owner(services[name]) not in long_running]
 
 
+def one_shot_dependencies(services: Mapping[str, Any], name: str) -> list[str]:
+    """Return the services that must run to completion before this one starts, as at every `docker compose up`."""
+    found = []
+    for other, options in (services[name].get("depends_on") or {}).items():
+        if options.get("condition") == COMPLETED and other in services:
+            found += [*one_shot_dependencies(services, other), other]
+    return list(dict.fromkeys(found))
+
+
 def in_order(services: Mapping[str, Any]) -> list[str]:
     """The names of services, each after its dependencies (compose refuses cycles)."""
     ordered: list[str] = []

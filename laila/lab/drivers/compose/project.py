@@ -306,6 +306,12 @@ class ComposeProject:
         mounts = storage.ProjectStorage(table, self._inspect_volume, is_local=not self._engine.remote_reason)
         mounts.examine()
         outside = list(dict.fromkeys(real.stand_in_for for _, real in mounts.outside))
+        outside += [
+            f"the volumes of the {reference}"
+            for service in table["services"].values()
+            for reference in service.get("volumes_from") or ()
+            if reference.startswith("container:") and not reference.endswith(":ro")
+        ]
         sources: set[str] = set()
         if uses_real_storage(self._topology):
             sources = mounts.keep_outside()

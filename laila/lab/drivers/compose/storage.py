@@ -15,18 +15,25 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
-from pathlib import Path
+from dataclasses import dataclass, field, replace
+from pathlib import Path, PurePosixPath
 from typing import Any
 
 from laila.errors import StorageError
-from laila.lab.drivers.compose.file import Table, as_bind_mount, is_bind, is_kernel_path
+from laila.lab.drivers.compose.file import (
+    Table,
+    as_bind_mount,
+    is_bind,
+    is_kernel_path,
+    one_shot_dependencies,
+)
 from laila.lab.drivers.deployment import Storage
-from laila.system.files.mounts import Mount, mount_of
+from laila.system.files.mounts import MOUNTINFO, Mount, mount_of, parse
 from laila.system.files.volume_verdict import UNSAFE, assess, option_evidence
 
 FACT = "storage"
 """The fact of a run that has the `Storage` of each node and mount point."""
+_HOOKS = ("pre_start", "post_start", "pre_stop")
 _ACL = "system.posix_acl_access"
 
 
@@ -60,14 +67,43 @@ class ProjectStorage:
                 storage = self._examine_volume(mount)
             if mount["type"] == "bind":
                 storage = self._examine_directory(mount)
+                if storage.directory and MOUNTINFO.exists():  # this loop reaches them later
+                    self._add_mounts_below(self.table["services"][service], mount)
             self.storage.setdefault(service, {})[mount["target"]] = storage
         self._renew_volumes(written)
+        self._note_hooks()
+
+    def _add_mounts_below(self, service: Table, mount: Table) -> None:
+        """Mount what the host has mounted below a directory. A bind mount shows that, but an overlay would not."""
+        source = Path(mount["source"]).resolve()
+        host = parse(MOUNTINFO.read_text(encoding="utf-8", errors="backslashreplace")).values()
+        targets = {other["target"] for other in service["volumes"]}
+        for point in sorted({Path(one.point) for one in host if source in Path(one.point).parents}):
+            target = str(PurePosixPath(mount["target"], point.relative_to(source)))
+            if target not in targets:
+                service["volumes"].append({"type": "bind", "source": str(point), "target": target})
+
+    def _note_hooks(self) -> None:
+        services = self.table["services"]
+        for name, service in services.items():
+            own = [f"the {key} hook" for key in _HOOKS if service.get(key)]
+            if service.get("entrypoint"):
+                own.append("the entrypoint")
+            for mount in service["volumes"]:
+                others = [
+                    f"the service {other}"
+                    for other in one_shot_dependencies(services, name)
+                    if any(_overlap(mount, theirs) for theirs in services[other]["volumes"])
+                ]
+                mounts = self.storage[name]
+                mounts[mount["target"]] = replace(mounts[mount["target"]], hooks=(*others, *own))
 
     def keep_outside(self) -> set[str]:
         """Let the services use the storage outside, so that the nodes judge it themselves. Returns its sources."""
-        outside = [storage for _, storage in self.outside]
+        names = {storage.stand_in_for for _, storage in self.outside}
         for points in self.storage.values():
-            points.update({point: Storage() for point, storage in points.items() if storage in outside})
+            real = {point: storage for point, storage in points.items() if storage.stand_in_for in names}
+            points.update({point: Storage(hooks=storage.hooks) for point, storage in real.items()})
         return {mount["source"] for mount, _ in self.outside}
 
     def replace_outside(self, directory: Path) -> None:
@@ -82,9 +118,18 @@ class ProjectStorage:
                 self.table["volumes"][name] = {}
                 name = names[name]
             source = directory / mount["type"] / name / mount.pop("volume", {}).get("subpath", "")
-            source.mkdir(parents=True, exist_ok=True)
-            source.chmod(0o777)  # the run's directory above it is private
+            for path in (source, *(source / below for below in self._named_below(mount))):
+                path.mkdir(parents=True, exist_ok=True)
+                path.chmod(0o777)  # the run's directory above it is private
             mount |= {"type": "bind", "source": str(source)}
+
+    def _named_below(self, mount: Table) -> Iterator[PurePosixPath]:
+        """Yield the paths below a mount that are the values of variables. A service may expect them to exist."""
+        for name, other in self._mounts():
+            values = self.table["services"][name]["environment"].values() if other is mount else ()
+            for path in (PurePosixPath(item) for value in values for item in (value or "").split(",")):
+                if PurePosixPath(mount["target"]) in path.parents and ".." not in path.parts:
+                    yield path.relative_to(mount["target"])
 
     def _mounts(self) -> Iterator[tuple[str, Table]]:
         for name, service in self.table["services"].items():
@@ -139,11 +184,13 @@ class ProjectStorage:
                 path
             ):  # the root of an overlay has only an owner and a mode
                 return self._outside(mount, f"the directory {path}, which has an access control list")
+            if path.exists() and not os.statvfs(path).f_bavail and os.statvfs(path).f_blocks:
+                return self._outside(mount, f"the directory {path}, whose disk is full")
         except (OSError, StorageError):
             return self._outside(mount, f"the directory {path}, which the lab cannot read")
         if real.fstype in ("tmpfs", "ramfs"):
-            return Storage(ephemeral=f"a {real.fstype} of the host")
-        return Storage()
+            return Storage(ephemeral=f"a {real.fstype} of the host", directory=str(path))
+        return Storage(directory=str(path))
 
     def _outside(self, mount: Table, name: str, flaw: str = "") -> Storage:
         storage = Storage(stand_in_for=name, unsafe=flaw)
@@ -157,6 +204,15 @@ class ProjectStorage:
             is_tmpfs = ((volume or {}).get("driver_opts") or {}).get("type") == "tmpfs"
             if name in written and name not in outside and not is_tmpfs:
                 self.table["volumes"][name] = {}
+
+
+def _overlap(mount: Table, other: Table) -> bool:
+    """Whether the other mount can write to files of this one."""
+    if other.get("read_only") or not mount.get("source") or not other.get("source"):
+        return False
+    one = PurePosixPath(mount["source"])
+    another = PurePosixPath(other["source"])
+    return one.is_relative_to(another) or another.is_relative_to(one)
 
 
 def _flaw(options: Mapping[str, str]) -> str:

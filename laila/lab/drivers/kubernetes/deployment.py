@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import importlib
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -25,9 +25,9 @@ from laila.lab.drivers.deployment import (
 from laila.lab.drivers.kubernetes import helpers, pod_status
 from laila.lab.drivers.kubernetes.clients import restricted_pod
 from laila.lab.drivers.kubernetes.cluster import spec_of
-from laila.lab.drivers.kubernetes.entrances import NodePort, past_policies, through_services
+from laila.lab.drivers.kubernetes.entrances import NodePort, OtherPod, past_policies, through_services
 from laila.lab.drivers.kubernetes.helpers import HelperPods
-from laila.lab.drivers.kubernetes.manifests import NAMESPACE_NAME, Object
+from laila.lab.drivers.kubernetes.manifests import NAMESPACE_NAME, Object, nested
 from laila.lab.drivers.kubernetes.namespace import RUN_LABEL
 from laila.lab.drivers.kubernetes.pods import NodePods
 from laila.lab.drivers.kubernetes.storage import missing_objects
@@ -54,15 +54,20 @@ class PodDeployment(Deployment):
 
     def storage(self, name: str) -> Mapping[str, Storage]:
         spec = self._pods.get(name).spec
+        container = self._container(name)
         volumes = {volume.name: volume for volume in spec.volumes or ()}
+        system = self._driver.topology.system
+        program = "" if system is None else system.name
+        cron_jobs = []
+        if not self._pods.denied([("list", "batch", "cronjobs")]):
+            cron_jobs = self._list("CronJobs", self._cluster.batch.list_namespaced_cron_job)
         return {
             mount.mount_path: Storage(
                 ephemeral=self._ephemeral(volumes[mount.name]),
-                init_containers=tuple(
-                    init.name for init in spec.init_containers or () if _writes(init, mount.name)
-                ),
+                hooks=tuple(_hooks(spec, container, mount.name, program)),
+                schedules=tuple(_schedules(cron_jobs, volumes[mount.name])),
             )
-            for mount in self._container(name).volume_mounts or ()
+            for mount in container.volume_mounts or ()
         }
 
     def _ephemeral(self, volume: Any) -> str:
@@ -86,12 +91,15 @@ class PodDeployment(Deployment):
         cluster = self._cluster
         node_port = self._node_port(names[0], ports[names[0]])
         services = self._list("Services", cluster.core.list_namespaced_service)
-        pods = [pod.metadata.labels or {} for pod in self._pods.all()]
+        nodes = {self._pods.get(name).metadata.name for name in names}
+        pods = [
+            _other_pod(pod) for pod in self._pods.all() if pod.metadata.name not in nodes and _can_serve(pod)
+        ]
         by_node = [through_services(self._node_port(name, ports[name]), services, pods) for name in names]
         addresses = {address: title for one in by_node for address, title in one.addresses.items()}
         addresses = addresses or {address_at(self._driver, name, ports[name]): name for name in names}
         entrance = replace(by_node[0], addresses=addresses)
-        return [past_policies(entrance, node_port, self._policies(), self._namespace_labels())]
+        return [past_policies(entrance, node_port, self._policies(), self._namespace_labels(), pods)]
 
     def _node_port(self, name: str, number: int) -> NodePort:
         pod = self._pods.get(name)
@@ -132,16 +140,7 @@ class PodDeployment(Deployment):
         pod = restricted_pod(self._helpers, _PURPOSE, container.image, labels, user)
         # The image may exist only for the nodes' machines.
         pod["spec"] |= {"nodeSelector": node.node_selector, "tolerations": node.tolerations}
-        job = self._helpers.create(pod)
-        if any("Egress" in policy["spec"]["policyTypes"] for policy in self._policies()):
-            # Where an application may connect to is up to its own policy, which the nodes' deployment need not have.
-            selector = {"matchLabels": {"batch.kubernetes.io/job-name": job.metadata.name}}
-            with suppress(
-                LabError
-            ):  # without the permission, the attempt shows whether the policy was needed
-                self._helpers.add_policy(
-                    job, {"podSelector": selector, "policyTypes": ["Egress"], "egress": [{}]}
-                )
+        self._helpers.create(pod)
 
     def secret(self, name: str, key: str) -> str:
         if self._pods.denied([("get", "", "secrets")]):
@@ -151,24 +150,27 @@ class PodDeployment(Deployment):
         data = {} if secret is None else secret.data or {}
         return base64.b64decode(data.get(key, "")).decode("utf-8", "replace")
 
-    def is_inside(self, host: str) -> bool:
-        if self._driver.borrowed:
-            return False
-        if any(host in pod_status.ips(pod) for pod in self._pods.all() if not pod.spec.host_network):
-            return True
-        local = (
-            host.rstrip(".")
-            .partition(f".{self._pods.namespace}.svc")[0]
-            .removesuffix(f".{self._pods.namespace}")
-        )
-        *pod_name, service_name = local.split(".")
-        # A Service without a selector leads to an external name, or to addresses that somebody has listed.
-        return any(
-            service["metadata"]["name"] == service_name
-            and service["spec"].get("selector")
-            and (not pod_name or self._pods.named(".".join(pod_name)) is not None)
-            for service in self._list("Services", self._cluster.core.list_namespaced_service)
-        )
+    def is_inside(self, host: str, *, with_volume: bool = False) -> bool:
+        pods = [] if self._driver.borrowed else self._pods_at(host)
+        if with_volume:
+            volumes = (volume for pod in pods for volume in pod.spec.volumes or ())
+            return any(
+                one.persistent_volume_claim or one.ephemeral or one.empty_dir is not None for one in volumes
+            )
+        return bool(pods)
+
+    def _pods_at(self, host: str) -> list[Any]:
+        """Return the pods of the namespace that a host name or an IP address leads to."""
+        pods = [pod for pod in self._pods.all() if not pod.spec.host_network]
+        namespace = self._pods.namespace
+        local = host.rstrip(".").partition(f".{namespace}.svc")[0].removesuffix(f".{namespace}")
+        pod_name, _, service_name = local.rpartition(".")
+        for service in self._list("Services", self._cluster.core.list_namespaced_service):
+            # A Service without a selector leads to an external name, or to addresses that somebody has listed.
+            if service["metadata"]["name"] == service_name and (selector := service["spec"].get("selector")):
+                selected = [pod for pod in pods if selector.items() <= (pod.metadata.labels or {}).items()]
+                return [pod for pod in selected if pod_name in ("", pod.metadata.name)]
+        return [pod for pod in pods if host in pod_status.ips(pod)]
 
     # -- limits
 
@@ -247,6 +249,41 @@ class PodDeployment(Deployment):
 
     def _status(self, name: str) -> Any:
         return pod_status.status_of(self._pods.find(name), self._pods.container(name))
+
+
+def _can_serve(pod: Any) -> bool:
+    return not pod_status.is_ending(pod) and RUN_LABEL not in (pod.metadata.labels or {})
+
+
+def _other_pod(pod: Any) -> OtherPod:
+    ports = [port for container in pod.spec.containers for port in container.ports or ()]
+    names = frozenset(one for port in ports for one in (port.container_port, port.name))
+    return OtherPod(pod.metadata.name, pod.metadata.labels or {}, names)
+
+
+def _hooks(pod: Any, node: Any, volume: str, node_program: str) -> Iterator[str]:
+    """Name what a pod runs at its start or its end, and what can write to one of its volumes."""
+    yield from (f"the init container {one.name}" for one in pod.init_containers or () if _writes(one, volume))
+    yield from (
+        f"the container {one.name}"
+        for one in pod.containers
+        if one.name != node.name and _writes(one, volume)
+    )
+    if node.command:
+        yield "the command"
+    if node.lifecycle and node.lifecycle.post_start:
+        yield "the postStart hook"
+    stop = (node.lifecycle and node.lifecycle.pre_stop and node.lifecycle.pre_stop.to_dict()) or {}
+    # A hook that calls the system's own program, as laila's does, is part of the system.
+    if any(one["command"][0] != node_program for one in nested(stop, "command")):
+        yield "the preStop hook"
+
+
+def _schedules(cron_jobs: Sequence[Object], volume: Any) -> Iterator[str]:
+    for job in cron_jobs if volume.persistent_volume_claim else ():
+        claims = [source for source in nested(job["spec"], "claimName") if not source.get("readOnly")]
+        if volume.persistent_volume_claim.claim_name in [source["claimName"] for source in claims]:
+            yield f"the CronJob {job['metadata']['name']}"
 
 
 def _writes(container: Any, volume: str) -> bool:

@@ -9,6 +9,7 @@ The first peer admits the nodes themselves, and the second is for applications. 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -16,6 +17,9 @@ from laila.lab.drivers.deployment import Entrance
 from laila.lab.drivers.kubernetes.manifests import Object
 
 _NAME = "app.kubernetes.io/name"
+_COMPONENT = "app.kubernetes.io/component"
+_OF_CONTROLLERS = re.compile("hash$|controller-uid$|job-name$|pod-name$|pod-index$")
+"""Matches the keys of the labels that tie a pod to its workload."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,65 +38,118 @@ class NodePort:
         return port in (self.number, self.name)
 
 
-def through_services(
-    port: NodePort, services: Sequence[Object], pods: Sequence[Mapping[str, str]]
-) -> Entrance:
-    """Return the addresses of the Services that are meant for the port. `pods` are the labels of all pods."""
+@dataclass(frozen=True, slots=True)
+class OtherPod:
+    """A pod of the namespace that is not a node."""
+
+    name: str
+    labels: Mapping[str, str]
+    ports: frozenset[int | str] = frozenset()
+    """The numbers and names of the ports that it declares."""
+
+
+def through_services(port: NodePort, services: Sequence[Object], others: Sequence[OtherPod]) -> Entrance:
+    """Return the addresses of the Services that are meant for the port."""
     addresses = {}
     for service in services:
         name = service["metadata"]["name"]
         spec = service["spec"]
         selector = spec.get("selector") or {}
-        selects_nodes = selector.items() <= port.labels.items()
-        selects_others = not selects_nodes and any(selector.items() <= labels.items() for labels in pods)
-        if spec.get("clusterIP") == "None" or not selector or selects_others:
+        selects_nodes = bool(selector) and selector.items() <= port.labels.items()
+        selected = [pod for pod in others if selector and selector.items() <= pod.labels.items()]
+        is_of_other_nodes = not selects_nodes and any(_is_own(pod.labels, port.labels) for pod in selected)
+        if spec.get("clusterIP") == "None" or spec.get("type") == "ExternalName" or is_of_other_nodes:
             continue
         for item in spec.get("ports") or ():
             target = item.get("targetPort", item["port"])
             is_meant = port.is_named_by(target) or port.number == item["port"]
-            if is_meant and not selects_nodes:
+            if not is_meant and (not selects_nodes or target in port.other_ports):
+                continue
+            if selector and not selects_nodes and not selected:
                 wrong = _written(
                     {key: value for key, value in selector.items() if port.labels.get(key) != value}
                 )
                 return Entrance(
                     "", problem=f"the Service {name} selects no pod: the nodes lack the label {wrong}"
                 )
-            if selects_nodes and (is_meant or target not in port.other_ports):
-                addresses[f"{name}:{item['port']}"] = f"the Service {name}"
+            # A pod that lacks a named port gets no connections.
+            reached = [pod for pod in selected if isinstance(target, int) or target in pod.ports]
+            if selects_nodes and (strays := [pod.name for pod in reached if port.number not in pod.ports]):
+                return Entrance(
+                    "", problem=f"the Service {name} also selects {strays[0]}, which is not a node"
+                )
+            addresses[f"{name}:{item['port']}"] = f"the Service {name}"
     return Entrance("", addresses)
 
 
 def past_policies(
-    entrance: Entrance, port: NodePort, policies: Sequence[Object], namespace: Mapping[str, str]
+    entrance: Entrance,
+    port: NodePort,
+    policies: Sequence[Object],
+    namespace: Mapping[str, str],
+    others: Sequence[OtherPod] = (),
 ) -> Entrance:
     """Add the labels with which a pod passes the policies. `namespace` has the labels of the nodes' namespace."""
-    guards = [
-        policy
-        for policy in policies
-        if "Ingress" in policy["spec"]["policyTypes"]
-        and matches(policy["spec"].get("podSelector"), port.labels)
-    ]
-    if not guards:
-        return replace(entrance, origin="a pod of its own")
+    guards = _selecting(policies, "Ingress", port.labels)
     elsewhere = False
-    admitted = []
+    admitted: list[dict[str, str]] = [] if guards else [{}]
     for peer in (peer for policy in guards for peer in _peers(policy, port)):
         if "ipBlock" in peer or not matches(peer.get("namespaceSelector"), namespace):
             elsewhere = True
         elif not _is_own(labels := _satisfying(peer.get("podSelector")), port.labels):
             admitted.append(labels)
-    names = ", ".join(policy["metadata"]["name"] for policy in guards)
     if admitted:
-        origin = f"a pod with the label {_written(admitted[0])}" if admitted[0] else "a pod of its own"
-        return replace(entrance, origin=origin, place=admitted[0])
+        return _leaving(entrance, admitted[0], port, policies, others)
     if elsewhere:
+        reason = f"the NetworkPolicy {_names(guards)} admits them only from outside the namespace"
+        return replace(entrance, not_checked=reason)
+    problem = f"the NetworkPolicy {_names(guards)} admits no application to port {port.number}"
+    return replace(entrance, problem=entrance.problem or f"{problem}; add a rule for their pods")
+
+
+def _leaving(
+    entrance: Entrance,
+    labels: Mapping[str, str],
+    port: NodePort,
+    policies: Sequence[Object],
+    others: Sequence[OtherPod],
+) -> Entrance:
+    """Place the application's pod, which the policies must also let out. A real one shows which labels it has."""
+    origin = f"a pod with the label {_written(labels)}" if labels else "a pod of its own"
+    guards = _selecting(policies, "Egress", labels)
+    is_let_out = not guards or _lets_out(guards, port)
+    real = [pod for pod in others if labels and labels.items() <= pod.labels.items()]
+    real = [pod for pod in real if not _is_own(pod.labels, port.labels)]
+    if not is_let_out and real:
+        labels = {key: value for key, value in real[0].labels.items() if not _OF_CONTROLLERS.search(key)}
+        if not _lets_out(guards := _selecting(policies, "Egress", labels), port):
+            problem = f"the NetworkPolicy {_names(guards)} does not let {real[0].name} connect to port {port.number}"
+            return replace(
+                entrance, problem=entrance.problem or f"{problem}; add an egress rule for its pods"
+            )
+        origin = f"a pod with the labels of {real[0].name}"
+    elif not is_let_out and not entrance.problem:
         return replace(
-            entrance, not_checked=f"the NetworkPolicy {names} admits them only from outside the namespace"
+            entrance, not_checked=f"the NetworkPolicy {_names(guards)} lets no pod out without its own rule"
         )
-    problem = (
-        f"the NetworkPolicy {names} admits no application to port {port.number}; add a rule for their pods"
-    )
-    return replace(entrance, problem=entrance.problem or problem)
+    return replace(entrance, origin=origin, place=labels)
+
+
+def _selecting(policies: Sequence[Object], direction: str, labels: Mapping[str, str]) -> list[Object]:
+    return [
+        policy
+        for policy in policies
+        if direction in policy["spec"]["policyTypes"] and matches(policy["spec"].get("podSelector"), labels)
+    ]
+
+
+def _lets_out(policies: Sequence[Object], port: NodePort) -> bool:
+    rules = (rule for policy in policies for rule in policy["spec"].get("egress") or ())
+    return any(_covers(item, port) for rule in rules for item in rule.get("ports") or [{}])
+
+
+def _names(policies: Sequence[Object]) -> str:
+    return ", ".join(policy["metadata"]["name"] for policy in policies)
 
 
 def matches(selector: Object | None, labels: Mapping[str, str]) -> bool:
@@ -134,7 +191,10 @@ def _is_own(labels: Mapping[str, str], node: Mapping[str, str]) -> bool:
     """Whether these labels stand for the nodes, or for other pods of the same system, such as its backups."""
     if _NAME in labels:
         return labels[_NAME] == node.get(_NAME)
-    return bool(labels) and _NAME not in node and labels.items() <= node.items()
+    is_specific = (
+        _COMPONENT in labels or _NAME not in node
+    )  # other labels may be common to the whole namespace
+    return bool(labels) and is_specific and labels.items() <= node.items()
 
 
 def _written(labels: Mapping[str, str]) -> str:

@@ -26,6 +26,10 @@ DEFAULT_CONTAINER = "kubectl.kubernetes.io/default-container"
 NAMESPACE_NAME = "kubernetes.io/metadata.name"
 INSTALL_TIMEOUT = 600
 """Seconds that a chart's hooks may take."""
+_SHORT_SERVER = re.compile(
+    r"(?:(?:postgres|postgresql|rediss?)://(?:\S*@)?|s3://\S*endpoint=https?://)([a-z][\w-]*)(?::\d+)?(?:[/?&][^@]*)?$"
+)
+"""Matches the URL of a server whose host name has no dot."""
 _KEY = r"[\w./-]+"
 
 
@@ -232,6 +236,23 @@ def require_local_addresses(objects: Sequence[Object], namespace: str) -> None:
         text = " ".join([json.dumps(resource), *map(_decoded, encoded)])
         if other := next((name for name in address.findall(text) if name != namespace), ""):
             raise _other_namespace(resource, other)
+
+
+def require_local_servers(objects: Sequence[Object]) -> None:
+    """Raise BadConfig if a Secret has the URL of a server by a short name, and these objects have no such Service."""
+    services = {"localhost", *(item["metadata"].get("name") for item in objects if item["kind"] == "Service")}
+    for secret in (item for item in objects if item["kind"] == "Secret"):
+        values = [
+            *map(_decoded, (secret.get("data") or {}).values()),
+            *(secret.get("stringData") or {}).values(),
+        ]
+        hosts = [match[1] for value in values if (match := _SHORT_SERVER.match(str(value).strip()))]
+        if host := next((host for host in hosts if host not in services), ""):
+            raise BadConfig(
+                f"the Secret {secret['metadata'].get('name')} names the server {host}, which is a Service of your own "
+                f"namespace, and the copy runs in another one: write {host}.NAMESPACE.svc, or add the server to "
+                "`manifests` in [kubernetes]"
+            )
 
 
 def _decoded(value: str) -> str:

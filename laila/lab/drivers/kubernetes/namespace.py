@@ -70,6 +70,8 @@ class RunNamespace:
         of_chart = self._chart_objects() if spec.chart else []
         secrets = self._secrets()
         manifests.require_local_addresses([*plain, *of_chart, *secrets], self._name)
+        if all(map(_is_built_in, plain + of_chart)):  # an operator creates Services of its own
+            manifests.require_local_servers([*plain, *of_chart, *secrets])
         self._require_own_storage(plain + of_chart)
         own: Object = next(
             (resource["metadata"] for resource in plain if resource["kind"] == "Namespace"), {}

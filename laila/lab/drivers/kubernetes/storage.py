@@ -18,7 +18,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from laila.errors import LabError
+from laila.errors import BadConfig, LabError
 from laila.lab.drivers.kubernetes.cluster import Cluster
 from laila.lab.drivers.kubernetes.manifests import Object, nested
 from laila.lab.topology import KubernetesSpec
@@ -63,9 +63,14 @@ class ClusterStorage:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
+        self._new_classes: dict[str, Object] = {}
+        """The classes that the objects themselves define."""
 
     def outliving(self, objects: Sequence[Object]) -> list[str]:
-        """Describe each storage that these objects would write to, and that outlives them. Raises LabError."""
+        """Describe each storage that these objects would write to, and that outlives them.
+
+        Raises BadConfig for a claim that nothing would serve, and LabError.
+        """
         volumes = {
             item["metadata"]["name"]: item["spec"] for item in objects if item["kind"] == "PersistentVolume"
         }
@@ -76,12 +81,15 @@ class ClusterStorage:
         ]
         for pod in nested(objects, "containers"):
             found += _direct_mounts(pod)
+        self._new_classes = {
+            item["metadata"]["name"]: item for item in objects if item["kind"] == "StorageClass"
+        }
         for claim in _claims(objects):
             if (claim.get("spec") or {}).get("volumeName") not in volumes:
-                found += self._bound_by(claim)
+                found += self._bound_by(claim, has_volumes=bool(volumes))
         return list(dict.fromkeys(found))
 
-    def _bound_by(self, claim: Object) -> list[str]:
+    def _bound_by(self, claim: Object, *, has_volumes: bool) -> list[str]:
         spec = claim.get("spec") or {}
         if spec.get("volumeName"):
             return [f"the PersistentVolume {spec['volumeName']}"]
@@ -90,7 +98,7 @@ class ClusterStorage:
         try:
             name = self._default_class() if name is None else name
             prepared = [volume.metadata.name for volume in self._volumes if _can_bind(volume, name, spec)]
-            is_retained = name in self._classes and self._classes[name].reclaim_policy != "Delete"
+            classes = self._classes | self._new_classes
         except LabError as error:
             if self._cluster.status(error) != 403:
                 raise
@@ -99,23 +107,32 @@ class ClusterStorage:
             ]
         if prepared:
             return [f"the prepared PersistentVolumes {', '.join(prepared)}"]
-        return [f"new volumes of the class {name}, which retains them"] if is_retained else []
+        if name in classes and classes[name].get("reclaimPolicy", "Delete") != "Delete":
+            return [f"new volumes of the class {name}, which retains them"]
+        if name not in classes and not has_volumes:
+            wanted = f"the storage class {name}" if name else "a default storage class"
+            raise BadConfig(
+                f"a claim needs {wanted}, and the cluster has only: {', '.join(classes) or 'none'}"
+            )
+        return []
 
     def _default_class(self) -> str:
         """Return the class of claims that name none. If several are marked, Kubernetes takes the newest."""
-        marked = [
-            item.metadata
-            for item in self._classes.values()
-            if any((item.metadata.annotations or {}).get(key) == "true" for key in _DEFAULT_CLASS)
-        ]
-        return str(max(marked, key=lambda metadata: metadata.creation_timestamp).name) if marked else ""
+        by_age = [*self._classes.values(), *self._new_classes.values()]
+        for item in reversed(by_age):
+            if "true" in map((item["metadata"].get("annotations") or {}).get, _DEFAULT_CLASS):
+                return str(item["metadata"]["name"])
+        return ""
 
     @cached_property
-    def _classes(self) -> dict[str, Any]:
-        request = self._cluster.client.StorageV1Api(self._cluster.api).list_storage_class
-        return {
-            item.metadata.name: item for item in self._cluster.request("list storage classes", request).items
-        }
+    def _classes(self) -> dict[str, Object]:
+        """The cluster's storage classes by name, the oldest first."""
+        api = self._cluster.api
+        listed = self._cluster.request(
+            "list storage classes", self._cluster.client.StorageV1Api(api).list_storage_class
+        )
+        by_age = sorted(listed.items, key=lambda item: item.metadata.creation_timestamp)
+        return {item.metadata.name: api.sanitize_for_serialization(item) for item in by_age}
 
     @cached_property
     def _volumes(self) -> list[Any]:
