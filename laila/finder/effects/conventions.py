@@ -10,9 +10,10 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 
-from laila.finder.effects.facts import Facts, Role, is_identifier, is_log_entry, refers_to_rows, words_in
+from laila.finder.effects.facts import Facts, Role, is_identifier, words_in
 from laila.finder.effects.findings import Doubt, Rule, Symptom
 from laila.finder.effects.rows import Operation, RowChange, is_number, is_time
+from laila.finder.effects.tables import is_log_entry, is_named_like_derived_content
 from laila.lab.remote.calls import Outcome, Protocol, Write
 
 Predicate = Callable[[Facts], bool]
@@ -298,14 +299,12 @@ def _is_only_appended(role: Role, facts: Facts) -> bool:
     return all(is_log_entry(other.change) for other in (role, *in_table))
 
 
-@_convention(
-    "cache-table", "the request fills it on a miss beside its main write, and nothing refers to the row"
-)
+@_convention("cache-table", "it is named like derived content, and is filled on a miss beside the main write")
 def _is_cache_table(facts: Facts) -> bool:
     role = facts.role
     if facts.symptom is not Symptom.MORE or facts.is_referenced or not facts.is_read_by_request:
         return False
-    if role.is_named_by_request or role.change is None or refers_to_rows(role.change):
+    if role.is_named_by_request or not is_named_like_derived_content(role.target.subject):
         return False
     return any(
         other.is_named_by_request and other.change and other.change.is_substantial for other in facts.siblings

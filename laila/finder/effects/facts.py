@@ -8,17 +8,11 @@ from dataclasses import dataclass
 
 from laila.finder.effects.findings import Symptom
 from laila.finder.effects.recording import Recording
-from laila.finder.effects.rows import Operation, RowChange, is_number
+from laila.finder.effects.rows import RowChange
 from laila.finder.effects.writes import Effect, Target
 from laila.lab.remote.calls import Call, Protocol, Write
 
 _IDENTIFIER = re.compile(r"(?i:(?:\b|_)(?:id|ids|pk|uuid))$|[a-z]I[dD]s?$")
-_LOG_TABLE = re.compile(r"(?:event|action|change|notification|feed|journal|timeline|trail)s?")
-_LOG_COLUMN = re.compile(r"(?i)(?:event|action)(?:_?(?:type|name))?|verb|message|what")
-_AMOUNTS = frozenset({
-    "amount", "balance", "cents", "cost", "credit", "credits", "debit", "delta", "fee", "points", "price", "qty",
-    "quantity", "total",
-})  # fmt: skip
 _MEANINGLESS = frozenset({
     "api", "app", "test", "tests", "public", "core", "with", "the", "and", "for", "new", "all", "not",
 })  # fmt: skip
@@ -26,33 +20,6 @@ _MEANINGLESS = frozenset({
 
 def is_identifier(column: str) -> bool:
     return bool(_IDENTIFIER.search(column))
-
-
-def refers_to_rows(change: RowChange) -> bool:
-    """Whether a new row has the id of another one, such as its owner."""
-    own_ids = {"id", "_id", "uuid"}
-    if len(change.key) == 1:
-        own_ids.update(change.key)
-    return any(
-        is_identifier(column) and value is not None and column not in own_ids
-        for column, value in change.new.items()
-    )
-
-
-def is_log_entry(change: RowChange | None) -> bool:
-    """Whether a change inserts a row that only tells what has happened, unlike a payment or a ticket.
-
-    The row alone decides. How other requests use its table would say more, but that changes with the tests that run.
-    """
-    if change is None or change.operation is not Operation.INSERT:
-        return False
-    columns = {name: value for name, value in change.new.items() if "." not in name}  # not those of a payload
-    if any(is_number(value) and words_in(name) & _AMOUNTS for name, value in columns.items()):
-        return False
-    noun = re.split(r"_|(?<=[a-z])(?=[A-Z])", change.table)[-1].lower()
-    if _LOG_TABLE.fullmatch(noun) or any(map(_LOG_COLUMN.fullmatch, columns)):
-        return True
-    return not refers_to_rows(change)
 
 
 def tables_read(recording: Recording, calls: Collection[Call]) -> set[str]:

@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
-from laila.finder.effects.facts import is_log_entry, tables_read
+from laila.finder.effects.facts import tables_read
 from laila.finder.effects.handling import Handling
 from laila.finder.effects.rows import Operation
+from laila.finder.effects.tables import is_log_entry
 from laila.finder.effects.writes import Effect
 from laila.finder.races.pairs import update_after
 from laila.lab.remote.calls import Call, Control

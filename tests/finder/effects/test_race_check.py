@@ -19,6 +19,7 @@ from tests.finder.effects.recordings import (
     LOAD,
     MISS,
     NO_ROWS,
+    NOW,
     OPEN,
     ORDER,
     READ,
@@ -120,12 +121,12 @@ def test_an_error_may_have_damaged_rows_that_are_not_read(writes: Run, watched: 
     assert finding.damages_data
 
 
-@pytest.mark.parametrize(("column", "damages_data"), [("basket_id", True), ("number", False)])
+@pytest.mark.parametrize(("column", "damages_data"), [("event_id", True), ("number", False)])
 def test_a_row_to_which_data_refers_is_no_log(column: str, damages_data: bool) -> None:
     def alone(id: int) -> Run:
-        return [ORDER, MISS, insert("baskets", id=id), insert("orders", **{column: id})]
+        return [ORDER, MISS, insert("events", id=id, kind="a"), insert("orders", **{column: id})]
 
-    overlap = [*alone(4), order(500), MISS, insert("baskets", id=5), STORE | REFUSED]
+    overlap = [*alone(4), order(500), MISS, insert("events", id=5, kind="a"), STORE | REFUSED]
     case = race_case(alone(1), [[*alone(id), ORDER] for id in (2, 3)], overlap)
     (finding,) = judge(case).findings
     assert finding.damages_data == damages_data
@@ -151,7 +152,7 @@ def verdict_on_second_write(*calls: Fields) -> str:
     return verdict(alone, [*alone, ORDER], [*alone, ORDER, CLOSE_AGAIN, *calls])
 
 
-NOTE = insert("changes")
+NOTE = insert("changes", message="closed")
 LOOKUP = statement("SELECT changes", stack=(SourceLine("log.py", 1, "note"),))
 
 
@@ -167,18 +168,65 @@ def test_a_request_may_reload_its_entry_of_a_log(calls: Run, expected: str) -> N
     assert verdict_on_second_write(*calls) == expected
 
 
-@pytest.mark.parametrize(
-    ("row", "expected"),
-    [
-        (insert("shop_events", order_id=1, payload={"amount": 5}), "event-log?"),
-        (insert("zebra", user_id=1, action="closed"), "event-log?"),
-        (insert("zebra", id=1, text="closed"), "event-log?"),
-        (insert("journal", amount=5), "race-more"),
-        (insert("event_tickets", event_id=1, seat="a"), "race-more"),
-    ],
-)
-def test_a_row_shows_by_itself_whether_it_is_an_entry_of_a_log(row: Fields, expected: str) -> None:
-    assert verdict_on_second_write(row) == expected
+def new_row(definition: str) -> Fields:
+    """Return an insert into `table(column, …)`. A column has a text, unless it is an id or has `=` and a type."""
+    table, _, columns = definition.removesuffix(")").partition("(")
+    values = {"": "a", "number": 5, "time": NOW, "json": {"amount": 5}}
+    row = {}
+    for column in columns.split(", "):
+        name, _, kind = column.partition("=")
+        row[name] = 1 if name.endswith(("_id", "Id")) else values[kind]
+    return insert(table, **row)
+
+
+DATA = [
+    "payouts(iban, euros=number)",
+    "accounts(email, role)",
+    "tickets(order_id, user_id, event, seat, created_at=time)",
+    "gift_cards(order_id, value=number, message)",
+    "calendar_events(user_id, title)",
+    "calendar_events(user_id, name, type, starts_at=time)",
+    "events(name, description, organizer_id)",
+    "core_event(name, kind, date)",
+    "event_tickets(event_id, type, seat)",
+    "journal(account_id, text, euros=number)",
+    "email_changes(user_id, new_email, token)",
+    "exchanges(item_id, kind)",
+    "transactions(account_id, action, created_at=time)",
+    "transaction(id=number, issued_at=time, iban)",
+    "corrective_actions(incident_id, type)",
+    "permissions(user_id, action, resource_type, resource_id, created_at=time)",
+    "approvals(actor_id, action, created_at=time)",
+    "jobs(action, payload=json, created_at=time)",
+    "notifications(user_id, message)",
+    "outbox(recipient, message)",
+]
+LOGS = [
+    "events(message)",
+    "journal(member_id, text)",
+    "shop_events(order_id, payload=json)",
+    "IssueEvent(issueId, eventType, createdBy=number)",
+    "api_event(name, user_id, project_id, data=json, created_at=time)",
+    "extras_objectchange(time=time, user_id, action, changed_object_type_id, postchange_data=json)",
+    "actstream_action(actor_content_type_id, actor_object_id, verb, timestamp=time)",
+    "action(user_id, op_type=number, repo_id, content, created_unix=time)",
+    "outbox(aggregate_type, aggregate_id, payload=json)",
+    "zebra(operation, entity_type, entity_id, old_values=json, at=time)",
+    "django_admin_log(action_time=time, user_id, object_id, action_flag=number, change_message)",
+    "auditlog_logentry(content_type_id, object_pk, action=number, changes=json, actor_id)",
+    "polls_historicalpoll(title, history_date=time, history_type, history_user_id)",
+    "versions(item_type, item_id, event, whodunnit, object=json)",
+]
+
+
+@pytest.mark.parametrize("definition", DATA)
+def test_a_new_row_is_data_by_default(definition: str) -> None:
+    assert verdict_on_second_write(new_row(definition)) == "race-more"
+
+
+@pytest.mark.parametrize("definition", LOGS)
+def test_a_row_shows_by_itself_that_it_is_an_entry_of_a_log(definition: str) -> None:
+    assert verdict_on_second_write(new_row(definition)) in ("event-log?", "named-like-bookkeeping?")
 
 
 def test_an_entry_is_data_if_its_request_writes_nothing_else() -> None:
@@ -187,10 +235,20 @@ def test_an_entry_is_data_if_its_request_writes_nothing_else() -> None:
 
 
 @pytest.mark.parametrize(
-    ("row", "expected"), [({"html": "a"}, "cache-table?"), ({"user_id": 1}, "race-more")]
+    ("definition", "expected"),
+    [
+        ("customers(email)", "race-more"),
+        ("tags(name)", "race-more"),
+        ("email_templates(name, html)", "race-more"),
+        ("preview_invitations(email)", "race-more"),
+        ("link_previews(url, title)", "cache-table?"),
+        ("wagtailimages_rendition(image_id, filter_spec, file)", "cache-table?"),
+        ("geo_cache(address, place)", "named-like-bookkeeping?"),
+    ],
 )
-def test_a_row_that_has_an_owner_is_no_cache(row: Fields, expected: str) -> None:
-    alone = [ORDER, STORE, statement("SELECT zebra", empty=True), insert("zebra", **row)]
+def test_a_row_that_is_inserted_on_a_miss_is_data_by_default(definition: str, expected: str) -> None:
+    row = new_row(definition)
+    alone = [ORDER, STORE, statement(f"SELECT {row['subject']}", empty=True), row]
     assert verdict(alone, [*alone, ORDER, STORE], [*alone, *alone]) == expected
 
 

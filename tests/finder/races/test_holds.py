@@ -30,6 +30,7 @@ from tests.finder.effects.recordings import (
 )
 
 EDIT = update("orders", name=("a", "b"))
+ENTRY = insert("events", message="edited")
 AT_INSERT, AT_UPDATE = Hold("db", "INSERT orders"), Hold("db", "UPDATE orders")
 AT_COMMIT, IN_DATABASE = Hold("db", "COMMIT", "INSERT orders"), Hold("db", table="orders")
 
@@ -49,7 +50,7 @@ def holds(run: Run, table: str = "", **fields: Any) -> list[Hold]:
         pytest.param([MISS, FUNCTION], [Hold("db", "SELECT lend"), IN_DATABASE], id="function"),
         pytest.param([STORE | {"name": ""}], [IN_DATABASE], id="unread call"),
         pytest.param([EDIT] * 4, [AT_UPDATE, replace(AT_UPDATE, nth=4)], id="loop"),
-        pytest.param([insert("events"), EDIT], [AT_UPDATE], id="event log"),
+        pytest.param([ENTRY, EDIT], [AT_UPDATE], id="event log"),
         pytest.param([update("users", seen=(NOW, NOW + 1)), EDIT], [AT_UPDATE], id="only a time"),
         pytest.param([CHARGE], [Hold("psp", "POST /charges")], id="another service"),
     ],
@@ -58,9 +59,13 @@ def test_holds_of_a_request(run: Run, expected: list[Hold]) -> None:
     assert holds(run) == expected
 
 
+def test_a_row_without_ids_is_not_skipped_like_a_log_entry() -> None:
+    assert Hold("db", "INSERT accounts") in holds([insert("accounts", email="a"), EDIT])
+
+
 def test_a_log_entry_that_begins_a_transaction_does_not_hide_its_write() -> None:
     """A request that waits at the log entry has not yet read the row."""
-    assert AT_COMMIT in holds([BEGIN, insert("events") | OPEN, LOAD | OPEN, EDIT | OPEN, COMMIT])
+    assert AT_COMMIT in holds([BEGIN, ENTRY | OPEN, LOAD | OPEN, EDIT | OPEN, COMMIT])
 
 
 def test_a_pair_is_held_at_its_shared_table() -> None:
