@@ -39,9 +39,9 @@ _MODULES = {
     "watch_async",
     "peering.transport.tcp": "Listener",
     "replication.pool": "ReplicatedPool",
-    "artifacts.stores.agents": "DistributedAgent",
-    "artifacts.stores.replicated.store": "ReplicatedStore",
-    "artifacts.stores.shared": "SharedArtifactStore",
+    "agents": "DistributedAgent",
+    "stores.replicated.store": "ReplicatedStore",
+    "stores.shared": "SharedArtifactStore",
 }
 _MODULE_OF = {name: module for module, names in _MODULES.items() for name in names.split()}
 _UNSUPPORTED = (
@@ -72,9 +72,7 @@ if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
     from collections.abc import Mapping
     from typing import Any
 
-    from laila.artifacts.stores.agents import DistributedAgent as DistributedAgent
-    from laila.artifacts.stores.replicated.store import ReplicatedStore as ReplicatedStore
-    from laila.artifacts.stores.shared import SharedArtifactStore as SharedArtifactStore
+    from laila.agents import DistributedAgent as DistributedAgent
     from laila.codec import register as register
     from laila.errors import LailaError as LailaError
     from laila.macros import data as data
@@ -118,6 +116,8 @@ if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
     from laila.pools.ids import resolve_global_id as resolve_global_id
     from laila.pools.pool_registry import PoolRegistry
     from laila.replication.pool import ReplicatedPool as ReplicatedPool
+    from laila.stores.replicated.store import ReplicatedStore as ReplicatedStore
+    from laila.stores.shared import SharedArtifactStore as SharedArtifactStore
     from laila.system.secret import new_secret as new_secret
 
     __version__: str

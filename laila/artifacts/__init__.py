@@ -1,7 +1,7 @@
-"""Signed artifacts: read, verify and write MAIF 2.1 files, and keep them in `stores/` on volumes and on replicas.
+"""Signed artifacts: read, verify and write MAIF 2.1 files. `laila.stores` shares them between programs.
 
-It may import `locks`, `replication` and the packages below them. Start reading at docs/reference/maif.md for the
-format, and then at `artifact.py`. The names below are imported on first use.
+It may import `pools` and the packages below it. Start reading at docs/reference/maif.md for the format, and then at
+`artifact.py`. The names below are imported on first use.
 """
 
 from __future__ import annotations

@@ -45,8 +45,8 @@ from laila.artifacts.signing import Signer, ascii_agent_id, check_agent_id, defa
 from laila.artifacts.trust import TrustSet
 from laila.artifacts.verification import UNSIGNED, Finding, Verification, raise_for, untrusted, verify
 from laila.errors import ArtifactCorrupt, ArtifactError, BadValue, UnsupportedType
-from laila.peering.transport.identity import Identity
 from laila.system.files.paths import local_path
+from laila.system.identity import Identity
 from laila.system.secret import check_secret
 
 P = ParamSpec("P")

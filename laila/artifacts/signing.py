@@ -20,10 +20,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from laila.artifacts.layout import DID_PREFIX, MAX_AGENT_ID
 from laila.errors import BadConfig, BadName, BadValue, WeakSecret
-from laila.peering.transport.identity import Identity
 from laila.system.concurrency import in_parallel
 from laila.system.files.home import expanded
 from laila.system.files.paths import local_path
+from laila.system.identity import Identity
 from laila.system.keyring import Keyring, Role, Secret, cluster_keyring, keyring_of, role_of
 
 T = TypeVar("T")
@@ -127,7 +127,7 @@ def agent_id_of(name: str) -> str:
 
 def certify(secret: str, public_key: bytes) -> bytes:
     """Return the 64-byte certificate of a raw public key. Raises BadConfig for a read-only credential."""
-    from laila.peering.transport.authorities import authority_key  # few signers need it
+    from laila.system.authorities import authority_key  # few signers need it
 
     if role_of(secret) is Role.READ:
         raise BadConfig("a read-only credential certifies no signer; give the read-write one, or the secret")

@@ -37,11 +37,11 @@ from typing import IO
 
 from laila.artifacts import Artifact, Signer, TrustSet
 from laila.artifacts.signing import verify_signature
-from laila.artifacts.stores import rows
 from laila.artifacts.trust import raw_key
 from laila.codec import Buffer, Encoded
 from laila.errors import BadValue, Corrupt, UntrustedSigner
 from laila.pools import record_format
+from laila.stores import rows
 from laila.system.name_rules import is_name
 
 OnProgress = Callable[[int, int | None, int], None]

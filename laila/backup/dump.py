@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 
+from laila.agents.signatures import Signatures
+from laila.agents.task_logs import Record
 from laila.artifacts import Artifact, Signer, TrustSet
-from laila.artifacts.stores.agents.signatures import Signatures
-from laila.artifacts.stores.agents.task_logs import Record
 from laila.backup.archive import TASK, UNSETTLED, BackupSummary, BackupWriter, OnProgress, no_progress
 from laila.backup.batches import batches
 from laila.backup.task_records import TaskRecords

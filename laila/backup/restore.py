@@ -14,12 +14,11 @@ from typing import Literal
 
 import msgspec
 
+from laila.agents.records import Claim
+from laila.agents.signatures import Signatures
+from laila.agents.task_logs import Record
+from laila.agents.tasks import Tasks
 from laila.artifacts import TrustSet
-from laila.artifacts.stores import rows
-from laila.artifacts.stores.agents.records import Claim
-from laila.artifacts.stores.agents.signatures import Signatures
-from laila.artifacts.stores.agents.task_logs import Record
-from laila.artifacts.stores.agents.tasks import Tasks
 from laila.backup.archive import PLAIN_FILES, REMOVAL, TASK, OnProgress, VerifiedBackup, no_progress
 from laila.backup.batches import batches
 from laila.backup.dump import is_entry
@@ -29,6 +28,7 @@ from laila.codec import Encoded
 from laila.errors import ArtifactError, Busy, ConditionFailed, UntrustedSigner
 from laila.pools.base import Pool
 from laila.pools.ids import INDEX, NAMED_ID, NAMED_VERSION, split_reference
+from laila.stores import rows
 from laila.system.buffers import same
 from laila.system.keyring import Keyring
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 
+from laila.agents.task_logs import TaskLogs
 from laila.artifacts import Artifact
-from laila.artifacts.stores.agents.task_logs import TaskLogs
-from laila.artifacts.stores.keys import StoreKeys
-from laila.artifacts.stores.rows import VersionSummary
 from laila.backup.dump import Dump
 from laila.pools.base import Pool
+from laila.stores.keys import StoreKeys
+from laila.stores.rows import VersionSummary
 
 
 class Site(ABC):

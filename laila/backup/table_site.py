@@ -7,13 +7,8 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
+from laila.agents.on_pool import TASKS, PoolStorage, records_in
 from laila.artifacts import Artifact, TrustSet
-from laila.artifacts.stores import rows
-from laila.artifacts.stores.agents.on_pool import TASKS, PoolStorage, records_in
-from laila.artifacts.stores.replicated.adoption import adopt_files, waiting_names
-from laila.artifacts.stores.rows import VersionSummary, key_of
-from laila.artifacts.stores.shared.on_pool import OnPool
-from laila.artifacts.stores.table_store import PlainFileRows, TableStore
 from laila.backup.archive import PLAIN_FILES, REMOVAL
 from laila.backup.dump import Dump, is_entry
 from laila.backup.site import Site
@@ -27,6 +22,11 @@ from laila.replication.commands import FILE
 from laila.replication.pool import ENTRY, ReplicatedPool, record_of
 from laila.replication.protocol import ANY, SkipTo
 from laila.replication.replica_table import ROW, ReplicaTable, replica_key, table_key
+from laila.stores import rows
+from laila.stores.replicated.adoption import adopt_files, waiting_names
+from laila.stores.rows import VersionSummary, key_of
+from laila.stores.shared.on_pool import OnPool
+from laila.stores.table_store import PlainFileRows, TableStore
 from laila.system.clock import SYSTEM
 from laila.system.files.durable_files import cache_home
 from laila.system.keyring import Keyring

@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from laila.agents.records import Claim, Result, ends_other_claim
+from laila.agents.signatures import Signatures, SignedFile
+from laila.agents.task_logs import Record
 from laila.artifacts import TrustSet
-from laila.artifacts.stores.agents.records import Claim, Result, ends_other_claim
-from laila.artifacts.stores.agents.signatures import Signatures, SignedFile
-from laila.artifacts.stores.agents.task_logs import Record
 from laila.errors import ArtifactCorrupt
 
 

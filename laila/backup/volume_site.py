@@ -9,29 +9,29 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
+from laila.agents.on_volume import VolumeStorage
+from laila.agents.signed_files import SUMMARY, AgentFiles
 from laila.artifacts import Artifact, TrustSet, create_maif
 from laila.artifacts.signing import agent_id_of, certify
-from laila.artifacts.stores.agents.on_volume import VolumeStorage
-from laila.artifacts.stores.agents.signed_files import SUMMARY, AgentFiles
-from laila.artifacts.stores.keys import StoreKeys
-from laila.artifacts.stores.rows import VersionSummary
-from laila.artifacts.stores.shared import SharedArtifactStore
-from laila.artifacts.stores.shared.certificate_file import CertificateFile, store_directories
-from laila.artifacts.stores.shared.publisher import some_signers
-from laila.artifacts.stores.shared.store_directory import (
-    FORMAT,
-    METADATA_DIR,
-    SUFFIX,
-    PlainFileList,
-    names_in,
-)
-from laila.artifacts.stores.shared.store_locks import StoreLocks, WriterHold
 from laila.backup.archive import PLAIN_FILES, REMOVAL
 from laila.backup.dump import Dump
 from laila.backup.site import Site
 from laila.codec import Buffer
 from laila.errors import ArtifactError, BadConfig
 from laila.replication.storage.directory import Directory
+from laila.stores.keys import StoreKeys
+from laila.stores.rows import VersionSummary
+from laila.stores.shared import SharedArtifactStore
+from laila.stores.shared.certificate_file import CertificateFile, store_directories
+from laila.stores.shared.publisher import some_signers
+from laila.stores.shared.store_directory import (
+    FORMAT,
+    METADATA_DIR,
+    SUFFIX,
+    PlainFileList,
+    names_in,
+)
+from laila.stores.shared.store_locks import StoreLocks, WriterHold
 from laila.system.clock import SYSTEM
 from laila.system.closable import Closable
 from laila.system.files.durable_files import AtomicWrite, reported, share

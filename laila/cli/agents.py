@@ -11,9 +11,9 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from laila.agents import DistributedAgent
+from laila.agents.directory import AgentDirectory
 from laila.artifacts import TrustSet
-from laila.artifacts.stores.agents import DistributedAgent
-from laila.artifacts.stores.agents.directory import AgentDirectory
 from laila.cli.command import command, option, trust_options
 from laila.cli.output import print_result, trust_set, when
 from laila.cli.storages import STORAGE_HELP, open_storage

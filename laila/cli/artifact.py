@@ -11,10 +11,10 @@ from typing import Any
 
 from laila.artifacts import Artifact, Finding, TrustSet, load_maif
 from laila.artifacts.contents import VALUE_TYPE
-from laila.artifacts.stores.shared.certificate_file import CertificateFile
 from laila.cli.command import Command, command, group, option, trust_options
 from laila.cli.output import print_result, trust_set, when
 from laila.errors import ArtifactError, NotFound, StorageError
+from laila.stores.shared.certificate_file import CertificateFile
 from laila.system.display.formatting import plain, quantity, size, table
 
 _ABOUT = """\

@@ -32,7 +32,7 @@ IDENTITY_OPTION = option(
     json='print {"id": "…"}',
 )
 def node_id(arguments: argparse.Namespace) -> None:
-    from laila.peering.transport.identity import Identity
+    from laila.system.identity import Identity
 
     identity = Identity.load_or_create(arguments.directory)
     print_result(arguments, {"id": identity.node_id}, identity.node_id)
@@ -41,7 +41,7 @@ def node_id(arguments: argparse.Namespace) -> None:
 def command_policy(arguments: argparse.Namespace) -> Policy:
     """Return the policy through which a command with `IDENTITY_OPTION` connects. Raises BadConfig."""
     from laila.peering.policy import Policy
-    from laila.peering.transport.identity import KEY_FILE
+    from laila.system.identity import KEY_FILE
 
     directory = arguments.identity_dir or os.environ.get("LAILA_IDENTITY_DIR") or None
     if directory and not os.access(Path(directory, KEY_FILE), os.R_OK):  # no rule would know a new key

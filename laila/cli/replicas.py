@@ -9,7 +9,6 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from laila.artifacts.stores.replicated.store import ReplicatedStore
 from laila.cli import backups
 from laila.cli.command import Command, Option, Run, command, group, option, timeout_option, trust_options
 from laila.cli.identity import IDENTITY_OPTION, command_policy
@@ -29,6 +28,7 @@ from laila.replication.addresses import SCHEME, address_of, is_node, split_node
 from laila.replication.admin import Admin
 from laila.replication.opening import await_store, open_client
 from laila.replication.raft.messages import Membership
+from laila.stores.replicated.store import ReplicatedStore
 from laila.system.display.formatting import plain
 
 ENV = "LAILA_REPLICATED"

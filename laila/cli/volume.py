@@ -125,7 +125,7 @@ def show(arguments: argparse.Namespace) -> int:
     failures=(),
 )
 def restored(arguments: argparse.Namespace) -> None:
-    from laila.artifacts.stores.shared import SharedArtifactStore
+    from laila.stores.shared import SharedArtifactStore
     from laila.tables.opening import directory_of
 
     errors: list[Exception] = []
@@ -145,9 +145,9 @@ def restored(arguments: argparse.Namespace) -> None:
 
 def _shared_stores(volume: Path, errors: list[Exception]) -> list[Path]:
     """Return the directories of the shared stores on a volume. Raises BadConfig if there is none."""
-    from laila.artifacts.stores.shared.certificate_file import store_directories
-    from laila.artifacts.stores.shared.store_directory import FORMAT, SUFFIX, names_in
     from laila.replication.storage.directory import Directory
+    from laila.stores.shared.certificate_file import store_directories
+    from laila.stores.shared.store_directory import FORMAT, SUFFIX, names_in
 
     if volume.is_dir() and not names_in(volume, checked=False):  # a store that starts over
         return [volume]

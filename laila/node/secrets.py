@@ -23,8 +23,8 @@ from laila.system.clock import Pace
 from laila.system.keyring import RELOAD_INTERVAL, Keyring, ReloadingKeyring, Role, role_of
 
 if TYPE_CHECKING:
-    from laila.artifacts.stores.renewal import TableRenewal
     from laila.node.config import NodeConfig
+    from laila.node.renewal import TableRenewal
     from laila.node.replicas import ServedReplica
     from laila.node.status import NodeStatus
     from laila.peering.transport.link import Link
@@ -190,7 +190,7 @@ class NodeSecrets:
         return errors
 
     def _certify_table(self, name: str, table: Table, secrets: Sequence[str]) -> None:
-        from laila.artifacts.stores.renewal import TableRenewal  # only a rotation needs it
+        from laila.node.renewal import TableRenewal  # only a rotation needs it
 
         renewed = self._renewals.setdefault(name, TableRenewal(table)).renew(secrets)
         log.debug("certified signers under every secret", extra={"store": name, "keys": renewed.signers})
@@ -220,8 +220,8 @@ def _store_view(served: ServedReplica) -> dict[str, Any] | None:
 
 def _certify_volume(volume: Path, secrets: Sequence[str]) -> str:
     """Certify the signers of every store on a volume, and return the errors, if any."""
-    from laila.artifacts.stores.renewal import renew_directories
-    from laila.artifacts.stores.shared.certificate_file import store_directories
+    from laila.node.renewal import renew_directories
+    from laila.stores.shared.certificate_file import store_directories
 
     errors: list[Exception] = []
     renew_directories(store_directories(volume, errors.append), secrets, errors.append, skip_foreign=True)

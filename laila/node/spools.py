@@ -8,8 +8,8 @@ from laila.node.config import NodeConfig
 from laila.node.pools import REPLICATED, SERVED_KINDS
 from laila.node.replicas import ServedReplica
 from laila.peering.policy import Policy
-from laila.pools.spool import Spool
 from laila.system.files.mounts import mount_of
+from laila.system.spool import Spool
 
 _FILESYSTEM = "filesystem"
 _IN_MEMORY = ("tmpfs", "ramfs")

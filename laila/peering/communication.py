@@ -42,7 +42,6 @@ from laila.peering.request_handler import RequestHandler
 from laila.peering.services import AccessRules, Services
 from laila.peering.stats import Stats
 from laila.peering.transport.backlogs import Backlogs
-from laila.peering.transport.identity import Identity
 from laila.peering.transport.link import Link
 from laila.peering.transport.memory_budget import MemoryBudget
 from laila.peering.transport.multiplexer import Budgets, LinkState, Multiplexer, finish_calls
@@ -57,13 +56,14 @@ from laila.pools.pool_registry import PoolRegistry
 from laila.system.buffers import private
 from laila.system.display.prompt import Completable
 from laila.system.host_port import format_address, split_address
+from laila.system.identity import Identity
 from laila.system.keyring import Secret, keyring_of
 from laila.system.mutex import new_mutex
 from laila.system.open_files import leaves_room_for_files
 from laila.version import VERSION
 
 if TYPE_CHECKING:
-    from laila.pools.spool import Spool
+    from laila.system.spool import Spool
 
 _NO_FILES = "this process is near its limit of open files; raise its hard limit (ulimit -Hn, LimitNOFILE)"
 _INTERNAL_BUDGET = 32 << 20

@@ -23,7 +23,6 @@ from laila.errors import (
 )
 from laila.peering.failover import Failover
 from laila.peering.limits import Limits
-from laila.peering.transport.identity import Identity
 from laila.peering.transport.link import Link
 from laila.peering.transport.multiplexer import LinkState
 from laila.peering.verbs.call_future import CallFuture, LinkFuture
@@ -43,6 +42,7 @@ from laila.peering.wire.messages import (
 from laila.pools.ids import has_name, resolve_ids
 from laila.system.display.formatting import plain, size
 from laila.system.display.prompt import Facts, HtmlRepr
+from laila.system.identity import Identity
 from laila.system.keyring import Role
 from laila.system.mutex import new_mutex
 

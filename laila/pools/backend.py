@@ -30,7 +30,7 @@ from laila.pools.subscriptions import Feed
 from laila.system.clock import SYSTEM
 
 if TYPE_CHECKING:
-    from laila.pools.spool import Spool
+    from laila.system.spool import Spool
 
 T = TypeVar("T")
 

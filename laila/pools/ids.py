@@ -1,4 +1,4 @@
-"""Ids: random for entries, derived from the name for nicknames, derived from the key for nodes.
+"""Ids: random for entries, and derived from the name for nicknames. Those of nodes come from `system/identity.py`.
 
 Nicknames use the scheme of the public LAILA library, so that existing data keeps its ids.
 """
@@ -66,16 +66,6 @@ def random_id() -> str:
     """A UUID of version 4 with 88 random bits. The others are fixed, to tell it from a UUID that a caller chose."""
     digits = os.urandom(11).hex()
     return f"{digits[:8]}-{digits[8:10]}{_GENERATED}{digits[10:]}"
-
-
-def node_id(public_key: bytes) -> str:
-    """The id of the node with this Ed25519 public key, 32 raw bytes (UUID version 8)."""
-    import hashlib  # imported only for nodes, not for entries
-
-    digest = bytearray(hashlib.sha256(public_key).digest()[:16])
-    digest[6] = digest[6] & 0x0F | 0x80
-    digest[8] = digest[8] & 0x3F | 0x80
-    return str(uuid.UUID(bytes=bytes(digest)))
 
 
 # ---- references: the strings by which a caller names an entry ----

@@ -16,8 +16,8 @@ from laila.errors import BadConfig, WeakSecret
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose.file import Table
 from laila.lab.topology import ComposeSpec
-from laila.peering.transport.authorities import credential
 from laila.selfcheck.inventory import FileReview
+from laila.system.authorities import credential
 from laila.system.keyring import Role, role_of
 from laila.system.secret import check_secret
 

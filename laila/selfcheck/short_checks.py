@@ -17,7 +17,6 @@ from laila.lab.report.result import Promise
 from laila.lab.run.steps import Step
 from laila.lab.run.system import Defaults
 from laila.lab.topology import KubernetesSpec, Topology, VolumeSpec
-from laila.peering.transport.authorities import credential
 from laila.selfcheck import steps
 from laila.selfcheck.compose_review import CREDENTIALS
 from laila.selfcheck.inventory import Inventory, Surroundings, with_aligned_volumes
@@ -34,6 +33,7 @@ from laila.selfcheck.promises import undecided_promises
 from laila.selfcheck.stand_ins import hooks_on, replica_storage, volume_storage
 from laila.selfcheck.system import DETECTION_MARGIN, LailaSystem
 from laila.selfcheck.thresholds import SHORT, LailaThresholds
+from laila.system.authorities import credential
 
 SHORT_DEAD_AFTER = 2.0
 """Seconds of silence after which a node of the main job gives up a link."""

@@ -21,7 +21,6 @@ from testcontainers.core.container import DockerContainer
 from testcontainers.core.network import Network
 from testcontainers.core.waiting_utils import WaitStrategy
 
-from laila.artifacts.stores.replicated.store import ReplicatedStore
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.endpoint import EngineEndpoint
@@ -29,6 +28,7 @@ from laila.lab.drivers.docker.images import ImageBuilder
 from laila.replication.pool import ReplicatedPool
 from laila.selfcheck.images import NODE
 from laila.selfcheck.nodes import DEFAULT_POOLS, STATE_DIR, STORE
+from laila.stores.replicated.store import ReplicatedStore
 from laila.system.host_port import format_address
 from laila.system.secret import check_secret, new_secret
 

@@ -13,8 +13,7 @@ import pytest
 from laila.artifacts import Signer, TrustSet, Version, create_maif, default_identity, load_maif, read_head
 from laila.artifacts.artifact import Artifact
 from laila.errors import ArtifactCorrupt, BadName, BadValue, StorageError, UnsupportedType
-from laila.peering.transport.identity import Identity
-from laila.pools.ids import node_id
+from laila.system.identity import Identity, node_id
 from laila.system.secret import new_secret
 from tests.support.effort import amount
 

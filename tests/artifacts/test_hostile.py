@@ -41,7 +41,7 @@ from laila.errors import (
     UntrustedSigner,
     WeakSecret,
 )
-from laila.peering.transport.identity import Identity
+from laila.system.identity import Identity
 from tests.artifacts import independent
 from tests.artifacts.forgery import sealed
 from tests.support.effort import amount

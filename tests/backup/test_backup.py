@@ -24,10 +24,10 @@ from laila.backup.dump import Dump
 from laila.backup.restore import RestoreReport, restore_backup
 from laila.backup.table_site import ReplicaSite, TableSite
 from laila.errors import ConditionFailed, Corrupt, LailaError, QuorumLost, UntrustedSigner
-from laila.peering.transport.identity import Identity
 from laila.pools import Pool, SqlitePool
+from laila.system.identity import Identity
 from laila.system.keyring import Keyring
-from tests.artifacts.stores.replicated.support import NEW_SECRET, OLD_SECRET, Cluster, artifact
+from tests.stores.replicated.support import NEW_SECRET, OLD_SECRET, Cluster, artifact
 
 
 class Program:

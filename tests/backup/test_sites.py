@@ -22,7 +22,7 @@ from laila.errors import AlreadyPublished
 from laila.maif import load_maif
 from laila.pools import MemoryPool
 from laila.pools.table import ANY_VERSION
-from tests.artifacts.stores.machines import CombinedSite, Site, artifact_with, command
+from tests.stores.machines import CombinedSite, Site, artifact_with, command
 
 Output = pytest.CaptureFixture[str]
 

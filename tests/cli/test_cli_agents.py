@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
+from laila.agents import DistributedAgent
 from laila.artifacts import TrustSet, create_maif
-from laila.artifacts.stores.agents import DistributedAgent
-from laila.peering.transport.identity import Identity
+from laila.system.identity import Identity
 from laila.system.secret import new_secret
 from tests.support.running_nodes import laila
 from tests.support.waiting import wait_until

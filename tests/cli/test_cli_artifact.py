@@ -9,7 +9,7 @@ import pytest
 
 from laila.artifacts import Signer, create_maif
 from laila.cli.main import main
-from laila.peering.transport.identity import Identity
+from laila.system.identity import Identity
 from laila.system.secret import new_secret
 
 

@@ -15,12 +15,12 @@ import pytest
 import laila
 from laila import ReplicatedPool
 from laila.artifacts import TrustSet
-from laila.artifacts.stores.replicated.store import ReplicatedStore
 from laila.backup.locations import open_folder
 from laila.errors import Corrupt, QuorumLost
 from laila.maif import create_maif
-from laila.peering.transport.identity import Identity
 from laila.pools import FilesystemPool, PostgresPool, SqlitePool
+from laila.stores.replicated.store import ReplicatedStore
+from laila.system.identity import Identity
 from laila.system.secret import new_secret
 from tests.locks.servers import PASSWORD, DurablePostgresServer, started
 from tests.pools.s3_server import shared_server

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from laila import DistributedAgent
-from laila.artifacts.stores.renewal import TableRenewal
 from laila.errors import UntrustedSigner
+from laila.node.renewal import TableRenewal
 from laila.pools import MemoryPool
 from laila.system.secret import new_secret
 from laila.tables.opening import open_pool
-from tests.artifacts.stores.machines import CombinedSite, command
 from tests.locks.servers import PASSWORD
+from tests.stores.machines import CombinedSite, command
 
 pytestmark = pytest.mark.real
 

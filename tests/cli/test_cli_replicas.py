@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from laila.artifacts.stores.replicated.store import ReplicatedStore
 from laila.cli.output import ProgressBar
-from laila.peering.transport.identity import Identity
+from laila.stores.replicated.store import ReplicatedStore
+from laila.system.identity import Identity
 from laila.system.secret import new_secret
-from tests.artifacts.stores.replicated.support import Cluster, artifact, damage
+from tests.stores.replicated.support import Cluster, artifact, damage
 from tests.support.running_nodes import laila
 
 pytestmark = pytest.mark.real

@@ -12,7 +12,7 @@ from laila.cli.secret import rotation
 from laila.cli.secret.deployments import LocalDeployment, LocalSecretFile, run_tool
 from laila.cli.secret.report import SecretReport, fingerprints
 from laila.errors import BadConfig, DeadlineExceeded, Unreachable
-from laila.peering.transport.authorities import credential
+from laila.system.authorities import credential
 from laila.system.keyring import Role
 from laila.system.secret import new_secret, read_secrets
 

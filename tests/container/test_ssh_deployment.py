@@ -22,7 +22,7 @@ CLIENT = """
 import itertools, os, pathlib
 from laila import ReplicatedStore
 from laila.artifacts import create_maif
-from laila.peering.transport.identity import Identity
+from laila.system.identity import Identity
 places = [f"laila://node{number}:7400/store" for number in (1, 2, 3)]
 store = ReplicatedStore(places, secret=pathlib.Path("/etc/laila/secret"), identity=Identity.ephemeral())
 artifact = create_maif("writer")

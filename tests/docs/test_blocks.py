@@ -343,7 +343,7 @@ def test_the_examples_in_the_help_of_the_commands_are_accepted() -> None:
 
 @pytest.mark.real
 def test_the_examples_in_docstrings_run(tmp_path: Path) -> None:
-    """tests/artifacts/stores/agents runs the one of the agents."""
+    """tests/agents runs the one of the agents."""
     program = (
         "import doctest, laila.locks, laila.pools.pool_registry as registry\n"
         "results = [doctest.testmod(module) for module in (laila, laila.locks, registry)]\n"

@@ -13,8 +13,8 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
-from laila.artifacts.stores.shared import SharedArtifactStore
 from laila.maif import create_maif, load_maif
+from laila.stores.shared import SharedArtifactStore
 from tests.guest.machines import Machines
 
 ADDITIONS = 100

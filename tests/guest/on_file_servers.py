@@ -24,8 +24,7 @@ from typing import Any
 import pytest
 
 from laila import ReplicatedStore
-from laila.artifacts.stores.agents import DistributedAgent
-from laila.artifacts.stores.shared import SharedArtifactStore
+from laila.agents import DistributedAgent
 from laila.codec import decode, encode
 from laila.errors import LailaError, LockTimeout, UnsafeVolume
 from laila.locks import connect
@@ -33,6 +32,7 @@ from laila.locks.writer_heartbeat import STALLED_AFTER
 from laila.maif import create_maif, load_maif
 from laila.pools import FilesystemPool, SqlitePool
 from laila.selfcheck.file_server.session import SERVER_KINDS
+from laila.stores.shared import SharedArtifactStore
 from laila.system.concurrency import wait_until
 from laila.system.files.mounts import mount_of
 from laila.system.files.revalidation import list_current, read_current, revalidate

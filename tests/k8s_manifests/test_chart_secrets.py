@@ -9,7 +9,7 @@ from api_server import ApiServer
 from rendering import Thing, template
 
 from laila.cli.secret.rotation import successor
-from laila.peering.transport.authorities import credential
+from laila.system.authorities import credential
 from laila.system.keyring import Role
 from laila.system.secret import new_secret
 

@@ -11,10 +11,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from laila.artifacts.stores.agents import DistributedAgent
-from laila.artifacts.stores.shared import SharedArtifactStore
+from laila.agents import DistributedAgent
 from laila.errors import LockLost
 from laila.locks import FlockService, flock, lock_file_state, token_ceiling
+from laila.stores.shared import SharedArtifactStore
 from tests.locks.kube_servers import LeaseApi
 from tests.locks.servers import EtcdServer, PostgresServer, RedisServer, running
 

@@ -10,7 +10,7 @@ from typing import Any
 from laila import ReplicatedStore
 from laila.artifacts import Artifact, create_maif
 from laila.errors import LailaError
-from laila.peering.transport.identity import Identity
+from laila.system.identity import Identity
 from laila.system.keyring import Secret
 from tests.peering.slow_line import SlowLine
 from tests.support.running_nodes import Nodes, Running, laila

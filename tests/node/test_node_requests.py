@@ -15,10 +15,10 @@ from hypothesis import Phase, given, settings
 from laila import Policy, ReplicatedPool, constant
 from laila.errors import DeadlineExceeded, LailaError, RemoteError
 from laila.peering.peer import Peer
-from laila.peering.transport.authorities import credential
 from laila.peering.verbs.call_future import CallFuture
 from laila.peering.wire.messages import pack_call
 from laila.replication.commands import MAX_INLINE_VALUE
+from laila.system.authorities import credential
 from laila.system.keyring import Role
 from tests.node.replicated_nodes import configure, content, open_store, places, start, text
 from tests.node.request_strategies import UPLOADED, Call, Vocabulary, calls

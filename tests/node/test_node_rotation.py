@@ -12,7 +12,7 @@ import pytest
 from laila import DistributedAgent, Policy, ReplicatedPool, SharedArtifactStore, constant
 from laila.cli.secret.report import fingerprints
 from laila.errors import AuthenticationFailed, UntrustedSigner
-from laila.peering.transport.identity import Identity
+from laila.system.identity import Identity
 from laila.system.keyring import Keyring, Secret
 from laila.system.secret import new_secret, read_secret, read_secrets
 from tests.node.replicated_nodes import content, open_store, places, text

@@ -8,10 +8,10 @@ from contextlib import contextmanager
 from typing import Any
 
 from laila.peering.limits import Limits
-from laila.peering.transport.identity import Identity
 from laila.peering.transport.tls import make_context
 from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import Hello
+from laila.system.identity import Identity
 from tests.peering.support import SECRET
 from tests.support.sessions import FedSession
 

@@ -21,8 +21,8 @@ from laila.macros.defaults import DefaultPolicy
 from laila.peering import communication
 from laila.peering.dialer import DialerState
 from laila.peering.transport import tls
-from laila.peering.transport.identity import Identity
 from laila.peering.transport.reactor import Patrol, Reactor
+from laila.system.identity import Identity
 from laila.system.secret import new_secret
 from tests.peering.slow_line import slow_line
 from tests.peering.support import FAST, SECRET, misstate, node

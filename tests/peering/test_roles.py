@@ -22,9 +22,9 @@ from laila.errors import (
 )
 from laila.peering.peer import Peer, RemoteMemory
 from laila.peering.transport import tcp
-from laila.peering.transport.authorities import authority_key, credential
-from laila.peering.transport.identity import Identity
 from laila.peering.wire.messages import pack_call
+from laila.system.authorities import authority_key, credential
+from laila.system.identity import Identity
 from laila.system.keyring import Keyring, Role, Secret
 from laila.system.secret import new_secret
 from tests.support.waiting import wait_until

@@ -18,7 +18,7 @@ import laila
 from laila.errors import AuthenticationFailed, LinkError, Unreachable, VersionMismatch, WeakSecret
 from laila.macros.defaults import DefaultPolicy
 from laila.peering.transport import tls
-from laila.peering.transport.identity import Identity
+from laila.system.identity import Identity
 from laila.system.secret import check_secret
 from tests.peering.support import FAST, OTHER_SECRET, SECRET, misstate, node
 from tests.support.waiting import wait_until

@@ -18,11 +18,10 @@ from typing import Any, NamedTuple
 import pytest
 
 from laila import Policy, constant
-from laila.artifacts.stores.renewal import TableRenewal
 from laila.errors import AccessDenied, BadValue, Corrupt, LimitExceeded, StorageError
+from laila.node.renewal import TableRenewal
 from laila.peering.limits import MIB
 from laila.peering.peer import Peer
-from laila.peering.transport.authorities import credential
 from laila.peering.transport.link import Link
 from laila.peering.transport.spooling import WINDOW
 from laila.peering.verbs.table_operations import TABLE_SERVICE, TableRequest
@@ -32,13 +31,14 @@ from laila.peering.wire.envelopes import Streamed
 from laila.peering.wire.messages import Opcode, pack, pack_call, unpack_error
 from laila.pools import FilesystemPool
 from laila.pools.backends import filesystem
-from laila.pools.spool import BlockFile, Spool
 from laila.pools.table import StoredRow
 from laila.system.activity import Activity, checkpoint
+from laila.system.authorities import credential
 from laila.system.files import mounts
 from laila.system.files.extents import BLOCK, Extent
 from laila.system.files.reserve import kept_free
 from laila.system.keyring import Role
+from laila.system.spool import BlockFile, Spool
 from tests.peering.hand_moved import QUIET, HandMovedPeer, hand_moved
 from tests.peering.support import SECRET, node
 from tests.support.waiting import wait_until
@@ -193,7 +193,7 @@ def test_transfers_share_the_room_of_their_disk(tmp_path: Path, monkeypatch: pyt
 
 
 def test_an_idle_node_closes_a_file_in_a_cycle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("laila.pools.spool.COLLECT_INTERVAL", 0.01)
+    monkeypatch.setattr("laila.system.spool.COLLECT_INTERVAL", 0.01)
     spool = Spool(tmp_path, MIB)
     gc.disable()
     try:

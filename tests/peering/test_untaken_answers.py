@@ -13,10 +13,10 @@ from laila import Manifest, Policy, constant
 from laila.errors import Busy, DeadlineExceeded, EntryNotFound, LimitExceeded
 from laila.peering.limits import MIB
 from laila.peering.services import Respond
-from laila.peering.transport.authorities import credential
 from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import Opcode, pack_call, unpack_error
 from laila.pools import FilesystemPool, MemoryPool, SqlitePool
+from laila.system.authorities import credential
 from laila.system.keyring import Role
 from tests.peering.hand_moved import QUIET, hand_moved
 from tests.peering.support import SECRET, connect, node

@@ -21,7 +21,6 @@ import pytest
 import laila
 from laila.artifacts import Artifact, input_buffer
 from laila.artifacts.file_writer import FileOutput
-from laila.artifacts.stores.shared.rollback_guard import HighWaterMark, RollbackGuard
 from laila.errors import BadName, Denied, LabError, StorageError
 from laila.lab import drivers
 from laila.lab.drivers.process_id import ProcessId
@@ -31,6 +30,7 @@ from laila.macros.defaults import DefaultPolicy
 from laila.maif import create_maif
 from laila.pools import FilesystemPool, SqlitePool
 from laila.selfcheck.topologies import replicated
+from laila.stores.shared.rollback_guard import HighWaterMark, RollbackGuard
 from laila.system import buffers
 from laila.system.files import durable_files
 from laila.system.files.mounts import mount_of

@@ -18,10 +18,10 @@ import pytest
 
 from laila.errors import BadConfig, StorageError
 from laila.peering.transport import pollers
-from laila.peering.transport.identity import Identity
 from laila.peering.transport.pollers import END, FORCE, READ, READABLE, WRITE, SelectorPoller, new_poller
 from laila.peering.transport.tls import make_context
 from laila.system import forks
+from laila.system.identity import Identity
 from tests.peering.support import SECRET, node
 from tests.support.waiting import wait_until
 

@@ -1,4 +1,4 @@
-"""The replicated pool is a pool like any other. tests/artifacts/stores/replicated has the tests of its replication."""
+"""The replicated pool is a pool like any other. tests/stores/replicated has the tests of its replication."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import pytest
 from laila import ReplicatedPool
 from laila.pools import Pool
 from laila.pools.entries import constant
-from tests.artifacts.stores.replicated.support import Cluster
 from tests.pools.pool_conformance import PoolConformance
+from tests.stores.replicated.support import Cluster
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
 
@@ -20,7 +20,7 @@ class ReplicatedConformance(PoolConformance):
     each_counts = amount(3, 5)
     many = 70
 
-    # These move the client's clock, which is not used. tests/artifacts/stores/replicated tests the members' expiry.
+    # These move the client's clock, which is not used. tests/stores/replicated tests the members' expiry.
     test_reclaiming_spares_a_write_that_overtakes_it = None
     test_neither_expiry_nor_the_bound_removes_what_a_manifest_names = None
 

@@ -11,7 +11,6 @@ from unittest.mock import Mock
 import pytest
 
 import laila
-from laila.artifacts.stores.replicated.store import ReplicatedStore
 from laila.errors import BadConfig, BadValue, DeadlineExceeded, QuorumLost
 from laila.lab.history.record import History
 from laila.lab.run.client_programs import Programs
@@ -21,8 +20,9 @@ from laila.lab.workloads.base import ClientId
 from laila.selfcheck import clients
 from laila.selfcheck.clients.base import decode_name, describe, encode_name, run
 from laila.selfcheck.topologies import shared_volume
+from laila.stores.replicated.store import ReplicatedStore
 from laila.system.json_lines import LineServer
-from tests.artifacts.stores.replicated.support import Cluster
+from tests.stores.replicated.support import Cluster
 
 TEXTS = ("element-node1/set/0#1.7", "under_score", "ünïcode ☃", "x", "", "UPPER lower")
 

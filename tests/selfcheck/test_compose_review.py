@@ -11,9 +11,9 @@ from laila.errors import BadConfig
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose.file import Table
 from laila.lab.topology import ComposeSpec
-from laila.peering.transport.authorities import credential
 from laila.selfcheck import compose_review
 from laila.selfcheck.inventory import FileReview
+from laila.system.authorities import credential
 from laila.system.keyring import Role
 
 SECRET = laila.new_secret()

@@ -53,9 +53,9 @@ MODULES = (
     "laila.replication.pool",
     "laila.pools.backends.sqlite",
     "laila.replication.service",
-    "laila.artifacts.stores.agents",
-    "laila.artifacts.stores.replicated.store",
-    "laila.artifacts.stores.shared",
+    "laila.agents",
+    "laila.stores.replicated.store",
+    "laila.stores.shared",
     "laila.system.files.volume_verdict",
 )
 HELPERS = {
@@ -326,7 +326,8 @@ def _serve() -> list[str]:
 
 def _prepare_openssl() -> None:
     """OpenSSL builds its tables of algorithms on first use, which would take 8 ms in every child."""
-    from laila.peering.transport import identity, tls
+    from laila.peering.transport import tls
+    from laila.system import identity
     from laila.system.secret import new_secret
 
     tls.make_context(identity.Identity.ephemeral(), new_secret(), server=True)

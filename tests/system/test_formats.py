@@ -14,12 +14,12 @@ from typing import Any
 import pytest
 
 from laila import DistributedAgent, ReplicatedStore, SharedArtifactStore
-from laila.artifacts.stores.shared import certificate_file
 from laila.cli.main import main
 from laila.codec import Encoded
 from laila.errors import LailaError, StorageError
 from laila.maif import create_maif
 from laila.pools import FilesystemPool
+from laila.stores.shared import certificate_file
 from laila.system.files import format_file
 from laila.system.secret import new_secret
 

@@ -15,7 +15,7 @@ GEVENT = "import gevent.monkey; gevent.monkey.patch_all()\n"
 EVENTLET = "import eventlet; eventlet.monkey_patch()\n"
 IMPORTS = """
 import os, sys, threading, time
-import laila, laila.peering.communication, laila.artifacts.stores.replicated.store
+import laila, laila.peering.communication, laila.stores.replicated.store
 from laila.errors import BadConfig, LockTimeout
 from laila.locks import connect
 from laila.macros.defaults import DefaultPolicy, DefaultTCPIPProtocol

@@ -19,9 +19,9 @@ from laila.lab.remote import supervisor
 from laila.locks import connect
 from laila.locks.kubernetes_gateway import KubernetesAddress
 from laila.node import settings
-from laila.peering.transport.identity import Identity
 from laila.pools import FilesystemPool, SqlitePool
 from laila.system.files import mounts
+from laila.system.identity import Identity
 from tests.support.homeless import lose_home
 
 HOST = SimpleNamespace(known_hosts="", key="~/key")

@@ -11,14 +11,14 @@ import pytest
 
 import laila
 from laila.errors import AccessDenied, BadConfig, BadValue, StorageError, UnknownPool
-from laila.peering.transport.authorities import credential
+from laila.locks.table_lease import await_free
 from laila.peering.verbs.table_operations import TABLE_SERVICE
 from laila.pools import MemoryPool, SqlitePool
 from laila.pools.backends.s3 import S3Backend
 from laila.replication import timeouts
+from laila.system.authorities import credential
 from laila.system.keyring import Keyring, Role
 from laila.tables import retrying_table
-from laila.tables.lease import await_free
 from laila.tables.opening import open_table
 from tests.peering.support import SECRET
 from tests.peering.support import node as listening_node

@@ -77,7 +77,7 @@ def _role_argument(parser: argparse.ArgumentParser) -> None:
     json='print {"credentials": ["…"]}',
 )
 def credential(arguments: argparse.Namespace) -> None:
-    from laila.peering.transport import authorities
+    from laila.system import authorities
 
     role = Role[arguments.role.upper()]
     lines = [
@@ -106,8 +106,8 @@ def credential(arguments: argparse.Namespace) -> None:
 def renew(arguments: argparse.Namespace) -> None:
     from dataclasses import asdict
 
-    from laila.artifacts.stores.renewal import renew_directories
-    from laila.artifacts.stores.shared.certificate_file import store_directories
+    from laila.node.renewal import renew_directories
+    from laila.stores.shared.certificate_file import store_directories
 
     secrets = command_keyring(arguments.secret_file, arguments.also_accept).secrets
     if len(secrets) == 1:
@@ -141,7 +141,7 @@ def renew(arguments: argparse.Namespace) -> None:
 
 def _renew_at(address: str, secrets: Sequence[str], policy: Policy) -> tuple[str, Renewed]:
     """Renew a node's replica or a pool. Return its location, which has no password, and the result."""
-    from laila.artifacts.stores.renewal import TableRenewal, renew_replicas
+    from laila.node.renewal import TableRenewal, renew_replicas
     from laila.replication.addresses import is_node
     from laila.tables.opening import open_table
 

@@ -30,7 +30,7 @@ from laila.errors import (
     Unreachable,
     VersionMismatch,
 )
-from laila.peering.transport.authorities import credential
+from laila.system.authorities import credential
 from laila.system.files.durable_files import fsync, reported
 from laila.system.files.home import expanded
 from laila.system.keyring import Role, role_of

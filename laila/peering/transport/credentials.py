@@ -15,8 +15,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from laila.errors import AuthenticationFailed
-from laila.peering.transport.authorities import authority_key, signed_by
 from laila.peering.transport.tls import issued_under
+from laila.system.authorities import authority_key, signed_by
 from laila.system.keyring import Role
 
 SCHEME = b"laila link proof, version 1\0"

@@ -20,7 +20,7 @@ from laila.peering.wire.frames import FrameKind, IncomingBody, OutgoingBody
 from laila.system.files.extents import BLOCK, Extent, pieces_of
 
 if TYPE_CHECKING:
-    from laila.pools.spool import BlockFile
+    from laila.system.spool import BlockFile
 
 WINDOW = 4 * BLOCK
 """The bytes of one body that may be between the link and the disk."""

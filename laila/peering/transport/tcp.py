@@ -13,11 +13,11 @@ from dataclasses import dataclass
 from typing import Any, Self
 
 from laila.errors import BadConfig, Unreachable
-from laila.peering.transport.identity import Identity
 from laila.peering.transport.pollers import READ
 from laila.peering.transport.reactor import Patrol, Reactor
 from laila.peering.transport.tls import make_context
 from laila.system.host_port import format_address
+from laila.system.identity import Identity
 from laila.system.keyring import Keyring, Role, Secret, keyring_of, role_of
 from laila.system.secret import new_secret
 

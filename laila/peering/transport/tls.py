@@ -1,8 +1,8 @@
 """Mutual TLS 1.3 from a shared secret: certificates, contexts and the encrypted stream.
 
 Each process issues a short-lived leaf certificate for its own identity key under the authority of its role
-(authorities.py), and both sides verify strictly. A listener accepts all three authorities, and a dialer only that of
-the nodes. Of the data derived from the secret, only *public* keys and signatures leave the process.
+(system/authorities.py), and both sides verify strictly. A listener accepts all three authorities, and a dialer only
+that of the nodes. Of the data derived from the secret, only *public* keys and signatures leave the process.
 
 TLS through memory buffers, not `SSLSocket`. One system call moves up to 64 KiB. An `SSLSocket` reads twice and writes
 once for each record of 16 KiB. OpenSSL objects are not thread safe before Python 3.13, so one lock per channel guards
@@ -30,10 +30,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from laila.errors import AuthenticationFailed
-from laila.peering.transport.authorities import authority_key, public_keys, signed_by
-from laila.peering.transport.identity import Identity
 from laila.peering.transport.pollers import forced
-from laila.pools.ids import node_id
+from laila.system.authorities import authority_key, public_keys, signed_by
+from laila.system.identity import Identity, node_id
 from laila.system.keyring import Role
 
 if TYPE_CHECKING:

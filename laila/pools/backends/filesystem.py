@@ -92,7 +92,7 @@ from laila.system.files.volume_verdict import VolumeGuard
 from laila.system.forks import unlocked_in_child
 
 if TYPE_CHECKING:
-    from laila.pools.spool import Placement
+    from laila.system.spool import Placement
 
 T = TypeVar("T")
 _Reader = Callable[[Path], tuple[Buffer | Extent, int]]

@@ -19,10 +19,10 @@ from pathlib import Path
 from typing import Any
 
 from laila.artifacts import Signer, UnsignedWarning, create_maif, default_identity, layout, load_maif
-from laila.artifacts.stores.shared import SharedArtifactStore
 from laila.errors import BadConfig, BadValue
 from laila.locks.volumecheck.steps import ProbeRunner
 from laila.selfcheck.clients.base import ClientBase, Request, has_artifact, option, string_field
+from laila.stores.shared import SharedArtifactStore
 from laila.system.files.durable_files import replace_durably
 from laila.system.keyring import cluster_keyring
 

@@ -10,11 +10,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from laila.artifacts.stores.shared import SharedArtifactStore
 from laila.codec import decode, encode
 from laila.errors import DeadlineExceeded, NotFound
 from laila.pools import FilesystemPool
 from laila.selfcheck.clients.base import ClientBase, Request, option, string_field
+from laila.stores.shared import SharedArtifactStore
 
 ARTIFACT = "artifact"
 """The form of a list that is kept as the texts of an artifact in a shared store."""

@@ -210,7 +210,7 @@ class NodeClient(ClientBase):
 
     def credential(self, request: Request, timeout: float) -> dict[str, Any]:
         """Derive the write credential from the node's secret, as an operator does for applications."""
-        from laila.peering.transport.authorities import credential
+        from laila.system.authorities import credential
 
         return {"credential": credential(read_secret(Path(own_secret_file())), Role.WRITE)}
 

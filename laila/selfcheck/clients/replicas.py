@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from laila.artifacts import create_maif
-from laila.artifacts.stores.replicated.store import ReplicatedStore
 from laila.errors import AccessDenied, ArtifactNotFound, BadValue, DeadlineExceeded, MixedReplicas, QuorumLost
 from laila.peering.policy import Policy
 from laila.pools.entries import constant, payload
@@ -35,6 +34,7 @@ from laila.selfcheck.clients.base import (
 )
 from laila.selfcheck.clients.node import own_address, status_page
 from laila.selfcheck.nodes import ENTRY, STORE
+from laila.stores.replicated.store import ReplicatedStore
 from laila.system.concurrency import wait_until
 from laila.system.files.durable_files import sync_directory
 from laila.system.host_port import split_address

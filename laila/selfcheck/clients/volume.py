@@ -11,9 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from laila.agents import DistributedAgent
 from laila.artifacts import create_maif
-from laila.artifacts.stores.agents import DistributedAgent
-from laila.artifacts.stores.shared import SharedArtifactStore
 from laila.errors import ArtifactError, ArtifactNotFound, LockTimeout
 from laila.locks import Hold, connect
 from laila.locks.flock import UnguardedFlockService
@@ -26,6 +25,7 @@ from laila.selfcheck.clients.base import (
     option,
     string_field,
 )
+from laila.stores.shared import SharedArtifactStore
 from laila.system.files.durable_files import closing, sync_directory
 
 EXPIRY = 3600.0

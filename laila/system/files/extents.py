@@ -1,6 +1,6 @@
 """`Extent`: bytes in a file that stand in for a buffer, so that a node need not hold a large value in memory.
 
-Only a pool with a spool (pools/spool.py) takes and returns extents. Code that may get one uses `pieces_of`.
+Only a pool with a spool (system/spool.py) takes and returns extents. Code that may get one uses `pieces_of`.
 """
 
 from __future__ import annotations

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from laila.artifacts.stores.agents import DistributedAgent
-from laila.artifacts.stores.shared import SharedArtifactStore
+from laila.agents import DistributedAgent
 from laila.errors import StorageError
 from laila.pools import FilesystemPool
 from laila.pools.entries import constant
+from laila.stores.shared import SharedArtifactStore
 
 OPENS: dict[str, tuple[str, Callable[[Path], Any]]] = {
     "unfinished files of a pool": (".tmp", FilesystemPool),

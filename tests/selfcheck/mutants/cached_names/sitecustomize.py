@@ -3,7 +3,7 @@
 import broken
 
 
-@broken.when_imported("laila.artifacts.stores.shared.store")
+@broken.when_imported("laila.stores.shared.store")
 def keeps_removed_names(module):
     honest, seen = module.SharedArtifactStore.names, set()
 

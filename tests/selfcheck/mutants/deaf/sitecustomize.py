@@ -3,7 +3,7 @@
 import broken
 
 
-@broken.when_imported("laila.artifacts.stores.shared.store")
+@broken.when_imported("laila.stores.shared.store")
 def hears_nothing(module):
     from laila.errors import StorageError
 

@@ -5,6 +5,6 @@ import time
 import broken
 
 
-@broken.when_imported("laila.artifacts.stores.agents.liveness")
+@broken.when_imported("laila.agents.liveness")
 def uses_its_own_clock(module):
     module._kernel_time = time.time_ns

@@ -3,7 +3,7 @@
 import broken
 
 
-@broken.when_imported("laila.artifacts.stores.agents.agent")
+@broken.when_imported("laila.agents.agent")
 def forgets_some(module):
     honest, turns = module.DistributedAgent.register, iter(range(10**9))
 

@@ -3,7 +3,7 @@
 import broken
 
 
-@broken.when_imported("laila.artifacts.stores.shared.store")
+@broken.when_imported("laila.stores.shared.store")
 def verifies_nothing(module):
     from laila.artifacts import Artifact
 

@@ -3,6 +3,6 @@
 import broken
 
 
-@broken.when_imported("laila.artifacts.stores.agents.registry")
+@broken.when_imported("laila.agents.registry")
 def never_expires(module):
     module.EXPIRED = module.ACTIVE

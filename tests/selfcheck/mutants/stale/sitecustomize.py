@@ -3,7 +3,7 @@
 import broken
 
 
-@broken.when_imported("laila.artifacts.stores.shared.store")
+@broken.when_imported("laila.stores.shared.store")
 def never_refreshed(module):
     store, kept = module.SharedArtifactStore, {}
     honest = store.load_cached

@@ -3,7 +3,7 @@
 import broken
 
 
-@broken.when_imported("laila.artifacts.stores.agents.agent")
+@broken.when_imported("laila.agents.agent")
 def reads_changes_writes(module):
     import json
     import time

@@ -7,7 +7,7 @@ moment. A torn file is never replaced, so the final reads see it even if no earl
 import broken
 
 
-@broken.when_imported("laila.artifacts.stores.shared.store")
+@broken.when_imported("laila.stores.shared.store")
 def writes_in_place(module):
     import os
     import time

@@ -6,7 +6,7 @@ import types
 import broken
 
 
-@broken.when_imported("laila.artifacts.stores.agents.liveness")
+@broken.when_imported("laila.agents.liveness")
 def follows_the_wall_clock(module):
     honest, wall = module.VolumeClock.__init__, types.SimpleNamespace(now=time.time, wall=time.time)
     module.VolumeClock.__init__ = lambda self, directory, _, **more: honest(self, directory, wall, **more)

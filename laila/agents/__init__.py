@@ -1,0 +1,10 @@
+"""Agents in a shared directory or in a pool: registrations, heartbeats, tasks and results.
+
+It may import `stores` and the packages below it. Start reading at `agent.py`, and then at `tasks.py`.
+"""
+
+from __future__ import annotations
+
+from laila.agents.agent import DistributedAgent
+
+__all__ = ["DistributedAgent"]

@@ -1,0 +1,709 @@
+"""Agents that find each other, and each other's results, in a shared directory or a pool.
+
+storage.py describes what they store, tasks.py the rules for tasks, and liveness.py the clock that determines which
+agents are alive.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import socket
+import threading
+import time
+import uuid
+import warnings
+import weakref
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from laila.agents.directory import AgentDirectory
+from laila.agents.leases import Holdings
+from laila.agents.liveness import Heartbeat, HeartbeatThread
+from laila.agents.on_volume import VolumeStorage
+from laila.agents.records import (
+    ACTIVE,
+    MAX_ERROR,
+    MAX_METADATA,
+    MAX_RESULT,
+    Claim,
+    Registration,
+    Result,
+    as_json,
+    check_capabilities,
+    iso,
+)
+from laila.agents.tasks import Status
+from laila.artifacts import Signer, TrustSet, default_identity
+from laila.artifacts.signing import agent_id_of
+from laila.errors import (
+    ArtifactError,
+    ArtifactNotFound,
+    BadValue,
+    Closed,
+    Denied,
+    LailaError,
+    LockError,
+    UntrustedSigner,
+)
+from laila.stores.shared.store_locks import StoreLocks
+from laila.system.clock import SYSTEM, Clock
+from laila.system.files.volume_verdict import VolumeGuard
+from laila.system.forks import unlocked_in_child
+from laila.system.identity import Identity
+from laila.system.keyring import Secret, cluster_keyring
+from laila.system.name_rules import check_name
+from laila.tables.opening import Storage, directory_of
+
+if TYPE_CHECKING:
+    from laila.locks import LockService
+
+DEFAULT_EXPIRY = 30.0
+_MIN_EXPIRY = 0.1
+_MAX_EXPIRY = 30 * 86_400.0
+HEARTBEATS_PER_EXPIRY = 3
+"""Heartbeats per expiry: two may be late or lost."""
+_CLAIM_HEARTBEATS_PER_EXPIRY = 100
+"""The most heartbeats per expiry that `claim_task` sends."""
+_INTERRUPTIONS = (KeyboardInterrupt, GeneratorExit)
+"""The exceptions that say nothing about a task."""
+_Method = TypeVar("_Method", bound=Callable[..., Any])
+
+
+class _Call(threading.local):
+    is_running = False
+    must_close = False
+
+
+def _interruptible(method: _Method) -> _Method:
+    """Let `close` interrupt a method.
+
+    The `close` of a signal handler takes effect when the method ends, because that may hold mutexes. If the method
+    loses its locks because another thread closes the agent, it raises Closed.
+    """
+
+    @functools.wraps(method)
+    def call(self: DistributedAgent, *arguments: Any, **options: Any) -> Any:
+        is_nested = self._call.is_running
+        try:
+            self._call.is_running = True
+            return method(self, *arguments, **options)
+        except LockError:
+            if self._closed:
+                self._require_open()
+            raise
+        finally:
+            self._call.is_running = is_nested
+            if self._call.must_close:
+                self.close()
+
+    return cast("_Method", call)
+
+
+class DistributedAgent(AgentDirectory):
+    """An agent that registers itself, finds others, claims tasks and exchanges results through shared storage.
+
+    Call `register` once. Then call `heartbeat` more often than every `expiry` seconds, or let `start_heartbeat` do it.
+    An agent that sends no heartbeats expires. Its next heartbeat makes it active again, unless another key has
+    registered its id in the meantime. Thread-safe. An unchecked network volume causes an UnprobedVolume warning.
+
+    Example:
+        >>> import tempfile
+        >>> from laila.agents import DistributedAgent
+        >>> with DistributedAgent("worker-1", tempfile.mkdtemp(), capabilities=["resize"]) as agent:
+        ...     registration = agent.register()
+        ...     published = agent.publish_result("task-001", {"output": "done"})
+        ...     [other["agent_id"] for other in agent.get_active_agents(capability="resize")]
+        ['worker-1']
+
+    Args:
+        agent_id: This agent's name.
+        shared_path: The directory that the agents share, which is created if it is missing. Or a pool, or its address:
+            `postgresql://…`, `s3://…`, or `laila://node1:7400,node2:7400/cluster` for the pool of nodes.
+        identity: The key that signs this agent's files. Defaults to the identity of this node or user.
+        trust: The keys to trust besides this agent's own. Defaults to every node that has the cluster's secret.
+        secret: The cluster's secret. Defaults to the content of the file named by LAILA_SECRET_FILE.
+        locks: A lock service, or a URL for `laila.locks.connect`. Defaults to flock on the volume. A pool takes none.
+        capabilities: Names of things that this agent can do, at most 256. Other agents can search by them.
+        expiry: Seconds without a heartbeat after which the agent counts as dead.
+        max_attempts: How many attempts at a task may fail, by an error or a dead worker, before it is given up.
+        timeout: Seconds to wait for a lock, and the default for `wait_result`.
+        node: This node's name. Defaults to LAILA_NAME, or else the host name.
+        clock: This process's clock. Tests can replace it.
+
+    Raises:
+        UnsafeVolume: Nodes are known to read stale files on the volume, or its locks are known not to work and `locks`
+            was not given.
+        StorageError: The directory cannot be used.
+        BadName: `agent_id` or a capability is not a valid name.
+        BadValue: Another argument is out of range.
+    """
+
+    def __init__(
+        self,
+        agent_id: str,
+        shared_path: Storage,
+        *,
+        identity: Identity | Ed25519PrivateKey | Signer | None = None,
+        trust: TrustSet | None = None,
+        secret: Secret | None = None,
+        locks: LockService | str | None = None,
+        capabilities: Iterable[str] = (),
+        expiry: float = DEFAULT_EXPIRY,
+        max_attempts: int = 5,
+        timeout: float = 30.0,
+        node: str = "",
+        clock: Clock = SYSTEM,
+    ) -> None:
+        from laila.locks.callers import node_name
+
+        self.agent_id = check_name("agent", agent_id)
+        self.expiry = _check_seconds("expiry", expiry, _MIN_EXPIRY, _MAX_EXPIRY)
+        self.timeout = _check_seconds("timeout", timeout, 0.0, _MAX_EXPIRY)
+        self.capabilities = check_capabilities(capabilities)
+        if type(max_attempts) is not int or max_attempts < 1:
+            raise BadValue(f"max_attempts must be a positive integer, not {max_attempts!r}")
+        self.max_attempts = max_attempts
+        self._closed = False
+        self._call = _Call()
+        secret = cluster_keyring(secret)
+        self._needs_certificate = secret is not None and trust is None and not isinstance(identity, Signer)
+        if not isinstance(identity, Signer):
+            identity = Signer.of(identity or default_identity(), secret, agent_id=agent_id_of(agent_id))
+        trust = (trust or TrustSet(secret=secret)).with_keys(identity)
+        directory_of(shared_path, locks)
+        super().__init__(shared_path, trust, secret=secret, clock=clock, create=True)
+        self.node = node_name(node)
+        self._storage.signatures.signer = identity
+        if isinstance(self._storage, VolumeStorage):
+            files = self._storage.files
+            example = 'DistributedAgent(id, path, locks="redis://HOST")'
+            volume = VolumeGuard(files.root, file_locks=locks is None, example=example)
+            volume.admit()
+            files.enable_writing(
+                identity, StoreLocks(files, volume, locks, timeout=self.timeout, node=node), self._clock.now
+            )
+            self._storage.clock.own_heartbeat = weakref.WeakMethod(self._beat_if_registered)
+        self._registration_lock = unlocked_in_child(threading.RLock())
+        self._mutex = unlocked_in_child(threading.RLock())
+        self._beat = Heartbeat(uuid.uuid4().hex, 0, 0)
+        self._registration: Registration | None = None
+        self._heartbeat_thread: HeartbeatThread | None = None
+        self._holdings = Holdings(self._storage, self.expiry)
+
+    # -- registration and heartbeats ---------------------------------------------------------------------
+
+    @_interruptible
+    def register(
+        self, capabilities: Iterable[str] | None = None, metadata: Mapping[str, Any] | None = None
+    ) -> dict[str, Any]:
+        """Durably register this agent, or update its registration.
+
+        Args:
+            capabilities: Replaces the capabilities given to the constructor, for this registration.
+            metadata: A JSON-serializable mapping of at most 64 KiB, which other agents can read.
+
+        Returns:
+            This agent, as `get_active_agents` lists it.
+
+        Raises:
+            Denied: Another key has registered this id, and that agent is alive. Or the credential is read-only.
+            UntrustedSigner: An agent of a cluster has registered this id, and this agent lacks the secret.
+            LockError: The lock timed out, was lost or is unavailable. The registration may have been written, and it is
+                safe to register again.
+            StorageError: The registration could not be written.
+            BadValue: The arguments cannot be stored.
+            LimitExceeded: There are too many capabilities, or the metadata is too large.
+        """
+        self._require_writer()
+        registration = Registration(
+            agent_id=self.agent_id,
+            registered_at=iso(self._clock.wall()),
+            capabilities=self.capabilities if capabilities is None else check_capabilities(capabilities),
+            metadata=as_json("an agent's metadata", metadata or {}, "max_metadata", MAX_METADATA),
+            expiry=self.expiry,
+            at=self._storage.advance(),
+            instance=self._beat.instance,
+            node=self.node,
+            host=socket.gethostname(),
+            pid=os.getpid(),
+        )
+        marker = self._register(registration)
+        if self._summary is not None:
+            self._summary.merge(marker)
+        stored = self._registry.find(self.agent_id, expected=True)
+        if stored is None:
+            raise ArtifactNotFound(
+                f"the registration of {self.agent_id!r} was removed as soon as it was made"
+            )
+        return self._registry.describe([stored])[0]
+
+    @_interruptible
+    def heartbeat(self) -> None:
+        """Keep this agent alive for another `expiry` seconds, and with it the claims of this process.
+
+        If its registration was removed, damaged or replaced by an older one, the agent registers again.
+
+        Raises:
+            ArtifactNotFound: The agent is not registered, or no longer.
+            Denied: Another key has taken over the id.
+            StorageError: The heartbeat could not be written.
+        """
+        self._require_open()
+        self._send_heartbeat()
+        self._release_abandoned()
+        if self._summary is not None:
+            self._summary.merge_overdue()
+
+    @_interruptible
+    def start_heartbeat(self, interval: float | None = None) -> Self:
+        """Send heartbeats from a background thread, registering the agent first if necessary.
+
+        `stop_heartbeat` and `close` stop the thread. If a heartbeat fails, `heartbeat_error` holds the exception.
+        From the first claim on, a small process keeps the claims alive while native code holds the GIL.
+
+        Args:
+            interval: Seconds between heartbeats. Defaults to a third of `expiry`.
+
+        Returns:
+            The agent itself.
+        """
+        period = (
+            self.expiry / HEARTBEATS_PER_EXPIRY
+            if interval is None
+            else _check_seconds("interval", interval, 0.01, self.expiry)
+        )
+        self._require_open()
+        if self._registration is None:
+            self.register()
+        with self._mutex:
+            if self._heartbeat_thread is None or not self._heartbeat_thread.running:
+                self._heartbeat_thread = HeartbeatThread(
+                    self.heartbeat, period, self.expiry / HEARTBEATS_PER_EXPIRY, self.agent_id
+                )
+                self._leases.own_heartbeats = self._heartbeat_thread
+        self._start_keeper()
+        if self._closed:  # by another thread or a signal handler, which has missed this thread
+            self.close()
+        return self
+
+    def _start_keeper(self) -> None:
+        if self._heartbeat_thread is not None:
+            self._holdings.keeper.start()
+        if self._heartbeat_thread is None:  # it may have been stopped meanwhile
+            self._holdings.keeper.stop()
+
+    @_interruptible
+    def stop_heartbeat(self) -> None:
+        """Stop the background heartbeats, if they are running."""
+        with self._mutex:
+            thread, self._heartbeat_thread = self._heartbeat_thread, None
+            self._holdings.keeper.stop()
+        if thread is not None:
+            thread.stop(self.timeout)
+
+    @property
+    def heartbeat_error(self) -> Exception | None:
+        """The error of the last background heartbeat, or None if it succeeded."""
+        thread = self._heartbeat_thread
+        return None if thread is None else thread.last_error
+
+    @_interruptible
+    def deregister(self) -> None:
+        """Release all tasks and end the registration, so that any key may register the id. Results stay. Idempotent.
+
+        Raises:
+            ArtifactNotFound: The id has never been registered.
+            Denied: Another key has registered it.
+            LockError: The lock timed out, was lost or is unavailable.
+            StorageError: The change could not be written.
+        """
+        self._require_open()
+        self.stop_heartbeat()
+        self._release_all()
+        with self._registration_lock:
+            if self._registration is not None:
+                with contextlib.suppress(ArtifactNotFound, Denied):  # the next call handles both
+                    self._require_ownership()  # the registration may have been removed after it expired
+            marker = self._registry.deregister(self.agent_id, self._storage.advance())
+            with self._mutex:
+                self._registration = None
+                self._leases.revoke(self.agent_id)
+                self._storage.beats.remove(self.agent_id)
+        if marker is not None and self._summary is not None:
+            self._summary.merge(marker)
+
+    # -- tasks -------------------------------------------------------------------------------------------
+
+    def pending_tasks(self, task_ids: Iterable[str]) -> list[str]:
+        """Return the given tasks that have neither finished nor failed, in their order.
+
+        This is much faster than `get_result` for each task. It checks each result's checksum and whether its key is
+        trusted, but leaves the signature to the reader of the result.
+
+        Example:
+            >>> import tempfile
+            >>> from laila.agents import DistributedAgent
+            >>> with DistributedAgent("worker-1", tempfile.mkdtemp()) as agent:
+            ...     published = agent.publish_result("first", {})
+            ...     agent.pending_tasks(["first", "second"])
+            ['second']
+
+        Args:
+            task_ids: The names of the tasks.
+
+        Raises:
+            BadValue: `task_ids` is not a list of valid names.
+            UntrustedSigner: A cluster has finished a task, and this agent has no secret.
+            StorageError: The directory cannot be read.
+        """
+        self._require_open()
+        if isinstance(task_ids, str):
+            raise BadValue("task_ids must be a list of names; wrap a single name in a list")
+        return self._tasks.pending([check_name("task", task_id) for task_id in task_ids])
+
+    @_interruptible
+    def claim_task(self, task_id: str) -> bool:
+        """Try to become the one agent that runs a task. From then on, only its holder can publish its result.
+
+        The claim belongs to the calling process. It lasts until that publishes the result or calls `release_task`, or
+        until the agent is closed, deregistered or restarted. If the process sends no heartbeat for `expiry` seconds,
+        another one's `claim_task` takes the task over. A forked child starts its own heartbeat thread here, if its
+        parent had one.
+
+        Example:
+            >>> import tempfile
+            >>> from laila.agents import DistributedAgent
+            >>> with DistributedAgent("worker-1", tempfile.mkdtemp()).start_heartbeat() as agent:
+            ...     agent.claim_task("task-001"), agent.claim_task("task-001")
+            (True, False)
+
+        Args:
+            task_id: The task's name.
+
+        Returns:
+            Whether this call claimed the task. False if it has finished or failed, or has a live holder, which may be
+            this agent. Also False while this agent leaves a task that it has failed to other workers, and in a
+            pool possibly once for a task that another worker has claimed and released since `pending_tasks`.
+
+        Raises:
+            ArtifactNotFound: The agent is not registered.
+            Denied: Another process or key has registered this id since.
+            UntrustedSigner: A cluster has finished the task, and this agent has no secret.
+            BadName: `task_id` is not a valid name.
+            StorageError: The directory cannot be used. If the claim was written, the next heartbeat releases it.
+        """
+        self._require_open()
+        if self._tasks.looks_finished(check_name("task", task_id)):
+            return False
+        claim = self._own_claim()
+        self._start_keeper()
+        with self._holdings.changing(task_id) as is_first:
+            if self._closed or not is_first or not self._claim(task_id, claim):
+                return False
+        if self._closed:  # by another thread or a signal handler, which has missed this task
+            self._release_all()
+            return False
+        return True
+
+    def _claim(self, task_id: str, claim: Claim) -> bool:
+        self._release_if_abandoned(task_id)
+        try:
+            if claimed := self._tasks.claim(task_id, claim, is_working=task_id in self._holdings.tasks):
+                self._holdings.tasks.add(task_id)
+        except BaseException as error:
+            if task_id not in self._holdings.tasks and not isinstance(error, UntrustedSigner):
+                self._holdings.abandoned[task_id] = claim
+            raise
+        return claimed
+
+    @_interruptible
+    def release_task(self, task_id: str, error: BaseException | str | None = None) -> None:
+        """Give up a task without a result, so that any agent can claim it. Does nothing unless this process holds it.
+
+        Args:
+            task_id: The task's name.
+            error: Why the work failed. If given, the attempt counts towards `max_attempts`, and `tasks` lists it.
+
+        Raises:
+            BadName: `task_id` is not a valid name.
+            StorageError: The directory cannot be used. The next successful heartbeat releases the task.
+        """
+        if not self._closed:  # closing has released all tasks
+            self._release(check_name("task", task_id), error)
+
+    def _release(self, task_id: str, error: BaseException | str | None) -> None:
+        with self._holdings.changing(task_id):
+            if task_id in self._holdings.tasks:
+                self._holdings.abandoned.setdefault(task_id, "" if error is None else _error_text(error))
+            try:
+                self._storage.require()
+                self._release_if_abandoned(task_id)
+            finally:
+                self._holdings.drop(task_id)
+
+    def _release_if_abandoned(self, task_id: str) -> None:
+        if (unwritten := self._holdings.abandoned.get(task_id)) is None:
+            return
+        if not self._tasks.looks_finished(task_id):
+            if isinstance(unwritten, Claim):  # its request may yet arrive, and must find its place taken
+                self._tasks.claim(task_id, unwritten)
+            self._tasks.release(
+                task_id, self._holdings.leases, unwritten if isinstance(unwritten, str) else ""
+            )
+        self._holdings.abandoned.pop(task_id, None)
+
+    def _release_abandoned(self) -> None:
+        for task_id in list(self._holdings.abandoned):
+            # The caller has seen the error, and the next heartbeat tries again.
+            with self._holdings.changing(task_id) as is_first, contextlib.suppress(LailaError):
+                if is_first:
+                    self._release_if_abandoned(task_id)
+
+    @_interruptible
+    def _release_all(self, error: BaseException | None = None) -> None:
+        with contextlib.suppress(LailaError):  # the other claims end with the lease
+            for task_id in [*self._holdings.tasks, *self._holdings.abandoned]:
+                self._release(task_id, error)
+        self._holdings.end_lease()
+
+    def _own_claim(self) -> Claim:
+        """Return the claim of this process, under a lease that was renewed recently."""
+        thread = self._heartbeat_thread
+        relies_on_thread = self._storage.is_remote and thread is not None and thread.running
+        recently = self._clock.now() - self.expiry * 1000 / (
+            2 if relies_on_thread else _CLAIM_HEARTBEATS_PER_EXPIRY
+        )
+        if (claim := self._holdings.claim_if_renewed_since(recently)) is not None:
+            return claim
+        began = time.monotonic()
+        instance = self._beat.instance
+        if self._send_heartbeat().instance != instance:
+            raise Denied(
+                f"agent {self.agent_id!r} has been registered again elsewhere; give each worker its own id"
+            )
+        if thread is not None:
+            self.start_heartbeat(thread.interval)  # a forked child has no threads
+        claim = Claim(self.agent_id, instance, uuid.uuid4().hex, os.getpid(), self.expiry, self.max_attempts)
+        claim = self._holdings.take_lease(claim, self._beat.at)
+        self._holdings.report_renewal(began)
+        return claim
+
+    @_interruptible
+    def publish_result(self, task_id: str, result: Mapping[str, Any]) -> dict[str, Any]:
+        """Durably publish this agent's result for a task. It cannot be changed, but may be published again.
+
+        Args:
+            task_id: The task's name.
+            result: A JSON-serializable mapping of at most 16 MiB.
+
+        Returns:
+            The published result, as `get_result` returns it.
+
+        Raises:
+            AlreadyPublished: This agent has published a different result for the task.
+            LockLost: The task has been claimed, and this agent does not hold it, or no longer. Nothing was published.
+            Denied: A live agent with another key has registered this id, or the credential is read-only.
+            UnsupportedType: `result` is not a JSON-serializable mapping.
+            BadValue: `result` contains a value that JSON cannot represent, such as NaN.
+            LimitExceeded: `result` is too large.
+            BadName: `task_id` is not a valid name.
+            StorageError: The result could not be written.
+        """
+        self._require_writer()
+        check_name("task", task_id)
+        value = as_json("a result", result, "max_result", MAX_RESULT)
+        claimed = task_id in self._holdings.tasks
+        if not claimed:
+            self._clock.refresh()
+            if (registered := self._registry.usable(self.agent_id)) is not None:
+                self._registry.require_available(registered)
+        record = Result(task_id, self.agent_id, value, iso(self._clock.wall()))
+        stored = self._tasks.publish(record, self._holdings.leases, claimed=claimed)
+        self._holdings.drop(task_id)
+        if claimed and self._storage.is_remote:  # the last heartbeat has checked the registration
+            return stored.describe() | {"registered": self._registration is not None}
+        return self._describe(stored)
+
+    # -- cleaning up -------------------------------------------------------------------------------------
+
+    @_interruptible
+    def remove_tasks(self, status: str) -> list[str]:
+        """Durably remove all finished tasks with their results, or all failed ones. They can then be claimed again.
+
+        A task with an untrusted result stays, with a warning, unless this agent has a secret and its signer had none.
+
+        Example:
+            >>> import tempfile
+            >>> from laila.agents import DistributedAgent
+            >>> with DistributedAgent("worker-1", tempfile.mkdtemp()) as agent:
+            ...     published = agent.publish_result("task-001", {})
+            ...     agent.remove_tasks("finished")
+            ['task-001']
+
+        Args:
+            status: "finished" or "failed".
+
+        Returns:
+            The names of the removed tasks.
+
+        Raises:
+            BadValue: `status` is neither of the two.
+            LockError: The lock timed out, was lost or is unavailable. It is safe to call this again.
+            StorageError: The directory cannot be used.
+        """
+        self._require_open()
+        if status not in (Status.FINISHED, Status.FAILED):
+            raise BadValue(
+                f"the status of the tasks to remove must be 'finished' or 'failed', not {status!r}"
+            )
+        self._clock.refresh()
+        return [task_id for task_id in self._tasks.task_ids() if self._tasks.remove(task_id, Status(status))]
+
+    @_interruptible
+    def remove_expired_agents(self) -> list[str]:
+        """Durably remove the agents that have expired or deregistered, and hold no task.
+
+        Their results stay readable. An agent that was only paused registers again with its next heartbeat.
+        An untrusted agent is removed only if this agent has a secret, and that one had none.
+
+        Returns:
+            The ids of the removed agents.
+
+        Raises:
+            LockError: The lock timed out, was lost or is unavailable. It is safe to call this again.
+            StorageError: The directory cannot be used.
+        """
+        holders = {task["agent_id"] for task in self.tasks()}
+        expiries = self._registry.removable_expiries()
+        self._leases.remove_expired(expiries, holders)
+        idle = sorted(expiries.keys() - holders)
+        removed = [agent_id for agent_id in idle if self._registry.remove_unless_active(agent_id)]
+        if removed and self._summary is not None:
+            self._summary.merge_all()
+        return removed
+
+    # -- closing -----------------------------------------------------------------------------------------
+
+    def close(self) -> None:
+        """Release the tasks of this process, stop the heartbeats and close the locks. Idempotent.
+
+        The registration stays until it expires, but another key may replace it at once. If `sys.exit` or an
+        exception other than Ctrl-C ends a `with` block, the attempts count as failed.
+        """
+        self._closed = True
+        self._call.must_close = self._call.is_running
+        if not self._call.must_close:
+            self._storage.close(self._leave)
+
+    @_interruptible
+    def _leave(self) -> None:
+        self.stop_heartbeat()
+        # Without the connection, another thread could not release what it is claiming.
+        if self._storage.is_remote:
+            self._holdings.await_changes(self.timeout)
+        self._release_all()
+        if (registration := self._registration) is not None and registration.pid == os.getpid():
+            with self._mutex, contextlib.suppress(LailaError):  # then the id is free after the expiry
+                self._registry.mark_closed(registration)
+
+    def __exit__(self, *error: object) -> None:
+        if error and isinstance(error[1], BaseException) and not isinstance(error[1], _INTERRUPTIONS):
+            self._release_all(error[1])
+        self.close()
+
+    def __repr__(self) -> str:
+        thread = self._heartbeat_thread
+        state = "closed" if self._closed else "registered" if self._registration else "not registered"
+        beating = ", beating" if thread is not None and thread.running else ""
+        return f"<DistributedAgent {self.agent_id!r} in {self.shared_path}, {state}{beating}>"
+
+    def __del__(self) -> None:
+        thread = getattr(self, "_heartbeat_thread", None)
+        if thread is not None and thread.running:
+            warnings.warn(f"{self!r} was not closed", ResourceWarning, source=self, stacklevel=2)
+            thread.stop(0)
+        # Closing connections takes locks, which the garbage collector may have interrupted.
+        if isinstance(getattr(self, "_storage", None), VolumeStorage):
+            super().close()
+
+    def _require_open(self) -> None:
+        if self._closed:
+            raise Closed(f"agent {self.agent_id!r} was closed; create a new DistributedAgent")
+        super()._require_open()
+
+    def _require_writer(self) -> None:
+        self._require_open()
+        if self._needs_certificate and self._storage.signatures.signer.certificate is None:
+            raise Denied(
+                f"agent {self.agent_id!r} has a read-only credential, so the cluster could not read what it writes: "
+                "name the secret or the read-write credential in LAILA_SECRET_FILE"
+            )
+
+    def _register(self, registration: Registration, *, repair: bool = False) -> str:
+        """Write a registration, end the claims of earlier instances, and return the marker for the summary."""
+        with self._registration_lock:
+            marker = self._registry.register(registration, repair=repair)
+            self._registration = registration
+            self._beat_if_registered()
+            self._leases.revoke(self.agent_id, keep_instance=registration.instance)
+        return marker
+
+    def _send_heartbeat(self) -> Registration:
+        """Send a heartbeat, and return the stored registration."""
+        stored = self._require_ownership()
+        self._beat_if_registered()
+        return stored
+
+    def _require_ownership(self) -> Registration:
+        """Return the stored registration, after writing it again if it was lost."""
+        if (own := self._registration) is None:
+            raise ArtifactNotFound(f"agent {self.agent_id!r} has not registered here; call register() first")
+        try:
+            stored = self._registry.find(self.agent_id, expected=True)
+        except UntrustedSigner:
+            raise  # two agents with different secrets would keep replacing each other
+        except ArtifactError:
+            stored = None
+        if stored is None or self._registry.is_superseded(stored):
+            with self._registration_lock:
+                # Another thread may have registered or deregistered meanwhile.
+                if self._registration is own:
+                    self._register(replace(own, at=self._storage.advance()), repair=True)
+            return own
+        if stored.registration.status != ACTIVE:
+            self._registration = None
+            raise ArtifactNotFound(f"agent {self.agent_id!r} is no longer registered; call register() again")
+        if stored.signed.signer != self._storage.signatures.own_key:
+            self._registration = None
+            raise Denied(
+                f"agent {self.agent_id!r} sent no heartbeat for {self.expiry:g} s, and node "
+                f"{stored.signed.node_id} took over the id; register under another id"
+            )
+        return stored.registration
+
+    def _beat_if_registered(self) -> None:
+        with self._mutex:
+            if self._registration is not None:
+                began = time.monotonic()
+                self._beat = Heartbeat(self._beat.instance, self._beat.count + 1, self._storage.advance())
+                self._holdings.renew(self._beat.at)
+                self._holdings.report_renewal(began)
+                self._storage.beats.write(self.agent_id, self._beat)
+
+
+def _error_text(error: BaseException | str) -> str:
+    try:
+        return repr(error)[:MAX_ERROR]
+    except Exception:  # the task must be released even so
+        return type(error).__name__
+
+
+def _check_seconds(name: str, value: float, minimum: float, maximum: float) -> float:
+    if isinstance(value, bool) or not isinstance(value, int | float) or not minimum <= value <= maximum:
+        raise BadValue(f"{name} must be a number of seconds from {minimum:g} to {maximum:g}, not {value!r}")
+    return float(value)

@@ -1,0 +1,255 @@
+"""Reading a directory of agents: who is alive, who holds which task, and the results."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import time
+from collections.abc import Iterator
+from operator import itemgetter
+from typing import Any
+
+from laila.agents.leases import Leases
+from laila.agents.on_volume import VolumeStorage
+from laila.agents.records import (
+    ACTIVE,
+)
+from laila.agents.registry import AgentRegistry
+from laila.agents.signed_files import AgentFiles
+from laila.agents.storage import AgentStorage
+from laila.agents.summary import AgentSummary
+from laila.agents.tasks import Status, StoredResult, Tasks
+from laila.artifacts import TrustSet
+from laila.errors import (
+    ArtifactError,
+    BadValue,
+    DeadlineExceeded,
+)
+from laila.system.clock import SYSTEM, Clock
+from laila.system.closable import Closable
+from laila.system.keyring import Secret, cluster_keyring
+from laila.system.name_rules import check_name
+from laila.tables.opening import Storage, directory_of, open_table, table_opener
+
+_FIRST_POLL = 0.002
+_POLL_FACTOR = 1.6
+_MAX_POLL = 0.25
+
+
+class AgentDirectory(Closable):
+    """A read-only view of a directory of agents. It needs no lock, key or write access, and is thread-safe.
+
+    Example:
+        >>> import tempfile
+        >>> from laila.artifacts import TrustSet
+        >>> AgentDirectory(tempfile.mkdtemp(), TrustSet()).agents()
+        []
+
+    Args:
+        shared_path: The directory or the pool that the agents share, or the pool's address.
+        trust: The keys whose registrations and results are trusted.
+        secret: Authenticates connections to nodes. Defaults to the content of the file named by LAILA_SECRET_FILE.
+        clock: This process's clock. Tests can replace it.
+        create: Whether to create the directory if it is missing.
+
+    Raises:
+        ArtifactNotFound: The directory does not exist, and `create` is false.
+        StorageError: The directory cannot be used.
+    """
+
+    timeout = 30.0
+    """Seconds to wait for a result by default."""
+
+    def __init__(
+        self,
+        shared_path: Storage,
+        trust: TrustSet,
+        *,
+        secret: Secret | None = None,
+        clock: Clock = SYSTEM,
+        create: bool = False,
+    ) -> None:
+        self.trust = trust
+        storage = _open_storage(shared_path, trust, secret, clock, create=create)
+        self._storage = storage
+        self.shared_path = storage.location
+        self._clock = storage.clock
+        self._registry = AgentRegistry(storage)
+        self._summary = (
+            AgentSummary(storage.files, self._registry, storage.clock)
+            if isinstance(storage, VolumeStorage)
+            else None
+        )
+        self._leases = Leases(storage)
+        self._tasks = Tasks(storage.logs, storage.signatures, self._leases.is_alive, self._clock.now)
+
+    def close(self) -> None:
+        """Close the connections to a pool. Idempotent."""
+        self._storage.close(lambda: None)
+
+    def _require_open(self) -> None:
+        """Raise StorageError if the directory has become unreachable. Every operation calls this first."""
+        self._storage.require()
+
+    def get_active_agents(self, capability: str | None = None) -> list[dict[str, Any]]:
+        """Return the trusted agents whose last heartbeat is within their expiry.
+
+        Args:
+            capability: If given, return only the agents that have this capability.
+
+        Returns:
+            A dict for each agent, with the keys that public MAIF programs use (`agent_id`, `registered_at`, `status`)
+            and with `capabilities`, `metadata`, `last_seen`, `age` (in seconds, by the volume's clock), `expiry`,
+            `node`, `host`, `pid`, `signed_by` and `signer`. Agents registered by a public MAIF program send no
+            heartbeats, so their `last_seen` is None.
+
+        Raises:
+            StorageError: The directory cannot be read.
+        """
+        active = [agent for agent in self.agents() if agent["status"] == ACTIVE]
+        return [agent for agent in active if capability is None or capability in agent["capabilities"]]
+
+    def agents(self) -> list[dict[str, Any]]:
+        """Return every agent, whatever its status, in the form of `get_active_agents`.
+
+        `status` is "active", "expired" or "gone". For a registration that cannot be used it is "untrusted", "unsigned",
+        "damaged" or "rolled back", and `problem` explains why.
+        """
+        self._require_open()
+        known = self._registry.all()
+        if self._summary is not None:
+            known += self._summary.foreign_agents({agent["agent_id"] for agent in known})
+        return sorted(known, key=itemgetter("agent_id"))
+
+    def get_result(self, task_id: str) -> dict[str, Any] | None:
+        """Return the first trusted result of a task, or None if there is no result yet.
+
+        Returns:
+            A dict with the keys that public MAIF programs use (`task_id`, `agent_id`, `result`, `timestamp`) and with
+            `signed_by` (the node, and why it is trusted), `signer` (its key, in hex) and `registered` (whether the
+            agent is now registered with that key).
+
+        Raises:
+            UntrustedSigner: There are results, but none is signed by a trusted key.
+            ArtifactCorrupt: There is no usable result, and the first one is damaged.
+            Unsigned: There is no usable result, and the first one is not signed.
+            StorageError: The directory cannot be read.
+            BadName: `task_id` is not a valid name.
+        """
+        self._require_open()
+        result = self._tasks.result(check_name("task", task_id))
+        return None if result is None else self._describe(result)
+
+    def get_results(self, task_id: str) -> list[dict[str, Any]]:
+        """Return every agent's result for a task, starting with the first one published.
+
+        Damaged and untrusted results are listed with `result` None, a `status` other than "ok", and a `problem`.
+        """
+        self._require_open()
+        return [self._describe(result) for result in self._tasks.results(check_name("task", task_id))]
+
+    def results(self) -> list[dict[str, Any]]:
+        """Return every result of every task, as `get_results` does but without the `result` key."""
+        self._require_open()
+        tasks = self._tasks.task_ids()
+        described = [self._describe(result) for task_id in tasks for result in self._tasks.results(task_id)]
+        return [{name: value for name, value in result.items() if name != "result"} for result in described]
+
+    def tasks(self) -> list[dict[str, Any]]:
+        """Return every task that has been claimed or has a result.
+
+        Returns:
+            A dict for each task. `task_id` is its name, and `status` is "open", "running", "finished", "failed" or
+            "untrusted" (finished under another secret). `agent_id` and `pid` name the holder of a running task.
+            `failures` says why each failed attempt at an unfinished task ended.
+
+        Raises:
+            StorageError: The directory cannot be read.
+        """
+        self._require_open()
+        return self._tasks.describe_all()
+
+    def _describe(self, stored: StoredResult) -> dict[str, Any]:
+        agent = None if stored.error else self._registry.usable(stored.result.agent_id)
+        return stored.describe() | {"registered": agent is not None and agent.signed.signer == stored.signer}
+
+    def wait_result(self, task_id: str, timeout: float | None = None) -> dict[str, Any]:
+        """Wait until a task has a result, and return it as `get_result` does. Polls at least every 0.25 seconds.
+
+        Args:
+            task_id: The task to wait for.
+            timeout: Seconds to wait. Defaults to `self.timeout`.
+
+        Raises:
+            DeadlineExceeded: No result appeared in time, or the task has been given up. The errors of `get_result`
+                are raised too; if the task can run again, only when the time is up.
+        """
+        delays = self._poll_delays(timeout)
+        while (result := self._poll_result(task_id)) is None:
+            if (delay := next(delays, None)) is None:
+                raise self._no_result(task_id, timeout)
+            time.sleep(delay)
+        return result
+
+    async def wait_result_async(self, task_id: str, timeout: float | None = None) -> dict[str, Any]:
+        """`wait_result` for coroutines. It reads in a thread, so a slow volume does not block the event loop."""
+        import asyncio  # importing it costs more than this module, and only this method needs it
+
+        delays = self._poll_delays(timeout)
+        while (result := await asyncio.to_thread(self._poll_result, task_id)) is None:
+            if (delay := next(delays, None)) is None:
+                raise await asyncio.to_thread(self._no_result, task_id, timeout)
+            await asyncio.sleep(delay)
+        return result
+
+    def _poll_delays(self, timeout: float | None) -> Iterator[float]:
+        """Yield the seconds to sleep between polls, until the time is up. Raises BadValue for a bad timeout."""
+        timeout = self.timeout if timeout is None else timeout
+        if not isinstance(timeout, int | float) or not timeout >= 0:
+            raise BadValue(f"a timeout must be a non-negative number of seconds, not {timeout!r}")
+        end = time.monotonic() + timeout
+        pause = _FIRST_POLL
+        while (remaining := end - time.monotonic()) > 0:
+            yield min(pause, remaining)
+            pause = min(pause * _POLL_FACTOR, _MAX_POLL)
+
+    def _no_result(self, task_id: str, timeout: float | None) -> ArtifactError | DeadlineExceeded:
+        try:
+            self.get_result(task_id)
+        except ArtifactError as error:
+            return error
+        waited = self.timeout if timeout is None else timeout
+        return DeadlineExceeded(
+            f"waited {waited:g} s for a result of task {task_id!r}; wait longer, or check that an agent works on it"
+        )
+
+    def _poll_result(self, task_id: str) -> dict[str, Any] | None:
+        # Opening a directory makes a network file system revalidate it with the server. Looking up a name in it may be
+        # answered from the client's cache.
+        if isinstance(self._storage, VolumeStorage):
+            with contextlib.suppress(OSError):  # reading the directory next reports the error
+                os.close(os.open(self._storage.files.results, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+        try:
+            result = self.get_result(task_id)
+        except ArtifactError:
+            if self._tasks.describe(task_id)["status"] in (Status.FAILED, Status.UNTRUSTED):
+                raise
+            return None  # workers run a task with an unusable result again
+        if result is None and (task := self._tasks.describe(task_id))["status"] == Status.FAILED:
+            raise DeadlineExceeded(
+                f"task {task_id!r} was given up after {task['failures'][-1]}. Fix the cause, run `laila agents --store "
+                f"{shlex.quote(self.shared_path)} --remove failed`, and start a worker"
+            )
+        return result
+
+
+def _open_storage(
+    shared_path: Storage, trust: TrustSet, secret: Secret | None, clock: Clock, *, create: bool
+) -> AgentStorage:
+    if (path := directory_of(shared_path)) is not None:
+        return VolumeStorage(AgentFiles(path, trust, create=create), clock)
+    from laila.agents.on_pool import PoolStorage  # agents on a directory need no pools
+
+    secret = cluster_keyring(secret)
+    return PoolStorage(open_table(shared_path, secret), trust, clock, table_opener(shared_path, secret))

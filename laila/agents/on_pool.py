@@ -1,0 +1,260 @@
+"""The `AgentStorage` in the table of a pool.
+
+    agents/AGENT                  a signed registration
+    beats/AGENT                   its last heartbeat
+    leases/AGENT.INSTANCE.LEASE   the last heartbeat of a process that claims tasks
+    kept/AGENT.INSTANCE.LEASE     the last one of its keeper, which a delayed write of the process must not replace
+    tasks/TASK                    a task's whole log, as a msgpack array
+
+Times are those of the server. A task usually takes two requests: its claim, and then its result.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
+
+import msgspec
+
+from laila.agents.liveness import AgentClock, Heartbeat
+from laila.agents.signatures import Signatures
+from laila.agents.storage import AgentStorage, RegistrationChange
+from laila.agents.task_logs import Record, TaskLogs
+from laila.artifacts import TrustSet
+from laila.errors import ArtifactError
+from laila.pools.table import ANY_VERSION, StoredRow, Table
+from laila.stores import rows
+from laila.system.clock import SYSTEM, Clock
+from laila.system.name_rules import check_name
+from laila.tables.retrying_table import Overwritten, between_calls
+
+log = logging.getLogger("laila.agents")
+AGENTS = "agents"
+TASKS = "tasks"
+_LEASES = "leases"
+_KEPT = "kept"
+_MAX_REMEMBERED = 10_000
+_MIN_SURVEY = 8
+"""The fewest new tasks for which asking about all at once is cheaper than asking about each."""
+_SURVEY_FACTOR = 12
+"""Workers ask about all new tasks again once their lost races have cost this fraction of the time that takes."""
+
+
+class PoolStorage(AgentStorage):
+    is_remote = True
+
+    def __init__(
+        self, table: Table, trust: TrustSet, clock: Clock, opener: Callable[[], Table] | None
+    ) -> None:
+        self._table = table
+        self.location = table.location
+        self.signatures = Signatures(trust.with_certificate_source(partial(rows.certificates, table)))
+        self.clock = AgentClock(table.clock.recent if clock is SYSTEM else clock.now, clock)
+        self.beats = _HeartbeatRows(table, self.clock, "beats")
+        self.leases = _HeartbeatRows(table, self.clock, _LEASES, opener)
+        self.logs = _TaskRows(table)
+
+    def require(self) -> None:
+        """Do nothing, because each request reports by itself that the pool is unreachable."""
+
+    def advance(self) -> int:
+        return self.clock.now()
+
+    def agent_ids(self) -> list[str]:
+        return self._table.names(AGENTS)
+
+    def registration(self, agent_id: str, *, expected: bool) -> Record | None:
+        key = f"{AGENTS}/{check_name('agent', agent_id)}"
+        (row,) = self._table.get([key])
+        return row and Record(bytes(row.value), f"{self.location}#{key}")
+
+    @contextlib.contextmanager
+    def changing(self, agent_id: str) -> Iterator[RegistrationChange]:
+        (row,) = self._table.get([f"{AGENTS}/{agent_id}"])
+        yield _RowChange(self._table, agent_id, row and row.version)
+
+    def adding(self, agent_id: str) -> None:
+        return None
+
+    def close(self, last_writes: Callable[[], None]) -> None:
+        between_calls(last_writes)
+        between_calls(self._table.close)
+
+
+@dataclass(frozen=True, slots=True)
+class _HeartbeatRows:
+    table: Table
+    clock: AgentClock
+    space: str
+    opener: Callable[[], Table] | None = None
+    early: dict[Heartbeat, int] = field(default_factory=dict)
+    """When each heartbeat from the future was first read. The server's clock may have been set back since."""
+
+    def names(self) -> list[str]:
+        return self.table.names(self.space)
+
+    def read(self, name: str) -> Heartbeat | None:
+        return self._read(f"{self.space}/{name}")
+
+    def _read(self, key: str) -> Heartbeat | None:
+        (row,) = self.table.get([key])
+        if (beat := row and Heartbeat.parse(bytes(row.value))) is None:
+            return None
+        if len(self.early) > _MAX_REMEMBERED:
+            self.early.clear()
+        latest = beat.at + int(self.table.info().resolution * 1000)
+        if latest > (now := self.clock.now()):
+            self.early.setdefault(beat, now)
+        return replace(beat, at=self.early.get(beat, latest))
+
+    def write(self, name: str, beat: Heartbeat) -> None:
+        self.table.put(f"{self.space}/{name}", ANY_VERSION, beat.encode())
+
+    def remove(self, name: str) -> None:
+        self.table.delete(f"{self.space}/{name}", ANY_VERSION)
+        if self.space == _LEASES:
+            self.table.delete(f"{_KEPT}/{name}", ANY_VERSION)
+
+    def written_within(self, name: str, seconds: float) -> bool:
+        now = self.clock.now()
+        beat = self._read(f"{_KEPT}/{name}")
+        return beat is not None and now - beat.at < seconds * 1000
+
+    def renewal(self, name: str) -> Callable[[], object] | None:
+        return None if self.opener is None else _LeaseRenewal(self.opener, name)
+
+
+@dataclass
+class _LeaseRenewal:
+    """Renews a lease from a keeper process, which connects to the pool at its first renewal."""
+
+    opener: Callable[[], Table]
+    name: str
+
+    @cached_property
+    def _table(self) -> Table:
+        return self.opener()
+
+    def __call__(self) -> None:
+        if self._table.marks([f"{_LEASES}/{self.name}"]) != [None]:
+            beat = Heartbeat(self.name.rpartition(".")[2], 0, int(self._table.time() * 1000))
+            self._table.put(f"{_KEPT}/{self.name}", ANY_VERSION, beat.encode())
+
+
+@dataclass(frozen=True, slots=True)
+class _RowChange:
+    table: Table
+    agent_id: str
+    version: str | None
+    fence: int = 0
+
+    def write(self, data: bytes, sequence: int, *, is_first: bool) -> bool:
+        with contextlib.suppress(Overwritten):
+            return self.table.put(f"{AGENTS}/{self.agent_id}", self.version, data) is not None
+        return False
+
+    def remove(self) -> bool:
+        if removed := self.table.delete(f"{AGENTS}/{self.agent_id}", self.version or ""):
+            self.table.delete(f"beats/{self.agent_id}", ANY_VERSION)
+        return removed
+
+    def quarantine(self, why: ArtifactError) -> None:
+        log.warning("the registration of %r failed verification, and is replaced: %s", self.agent_id, why)
+
+
+def records_in(row: StoredRow) -> list[bytes]:
+    """Return the records in the row of a task. A damaged row is one record."""
+    value = bytes(row.value)  # in a node, it may be in a file
+    with contextlib.suppress(msgspec.DecodeError):
+        if records := msgspec.msgpack.decode(value, type=list[bytes]):
+            return records
+    return [value]
+
+
+class _TaskRows(TaskLogs):
+    """The logs of tasks, as rows of a table.
+
+    What it remembers only saves requests: a write that rests on a wrong guess fails its condition.
+    """
+
+    def __init__(self, table: Table) -> None:
+        self._table = table
+        self._new: set[str] = set()
+        """The tasks of the last survey that had no row."""
+        self._taken: set[str] = set()
+        """The tasks that were new at the last survey, and that others have claimed since."""
+        self._claimed: dict[str, list[Record]] = {}
+        self._survey_credit = 0.0
+        self._is_crowded = False
+
+    def task_ids(self) -> list[str]:
+        return self._table.names(TASKS)
+
+    def survey(self, task_ids: Collection[str]) -> dict[str, int]:
+        marks = self._marks(task_ids)
+        self._new = set(task_ids).difference(marks)
+        self._taken = set()
+        self._is_crowded = len(self._new) >= _MIN_SURVEY
+        return marks
+
+    def _marks(self, task_ids: Collection[str]) -> dict[str, int]:
+        began = time.monotonic()
+        marks = self._table.marks([f"{TASKS}/{task_id}" for task_id in task_ids])
+        self._survey_credit = (began - time.monotonic()) / _SURVEY_FACTOR
+        return {task_id: mark for task_id, mark in zip(task_ids, marks, strict=True) if mark is not None}
+
+    def was_taken(self, task_id: str) -> bool:
+        taken = task_id in self._taken
+        self._taken.discard(task_id)
+        return taken
+
+    def expected(self, task_id: str) -> list[Record] | None:
+        is_new = task_id in self._new
+        self._new.discard(task_id)
+        return self._claimed.pop(task_id, [] if is_new else None)
+
+    def read(self, task_id: str) -> Iterator[Record]:
+        (row,) = self._table.get([f"{TASKS}/{task_id}"])
+        return iter(self._log(task_id, row) if row else ())
+
+    def _log(self, task_id: str, row: StoredRow) -> list[Record]:
+        location = f"{self._table.location}#{TASKS}/{task_id}"
+        return [
+            Record(data, location, None, row.version, int.from_bytes(row.summary[:1]))
+            for data in records_in(row)
+        ]
+
+    def append(
+        self, task_id: str, log: Sequence[Record], data: bytes, *, reused: bool = False, mark: int = 0
+    ) -> Record | None:
+        began = time.monotonic()
+        value = msgspec.msgpack.encode([*(record.data for record in log), data])
+        summary = bytes([mark]) + os.urandom(8)  # two threads of one agent make equal claims
+        self._claimed.pop(task_id, None)
+        try:
+            version = self._table.put(f"{TASKS}/{task_id}", log[-1].version if log else None, value, summary)
+        except Overwritten:
+            return None  # the caller reads the log again, and recognizes its own record
+        if version is None:
+            if not log and self._is_crowded:
+                self._lost_race(task_id, time.monotonic() - began)
+            return None
+        written = self._log(task_id, StoredRow(version, summary, value))
+        if reused and not log:
+            self._claimed[task_id] = written
+        return written[-1]
+
+    def _lost_race(self, task_id: str, seconds: float) -> None:
+        self._taken.add(task_id)
+        self._survey_credit += seconds
+        if self._survey_credit >= 0:
+            self._taken.update(self._marks(list(self._new)))
+            self._new -= self._taken
+
+    def remove(self, task_id: str, log: Sequence[Record]) -> bool:
+        return bool(log) and self._table.delete(f"{TASKS}/{task_id}", log[-1].version)

@@ -1,0 +1,67 @@
+"""What the rules for registrations, leases and tasks need of their storage: on_volume.py, or on_pool.py.
+
+The caller has checked all names. All methods raise the errors of the storage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Protocol
+
+from laila.agents.liveness import AgentClock, Heartbeat
+from laila.agents.signatures import Signatures
+from laila.agents.task_logs import Record, TaskLogs
+from laila.errors import ArtifactError
+
+
+class Heartbeats(Protocol):
+    """The last heartbeat under each name."""
+
+    def names(self) -> list[str]: ...
+    def read(self, name: str) -> Heartbeat | None: ...
+    def write(self, name: str, beat: Heartbeat) -> None: ...
+    def remove(self, name: str) -> None: ...
+    def written_within(self, name: str, seconds: float) -> bool:
+        """Whether a heartbeat is known to be younger than this, whatever time it contains."""
+
+    def renewal(self, name: str) -> Callable[[], object] | None:
+        """Return a picklable function with which another process makes `written_within` true, if one can."""
+
+
+class RegistrationChange(Protocol):
+    """One durable change of an agent's registration. It returns False if another process has come first."""
+
+    @property
+    def fence(self) -> int: ...
+    def write(self, data: bytes, sequence: int, *, is_first: bool) -> bool: ...
+    def remove(self) -> bool: ...
+    def quarantine(self, why: ArtifactError) -> None: ...
+
+
+class AgentStorage(Protocol):
+    location: str
+    signatures: Signatures
+    clock: AgentClock
+    beats: Heartbeats
+    leases: Heartbeats
+    logs: TaskLogs
+    is_remote: bool
+    """Whether each access is a request, so that a lease is checked only with each heartbeat."""
+
+    def require(self) -> None:
+        """Raise StorageError if the storage has become unreachable in a way that reads would not show."""
+
+    def advance(self) -> int:
+        """Return the time for a heartbeat, in milliseconds."""
+
+    def agent_ids(self) -> list[str]: ...
+    def registration(self, agent_id: str, *, expected: bool) -> Record | None: ...
+    def changing(self, agent_id: str) -> AbstractContextManager[RegistrationChange]:
+        """Begin a change of the registration that is read after this call."""
+
+    def adding(self, agent_id: str) -> RegistrationChange | None:
+        """Return a cheaper way to write a first registration, if there is one."""
+
+    def close(self, last_writes: Callable[[], None]) -> None:
+        """Call `last_writes`, and release all resources. A signal handler may call this."""

@@ -1,1 +1,0 @@
-"""Signed artifacts that many programs share: on one volume, or on replicas."""

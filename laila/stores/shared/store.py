@@ -1,0 +1,308 @@
+"""Signed artifacts on a volume or in a pool that several nodes share.
+
+The store has the interface of the public MAIF library's store (`locked_artifact`, `create`, `load`, `load_cached`) and
+a few more methods. It checks their arguments, and delegates to on_volume.py or on_pool.py.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from laila.artifacts import Artifact, TrustSet, Version, create_maif
+from laila.artifacts.artifact import require_artifact
+from laila.artifacts.signing import agent_id_of
+from laila.errors import BadValue, Closed
+from laila.peering.limits import GIB
+from laila.stores.keys import StoreKeys
+from laila.stores.shared.certificate_file import CertificateFile
+from laila.stores.shared.on_volume import OnVolume
+from laila.stores.shared.publisher import some_signers
+from laila.stores.shared.store_directory import StoreDirectory
+from laila.system.closable import Closable
+from laila.system.files.durable_files import cache_home
+from laila.system.files.paths import local_path
+from laila.system.keyring import Secret, cluster_keyring
+from laila.system.name_rules import check_name
+from laila.tables.opening import Storage, directory_of, open_table
+
+if TYPE_CHECKING:
+    from laila.locks import Holder, LockService
+    from laila.stores.shared.on_pool import OnPool
+    from laila.system.identity import Identity
+
+CACHE_BYTES = 4 * GIB
+
+
+class SharedArtifactStore(Closable):
+    """Named, versioned artifacts that any number of threads, processes and nodes can share.
+
+    Writers exclude each other. A reader gets the latest version, complete, under its own name and signed by a trusted
+    key, or else an error. A writer that is killed leaves either the old version or the new one. These guarantees need
+    a volume on which locks work: run `laila volume check`. An unchecked network volume causes an UnprobedVolume
+    warning.
+
+    Example:
+        >>> import tempfile
+        >>> from laila.stores.shared import SharedArtifactStore
+        >>> with SharedArtifactStore(tempfile.mkdtemp(), tempfile.mkdtemp()) as store:
+        ...     path = store.create("notes", "first")
+        ...     with store.edit("notes") as artifact:
+        ...         item_id = artifact.add_text("second")
+        ...     store.load("notes").texts
+        ['first', 'second']
+
+    Args:
+        shared_path: The shared directory, which is created if it is missing. Or a pool, or its address:
+            `postgresql://…`, `s3://…`, or `laila://node1:7400,node2:7400/cluster` for the pool of nodes.
+        local_cache: A private directory for cached copies and for the record of versions seen. Each store uses its own
+            subdirectory. Defaults to a directory in LAILA_STATE_DIR, or else in the user's cache directory.
+        identity: The identity that signs new versions. Defaults to that of this node or user.
+        trust: The keys to trust. Defaults to `identity` and every node that has the cluster's secret.
+        secret: The cluster's secret. Defaults to the content of the file named by LAILA_SECRET_FILE.
+        locks: A lock service, or a URL for `laila.locks.connect`. Defaults to flock on the volume. A pool takes none.
+        timeout: Seconds to wait for a lock, or None for no limit.
+        node: This node's name in messages about locks.
+        cache_bytes: The maximum total size of the cached copies, in bytes. There are at most 10,000 of them.
+
+    Raises:
+        UnsafeVolume: Nodes are known to read stale files on the volume, or its locks are known not to work and `locks`
+            was not given.
+        StorageError: A directory or the server cannot be used, or the server has no safe conditional writes.
+        BadConfig: The secret cannot be read, or an address is not valid.
+    """
+
+    def __init__(
+        self,
+        shared_path: Storage,
+        local_cache: str | os.PathLike[str] | None = None,
+        *,
+        identity: Identity | None = None,
+        trust: TrustSet | None = None,
+        secret: Secret | None = None,
+        locks: LockService | str | None = None,
+        timeout: float | None = 30.0,
+        node: str = "",
+        cache_bytes: int = CACHE_BYTES,
+    ) -> None:
+        if not isinstance(cache_bytes, int) or cache_bytes < 0:
+            raise BadValue(f"cache_bytes must be a non-negative integer, not {cache_bytes!r}")
+        home = local_path(local_cache, "local_cache").absolute() if local_cache is not None else cache_home()
+        self._versions: OnVolume | OnPool
+        if (path := directory_of(shared_path, locks)) is not None:
+            directory = StoreDirectory(path, home)
+            keys = StoreKeys(
+                identity,
+                trust,
+                secret,
+                CertificateFile(directory.root).read,
+                partial(some_signers, directory),
+            )
+            self._versions = OnVolume(directory, keys, home, cache_bytes, timeout, node, locks)
+        else:
+            from laila.stores import rows  # a store on a directory needs no pools
+            from laila.stores.shared import on_pool
+
+            with contextlib.ExitStack() as undo:
+                table = undo.enter_context(open_table(shared_path, cluster_keyring(secret)))
+                keys = rows.store_keys(table, identity, trust, secret)
+                self._versions = on_pool.OnPool(table, keys, home, cache_bytes, timeout, node)
+                undo.pop_all()
+        self.shared_path = self._versions.location
+        self.local_cache = str(self._versions.cache.directory)
+        self._closed = False
+
+    # -- the interface of the public MAIF library --------------------------------------------------------
+
+    @contextlib.contextmanager
+    def locked_artifact(self, name: str, mode: str = "r") -> Iterator[str]:
+        """Lock an artifact, and yield the path of its file.
+
+        In a "w" block, each `Artifact.save` to that path publishes the next version as `put` does, or raises and
+        changes nothing. Use `edit` for a change that an exception undoes. A file that is written there by other means
+        is published when the block ends, and replaced with the previous version if it is refused. Such a write is
+        not atomic, and nothing stops it after the lock was lost.
+
+        In a pool, the path is that of a local copy, which lasts as long as the block. Readers take no lock there, and a
+        file that is written by other means is discarded if the block raises.
+
+        Args:
+            name: The artifact's name.
+            mode: "w" for an exclusive lock, or "r" for one shared with other readers. On a read-only volume "r" takes
+                no lock, which is safe because an open file never changes its version.
+
+        Raises:
+            LockTimeout: The lock was not free in time. The message names the holder.
+            LockReentered: This thread already holds the lock.
+            LockLost: The lock was lost before the version was published.
+            AlreadyPublished: The block wrote an artifact that does not contain the latest version.
+            BadValue: An "r" block saved to the path.
+            ArtifactError: The block left a file that readers would reject.
+            BadName: `name` is not a valid name.
+        """
+        self._locate(name)
+        if mode not in ("r", "w"):
+            raise BadValue(f"the mode of a locked artifact must be 'r' or 'w', not {mode!r}")
+        with self._versions.reading(name) if mode == "r" else self._versions.writing(name) as path:
+            yield str(path)
+
+    def create(self, name: str, content: str, *, title: str | None = None, exclusive: bool = False) -> str:
+        """Publish an artifact that contains one text item, and return its path, or in a pool `ADDRESS#NAME`.
+
+        Args:
+            name: The artifact's name. If it already exists, the new artifact replaces it as its next version.
+            content: The text.
+            title: The title of the text.
+            exclusive: If True, fail instead of replacing an existing artifact.
+
+        Raises:
+            AlreadyPublished: `exclusive` is true and the name exists.
+            LockTimeout: The lock was not free in time.
+            LockLost: The lock was lost before the version was published.
+            ArtifactError: The current version is damaged or untrusted.
+            Denied: This process lacks the cluster's secret, so other nodes could not read the new version.
+            StorageError: The file could not be written. The old version is unchanged.
+            BadName: `name` is not a valid name.
+        """
+        self._locate(name)
+        artifact = create_maif(agent_id_of(name))
+        artifact.add_text(content, title=title)
+        return self.put(name, artifact, exclusive=exclusive)
+
+    def load(self, name: str) -> Artifact:
+        """Return the latest version of an artifact, fully verified.
+
+        Raises:
+            ArtifactNotFound: There is no artifact with this name.
+            ArtifactError: The file is damaged (ArtifactCorrupt), signed by an untrusted key (UntrustedSigner), or
+                older than a version seen before (RolledBack).
+            StorageError: The volume cannot be read.
+            BadName: `name` is not a valid name.
+        """
+        self._locate(name)
+        return self._versions.load(name)
+
+    def load_cached(self, name: str) -> Artifact:
+        """Return the latest version of an artifact, from the verified copy in the local cache if there is one.
+
+        The result is never stale, because the number of the latest version is always read from the volume.
+        """
+        self._locate(name)
+        return self._versions.load_cached(name)
+
+    # -- other methods -----------------------------------------------------------------------------------
+
+    def put(self, name: str, artifact: Artifact, *, exclusive: bool = False) -> str:
+        """Publish `artifact` as the next version of `name`, and return its path. Otherwise like `create`.
+
+        Raises:
+            AlreadyPublished: The artifact was loaded from a version that is no longer the latest.
+            BadValue: It is a version of another name, or not an artifact at all.
+        """
+        location = self._locate(name)
+        require_artifact("put", artifact)
+        self._versions.put(name, artifact, exclusive=exclusive)
+        return location
+
+    @contextlib.contextmanager
+    def edit(self, name: str, *, create: bool = False) -> Iterator[Artifact]:
+        """Lock an artifact exclusively, yield its latest version, and publish your additions when the block ends.
+
+        Nothing is published if the block raises or adds nothing. Raises the same errors as `create` and `load`, and
+        BadValue if the block saves to the artifact's file in the store.
+
+        Args:
+            name: The artifact's name.
+            create: If True, start with an empty artifact instead of raising ArtifactNotFound.
+        """
+        self._locate(name)
+        with self._versions.edit(name, create=create) as artifact:
+            yield artifact
+
+    def add(
+        self, name: str, text: str, title: str | None = None, metadata: Mapping[str, Any] | None = None
+    ) -> str:
+        """Publish a new version with one more text item, and return that item's id.
+
+        Raises the same errors as `edit`.
+        """
+        with self.edit(name) as artifact:
+            block = artifact.add_text(text, title=title, metadata=metadata)
+        return block
+
+    def version(self, name: str) -> Version | None:
+        """Return the number, root, fencing token and time of the latest version, without reading its content.
+
+        Returns None for a file without a lineage, as other MAIF programs write. Raises the same errors as `load`.
+        """
+        self._locate(name)
+        return self._versions.version(name)
+
+    def history(self, name: str) -> tuple[Version, ...]:
+        """Return the versions in the artifact's lineage, oldest first. Raises the same errors as `load`."""
+        return self.load_cached(name).history
+
+    def exists(self, name: str) -> bool:
+        """Return whether a file with this name exists, without verifying it. Raises StorageError or BadName."""
+        self._locate(name)
+        return self._versions.exists(name)
+
+    def names(self) -> list[str]:
+        """Return the sorted names of all artifacts, without verifying their files. Raises StorageError."""
+        self._require_open()
+        return self._versions.names()
+
+    def holder(self, name: str) -> Holder | None:
+        """Return the exclusive holder of the artifact's lock, or None if none is known. Raises LockUnavailable."""
+        self._locate(name)
+        return self._versions.holder(name)
+
+    def remove(self, name: str) -> None:
+        """Durably remove an artifact, even a damaged one. If the name is used again, its version numbers continue.
+
+        Raises ArtifactNotFound, LockTimeout, LockLost or StorageError.
+        """
+        self._locate(name)
+        self._versions.remove(name)
+
+    def forget_seen(self, name: str) -> None:
+        """Forget which versions of `name` this user has seen, so that a deliberately restored older one is accepted."""
+        self._locate(name)
+        self._versions.guard.forget(name)
+
+    def restored(self) -> None:
+        """Record that the volume was restored from a backup, so that every reader accepts the older versions.
+
+        This affects only readers that trust this store's identity.
+
+        Raises:
+            Denied: The artifacts belong to a cluster, and this process does not have its secret.
+            UntrustedSigner: This process trusts none of the artifacts' writers, so they would not trust it.
+            StorageError: The record could not be written.
+        """
+        self._require_open()
+        self._versions.restored()
+
+    def close(self) -> None:
+        """Release all locks and file descriptors. Loaded artifacts remain usable. Calling this again does nothing."""
+        if not self._closed:
+            self._closed = True
+            self._versions.close()
+
+    def __repr__(self) -> str:
+        return f"<SharedArtifactStore {self.shared_path!r}{' closed' if self._closed else ''}>"
+
+    # -- checks ------------------------------------------------------------------------------------------
+
+    def _locate(self, name: str) -> str:
+        """Check the name and the store, and return the artifact's location. Raises BadName, Closed or StorageError."""
+        check_name("artifact", name)
+        self._require_open()
+        return self._versions.location_of(name)
+
+    def _require_open(self) -> None:
+        if self._closed:
+            raise Closed(f"the store {self.shared_path} was closed; open it again")

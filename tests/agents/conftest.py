@@ -1,0 +1,48 @@
+"""Agents in temporary directories, with identities of their own: nobody's key is touched."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from laila.agents import DistributedAgent
+from tests.agents.support import Nodes
+from tests.support.signers import own_state  # noqa: F401  # a fixture
+
+
+@pytest.fixture(autouse=True)
+def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Where this test's default identity is, also for its child processes."""
+    directory = tmp_path / "state"
+    monkeypatch.setenv("LAILA_STATE_DIR", str(directory))
+    monkeypatch.delenv("LAILA_SECRET_FILE", raising=False)
+    monkeypatch.setenv("PYTHONWARNINGS", "error")  # in child processes
+    return directory
+
+
+@pytest.fixture
+def shared(tmp_path: Path) -> Path:
+    """The shared directory; the first agent makes it."""
+    return tmp_path / "shared"
+
+
+@pytest.fixture
+def make(shared: Path) -> Iterator[Callable[..., DistributedAgent]]:
+    """Makes agents in `shared`, or elsewhere; closes them in the end. None expires on a slow machine by default."""
+    with contextlib.ExitStack() as stack:
+
+        def make_one(agent_id: str, path: Path | None = None, **options: Any) -> DistributedAgent:
+            return stack.enter_context(
+                DistributedAgent(agent_id, path or shared, **{"expiry": 3600, **options})
+            )
+
+        yield make_one
+
+
+@pytest.fixture
+def nodes() -> Nodes:
+    return Nodes(3)
