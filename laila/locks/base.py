@@ -1,9 +1,9 @@
 """The interface of all lock services: named locks that provide mutual exclusion across threads, processes and nodes.
 
-A backend implements `_acquire`, `_inspect`, `_disconnect` and `_after_fork` of LockService, implements `_check_loss`
-and `_unlock` of Hold, and states its guarantees in `capabilities`. Name checks, re-entrancy checks, messages, context
-managers, asyncio support, closing and forks are handled here. So all backends behave alike, and one conformance suite
-(tests/locks/lock_conformance.py) tests them all.
+A backend implements `_acquire`, `_inspect`, `_disconnect` and `_after_fork` of LockService, implements `_check_loss`,
+`_remaining` and `_unlock` of Hold, and states its guarantees in `capabilities` and `ttl`. Name checks, re-entrancy
+checks, messages, context managers, asyncio support, closing and forks are handled here. So all backends behave alike,
+and one conformance suite (tests/locks/lock_conformance.py) tests them all.
 
 Rules
 - Locks are not re-entrant. A thread or asyncio task that requests a lock it already holds gets LockReentered
@@ -19,6 +19,7 @@ to connect it, and in return can be read without two further base classes.
 
 from __future__ import annotations
 
+import math
 import sys
 import threading
 from _thread import LockType, allocate_lock
@@ -42,6 +43,13 @@ from laila.system.closable import Closable
 from laila.system.name_rules import check_name
 
 __all__ = ["Deadline", "Hold", "Holder", "Lock", "LockCapabilities", "LockService", "node_name"]
+
+LOSS_POLL_INTERVAL = 0.1
+"""Seconds between two looks at the clock in `wait_lost`. One long sleep would not count the time of a suspend."""
+GRACE_FRACTION = 0.2
+"""The default grace, as a fraction of `ttl`. It leaves a renewal more than a third of `ttl` to be answered."""
+MAX_GRACE_FRACTION = 0.5
+"""The longest grace, as a fraction of `ttl`. Just before its renewal, a healthy lease has only a little more left."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +115,13 @@ class Hold(ABC):
         """
 
     @abstractmethod
+    def _remaining(self) -> float:
+        """Return the seconds for which the lock is certain to stay held: 0 or less if it is lost, or infinity.
+
+        Must never wait for a server; called from any thread; must not raise.
+        """
+
+    @abstractmethod
     def _unlock(self) -> None:
         """Release the lock, even when it was lost, and keep nothing open for it. Called once; must not raise."""
 
@@ -137,6 +152,58 @@ class Hold(ABC):
             raise LockLost(
                 f"lock {self.name!r} is no longer held: {loss}; acquire it again and redo the work"
             )
+
+    @property
+    def remaining(self) -> float:
+        """Seconds for which the lock is known to stay held, by this machine's clock. This never waits for a server.
+
+        It is 0 once the lock is lost or released, and infinite for a lock file on a local disk.
+        """
+        if self._loss or self._released.locked():
+            return 0.0
+        return max(0.0, self._remaining())
+
+    def wait_lost(self, timeout: float | None = None, *, grace: float | None = None) -> bool:
+        """Wait until the holder must stop its work. Return True if it must, and False after `timeout` seconds.
+
+        It must stop when the lock is lost or released, or when the lease has only `grace` seconds left because the
+        server has not renewed it. The holder's own clock decides, so a silent server cannot delay the answer. During
+        the grace the lock is still held: finish or abandon the work, and release it.
+
+        Example:
+            >>> import tempfile
+            >>> from laila.locks import connect
+            >>> with connect(tempfile.mkdtemp()) as service, service.lock("scheduler") as hold:
+            ...     hold.wait_lost(timeout=0.01)
+            False
+
+        Args:
+            timeout: Seconds to wait. None waits forever, and 0 does not wait.
+            grace: Seconds that the holder needs to stop. The default is a fifth of the service's `ttl`, and the
+                maximum is half of it.
+
+        Raises:
+            BadValue: `timeout` or `grace` is out of range.
+        """
+        deadline = Deadline(timeout)
+        grace = self._lock.service.check_grace(grace)
+        while (spare := self.remaining - grace) > 0:
+            if deadline.expired:
+                return False
+            deadline.sleep(min(spare, LOSS_POLL_INTERVAL))
+        return True
+
+    async def wait_lost_async(self, timeout: float | None = None, *, grace: float | None = None) -> bool:
+        """Wait until the holder must stop its work, like `wait_lost`, but without blocking the event loop."""
+        import asyncio
+
+        deadline = Deadline(timeout)
+        grace = self._lock.service.check_grace(grace)
+        while (spare := self.remaining - grace) > 0:
+            if deadline.expired:
+                return False
+            await asyncio.sleep(deadline.remaining(min(spare, LOSS_POLL_INTERVAL)))
+        return True
 
     def release(self) -> None:
         """Release the lock. It is not an error to call this again, or after the lock was lost."""
@@ -424,6 +491,25 @@ class LockService(Closable):
         self.closed = False
         self._holds: dict[tuple[str, object], Hold] = {}
         forks.connected.add(self)
+
+    @property
+    def ttl(self) -> float:
+        """Seconds after which a holder that is cut off may lose its lock. Infinite if it cannot be cut off."""
+        return math.inf
+
+    def check_grace(self, grace: float | None) -> float:
+        """Return `grace` in seconds, or the default of `Hold.wait_lost` for None. Raises BadValue if out of range."""
+        ttl = self.ttl
+        if grace is None:
+            return 0.0 if ttl == math.inf else ttl * GRACE_FRACTION
+        if not 0 <= grace < math.inf:
+            raise BadValue(f"a grace must be a non-negative number of seconds, not {grace!r}")
+        if grace > ttl * MAX_GRACE_FRACTION:
+            raise BadValue(
+                f"a grace of {grace:g} s is more than half of the lock's ttl of {ttl:g} s; shorten it, or use a "
+                f"lock server with ?ttl={grace / GRACE_FRACTION:g} in its address"
+            )
+        return grace
 
     def _state_for(self, name: str) -> Any:
         """Return the backend's per-name state, which a `Lock` keeps as `state`."""

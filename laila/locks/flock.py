@@ -10,6 +10,7 @@ the lock; on one host no other process gets it. Limits:
   Desktop). They are refused only once `laila volume check` has shown that, so run it from two nodes first.
 - A holder is not notified when a file server gives its lock to another client. `check` detects a removed or replaced
   lock file, a greater token, and I/O errors. Tokens protect the time between `check` and the next write.
+  A client cannot ask for the server's lease time, so `wait_lost` assumes VOLUME_TTL.
 - A waiter whose timeout has passed may still get the lock for an instant, and releases it. A request with timeout 0 may
   find it held just then.
 - Programs that lock the file without laila write no token; after them, tokens prove nothing.
@@ -28,6 +29,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import math
 import os
 import threading
 import time
@@ -39,6 +41,7 @@ from typing import ClassVar
 from laila.errors import LockTimeout, LockUnavailable, StorageError
 from laila.locks.base import Hold, Holder, Lock, LockCapabilities, LockService
 from laila.locks.callers import Deadline
+from laila.locks.leases import Lease, now
 from laila.locks.lock_file_state import LockFileState
 from laila.locks.lockfile import LockDirectory, LockFile
 from laila.system.files.bounded_calls import NoResponse
@@ -53,21 +56,44 @@ RESPONSE_TIME = 0.5
 """Seconds after the timeout in which a file server may still answer the last attempt."""
 SINGLE_ATTEMPT_TIME = 5.0
 """Seconds in which a file server must answer a request that does not wait for the lock."""
+VOLUME_TTL = 10.0
+"""Seconds for which a file server is assumed to keep the locks of a silent client: the minimum of Linux's nfsd."""
+PROBE_INTERVAL = 0.5
+"""Seconds between two reads of a lock file on a file server, once its holder has asked how long it may go on."""
 _REOPEN_ATTEMPTS = 3
 
 
 class FlockHold(Hold):
     """A lock file, locked through an open file description of its own. The module docstring lists the guarantees."""
 
-    __slots__ = ("file", "guard")
+    __slots__ = ("file", "guard", "lease")
 
     file: LockFile
     guard: VolumeGuard | None
+    lease: Lease | None
+    """How long the file server is assumed to keep the lock. None until `_remaining` needs it."""
 
     def _check_loss(self) -> str:
         if self.guard is not None and (refusal := self.guard.refusal()):
             return refusal
         return str(self._lock.state.check_loss(self.file, self.token))
+
+    def _remaining(self) -> float:
+        if self._lock.service.ttl == math.inf:
+            return 0.0 if self.lost else math.inf
+        if self.lease is None:
+            self.lease = Lease(now(), VOLUME_TTL)
+            threading.Thread(target=self._probe, args=(self.lease,), name="laila-probe", daemon=True).start()
+        return self.lease.remaining
+
+    def _probe(self, lease: Lease) -> None:
+        """Renew `lease` whenever the file server answers. This thread blocks while the server is silent."""
+        while True:
+            sent = now()
+            if self.lost:
+                return
+            lease.renewed(sent)
+            time.sleep(PROBE_INTERVAL)
 
     def _unlock(self) -> None:
         self._lock.state.release(self.file)
@@ -118,6 +144,10 @@ class FlockService(LockService):
             with contextlib.suppress(OSError):  # acquiring reports a missing directory
                 make_directory(self.directory)
         self._directory.require_mounted()  # remembers where
+
+    @property
+    def ttl(self) -> float:
+        return VOLUME_TTL if self._directory.networked else math.inf
 
     def _guard_for(self, directory: Path) -> VolumeGuard | None:
         guard = VolumeGuard(directory, example='connect("redis://HOST")')
@@ -189,6 +219,7 @@ class FlockService(LockService):
         hold = FlockHold(lock, token, shared, since, purpose)
         hold.file = file
         hold.guard = self._guard
+        hold.lease = None
         return hold
 
     def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:

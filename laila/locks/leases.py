@@ -195,6 +195,9 @@ class LeasedHold(Hold):
                 return self.query_loss(timeout) or self.lease.loss
         return self.lease.loss
 
+    def _remaining(self) -> float:
+        return self.lease.remaining
+
     def _unlock(self) -> None:
         self.service.leases.withdraw(self)
 
@@ -245,6 +248,7 @@ class LeaseKeeper:
             else:
                 request.token = token
                 request.held = True
+                self._renew_in_time(request.lease)
                 return request
         except BaseException:
             self.release_later(request)
@@ -255,6 +259,11 @@ class LeaseKeeper:
             self._active.discard(request)
         self._service.require_open()
         return None
+
+    def _renew_in_time(self, lease: Lease) -> None:
+        """Renew a new hold early if its lease began before it did. Otherwise `wait_lost` could give a false alarm."""
+        age = lease.ttl * VALID_FRACTION - lease.remaining
+        self._renewer.wake(max(0.0, lease.ttl / RENEWALS_PER_LEASE - age))
 
     def withdraw(self, request: LeasedHold) -> None:
         """Remove the request from the server now, or later if the server does not respond. Does not raise."""
@@ -302,12 +311,14 @@ class LeaseKeeper:
         """Renew the leases and retry the pending removals. Return the seconds until the next call."""
         service = self._service
         timeout = min(service.settings.timeout, service.ttl / RENEWALS_PER_LEASE)
+        began = now()
         try:
             service.renew(self._active.snapshot(), timeout)
             self._flush_pending(timeout)
         except LockUnavailable:
             return min(service.ttl / (RENEWALS_PER_LEASE * 4), service.settings.timeout)
-        return service.ttl / RENEWALS_PER_LEASE
+        # A lease counts from the request, so a slow response must not delay the next renewal.
+        return max(0.0, began + service.ttl / RENEWALS_PER_LEASE - now())
 
     def _flush_pending(self, timeout: float) -> None:
         with self._mutex:

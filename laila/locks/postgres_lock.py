@@ -13,7 +13,9 @@ Rules
   between clients, and each of them would get the same lock again. So a session claims its backend by a setting, is
   refused if another session has claimed it, and locks only in a statement that finds its own claim there.
 - Behind a pooler, the server's keep-alives reach only the pooler. There a hold is a lease: the server ends a session
-  that is idle for `ttl` seconds, and a thread of the holder keeps it busy.
+  that is idle for `ttl` seconds.
+- Either way, the server keeps a lock for `ttl` seconds after it last heard from the holder. So each hold is probed by a
+  query three times per `ttl`. That keeps a pooled session busy, and tells `wait_lost` how long the holder may go on.
 - Tokens come from a row, not from a sequence: after a crash `nextval` can return a number a second time.
 
 Limit: a hold lasts as long as its connection. Without a pooler, a holder that is stopped keeps it. A holder whose
@@ -34,7 +36,7 @@ from typing import Any, TypeVar
 from laila.errors import LockUnavailable
 from laila.locks.base import Deadline, Hold, Holder, Lock, LockCapabilities, LockService
 from laila.locks.callers import holder_record
-from laila.locks.leases import LEASED, RENEWALS_PER_LEASE
+from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, Lease, LeaseRenewer, now
 from laila.locks.lock_server import ActiveRequests, ServerSettings
 from laila.system.servers.postgres_session import (
     LOCK_TIMED_OUT,
@@ -122,6 +124,19 @@ class PostgresService(LockService):
     def _after_fork(self) -> None:
         self._active = ActiveRequests[Deadline]()
         self._waiters = threading.Semaphore(MAX_WAITERS)
+        self.probed = ActiveRequests[PostgresHold]()
+        self.prober = LeaseRenewer(
+            self._probe_all, lambda: not self.probed.snapshot(), self.ttl / RENEWALS_PER_LEASE
+        )
+
+    @property
+    def ttl(self) -> float:
+        return self.settings.ttl
+
+    def _probe_all(self) -> float:
+        for hold in self.probed.snapshot():
+            hold.start_probe()
+        return self.ttl / RENEWALS_PER_LEASE
 
     def _prepare(self, session: PostgresSession) -> None:
         """Claim the backend of a new session; only then change its settings, which a pooler would pass on to others."""
@@ -165,6 +180,7 @@ class PostgresService(LockService):
 
     def _disconnect(self) -> None:
         self._active.drain(self.settings.timeout + SLICE)  # waiters notice the close within SLICE seconds
+        self.prober.close(self.settings.timeout)
         self.sessions.close()
 
     def __repr__(self) -> str:
@@ -189,20 +205,14 @@ class PostgresService(LockService):
     ) -> PostgresHold | None:
         if not self._try_lock(session, lock.state, deadline, shared):
             return None
-        since = time.time()
-        token = (
-            self._last_token(session, lock.state)
-            if shared
-            else self._issue_token(session, lock.state, since, purpose)
-        )
+        hold = PostgresHold(self, session, lock, shared, purpose)
+        if shared:
+            hold.token = self._last_token(session, lock.state)
+        else:
+            hold.token = self._issue_token(session, lock.state, hold.since, purpose)
         session.held = True
-        hold = PostgresHold(lock, token, shared, since, purpose)
-        hold._session_lock = threading.Lock()
-        hold._service = self
-        hold._session = session
-        hold._ended = threading.Event()
-        if not session.owns_backend:
-            threading.Thread(target=hold._renew, name="laila-lock-lease", daemon=True).start()
+        self.probed.add(hold)
+        self.prober.wake()
         return hold
 
     def _try_lock(self, session: PostgresSession, row: str, deadline: Deadline, shared: bool) -> bool:
@@ -292,40 +302,85 @@ def lock_key(text: str) -> int:
 class PostgresHold(Hold):
     """An advisory lock held by one connection. `lost` queries the server, and treats a timeout as a lost lock."""
 
-    __slots__ = ("_ended", "_service", "_session", "_session_lock")
+    def __init__(
+        self, service: PostgresService, session: PostgresSession, lock: Lock, shared: bool, purpose: str
+    ) -> None:
+        super().__init__(lock, 0, shared, time.time(), purpose)
+        self._service = service
+        self._session = session
+        self._session_lock = threading.Lock()
+        self._is_probing = False
+        self._lease = Lease(now(), service.ttl)  # the query for the token follows
 
-    _session_lock: threading.Lock
-    _service: PostgresService
-    _session: PostgresSession
-    _ended: threading.Event
+    def start_probe(self) -> None:
+        """Renew the lease by a query, in a thread of its own: one silent connection must not delay the others."""
+        if not self._is_probing and not self._loss:
+            self._is_probing = True
+            threading.Thread(target=self._probe, name="laila-probe", daemon=True).start()
 
-    def _renew(self) -> None:
-        while not self._ended.wait(self._service.settings.ttl / RENEWALS_PER_LEASE):
-            if self.lost:  # the query restarts the server's idle timeout
-                return
+    def _probe(self) -> None:
+        # It has no timeout: giving up closes the connection, which would release the lock without any grace.
+        patient_until = now() + self._service.settings.timeout
+
+        def is_unwanted() -> bool:
+            return bool(self._loss or self._released.locked()) and now() >= patient_until
+
+        with self._session_lock:
+            if reason := self._query_loss(math.inf, is_unwanted):
+                self._lease.invalidate(reason)
+            else:
+                self._is_probing = False
+
+    def _remaining(self) -> float:
+        if self._session_lock.acquire(blocking=False):
+            try:
+                if not self._released.locked() and not self._session.alive():
+                    # The server has sent a message, which usually means that it has ended the session.
+                    self._service.prober.wake(0)
+            finally:
+                self._session_lock.release()
+        return self._lease.remaining
 
     def _check_loss(self) -> str:
-        with self._session_lock:
-            if self._released.locked():  # the session may serve another hold by now
-                return "it was released"
-            try:
-                answer = self._session.execute(
-                    f"SELECT {_CLAIMED_BY}, (SELECT token FROM laila_locks WHERE name = $1)",  # noqa: S608  # no values
-                    self._lock.state,
-                    allowed=(NO_TABLE,),
-                )
-            except Failed as failed:
-                self._session.close()  # a server that still runs releases the lock now, not at `release`
-                return f"its connection ended ({self._service.unavailable(failed)})"
-            if not answer.rows:
-                return ""
-            claim, token = answer.rows[0]
+        timeout = self._service.settings.timeout
+        if not self._session_lock.acquire(timeout=timeout):  # a probe waits for the server
+            return self._lease.loss
+        try:
+            return self._query_loss(timeout, lambda: False)
+        finally:
+            self._session_lock.release()
+
+    def _query_loss(self, timeout: float, stop: Callable[[], bool]) -> str:
+        """Ask the server why the lock is no longer held; "" while it is. The caller holds `_session_lock`."""
+        if self._released.locked():  # the session may serve another hold by now
+            return "it was released"
+        if self._session.broken:
+            return self._lease.loss or "its connection ended"
+        sent = now()
+        try:
+            answer = self._session.execute(
+                f"SELECT {_CLAIMED_BY}, (SELECT token FROM laila_locks WHERE name = $1)",  # noqa: S608  # no values
+                self._lock.state,
+                allowed=(NO_TABLE,),
+                timeout=timeout,
+                stop=stop,
+            )
+        except Failed as failed:
+            self._session.close()  # a server that still runs releases the lock now, not at `release`
+            return f"its connection ended ({self._service.unavailable(failed)})"
+        if stop():
+            self._session.close()
+            return "the server did not answer in time"
+        for claim, token in answer.rows:
             if claim != self._session.id:
                 return "a pooler gave its connection to another client"
-            return "another client has taken it" if (token or 0) > self.token else ""
+            if (token or 0) > self.token:
+                return "another client has taken it"
+        self._lease.renewed(sent)
+        return ""
 
     def _unlock(self) -> None:
-        self._ended.set()
+        self._service.probed.discard(self)
         with self._session_lock:  # waits for a query in progress; later ones see the release
             session = self._session
         suffix = "_shared" if self.shared else ""

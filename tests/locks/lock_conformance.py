@@ -312,6 +312,22 @@ class LockConformance:
         with pytest.raises(LockLost, match="released"):
             hold.check()
 
+    def test_wait_lost_returns_when_the_hold_ends(self, service):
+        """False after its timeout while the lock is held, and True once another thread has released it."""
+        hold = service.lock("a").acquire(0)
+        assert not hold.wait_lost(0)
+        assert not asyncio.run(hold.wait_lost_async(0.01))
+        with ThreadPoolExecutor(2) as pool:
+            waits = [pool.submit(hold.wait_lost, SOON), pool.submit(asyncio.run, hold.wait_lost_async(SOON))]
+            assert not hold.wait_lost(0.05)
+            assert not any(wait.done() for wait in waits)
+            hold.release()
+            assert [wait.result(SOON) for wait in waits] == [True, True]
+        assert hold.remaining == 0
+        for grace in (-1, float("nan"), service.ttl):
+            with pytest.raises(BadValue, match="grace"):
+                hold.wait_lost(0, grace=grace)
+
     def test_releasing_twice_does_not_take_it_from_the_next(self, service, another):
         """A second release is nothing, even when somebody else, or the same thread anew, holds it by then."""
         hold = service.lock("a").acquire(0)

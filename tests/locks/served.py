@@ -93,7 +93,7 @@ class ServedLock(LockConformance):
     def test_a_hold_outlives_its_lease(self, service, another):
         """A hold lasts for longer than a dead holder would block others."""
         with service.lock("a").acquire(0) as hold, another.lock("r").acquire(0, shared=True) as reader:
-            time.sleep(TTL * amount(1.5, 2.5))
+            assert not hold.wait_lost(TTL * amount(1.5, 2.5), grace=0)
             assert not hold.lost
             assert not reader.lost
             assert another.lock("a").try_acquire() is None
@@ -245,6 +245,16 @@ class ServedLock(LockConformance):
             with self.patient(another), another.lock("a").acquire(SOON) as later:
                 assert later.token > hold.token
             hold.release()
+
+    def test_wait_lost_warns_a_holder_whose_server_is_silent(self, own):
+        """The warning comes while the lease is still valid, although a request to the server would wait a minute."""
+        with connect(own.at(ttl=TTL, timeout=SOON)) as service, service.lock("a").acquire(SOON) as hold:
+            own.signal(signal.SIGSTOP)
+            try:
+                assert hold.wait_lost(SOON / 2, grace=TTL / 2)
+                assert 0 < hold.remaining <= TTL / 2
+            finally:
+                own.signal(signal.SIGCONT)
 
     def test_an_unanswered_acquire_or_release_blocks_nobody(self, own):
         """The service gives the lock back when the server answers again; here no lease ends in time."""

@@ -92,6 +92,18 @@ def test_a_silent_server_does_not_outlast_the_timeout_and_its_late_grant_is_rele
         pass
 
 
+def test_wait_lost_does_not_wait_for_a_silent_server(
+    service: FlockService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answering = threading.Event()
+    monkeypatch.setattr(flock, "VOLUME_TTL", 0.2)
+    with service.lock("job") as hold:
+        monkeypatch.setattr(lockfile, "drop_cached", lambda descriptor: answering.wait(60))
+        assert hold.wait_lost(30)
+        answering.set()
+        assert not hold.lost
+
+
 def test_a_lock_file_is_revalidated_as_its_file_system_requires(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -101,6 +101,7 @@ class TestPostgresLock(ServedLock):
         raw.execute("SELECT pg_terminate_backend(%s)", [hold._session.announced_pid])
         with another.lock("a").acquire(SOON) as later:
             assert later.token > hold.token
+            assert hold.wait_lost(SOON, grace=0)
             assert hold.lost
             assert "connection ended" in hold.loss
             hold.release()
