@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Iterator
 
 from laila.codec import Encoded
-from laila.pools.backend import Backend, Shared
+from laila.pools.backend import Backend, Served, Shared
 from laila.pools.subscriptions import Subscriptions
 
 _FINGERPRINT_FROM = 1 << 16
 """Bytes from which reading a watched record again costs more than asking for its fingerprint."""
 _MAX_FINGERPRINTS = 1024
+_FIRST_PAUSE = 0.02
+_PAUSE_GROWTH = 1.5
+_PAUSE_WITH_FEED = 5
+"""A server's feed reports nearly every write, so a waiter reads this many times less often."""
 
 
 class Changes(Subscriptions):
@@ -18,6 +23,7 @@ class Changes(Subscriptions):
 
     def __init__(self, backend: Backend) -> None:
         super().__init__()
+        self._backend = backend
         self._shared = backend if isinstance(backend, Shared) else None
         self._fingerprints: dict[str, tuple[object, str]] = {}
         """The fingerprint and the version of large records that are watched."""
@@ -25,6 +31,24 @@ class Changes(Subscriptions):
     def subscribe(self, key: str, wake: Callable[[], object]) -> None:
         """Call `wake` after each write of the key, including those that the backend's feed reports."""
         self.add(key, wake, None if self._shared is None else self._shared.feed())
+
+    def pauses(self) -> Iterator[float]:
+        """Yield the seconds before each read of a new subscriber, for the writes that nobody reports.
+
+        The first read is due at once. Without a feed the pauses then grow, so that a short wait ends soon after the
+        write, and a long one costs little.
+        """
+        yield 0.0
+        longest = self._backend.recheck_interval
+        pause = _FIRST_PAUSE
+        while True:
+            if self.feed_is_live and isinstance(self._backend, Served):
+                yield _PAUSE_WITH_FEED * longest
+            elif self.feed_is_live or math.isinf(longest):
+                yield longest
+            else:
+                yield min(pause, longest)
+                pause *= _PAUSE_GROWTH
 
     def read_unless(
         self, read: Callable[[str], tuple[Encoded, str] | None], key: str, version: str | None

@@ -10,7 +10,8 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Collection, Generator, Iterable
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator
+from typing import NamedTuple
 
 from laila.system import forks
 from laila.system.mutex import new_mutex
@@ -21,6 +22,11 @@ Feed = Callable[[Collection[str]], Notifications]
 seconds, and each key once when the feed has begun to cover it. Each result is iterated under the lock that guards
 the view."""
 
+Wake = Callable[[bool], object]
+"""Wakes a waiter, with True if the change is certain, and with False if only a read can tell. It must not block."""
+
+IDLE_FACTOR = 20
+"""The pause between two periodic reads is at least this many times as long as a read."""
 FEED_TURN = 0.1
 _LINGER = 5.0
 """Seconds for which a feed stays open without subscribers: a watcher has none while it handles a version."""
@@ -29,6 +35,18 @@ _FIRST_PAUSE = 0.5
 _MAX_PAUSE = 30.0
 """The longest pause between attempts to open a feed, in seconds."""
 _CLOSE_TIMEOUT = 2.0
+
+
+class Subscription(NamedTuple):
+    """What one waiter is told about changes.
+
+    Attributes:
+        cancel: Ends the notifications.
+        pauses: The seconds before each read that is due without a notification. It never ends.
+    """
+
+    cancel: Callable[[], None]
+    pauses: Iterator[float]
 
 
 class Subscriptions:
@@ -43,8 +61,8 @@ class Subscriptions:
         self.by_key.clear()
         self._lock = new_mutex()
         self._closed = threading.Event()
-        self.feed_wakeup = threading.Event()
-        """Set for each new key, for a feed that must tell its backend about it. The feed clears it."""
+        self.feed_is_live = False
+        """Whether a feed is open and reports writes."""
         self._thread: threading.Thread | None = None
         self._used_at = 0.0
 
@@ -53,8 +71,6 @@ class Subscriptions:
         forks.connected.add(self)
         with self._lock:
             self.by_key.setdefault(key, set()).add(wake)
-            if len(self.by_key[key]) == 1:
-                self.feed_wakeup.set()
             if feed is not None and self._thread is None:
                 thread = threading.Thread(target=self._follow, args=(feed,), name="laila-feed", daemon=True)
                 with contextlib.suppress(RuntimeError):  # out of threads: the periodic reads remain
@@ -80,7 +96,6 @@ class Subscriptions:
     def close(self) -> None:
         """End the feed, and wake all subscribers, whose next read fails."""
         self._closed.set()
-        self.feed_wakeup.set()
         self.notify(self.by_key)
         thread = self._thread
         if thread is not None and thread is not threading.current_thread():
@@ -92,10 +107,12 @@ class Subscriptions:
             # If the backend is down, the subscribers' reads report that. If it only forbids the feed, they suffice.
             with contextlib.suppress(Exception), contextlib.closing(feed(self.by_key.keys())) as batches:
                 for keys in batches:
+                    self.feed_is_live = True
                     self.notify(keys)
                     pause = _FIRST_PAUSE
                     if not self._continues():
                         return
+            self.feed_is_live = False
             self._closed.wait(pause)
             pause = min(2 * pause, _MAX_PAUSE)
 
@@ -104,4 +121,5 @@ class Subscriptions:
         with self._lock:
             if not self.by_key and time.monotonic() - self._used_at > _LINGER:
                 self._thread = None
+                self.feed_is_live = False
             return self._thread is threading.current_thread() and not self._closed.is_set()

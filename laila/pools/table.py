@@ -8,22 +8,27 @@ from __future__ import annotations
 
 import hashlib
 import os
+import time
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from functools import cached_property
+from contextlib import contextmanager, suppress
+from functools import cached_property, partial
 from itertools import islice
+from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
 import msgspec
 
 from laila.codec import Buffer, Encoded
-from laila.errors import BadConfig, Busy, Corrupt, StorageError
+from laila.errors import BadConfig, Busy, Closed, Corrupt, StorageError
 from laila.pools import record_format
 from laila.pools.backend import Backend, Searchable, Tagged, before_change
+from laila.pools.changes import Changes
 from laila.pools.entries import record_digest
 from laila.pools.expiry import recent_time
 from laila.pools.ids import TABLE_ROW
 from laila.pools.server_clock import ServerClock
+from laila.pools.subscriptions import IDLE_FACTOR, Subscription, Wake
 from laila.system.buffers import readonly_view
 from laila.system.closable import Closable
 
@@ -46,6 +51,8 @@ _MARKS = 256
 _SCAN_ROWS = 16
 _SCAN_BYTES = 1 << 20
 _MAX_CONFLICTS = 1000
+_MAX_PAUSE = 3600.0
+"""A queue takes no infinite timeout."""
 
 
 class StoredRow(NamedTuple):
@@ -108,6 +115,19 @@ class Table(Closable):
     def names(self, space: str, limit: int | None = None) -> list[str]:
         """Return the names in a space, sorted. With a `limit`, return any that many."""
 
+    @abstractmethod
+    def wait(self, key: str, version: str | None, timeout: float) -> bool:
+        """Return True as soon as a row does not have this version. None stands for no row.
+
+        A change that was made before the call counts too, so none is missed between a read and the wait. The result is
+        False after `timeout` seconds, which may be infinite. It may be False earlier, so callers loop. Raises Closed if
+        the table is closed meanwhile.
+        """
+
+    @abstractmethod
+    def end_waits(self) -> None:
+        """Make every wait raise Closed, now and later. It takes no lock, so a signal handler may call it."""
+
     def marks(self, keys: Sequence[str]) -> list[int | None]:
         """Return the mark of each row, in few requests however many there are. An empty summary has the mark 0."""
         return [row and _mark(row.summary) for row in self.get(keys, values=False)]
@@ -135,12 +155,89 @@ class Table(Closable):
         raise Busy(f"others keep changing {key} in {self.location}; try again")
 
     def close(self) -> None:
-        """Release what the table has opened itself."""
+        """End the waits, and release what the table has opened itself."""
+        self.end_waits()
 
     @cached_property
     def clock(self) -> ServerClock:
         """The server's clock, for readings that need no request each."""
         return ServerClock.of(self.time)
+
+
+class Waiters:
+    """The threads that wait in one table. Each sleeps on a queue, which even a signal handler may fill."""
+
+    def __init__(self) -> None:
+        self._queues: set[SimpleQueue[bool]] = set()
+        self._ended = False
+
+    @contextmanager
+    def waiter(self) -> Iterator[SimpleQueue[bool]]:
+        """Yield the queue of a new waiter. Its `put` is the waiter's `Wake`."""
+        wakeups = SimpleQueue[bool]()
+        self._queues.add(wakeups)
+        try:
+            yield wakeups
+        finally:
+            self._queues.discard(wakeups)
+
+    def sleep(self, wakeups: SimpleQueue[bool], seconds: float) -> bool:
+        """Sleep until a wake-up, for at most this long. Return whether a change is certain. Raises Closed."""
+        is_certain = False
+        if not self._ended:
+            with suppress(Empty):
+                is_certain = wakeups.get(timeout=min(max(seconds, 0.0), _MAX_PAUSE))
+                while True:  # one read serves all that have piled up
+                    is_certain |= wakeups.get_nowait()
+        if self._ended:
+            raise Closed("the table was closed while this call waited for a change")
+        return is_certain
+
+    def end(self) -> None:
+        self._ended = True
+        for wakeups in self._queues.copy():
+            wakeups.put(False)
+
+
+class DirectTable(Table):
+    """A table whose storage this process reaches itself, and which can therefore notify it of changes.
+
+    A thread waits in `wait`. A node holds the waits of its clients with `subscribe`, and needs no thread for them.
+    """
+
+    def __init__(self, location: str) -> None:
+        self.location = location
+        self._waiters = Waiters()
+
+    @abstractmethod
+    def subscribe(self, key: str, version: str | None, seconds: float, wake: Wake) -> Subscription:
+        """For the next `seconds`, call `wake` whenever a row may have lost this version. Never blocks."""
+
+    def has_changed(self, key: str, version: str | None) -> bool:
+        """Return whether a row does not have this version."""
+        return self.versions([key]) != [version]
+
+    def wait(self, key: str, version: str | None, timeout: float) -> bool:
+        deadline = time.monotonic() + timeout
+        shortest_pause = 0.0
+        with self._waiters.waiter() as wakeups:
+            subscription = self.subscribe(key, version, timeout, wakeups.put)
+            try:
+                while True:
+                    pause = max(next(subscription.pauses), shortest_pause)
+                    if self._waiters.sleep(wakeups, min(pause, deadline - time.monotonic())):
+                        return True
+                    began = time.monotonic()
+                    if self.has_changed(key, version):
+                        return True
+                    if time.monotonic() >= deadline:
+                        return False
+                    shortest_pause = IDLE_FACTOR * (time.monotonic() - began)
+            finally:
+                subscription.cancel()
+
+    def end_waits(self) -> None:
+        self._waiters.end()
 
 
 class _Head(NamedTuple):
@@ -153,14 +250,15 @@ class _Head(NamedTuple):
     summary: bytes
 
 
-class PoolTable(Table):
+class PoolTable(DirectTable):
     """Rows as the records of a backend.
 
     A listing of S3 shows no content, but it does show sizes. So each record is padded until its size tells its mark.
     """
 
-    def __init__(self, backend: Backend, location: str) -> None:
-        self.location = location
+    def __init__(self, backend: Backend, changes: Changes, location: str) -> None:
+        super().__init__(location)
+        self._changes = changes
         self._backend = backend
         self._tagged = with_tags(backend)
 
@@ -220,14 +318,40 @@ class PoolTable(Table):
         size = record_format.packed_size(stored.encode(), Encoded(head, (value, b"")))
         record = Encoded(head, (value, bytes((_mark(summary) - size) % _MARKS)))
         if version != ANY_VERSION:
-            return self._tagged.write_tagged(stored, version, record)
-        self._backend.write({stored: record})
-        return ANY_VERSION
+            written = self._tagged.write_tagged(stored, version, record)
+        else:
+            self._backend.write({stored: record})
+            written = ANY_VERSION
+        if written:
+            self._changes.notify([stored])
+        return written
 
     def delete(self, key: str, version: str) -> bool:
+        stored = _record_key(key)
         if version == ANY_VERSION or (version == _DAMAGED and self.get([key]) == [StoredRow(_DAMAGED)]):
-            return bool(self._backend.remove([_record_key(key)]))
-        return self._tagged.remove_tagged(_record_key(key), version)
+            deleted = bool(self._backend.remove([stored]))
+        else:
+            deleted = self._tagged.remove_tagged(stored, version)
+        if deleted:
+            self._changes.notify([stored])
+        return deleted
+
+    def subscribe(self, key: str, version: str | None, seconds: float, wake: Wake) -> Subscription:
+        stored = _record_key(key)
+        hint = partial(wake, False)
+        self._changes.subscribe(stored, hint)
+        return Subscription(partial(self._changes.remove, stored, hint), self._changes.pauses())
+
+    def has_changed(self, key: str, version: str | None) -> bool:
+        if isinstance(self._backend, Tagged):
+            return super().has_changed(key, version)
+        try:  # a large row is not read again and again for its digest
+            current = self._changes.read_unless(
+                lambda stored: self._tagged.read_tagged([stored])[0], _record_key(key), version
+            )
+        except Corrupt:
+            return version != _DAMAGED
+        return (current and current[1]) != version
 
     def names(self, space: str, limit: int | None = None) -> list[str]:
         prefix = f"{_PREFIX}{space}/"

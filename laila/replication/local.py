@@ -125,6 +125,9 @@ class LocalTransport:
             self.store = self._replicas[address].directory.identity.store
             return self.to_member(address, replace(request, store=self.store), self._timeout)
 
+    def poll_leader(self, request: Request, done: Reply) -> None:
+        """Send nothing, because the members run only during a call."""
+
     def to_member(self, address: str, request: Request, timeout: float) -> Any:
         answers: list[Any] = []
         with self.exclusive():

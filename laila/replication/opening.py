@@ -111,6 +111,7 @@ class ForkSafeClient:
     def close(self) -> None:
         if self._owned and not self.closed and self._pid == os.getpid():
             self._client.transport.close()
+            self._client.subscriptions.close()
         self.closed = True
 
     def _open(self, policy: Policy | None, *, create: bool) -> None:

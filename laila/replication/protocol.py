@@ -118,6 +118,14 @@ class Changes(ReadRequest, frozen=True, tag="changes"):
     wait: bool
 
 
+class AwaitRow(ReadRequest, frozen=True, tag="await_row"):
+    """Waits for up to `seconds` until a row does not have this revision, which may be `ABSENT`."""
+
+    key: Key
+    revision: Count
+    seconds: Seconds
+
+
 class Download(ReadRequest, frozen=True, tag="download"):
     digest: Digest
     offset: Size
@@ -334,9 +342,9 @@ class Intent(Request, frozen=True, tag="intent"):
 
 
 REQUESTS: tuple[type[Request], ...] = (
-    View, GetStatus, Get, Scan, Labelled, Barrier, Totals, NextChange, Changes, Download, Check, Repair, OpenSnapshot,
-    SnapshotPage, CloseSnapshot, GetForUpdate, Upload, Spread, Write, Deliver, Fetch, Pull, Inspect, GetValue, GetHash,
-    Scrub, Verify, Rebuild, SkipTo, HandOver, Reconfigure, Introduce, Found, Reset, Intent,
+    View, GetStatus, Get, Scan, Labelled, Barrier, Totals, NextChange, Changes, AwaitRow, Download, Check, Repair,
+    OpenSnapshot, SnapshotPage, CloseSnapshot, GetForUpdate, Upload, Spread, Write, Deliver, Fetch, Pull, Inspect,
+    GetValue, GetHash, Scrub, Verify, Rebuild, SkipTo, HandOver, Reconfigure, Introduce, Found, Reset, Intent,
 )  # fmt: skip
 _decode = msgspec.msgpack.Decoder[Request](Union[REQUESTS]).decode  # noqa: UP007  # `|` takes no tuple
 _decode_delivered = msgspec.msgpack.Decoder(Delivered).decode

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import repeat
 
 from laila.codec import Buffer
-from laila.pools.table import ANY_VERSION, ARTIFACTS, StoredRow, Table, TableInfo
+from laila.pools.subscriptions import Subscription, Wake
+from laila.pools.table import ANY_VERSION, ARTIFACTS, DirectTable, StoredRow, TableInfo
 from laila.replication.client import Allocate, Batch, Client, Value
 from laila.replication.commands import ABSENT, FILE, FILE_SUFFIX, Row
-from laila.replication.protocol import ANY, GetStatus
+from laila.replication.leader_wait import LeaderWait
+from laila.replication.protocol import ANY, AwaitRow, GetStatus
 from laila.system import buffers
 
 ROW = b"r"
@@ -39,14 +43,14 @@ def revision_of(version: str | None) -> int | None:
     return int(version) if is_revision else None
 
 
-class ReplicaTable(Table):
+class ReplicaTable(DirectTable):
     """A `Table` on replicas.
 
     `client` returns the client of the calling process, and `allocate` the memory for a large value.
     """
 
     def __init__(self, client: Callable[[], Client], allocate: Allocate = buffers.allocate) -> None:
-        self.location = "the replicas"
+        super().__init__("the replicas")
         self._client = client
         self._allocate = allocate
 
@@ -80,6 +84,14 @@ class ReplicaTable(Table):
     def names(self, space: str, limit: int | None = None) -> list[str]:
         prefix = FILE if space == ARTIFACTS else replica_key(f"{space}/")
         return sorted(self._client().scan(prefix, name_of, first_page=limit is not None)[:limit])
+
+    def subscribe(self, key: str, version: str | None, seconds: float, wake: Wake) -> Subscription:
+        revision = revision_of(version)
+        if revision is None:  # no row can have this version, as the first read will show
+            return Subscription(lambda: None, repeat(0.0))
+        stored = replica_key(key)
+        request = partial(AwaitRow, ANY, stored, revision)
+        return LeaderWait(self._client(), request, stored.decode(), seconds, wake).start()
 
 
 def _conditional(key: str, version: str | None) -> Batch | None:

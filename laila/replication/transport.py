@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
+from laila.replication.member.host import Reply
 from laila.replication.protocol import Request
 
 
@@ -22,6 +23,12 @@ class Transport(Protocol):
 
     def to_leader(self, request: Request, deadline: float) -> Any:
         """Make one attempt at a request. Raises NotLeader if another is worthwhile, before the monotonic deadline."""
+
+    def poll_leader(self, request: Request, done: Reply) -> Callable[[], None] | None:
+        """Send a long poll without blocking. Return the function that cancels it, or None if none can be sent now.
+
+        `done` gets the answer or an error, at the latest when the leader changes.
+        """
 
     def to_member(self, address: str, request: Request, timeout: float) -> Any:
         """Return the answer of the member at an address. Raises a LailaError."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import msgspec
@@ -20,10 +20,13 @@ from laila.errors import (
     ProtocolError,
     Unreachable,
 )
+from laila.peering.futures import Future
 from laila.peering.peer import Peer
 from laila.peering.policy import Policy, local
+from laila.peering.verbs.long_poll import MAX_HOLD
 from laila.peering.verbs.table_operations import MAX_KEYS, TABLE_SERVICE, TableRequest
-from laila.pools.table import StoredRow, Table, TableInfo
+from laila.pools.table import StoredRow, Table, TableInfo, Waiters
+from laila.replication import timeouts
 from laila.replication.addresses import SCHEME, node_address
 from laila.replication.links import Links
 from laila.system.forks import unlocked_in_child
@@ -34,6 +37,8 @@ from laila.tables.retrying_table import is_transient
 DEFAULT_POOL = "cluster"
 _EXAMPLE = f"{SCHEME}node1:7400,node2:7400,node3:7400/{DEFAULT_POOL}"
 _Rows = list[tuple[str, bytes, bool] | None]
+_Await = Callable[[Future], None]
+"""Returns when a long poll has ended."""
 
 
 class NodeTable(Table):
@@ -62,6 +67,7 @@ class NodeTable(Table):
         self._links = Links(policy or local(), secret)
         self._pid = os.getpid()
         self._preferred = 0
+        self._waiters = Waiters()
         self._info: TableInfo | None = None
         self._checked: set[str] = set()
         """The ids of the nodes that are known to serve this very table."""
@@ -101,7 +107,25 @@ class NodeTable(Table):
     def names(self, space: str, limit: int | None = None) -> list[str]:
         return list(self._call(TableRequest("names", self._pool, [space], limit=limit), list[str])[0])
 
+    def wait(self, key: str, version: str | None, timeout: float) -> bool:
+        seconds = float(min(max(timeout, 0.0), MAX_HOLD))
+
+        def await_answer(poll: Future) -> None:
+            with self._waiters.waiter() as wakeups:
+                poll.add_done_callback(lambda _: wakeups.put(True))
+                poll.detach()
+                # A node that is cut off from its storage still answers pings.
+                if not self._waiters.sleep(wakeups, seconds + timeouts.ANSWER):
+                    raise PeerLost(f"a node of {self.location} has not answered a wait in time")
+
+        request = TableRequest("wait", self._pool, [key], version, seconds=seconds)
+        return bool(self._call(request, bool, await_answer=await_answer)[0])
+
+    def end_waits(self) -> None:
+        self._waiters.end()
+
     def close(self) -> None:
+        self.end_waits()
         if self._pid == os.getpid():
             self._links.close()
 
@@ -110,13 +134,17 @@ class NodeTable(Table):
             yield TableRequest(do, self._pool, keys[start : start + MAX_KEYS])
 
     def _call(
-        self, request: TableRequest, shape: Any, buffers: Sequence[Buffer] = ()
+        self,
+        request: TableRequest,
+        shape: Any,
+        buffers: Sequence[Buffer] = (),
+        await_answer: _Await | None = None,
     ) -> tuple[Any, Sequence[Buffer]]:
         index, peer = self._connected()
         try:
             if peer.global_id not in self._checked:
                 self._require_same_table(peer)
-            return _ask(peer, request, shape, buffers)
+            return _ask(peer, request, shape, buffers, await_answer)
         except LailaError as error:
             if is_transient(error):
                 self._preferred = index + 1
@@ -152,13 +180,21 @@ class NodeTable(Table):
 
 
 def _ask(
-    peer: Peer, request: TableRequest, shape: Any, buffers: Sequence[Buffer] = ()
+    peer: Peer,
+    request: TableRequest,
+    shape: Any,
+    buffers: Sequence[Buffer] = (),
+    await_answer: _Await | None = None,
 ) -> tuple[Any, Sequence[Buffer]]:
     future = peer.invoke(TABLE_SERVICE, request._asdict() | {"keys": list(request.keys)}, buffers)
     try:
-        fields, values = future.wait()
-    except (Closed, PoolClosed, DeadlineExceeded) as error:  # the node is stopping, or is stuck
-        raise PeerLost(str(error)) from error
+        if await_answer is not None:
+            future.long_poll = True
+            await_answer(future)
+        try:
+            fields, values = future.wait()
+        except (Closed, PoolClosed, DeadlineExceeded) as error:  # the node is stopping, or is stuck
+            raise PeerLost(str(error)) from error
     finally:
         future.abandon()
     try:

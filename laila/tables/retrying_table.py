@@ -104,8 +104,21 @@ class RetryingTable(Table):
         deleted = self._repeat(partial(self._table.delete, key, version), doubts)
         return deleted or (bool(doubts) and self._repeat(partial(self._table.marks, [key]), doubts) == [None])
 
+    def wait(self, key: str, version: str | None, timeout: float) -> bool:
+        try:
+            return self._once(partial(self._table.wait, key, version, timeout))
+        except LailaError as error:
+            if not (self._closed or is_transient(error)):
+                raise
+        # The time that was spent waiting is no part of the outage.
+        return self._repeat(partial(self._table.wait, key, version, 0.0))
+
+    def end_waits(self) -> None:
+        self._table.end_waits()
+
     def close(self) -> None:
         self._closed = True
+        self.end_waits()
         between_calls(self._on_close)
 
     def _repeat(self, call: Callable[[], T], doubts: list[LailaError] | None = None) -> T:

@@ -19,11 +19,11 @@ from laila.replication import timeouts
 from laila.system.authorities import credential
 from laila.system.keyring import Keyring, Role
 from laila.tables import retrying_table
-from laila.tables.opening import open_table
+from laila.tables.opening import open_pool, open_table
 from tests.peering.support import SECRET
 from tests.peering.support import node as listening_node
 from tests.support.waiting import wait_until
-from tests.tables.storages import S3, opened_storage, serving
+from tests.tables.storages import POSTGRES, REDIS, S3, opened_storage, serving
 
 
 def test_calls_go_on_while_any_node_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -54,6 +54,7 @@ def test_a_node_applies_roles_and_access_rules() -> None:
     with serving(MemoryPool()) as (address, (node,)):
         with open_table(address, credential(SECRET, Role.READ)) as table:
             assert table.names("tasks") == []
+            assert not table.wait("tasks/a", None, 0.01)
             for write in (table.put, table.delete):
                 with pytest.raises(AccessDenied, match="read-only"):
                     write("tasks/a", "*")
@@ -68,6 +69,40 @@ def test_a_node_applies_roles_and_access_rules() -> None:
             node.communication.access.add("deny * cluster")
             with pytest.raises(AccessDenied, match="access rules"):
                 table.get(["tasks/a"])
+            with pytest.raises(AccessDenied, match="access rules"):
+                table.wait("tasks/a", None, 60)
+
+
+@pytest.mark.parametrize("kind", ["files", REDIS, POSTGRES])
+def test_a_waiter_is_told_of_the_changes_of_another_user(kind: str, tmp_path: Path) -> None:
+    with opened_storage(kind, tmp_path) as storage, open_table(storage) as writer:
+        pool = open_pool(storage) if isinstance(storage, str) else storage.opener()
+        pool.backend.recheck_interval = 3600
+        with ThreadPoolExecutor(1) as thread, pool:  # closing the pool ends the wait
+            version = None
+            for removes in (False, True):
+                waiting = thread.submit(pool.table.wait, "tasks/a", version, 3600)
+                wait_until(lambda: pool.changes.feed_is_live and pool.changes.by_key)
+                assert not pool.table.wait("tasks/a", version, 0.3)
+                if removes:
+                    writer.delete("tasks/a", version)
+                else:
+                    version = writer.put("tasks/a", None)
+                assert waiting.result(60)
+
+
+def test_a_wait_goes_on_at_another_node() -> None:
+    pool = MemoryPool()
+    with ThreadPoolExecutor(1) as thread, serving(pool, pool) as (address, nodes):
+        with open_table(address, SECRET) as table:
+            for node in nodes:
+                waiting = thread.submit(table.wait, "tasks/a", None, 60)
+                wait_until(lambda: pool.changes.by_key)
+                if node is nodes[0]:
+                    node.communication.stop()
+                else:
+                    table.put("tasks/a", None)
+                assert waiting.result(60) is (node is nodes[1])
 
 
 def test_a_table_does_not_depend_on_the_credential_of_an_earlier_one() -> None:

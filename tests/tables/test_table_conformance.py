@@ -2,23 +2,35 @@
 
 from __future__ import annotations
 
+import math
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import TypeVar
 
 import pytest
 
+from laila.errors import Closed
+from laila.pools import Pool
 from laila.pools.table import ANY_VERSION, Table
 from laila.tables.opening import open_table
 from tests.peering.support import SECRET
 from tests.tables.storages import POSTGRES, REDIS, S3, SEAWEEDFS, opened_storage
 
+T = TypeVar("T")
+
 
 @pytest.fixture(params=["memory", "files", "sqlite", "replicas", "nodes", REDIS, POSTGRES, S3, SEAWEEDFS])
-def table(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Table]:
-    with opened_storage(request.param, tmp_path) as storage, open_table(storage, SECRET) as opened:
+def storage(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Pool | str]:
+    with opened_storage(request.param, tmp_path) as opened:
+        yield opened
+
+
+@pytest.fixture
+def table(storage: Pool | str) -> Iterator[Table]:
+    with open_table(storage, SECRET) as opened:
         yield opened
 
 
@@ -62,3 +74,36 @@ def test_no_concurrent_update_is_lost(table: Table) -> None:
     assert table.get(["plain/count"])[0].value == b"x" * 9
     assert table.info().id
     assert began - 60 < table.time() <= time.time()
+
+
+def test_a_wait_ends_when_the_row_has_another_version(storage: Pool | str, table: Table) -> None:
+    key = "tasks/a"
+    assert not table.wait(key, None, 0)
+    assert table.wait(key, "no version", 60)
+    with open_table(storage, SECRET) as writer, ThreadPoolExecutor(1) as thread:
+
+        def waits_for(version: str | None, change: Callable[[], T]) -> T:
+            waiting = thread.submit(table.wait, key, version, math.inf)
+            writer.put("tasks/b", ANY_VERSION)
+            assert not table.wait(key, version, 0.05)
+            assert not waiting.done()
+            result = change()
+            try:
+                assert waiting.result(15)  # before a long poll runs out
+            except TimeoutError:
+                table.close()
+                raise
+            assert table.wait(key, version, 0)  # a change before the call counts
+            return result
+
+        first = waits_for(None, lambda: writer.put(key, None, b"one"))
+        second = waits_for(first, lambda: writer.put(key, first, b"one"))
+        waits_for(second, lambda: writer.delete(key, second))
+
+
+def test_closing_ends_a_wait(table: Table) -> None:
+    with ThreadPoolExecutor(1) as thread:
+        waiting = thread.submit(table.wait, "tasks/a", None, 18)
+        assert not table.wait("tasks/a", None, 0.05)
+        table.close()
+        assert isinstance(waiting.exception(15), Closed)

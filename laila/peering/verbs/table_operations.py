@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from laila.codec import Buffer
-from laila.errors import BadValue
+from laila.errors import AccessDenied, BadValue, LailaError
+from laila.peering.verbs.long_poll import MAX_HOLD
+from laila.peering.verbs.repeated_read import RepeatedRead
 from laila.peering.wire.messages import ServiceAnswer
 
 if TYPE_CHECKING:
+    from laila.peering.verbs.keyed_executor import KeyedExecutor
+    from laila.pools.base import Pool
     from laila.pools.table import Table
 
 TABLE_SERVICE = "laila/table"
@@ -18,7 +22,7 @@ MAX_KEYS = 4096
 MAX_FIELD = 1024
 """The longest key, version or summary."""
 _WRITES = ("put", "delete")
-_KEY_COUNTS = {"info": 0, "time": 0, "names": 1, "put": 1, "delete": 1}
+_KEY_COUNTS = {"info": 0, "time": 0, "names": 1, "put": 1, "delete": 1, "wait": 1}
 _BATCHES = ("get", "summaries", "marks")
 
 
@@ -31,6 +35,7 @@ class TableRequest(NamedTuple):
     version: str | None = None
     summary: bytes = b""
     limit: int | None = None
+    seconds: float = 0.0
 
     @classmethod
     def from_wire(cls, fields: Any, buffers: Sequence[Buffer]) -> TableRequest:
@@ -43,14 +48,16 @@ class TableRequest(NamedTuple):
                 "version": None | str() as version,
                 "summary": bytes(summary),
                 "limit": None | int() as limit,
+                "seconds": float(seconds),
             } if (
                 (len(keys) <= MAX_KEYS if do in _BATCHES else len(keys) == _KEY_COUNTS.get(do))
                 and all(type(key) is str for key in keys)
                 and max(map(len, (pool, version or "", summary, *keys))) <= MAX_FIELD
                 and len(buffers) <= (do == "put")
                 and 0 <= (limit or 0) <= MAX_KEYS
+                and seconds >= 0
             ):
-                return cls(do, pool, keys, version, summary, limit)
+                return cls(do, pool, keys, version, summary, limit, min(seconds, MAX_HOLD))
         raise BadValue(
             f"this is not a valid request to the service {TABLE_SERVICE}; see docs/reference/wire.md"
         )
@@ -60,7 +67,7 @@ class TableRequest(NamedTuple):
         return self.do in _WRITES
 
     def answer(self, table: Table, buffers: Sequence[Buffer]) -> ServiceAnswer:
-        """Make the call on a table."""
+        """Make the call on a table. A "wait" is a `TableWait` instead."""
         result: object = None
         values: list[Buffer] = []
         match self.do:
@@ -81,3 +88,50 @@ class TableRequest(NamedTuple):
             case "delete":
                 result = table.delete(self.keys[0], self.version or "")
         return ServiceAnswer({"result": result}, values)
+
+
+class TableWait(RepeatedRead):
+    """A client's `Table.wait`, which a node holds without a thread. `check_access` raises once it may not read."""
+
+    def __init__(
+        self, request: TableRequest, pool: Pool, executor: KeyedExecutor, check_access: Callable[[], None]
+    ) -> None:
+        super().__init__(request.seconds, pool, executor)
+        self._table = pool.table
+        self._key = request.keys[0]
+        self._version = request.version
+        self._check_access = check_access
+
+    def start(self) -> None:
+        if self.done:
+            return
+        try:
+            self._subscription = self._table.subscribe(self._key, self._version, self.seconds, self._notified)
+            self.add_done_callback(lambda _: self._subscription.cancel())
+            if pause := self._next_pause():
+                self._sleep(pause)
+            else:
+                self._submit()
+        except LailaError as error:
+            self.end(error)
+
+    def _notified(self, is_certain: bool) -> None:
+        if not is_certain:
+            self._wake()
+            return
+        try:
+            self._check_access()
+        except AccessDenied as refusal:
+            self.end(refusal)
+        else:
+            self.end({"result": True})
+
+    def _read(self) -> dict[str, bool] | None:
+        self._check_access()
+        return {"result": True} if self._table.has_changed(self._key, self._version) else None
+
+    def _unchanged(self) -> dict[str, bool]:
+        return {"result": False}
+
+    def _next_pause(self) -> float:
+        return next(self._subscription.pauses)

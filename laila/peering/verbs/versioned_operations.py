@@ -7,8 +7,7 @@ cannot ignore a condition. A relay need not know it.
 from __future__ import annotations
 
 import operator
-import time
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -18,18 +17,16 @@ from laila.errors import (
     BadValue,
     Closed,
     ConditionFailed,
-    LailaError,
     ProtocolError,
 )
-from laila.peering.verbs.long_poll import MAX_HOLD, LongPoll
+from laila.peering.verbs.long_poll import MAX_HOLD
 from laila.peering.verbs.pool_operations import may_block
+from laila.peering.verbs.repeated_read import Reading, RepeatedRead
 from laila.peering.wire.messages import MEMORIZE, ServiceAnswer, arguments_of, split_records
 from laila.pools.backend import Transactional
 from laila.pools.ids import resolve_global_id, split_reference
 from laila.pools.operations import outcome_unknown, require_found, store_if
 from laila.system.buffers import Lease
-from laila.system.mutex import new_mutex
-from laila.system.timers import call_later
 
 if TYPE_CHECKING:
     from laila.peering.verbs.keyed_executor import KeyedExecutor
@@ -43,8 +40,6 @@ NEXT = "next"
 """Waits like `WAIT`, but for the very next change if the pool keeps them all."""
 WAITS = (WAIT, NEXT)
 MAX_VERSION_LENGTH = 1024
-_IDLE_FACTOR = 20
-"""The pause between two periodic reads is at least this many times as long as a read."""
 
 
 class VersionedRequest(NamedTuple):
@@ -154,7 +149,7 @@ def check_version(version: object) -> None:
         )
 
 
-class VersionedOperation(LongPoll):
+class VersionedOperation(RepeatedRead):
     """One request on a pool. Its value is a `VersionedAnswer`.
 
     A wait that finds nothing new gives its thread back, and reads again whenever the entry may have changed.
@@ -167,23 +162,17 @@ class VersionedOperation(LongPoll):
         pool: Pool,
         nickname: str,
         executor: Callable[[], KeyedExecutor],
-        reading: Callable[[Callable[[], Any]], tuple[Any, Lease | None]] = lambda read: (read(), None),
+        reading: Reading = lambda read: (read(), None),
     ) -> None:
-        super().__init__(request.seconds)
+        super().__init__(request.seconds, pool, executor() if may_block(pool) else None)
         self._request = request
         self._nickname = nickname
-        self._executor = executor() if may_block(pool) else None
         self._reading = reading
         self.writing: Callable[[Callable[[], VersionedAnswer]], VersionedAnswer] = operator.call
         self._pools = list(_chain(pool))
         self._keys = list(dict.fromkeys((request.key, resolve_global_id(request.key))))
         self._follows = request.do == NEXT and pool.transactional and pool.upstream is None
         self._after = request.version
-        self._deadline = time.monotonic() + request.seconds
-        self._lock = new_mutex()
-        self._running = True
-        self._woken = False
-        self._cancel_timer: Callable[[], None] = lambda: None
         if request.do in WAITS:  # before the first read, so that no write falls between the two
             for watched in self._pools:
                 for key in self._keys:
@@ -194,16 +183,6 @@ class VersionedOperation(LongPoll):
         """Begin, after the earlier calls of this source on the entry."""
         keys = {*self._keys, *self._request.conditions}
         self._submit([(source, self._pools[0].global_id, key) for key in keys], defer)
-
-    def _submit(self, order: Sequence[Hashable] = (), defer: bool = False) -> None:
-        if self._executor is None:
-            self._run()
-            return
-        try:
-            if not (defer and self._executor.defer(self._run, lambda: order, self._pools[0])):
-                self._executor.submit(self._run, order, pool=self._pools[0])
-        except LailaError as error:
-            self.end(error)
 
     def _run(self) -> None:
         try:
@@ -241,35 +220,13 @@ class VersionedOperation(LongPoll):
             return partial(pool.backend.read_for_update, seconds=self._request.seconds)
         return pool.get_versioned
 
-    def _check(self) -> None:
-        self._cancel_timer()
-        self._woken = False
-        started = time.monotonic()
-        current = self._read()
-        now = time.monotonic()
-        if current is not None or now >= self._deadline:
-            self.end(current or VersionedAnswer(self._request.key, self._after if self._follows else None))
-            return
-        interval = max(
-            min(pool.backend.recheck_interval for pool in self._pools), _IDLE_FACTOR * (now - started)
-        )
-        with self._lock:
-            self._running = False
-            if not self.done:
-                pause = 0.0 if self._woken else min(interval, self._deadline - now)
-                self._cancel_timer = call_later(pause, self._wake)
+    def _unchanged(self) -> VersionedAnswer:
+        return VersionedAnswer(self._request.key, self._after if self._follows else None)
 
-    def _wake(self) -> None:
-        """Read again, but never twice at once."""
-        with self._lock:
-            was_running, self._running = self._running, True
-            self._woken = True
-        if not was_running:
-            self._submit()
+    def _next_pause(self) -> float:
+        return min(pool.backend.recheck_interval for pool in self._pools)
 
     def _unsubscribe(self, _: object) -> None:
-        with self._lock:
-            self._cancel_timer()
         for pool in self._pools:
             for key in self._keys:
                 pool.changes.remove(key, self._wake)

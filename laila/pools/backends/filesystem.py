@@ -399,7 +399,7 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
         return self._notifications if inotify.AVAILABLE else None
 
     def _notifications(self, keys: Collection[str]) -> Notifications:
-        with contextlib.closing(inotify.NewFiles()) as files:
+        with contextlib.closing(inotify.ChangedNames()) as files:
             while True:
                 files.add(self.path)
                 for shard in self.path.glob("[0-9a-f][0-9a-f]"):

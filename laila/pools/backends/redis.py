@@ -7,7 +7,7 @@ Rules
 - A read is sent again once, when the connection had ended; a change never is.
 - A server that may evict keys without an expiry time would drop the whole hash. There, writes are refused, and a
   missing entry is an error. Entries that are still there can be read and deleted.
-- Each write publishes its keys, separated by NUL, on the channel with the name of the hash.
+- Each write and removal publishes its keys, separated by NUL, on the channel with the name of the hash.
 - A value in Redis is limited to 512 MiB: a larger entry is refused with LimitExceeded.
 - redis-py holds three copies of a value while it reads it. A script that sends pieces would save one, but for 128 MiB
   it blocked the server seven times as long, and took 400 MiB more there.
@@ -180,13 +180,14 @@ class RedisBackend(Backend, Searchable, Served, Shared):
 
     def _remove_if(self, key: bytes, record: Encoded) -> bool:
         remove = ("EVAL", _REMOVE_IF, 1, self._hash, key, _packed(key, record))
-        return bool(self._execute("delete", remove, repeatable=False).results[0])
+        return bool(self._execute("delete", remove, self._publish([key]), repeatable=False).results[0])
 
     def remove(self, keys: Sequence[str]) -> int:
         removed = 0
         for group in _groups(encode_keys(self, keys)):
             with after_change(self, removed):
-                removed += self._execute("delete", ("HDEL", self._hash, *group), repeatable=False).results[0]
+                remove: Command = ("HDEL", self._hash, *group)
+                removed += self._execute("delete", remove, self._publish(group), repeatable=False).results[0]
         return removed
 
     def clear(self) -> None:
@@ -319,10 +320,12 @@ class RedisBackend(Backend, Searchable, Served, Shared):
         """Run commands that store entries. They succeed only in a server that keeps them."""
         if not self._eviction_checked:
             self._refuse_eviction(doing, self._execute(doing))
-        publish = ("PUBLISH", self._hash, b"\0".join(keys))
-        reply = self._execute(doing, *commands, publish, repeatable=False)
+        reply = self._execute(doing, *commands, self._publish(keys), repeatable=False)
         self._refuse_eviction(doing, reply, unknown=True)  # the policy was set since the last request
         return reply.results
+
+    def _publish(self, keys: Iterable[bytes]) -> Command:
+        return "PUBLISH", self._hash, b"\0".join(keys)
 
     def _refuse_eviction(self, doing: str, reply: RedisReply, *, unknown: bool = False) -> None:
         if _evicts_hash(reply):

@@ -15,7 +15,16 @@ import msgspec
 from laila.errors import AccessDenied, BadValue, Busy, HistoryCompacted, MixedReplicas, NotFound, NotLeader
 from laila.replication import protocol, timeouts
 from laila.replication.addresses import check_member_address
-from laila.replication.commands import MAX_PART, Adjust, Operation, Row, check_operations, decode_part, pack
+from laila.replication.commands import (
+    ABSENT,
+    MAX_PART,
+    Adjust,
+    Operation,
+    Row,
+    check_operations,
+    decode_part,
+    pack,
+)
 from laila.replication.member import checks
 from laila.replication.member.clock import bounded
 from laila.replication.member.exchange import Superseded
@@ -38,7 +47,7 @@ MAX_TASKS = 64
 """The most requests that use the disk or other members at once."""
 MAX_POLLS = 10_000
 MAX_SNAPSHOTS = 32
-_POLLS = protocol.Changes, protocol.GetForUpdate
+_POLLS = protocol.Changes, protocol.AwaitRow, protocol.GetForUpdate
 _FEW_KEYS = 2
 """The most keys that are read at once. A larger read is a task, since it may take long and have a large answer."""
 _PROGRESS = 10 * timeouts.TICK
@@ -382,6 +391,35 @@ class Requests:
             timeouts.LONG_POLL if request.wait else 0.0,
         )
         return self._table.header.revision, machine.changed_since(since)
+
+    async def _await_row(self, reply: Reply, request: protocol.AwaitRow) -> bool:
+        """Return whether the row has another revision. The usual wait needs no word with the other members."""
+        checked = 0
+
+        def differs() -> bool:
+            row = self._table.get(request.key, value=False)
+            return (ABSENT if row is None else row.revision) != request.revision
+
+        def is_over() -> bool:
+            nonlocal checked
+            if self._member.leadership is not leadership:
+                return True
+            if self._machine.last_change <= checked:
+                return False
+            keys = self._machine.changed_since(checked)
+            checked = self._machine.last_change
+            return (keys is None or request.key in keys) and differs()
+
+        leadership = self._member.lead()
+        await self._tasks.between_transactions()
+        if differs():  # a leader that is new or deposed may lack the write that the caller has seen
+            scope = scope_of_keys([request.key])
+            await self._tasks.answer_of(lambda reply: self._member.lead().read(reply, scope, lambda: None))
+            await self._tasks.between_transactions()
+        checked = self._table.header.revision
+        if not differs():
+            await self._tasks.until(is_over, min(request.seconds, timeouts.LONG_POLL))
+        return differs()
 
     def _skip_to(self, reply: Reply, request: protocol.SkipTo) -> None:
         self._member.lead().skip_to(reply, request.revision)

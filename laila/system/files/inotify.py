@@ -1,4 +1,4 @@
-"""Notifications about new files in directories, by Linux's inotify(7). It does not see what other machines write."""
+"""Notifications about files in directories, by Linux's inotify(7). It does not see what other machines write."""
 
 from __future__ import annotations
 
@@ -9,15 +9,17 @@ from collections.abc import Iterator
 from pathlib import Path
 
 AVAILABLE = os.uname().sysname == "Linux"
+_MOVED_FROM = 0x40
 _MOVED_TO = 0x80
 _CREATE = 0x100
+_DELETE = 0x200
 _ONLY_DIRECTORY = 0x0100_0000
 _EVENT = struct.Struct("iIII")
 """Watch descriptor, mask, cookie, and the length of the name that follows."""
 
 
-class NewFiles:
-    """Reports the names that are created in, or moved into, the added directories. Raises OSError."""
+class ChangedNames:
+    """Reports the names that appear in, are replaced in, or disappear from the added directories. Raises OSError."""
 
     def __init__(self) -> None:
         import ctypes  # Python has no module for inotify
@@ -29,7 +31,7 @@ class NewFiles:
         self._selector.register(self._descriptor, selectors.EVENT_READ)
 
     def add(self, directory: Path) -> None:
-        mask = _MOVED_TO | _CREATE | _ONLY_DIRECTORY
+        mask = _MOVED_FROM | _MOVED_TO | _CREATE | _DELETE | _ONLY_DIRECTORY
         self._checked(self._libc.inotify_add_watch(self._descriptor, os.fsencode(directory), mask))
 
     def read(self, timeout: float) -> Iterator[str]:

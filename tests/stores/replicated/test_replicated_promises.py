@@ -23,6 +23,7 @@ from laila.replication import remote
 from laila.replication.links import Links
 from laila.system.authorities import credential
 from laila.system.keyring import Role
+from laila.tables.opening import open_table
 from tests.stores.replicated.support import Cluster, artifact, url
 from tests.support.children import in_child
 from tests.support.effort import amount
@@ -210,6 +211,40 @@ def test_idle_waits_send_no_requests(cluster: Cluster, monkeypatch: pytest.Monke
         finally:
             other.memorize([constant(name, nickname=name) for name in names]).wait()
         assert [wait.result().data for wait in waits] == names
+
+
+@pytest.mark.parametrize("polls", [128, 0], ids=["at the leader", "on the feed"])
+def test_a_change_of_a_row_wakes_only_its_waiter(
+    cluster: Cluster, pool: ReplicatedPool, monkeypatch: pytest.MonkeyPatch, polls: int
+) -> None:
+    def record(node: Any, store: str, request: Any) -> Any:
+        sent.append(request)
+        return submit(node, store, request)
+
+    def requests_about(name: str) -> int:
+        return len([request for request in sent if name in repr(request)])
+
+    sent = []
+    submit = remote.Call
+    monkeypatch.setattr(remote, "Call", record)
+    monkeypatch.setattr(remote, "MAX_LEADER_POLLS", polls)
+    reader = credential(cluster.secret, Role.READ)
+    follower = cluster.by_role(cluster.admin())[-1]
+    with ThreadPoolExecutor(3) as threads, cluster.pool(secret=reader).table as direct:
+        with open_table(f"laila://{follower.address}/alpha", reader, cluster.policy()) as through_node:
+            idle = threads.submit(direct.wait, "tasks/idle", None, 3600)
+            wait_until(lambda: requests_about("idle"))
+            for _ in range(3):
+                before = requests_about("idle")
+                version = pool.table.put("tasks/busy", None)
+                waits = [
+                    threads.submit(one.wait, "tasks/busy", version, 60) for one in (direct, through_node)
+                ]
+                assert not through_node.wait("tasks/busy", version, 0.05)
+                pool.table.delete("tasks/busy", version)
+                assert [wait.result(10) for wait in waits] == [True, True]
+            assert requests_about("idle") == before
+            assert not idle.done()
 
 
 @pytest.mark.parametrize("seconds", [1800, -1800], ids=["fast", "slow"])

@@ -1,0 +1,104 @@
+"""`RepeatedRead`: a wait on a pool that occupies a worker only while it reads.
+
+A client waits for the entry "result". The node subscribes to that key, reads it in a worker, finds nothing, and gives
+the worker back. A write calls `wake`, and a worker reads again and answers. A timer calls `wake` too: for writes that
+nobody reports, and at the deadline.
+"""
+
+from __future__ import annotations
+
+import time
+from abc import abstractmethod
+from collections.abc import Callable, Hashable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from laila.errors import LailaError
+from laila.peering.verbs.long_poll import LongPoll
+from laila.pools.subscriptions import IDLE_FACTOR
+from laila.system.buffers import Lease
+from laila.system.mutex import new_mutex
+from laila.system.timers import call_later
+
+if TYPE_CHECKING:
+    from laila.peering.verbs.keyed_executor import KeyedExecutor
+    from laila.pools.base import Pool
+
+Reading = Callable[[Callable[[], Any]], tuple[Any, Lease | None]]
+"""Runs a read, and returns its result with a lease on its memory."""
+
+
+class RepeatedRead(LongPoll):
+    """A request on a pool that reads until it has an answer. Without an executor, it reads in the waking thread."""
+
+    def __init__(self, seconds: float, pool: Pool, executor: KeyedExecutor | None) -> None:
+        super().__init__(seconds)
+        self._pool = pool
+        self._executor = executor
+        self._deadline = time.monotonic() + seconds
+        self._lock = new_mutex()
+        self._running = True
+        self._woken = False
+        self._cancel_timer: Callable[[], None] = lambda: None
+
+    @abstractmethod
+    def _read(self) -> Any:
+        """Return the answer, or None if nothing has changed."""
+
+    @abstractmethod
+    def _unchanged(self) -> Any:
+        """Return the answer to a wait that has run out."""
+
+    @abstractmethod
+    def _next_pause(self) -> float:
+        """Return the seconds until the next read that is due without a notification."""
+
+    def end(self, outcome: Any) -> None:
+        super().end(outcome)
+        with self._lock:
+            self._cancel_timer()
+
+    def _submit(self, order: Sequence[Hashable] = (), defer: bool = False) -> None:
+        if self._executor is None:
+            self._run()
+            return
+        try:
+            if not (defer and self._executor.defer(self._run, lambda: order, self._pool)):
+                self._executor.submit(self._run, order, pool=self._pool)
+        except LailaError as error:
+            self.end(error)
+
+    def _run(self) -> None:
+        try:
+            if not self.done:
+                self._check()
+        except Exception as error:  # the waiting caller gets the error
+            self.end(error)
+
+    def _check(self) -> None:
+        self._cancel_timer()
+        self._woken = False
+        started = time.monotonic()
+        answer = self._read()
+        now = time.monotonic()
+        if answer is not None:
+            self.end(answer)
+        elif now >= self._deadline:
+            self.end(self._unchanged())
+        else:
+            self._sleep(max(self._next_pause(), IDLE_FACTOR * (now - started)))
+
+    def _sleep(self, seconds: float) -> None:
+        """Read again after this pause, unless a notification or the deadline comes first."""
+        with self._lock:
+            self._running = False
+            if not self.done:
+                pause = 0.0 if self._woken else min(seconds, self._deadline - time.monotonic())
+                self._cancel_timer = call_later(pause, self._wake)
+
+    def _wake(self) -> None:
+        """Read again, but never twice at once."""
+        with self._lock:
+            was_running, self._running = self._running, True
+            self._woken = True
+        if not was_running:
+            self._submit()
