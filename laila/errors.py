@@ -7,7 +7,6 @@ LailaError
 │   ├── LimitExceeded                   a named limit was exceeded
 │   ├── WeakSecret                      a secret that could be guessed
 │   ├── BadName                         an invalid name for an artifact, agent, task or lock
-│   ├── AlreadyPublished (also FileExistsError)  a write-once item already exists
 │   └── BadConfig                       the configuration is invalid
 ├── Corrupt                             stored or received bytes are damaged
 ├── ArtifactError                       an artifact that must not be used, or cannot be written
@@ -41,12 +40,13 @@ LailaError
 │   └── SelfPeer                        a node was asked to peer with itself
 ├── ReplicaError                        an operation on replicas failed, or is not allowed
 │   ├── QuorumLost                          no majority answered; says why, and whether a write may have run
-│   ├── OutcomeUnknown                      a lost answer hides whether a write took effect
 │   ├── MixedReplicas                       a replica of another store, or a copy of a replica
 │   ├── NotLeader                           the member does not lead; clients then ask the one that does
 │   ├── HistoryCompacted                    a watch fell behind the changes that are kept
 │   └── MembershipBusy                      another membership change won, or is in progress
 ├── ConditionFailed                     a conditional write stored nothing: another write came first
+│   └── AlreadyPublished (also FileExistsError)  the same for an artifact or a result
+├── OutcomeUnknown                      a lost answer hides whether a write took effect
 ├── DeadlineExceeded (also TimeoutError)
 ├── Busy                                a queue is full; try again later
 ├── Closed                              this policy, peer or connection was closed
@@ -146,10 +146,6 @@ class WeakSecret(BadValue):
 
 class BadName(BadValue):
     """An invalid name for an artifact, an agent, a task or a lock."""
-
-
-class AlreadyPublished(BadValue, FileExistsError):
-    """A write-once item already exists, with different content."""
 
 
 class BadConfig(BadValue):
@@ -377,12 +373,6 @@ class QuorumLost(ReplicaError):
         self.reasons = dict(reasons or {})
 
 
-class OutcomeUnknown(ReplicaError):
-    """A write may or may not have taken effect, because its answer was lost. Read the value before you repeat it."""
-
-    executed = "maybe"
-
-
 class MixedReplicas(ReplicaError):
     """A replica belongs to another store, or is a copy of a member."""
 
@@ -413,6 +403,16 @@ class MembershipBusy(ReplicaError):
 
 class ConditionFailed(LailaError):
     """A conditional write stored nothing, because the entry exists or no longer has the given version."""
+
+
+class AlreadyPublished(ConditionFailed, FileExistsError):
+    """An artifact or a result was not stored, because another write came first. Load that one, and add to it."""
+
+
+class OutcomeUnknown(LailaError):
+    """A write may or may not have taken effect, because its answer was lost. Read the value before you repeat it."""
+
+    executed = "maybe"
 
 
 class DeadlineExceeded(LailaError, TimeoutError):

@@ -85,7 +85,7 @@ class TableSite(Site):
         self._store.save(name, artifact)
 
     def remove(self, name: str) -> None:
-        self._store.delete(name)
+        self._store.remove(name)
 
     def add_removal(self, name: str, last: VersionSummary) -> None:
         self._table.put(f"{_REMOVED}/{name}", None, summary=last.packed())

@@ -111,7 +111,7 @@ class VolumeSite(Site, Closable):
             self._add_file(name, self._files.artifact(name), artifact.file_bytes())
 
     def replace(self, name: str, artifact: Artifact) -> None:
-        self._store.put(name, artifact)
+        self._store.save(name, artifact)
 
     def remove(self, name: str) -> None:
         self._store.remove(name)

@@ -128,7 +128,7 @@ def back_up(arguments: argparse.Namespace, open_store: OpenStore) -> int:
     if result["missing"]:
         advice = (
             "Pass --trust KEY for each signer that you trust, run `laila secret renew` for those of an earlier secret, "
-            "and remove or forget the other names"
+            "and remove the other names"
         )
         if UNSETTLED in result["missing"].values():
             advice = "Pause the writers of manifests and try again, or use the server's own backup"

@@ -1,8 +1,22 @@
 """The rule by which every store refuses a stale write: an artifact must contain the version that it replaces.
 
-For a version, its lineage decides. A file that a plain `save` wrote has no lineage. It is a new artifact, which may
-replace any version, unless the store has had it before. So each version lists the latest such files, and the store
-keeps an archive of the earlier ones.
+Each version names its parent, so an artifact carries its *lineage*: the chain of versions that it grew from.
+
+    Ann loads version 3, adds a line and saves      1 - 2 - 3 - 4
+    Bob loads version 3, adds a line and saves      1 - 2 - 3          refused: it lacks version 4, and so Ann's line
+    Bob loads again, adds his line and saves        1 - 2 - 3 - 4 - 5
+
+A *plain file* has no lineage. `Artifact.save(path)` outside of a store writes one, and so does the public MAIF library.
+It counts as a new artifact, which may replace any version. But that alone would let a stale write in:
+
+    Ann saves the plain file draft.maif as "plan"   version 1
+    Bob adds a line                                 version 2
+    Ann runs her script again, with draft.maif      refused: the store has had this file, and it lacks Bob's line
+
+To notice that, each version lists the ids of the latest plain files that were saved under its name. When the list grows
+too long, the earlier ids move to the store's `PlainFileArchive`.
+
+A removal keeps the last number, so a copy that was loaded before the removal cannot bring the artifact back either.
 """
 
 from __future__ import annotations
@@ -12,14 +26,22 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
 from laila.artifacts import Artifact, Head, create_maif
 from laila.artifacts.signing import agent_id_of
 from laila.errors import AlreadyPublished, ArtifactError, ArtifactNotFound, BadValue
 
-_origins = WeakKeyDictionary[Artifact, tuple[str, str, str]]()
+
+class _Origin(NamedTuple):
+    store: str
+    name: str
+    digest: str
+
+
+_origins = WeakKeyDictionary[Artifact, _Origin]()
+"""Where this process last loaded or saved each artifact. For a plain file, nothing else shows that it may be stale."""
 _ID_DIGITS = 12
 _MAX_PLAIN_FILES = 8
 
@@ -33,7 +55,16 @@ class PlainFileArchive(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Base:
-    """The version that a new one follows, which may have been removed. `sequence` is 0 without a lineage."""
+    """What a store has under a name: the version that the next one follows.
+
+    Attributes:
+        sequence: The number of that version; 0 for a plain file, and if the name is new.
+        root: Its Merkle root, which identifies its content. Empty if that is unknown, as for a damaged file.
+        plain_files: The ids of the plain files that it lists.
+        fence: The fencing token with which it was written.
+        exists: Whether the store has an artifact under the name now.
+        is_removal: Whether the version has been removed.
+    """
 
     sequence: int = 0
     root: str = ""
@@ -56,20 +87,28 @@ class Base:
         `load` returns this version. `was_stored` is whether this process knows that the artifact comes from this store.
         """
         if not self.exists:
-            if (
-                self.is_removal and (was_stored or artifact.version)
-            ) or 0 < artifact.sequence < self.sequence:
+            predates_removal = self.is_removal and (was_stored or artifact.version is not None)
+            if predates_removal or 0 < artifact.sequence < self.sequence:
                 raise _stale_error(name, artifact, None)
-        elif self.root and artifact.version is not None:
-            if not _descends_from(artifact, self.sequence, self.root):
-                raise _stale_error(name, artifact, self.sequence)
-        elif self.root and (was_stored or self._has_had(artifact, archive)) and not _contains(artifact, load):
+            return
+        if not self.root:  # the stored file is damaged, so there is nothing to erase
+            return
+        if artifact.version is not None:
+            is_fresh = _descends_from(artifact, self.sequence, self.root)
+        elif was_stored or self._has_had(artifact, archive):
+            is_fresh = _contains(artifact, load)
+        else:
+            is_fresh = True  # a new artifact
+        if not is_fresh:
             raise _stale_error(name, artifact, self.sequence)
 
     def name_successor(
         self, name: str, artifact: Artifact, archive: PlainFileArchive, next_fence: Callable[[int], int]
     ) -> None:
-        """Give a fresh artifact its next version, unless a save elsewhere has. `next_fence` gets its parent's token."""
+        """Assign the next version number, unless a save to another store has already done so.
+
+        `next_fence` returns the fencing token of the new version, given that of its parent.
+        """
         # A new number for the same content would make every other copy of this version stale.
         is_current = artifact.version is not None and artifact.root == self.root
         if (is_current or artifact.sequence > self.sequence) and not artifact.changed:
@@ -112,14 +151,16 @@ def editing(name: str, current: Artifact | None, publish: Callable[[Artifact], N
 
 def note_origin(artifact: Artifact, store: str, name: str) -> Artifact:
     """Remember that the store with this id has the artifact under `name` now, and return the artifact."""
-    _origins[artifact] = store, name, artifact.digest
+    _origins[artifact] = _Origin(store, name, artifact.digest)
     return artifact
 
 
 def origin_digest(artifact: Artifact, store: str, name: str) -> str:
     """Return the digest that the artifact had in this store, or "" if the store has not loaded or saved it."""
     origin = _origins.get(artifact)
-    return origin[2] if origin is not None and origin[:2] == (store, name) else ""
+    if origin is None or (origin.store, origin.name) != (store, name):
+        return ""
+    return origin.digest
 
 
 def was_read_from(artifact: Artifact, files: Iterable[Path]) -> bool:

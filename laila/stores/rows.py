@@ -65,7 +65,7 @@ class VersionSummary(NamedTuple):
             Version("any", summary.sequence + 1, summary.root)  # or the name could never be written again
         except (msgspec.DecodeError, ValueError) as error:
             raise ArtifactCorrupt(
-                f"it is damaged, or was not saved as an artifact ({error}); remove or forget it", path=name
+                f"it is damaged, or was not saved as an artifact ({error}); remove it", path=name
             ) from None
         return summary
 
@@ -109,7 +109,7 @@ def verified(name: str, data: Buffer, trust: TrustSet | None) -> Artifact:
     Writable `data` is verified in place, without a copy of each block, so no other thread may use it meanwhile.
     """
     if not len(data):
-        raise ArtifactCorrupt("its row is damaged; remove or forget it, and restore a backup", path=name)
+        raise ArtifactCorrupt("its row is damaged; remove it, and restore a backup", path=name)
     source = InputBuffer(memoryview(data), name)
     artifact = Artifact._from_buffer(source, trust)
     source.make_readonly()  # a forked child would share a mapped file

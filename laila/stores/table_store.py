@@ -1,13 +1,26 @@
 """Versions of artifacts in a `Table`: the work of `ReplicatedStore`, and of `SharedArtifactStore` on a pool.
 
+A table offers one safe operation: replace a row, if nobody has changed it since it was read. Every save is built on it.
+Suppose that Ann and Bob have both loaded version 3 of "plan", and each adds a line and saves:
+
+1. Both read the summary of the row `artifacts/plan`. It describes version 3, which both of their copies contain.
+2. Both sign their copy as version 4, and write it on the condition that the row is unchanged.
+3. Ann's write arrives first. Bob's condition fails, so he starts again at step 1.
+4. The summary now describes Ann's version 4. Bob's copy lacks it, so he gets AlreadyPublished (lineage.py).
+
+Nothing was lost, but Bob must repeat his work. `edit` spares him that: it takes a lock before it loads. The lock only
+avoids conflicts. If its holder is paused and loses it, the condition still refuses the late write.
+
+A new artifact may replace any version, so in step 4 it tries again instead of failing. A large one could lose that race
+to small ones for ever. So after its first loss it takes a second lock, for which all other saves wait.
+
+The rows of one name are:
+
     artifacts/NAME     the latest version; its summary is a `VersionSummary` (rows.py)
     removed/NAME       the summary of the last version before a removal, so that the numbers continue
     plain/NAME/HH      earlier files without a lineage, by the first digits of their ids (lineage.py)
-    locks/NAME         the lease of a writer
-    turns/NAME         the lease of a save without that lock, which others have overtaken
-    certificates/HEX   a renewed certificate
-
-Every version is written on the condition that the row is still the one that its writer has checked.
+    locks/NAME         the lock of a writer
+    turns/NAME         the lock of a save that others have overtaken
 """
 
 from __future__ import annotations
@@ -15,20 +28,30 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from weakref import WeakKeyDictionary
 
-from laila.artifacts import Artifact
+from laila.artifacts import Artifact, Version
 from laila.codec import Buffer
-from laila.errors import AlreadyPublished, ArtifactCorrupt, ArtifactNotFound, LailaError, OutcomeUnknown
+from laila.errors import (
+    AlreadyPublished,
+    ArtifactCorrupt,
+    ArtifactNotFound,
+    LailaError,
+    LockReentered,
+    OutcomeUnknown,
+)
+from laila.locks.callers import current_owner
 from laila.locks.table_lease import Lease, await_free
 from laila.pools.backend import may_have_run
 from laila.pools.table import ANY_VERSION, ARTIFACTS, StoredRow, Table
 from laila.stores import lineage, rows
 from laila.stores.keys import StoreKeys
+from laila.stores.rollback_guard import HighWaterMark
 from laila.stores.rows import VersionSummary, key_of
+from laila.stores.table_guard import TableGuard
 from laila.system.name_rules import refuse_case_clash
 
 _unanswered = WeakKeyDictionary[Artifact, str]()
@@ -38,7 +61,13 @@ _unanswered = WeakKeyDictionary[Artifact, str]()
 class TableStore:
     """The artifacts in one table. The caller has checked their names. Thread-safe.
 
-    `timeout` is the seconds to wait for one holder of a lock. `directories` are those of replicas on this machine.
+    Args:
+        table: Where the rows are.
+        keys: The signer of new versions, and the keys to trust.
+        timeout: Seconds to wait for one holder of a lock.
+        node: This node's name in messages about locks.
+        directories: The directories of replicas on this machine, which show each artifact as a file.
+        guard: Refuses versions that are older than one seen before.
     """
 
     def __init__(
@@ -47,16 +76,31 @@ class TableStore:
         keys: StoreKeys,
         timeout: float | None,
         node: str = "",
+        *,
         directories: Sequence[Path] = (),
+        guard: TableGuard | None = None,
     ) -> None:
         self.table = table
         self.keys = keys
         self._timeout = timeout
         self._node = node
         self._directories = directories
+        self._guard = guard
+        self._held: set[tuple[str, int, object]] = set()
 
     def load(self, name: str) -> Artifact:
-        return self.verified(name, self.row(name).value)
+        if self._guard is None:
+            return self.verified(name, self.row(name).value)
+        floor = self._guard.floor(name)
+        artifact = self.verified(name, self.row(name).value)
+        self._guard.accept(name, floor, artifact)
+        return artifact
+
+    def version(self, name: str) -> Version | None:
+        return self.load(name).version
+
+    def history(self, name: str) -> tuple[Version, ...]:
+        return self.load(name).history
 
     def row(self, name: str, *, values: bool = True) -> StoredRow:
         (row,) = self.table.get([key_of(name)], values=values)
@@ -77,12 +121,26 @@ class TableStore:
 
     @contextlib.contextmanager
     def lock(self, name: str, purpose: str) -> Iterator[Lease]:
-        with Lease(self.table, f"locks/{name}", self._timeout, purpose, self._node) as lease:
-            # A paused holder may be about to write, so the version that it has read must end.
-            if lease.took_over and (row := self.table.get([key_of(name)])[0]) and row.summary:
-                with contextlib.suppress(OutcomeUnknown):
-                    self.table.put(key_of(name), row.version, row.value, row.summary)
-            yield lease
+        caller = name, os.getpid(), current_owner()
+        if caller in self._held:
+            raise LockReentered(
+                f"this thread holds the lock {name!r} already; make the change in its outer block"
+            )
+        self._held.add(caller)
+        try:
+            with Lease(self.table, f"locks/{name}", self._timeout, purpose, self._node) as lease:
+                if lease.took_over:
+                    self._fence_off_previous_holder(name)
+                yield lease
+        finally:
+            self._held.discard(caller)
+
+    def _fence_off_previous_holder(self, name: str) -> None:
+        """Write the row again as it is. A paused holder may be about to save, and its condition then fails."""
+        (row,) = self.table.get([key_of(name)])
+        if row is not None and row.summary:
+            with contextlib.suppress(OutcomeUnknown):
+                self.table.put(key_of(name), row.version, row.value, row.summary)
 
     @contextlib.contextmanager
     def edit(self, name: str, *, create: bool) -> Iterator[Artifact]:
@@ -94,12 +152,12 @@ class TableStore:
                     raise
                 current = None
             with lineage.editing(
-                name, current, partial(self.save, name, lease=lease, if_absent=current is None)
+                name, current, partial(self.save, name, lease=lease, exclusive=current is None)
             ) as edited:
                 yield edited
 
     def save(
-        self, name: str, artifact: Artifact, lease: Lease | None = None, *, if_absent: bool = False
+        self, name: str, artifact: Artifact, lease: Lease | None = None, *, exclusive: bool = False
     ) -> None:
         """Make an artifact the next version. Raises LockLost unless `lease` still holds."""
         lineage.require_name(name, artifact)
@@ -116,27 +174,29 @@ class TableStore:
                     continue
                 if lease is not None:
                     lease.check()  # after the read, so that any write of a successor fails this one
-                if if_absent and row is not None:
+                if exclusive and row is not None:
                     raise AlreadyPublished(
-                        f"the artifact {name!r} exists in {self.table.location} by now; edit it again"
+                        f"the artifact {name!r} already exists in {self.table.location}; load or edit that one"
                     )
-                current = row and VersionSummary.parse(name, row.summary)
-                base = self.base(name, current, removal)
+                current = None if row is None else VersionSummary.parse(name, row.summary)
+                base = self._base(name, current, removal)
                 if current and current.root != before.root and self._took_effect(name, artifact):
                     break
                 version = self._successor(name, before.snapshot(), current, base, loaded)
                 if version is None or self._commit(name, version, row, artifact, before):
                     break
-                # Or else small saves could overtake a large one for ever.
+                # Another save came first. An artifact without a lineage is never stale, so it tries again.
                 if before.version is None and own_turn is None:
                     own_turn = stack.enter_context(
                         Lease(self.table, turn, self._timeout, "saving", self._node)
                     )
         _unanswered.pop(artifact, None)
         lineage.note_origin(artifact, self.table.info().id, name)
+        if self._guard is not None:
+            self._guard.accept(name, None, artifact)
 
-    def delete(self, name: str, lease: Lease | None = None) -> None:
-        """Delete an artifact, even a damaged one. Raises ArtifactNotFound and Denied."""
+    def remove(self, name: str, lease: Lease | None = None) -> None:
+        """Remove an artifact, even a damaged one. Raises ArtifactNotFound and Denied."""
         while True:
             row = self.row(name, values=False)
             if signer := rows.signer_of(row):
@@ -147,15 +207,36 @@ class TableStore:
             if self.table.delete(key_of(name), row.version):
                 return
 
-    def base(self, name: str, current: VersionSummary | None, removal: StoredRow | None) -> lineage.Base:
-        """Return what the next version follows. Raises like `StoreKeys.require_readable`."""
+    def _base(self, name: str, current: VersionSummary | None, removal: StoredRow | None) -> lineage.Base:
+        """Return what the next version follows. Raises like `StoreKeys.require_readable` and `load`."""
         if current is not None:
             self.keys.require_readable(name, current.signer, current.certificate)
+            self._require_loadable(name, current)
             return lineage.Base(current.sequence, current.root, current.plain_files, exists=True)
+        base = self._base_of_absent(name, removal)
+        if self._guard is not None:
+            # The row of a removal may have been lost. Readers would then refuse a number that they have seen.
+            self._guard.apply_restore_record()
+            floor = self._guard.floor(name)
+            if floor is not None and floor.sequence > base.sequence:
+                return replace(base, sequence=floor.sequence)
+        return base
+
+    def _require_loadable(self, name: str, current: VersionSummary) -> None:
+        """With a guard, refuse to continue a version that is untrusted or rolled back."""
+        if self._guard is None:
+            return
+        is_trusted = self.keys.trust.trusts(bytes.fromhex(current.signer), current.certificate)
+        floor = self._guard.floor(name)
+        if not is_trusted or (floor is not None and floor > HighWaterMark(current.sequence, current.root)):
+            self.load(name)  # raises the reason
+
+    def _base_of_absent(self, name: str, removal: StoredRow | None) -> lineage.Base:
         self.keys.require_readable(name)
         for path in self._files(name):
-            for other in self.names() if path.exists() else ():
-                refuse_case_clash(path, name, other)
+            if path.exists():
+                for other in self.names():
+                    refuse_case_clash(path, name, other)
         if removal is None:
             return lineage.Base()
         try:
@@ -182,7 +263,9 @@ class TableStore:
             was_stored = bool(loaded) or lineage.was_read_from(artifact, files)
             base.require_fresh(name, artifact, partial(self.load, name), archive, was_stored=was_stored)
         if current and is_own_version and current.digest == artifact.digest:
-            return None if signer.certificate in (None, current.certificate) else artifact
+            if signer.certificate in (None, current.certificate):
+                return None
+            return artifact  # the same version, to be signed under the current secret
         base.name_successor(name, artifact, archive, lambda fence: fence)
         return artifact
 
@@ -195,7 +278,11 @@ class TableStore:
     def _commit(
         self, name: str, version: Artifact, row: StoredRow | None, artifact: Artifact, before: Artifact
     ) -> bool:
-        """Replace `row` with a version. Unless that certainly fails, the caller's artifact adopts that version."""
+        """Replace `row` with `version`, and return False if another write came first.
+
+        `version` is a copy of the caller's `artifact`, which was like `before` when the save began. The artifact gets
+        the new number and signature even if the answer is lost, so that saving it again stores it only once.
+        """
         data = rows.signed(version, self.keys.signer)
         try:
             written = self.table.put(

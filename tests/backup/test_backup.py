@@ -163,7 +163,7 @@ def test_a_backup_is_one_revision_although_the_store_changes(tmp_path: Path, ope
 
 
 def test_every_truncation_and_every_changed_byte_is_refused(old: Program) -> None:
-    old.store.forget("plan")
+    old.store.remove("plan")
     data = old.dump()
     for at in range(len(data)):
         for damaged in (data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]):
@@ -194,7 +194,7 @@ def test_a_backup_from_another_secret_needs_trust(old: Program) -> None:
 
 
 def test_a_file_that_changes_after_its_verification_is_refused(old: Program, opened: Open) -> None:
-    old.store.forget("plan")
+    old.store.remove("plan")
     file, new = io.BytesIO(old.dump()), opened("new")
     backup = VerifiedBackup(file, "the backup", TrustSet(secret=OLD_SECRET))
     file.getbuffer()[file.getvalue().index(b"second")] ^= 1

@@ -46,7 +46,7 @@ def fill(site: CombinedSite) -> None:
     with site.store_on("writer") as store:
         for number in range(10):  # more than a version lists
             artifact_with(str(number)).save(site.root / f"{number}.maif", sign=True)
-            store.put("plan", load_maif(site.root / f"{number}.maif"))
+            store.save("plan", load_maif(site.root / f"{number}.maif"))
         store.create("removed", "text")
         store.remove("removed")
     with site.machine("worker"), DistributedAgent("worker", site.jobs, max_attempts=1) as agent:
@@ -91,7 +91,7 @@ def test_everything_moves_to_another_kind_and_secret(
             assert agent.get_result("finished")["result"] == {"answer": 42}
             assert [task["status"] for task in agent.tasks()] == ["failed", "finished"]
             with pytest.raises(AlreadyPublished):
-                store.put("plan", load_maif(tmp_path / "0.maif"))
+                store.save("plan", load_maif(tmp_path / "0.maif"))
             store.add("plan", "more")
             store.create("removed", "again")
             assert store.load("removed").sequence > 1

@@ -46,7 +46,7 @@ def test_applications_follow_a_rotation(nodes: Nodes, tmp_path: Path) -> None:
     read, write = (nodes.file(role, derive(nodes, role)) for role in ("read", "write"))
     old = write.read_text().strip()
     with SharedArtifactStore(shared, secret=write, identity=Identity.ephemeral()) as gone:
-        gone.put("before", text("before"))
+        gone.save("before", text("before"))
     with (
         Policy() as one,
         Policy() as other,
@@ -59,7 +59,7 @@ def test_applications_follow_a_rotation(nodes: Nodes, tmp_path: Path) -> None:
 
         def use(name: str) -> None:
             assert reader.remember(writer.memorize(constant(name)).wait()).data == name
-            saving.put(name, text(name))
+            saving.save(name, text(name))
             assert content(loading.load(name)) == name
 
         with writing(use) as names:

@@ -156,7 +156,7 @@ def test_replicas_and_volumes_survive_a_secret_that_is_simply_overwritten(
 
     with open_store(cluster, nodes.secret) as replicated, shared_store(nodes.secret) as writer:
         replicated.save("kept", text("kept"))
-        writer.put("kept", text("kept"))
+        writer.save("kept", text("kept"))
     with shared_store(nodes.secret_file) as reader, agent("early") as early:
         early.register()
         reader.load("kept")
@@ -168,7 +168,7 @@ def test_replicas_and_volumes_survive_a_secret_that_is_simply_overwritten(
             assert content(replicated.load("kept")) == content(reader.load("kept")) == "kept"
             assert [one["agent_id"] for one in late.agents()] == ["early"]
         with shared_store(nodes.secret) as thief:
-            thief.put("forged", text("forged"))
+            thief.save("forged", text("forged"))
         with pytest.raises(UntrustedSigner):
             reader.load("forged")
 

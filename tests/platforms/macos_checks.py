@@ -30,7 +30,7 @@ from laila.macros.defaults import DefaultPolicy
 from laila.maif import create_maif
 from laila.pools import FilesystemPool, SqlitePool
 from laila.selfcheck.topologies import replicated
-from laila.stores.shared.rollback_guard import HighWaterMark, RollbackGuard
+from laila.stores.rollback_guard import HighWaterMark, RollbackGuard
 from laila.system import buffers
 from laila.system.files import durable_files
 from laila.system.files.mounts import mount_of

@@ -31,21 +31,6 @@ def artifact_with(*texts: str) -> Artifact:
     return artifact
 
 
-def put(store: Store, name: str, artifact: Artifact) -> None:
-    write = store.put if isinstance(store, SharedArtifactStore) else store.save
-    write(name, artifact)
-
-
-def add(store: Store, name: str, text: str) -> None:
-    with store.edit(name) as artifact:
-        artifact.add_text(text)
-
-
-def remove(store: Store, name: str) -> None:
-    delete = store.remove if isinstance(store, SharedArtifactStore) else store.forget
-    delete(name)
-
-
 def command(*words: object) -> int:
     return main(list(map(str, words)))
 

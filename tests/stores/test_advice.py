@@ -32,7 +32,7 @@ from laila.replication.opening import open_client
 from laila.system.authorities import credential
 from laila.system.identity import Identity
 from laila.system.keyring import Role
-from tests.stores.machines import Site, add, artifact_with, command, put, remove
+from tests.stores.machines import Site, artifact_with, command
 from tests.stores.replicated.support import Cluster
 from tests.support.system_calls import failing
 
@@ -42,7 +42,7 @@ replicated_only = pytest.mark.parametrize("site", ["replicated"], indirect=True)
 
 def write(site: Site, secret: str | None = "first") -> None:
     with site.store_on("writer", secret) as store:
-        put(store, "plan", artifact_with("one"))
+        store.save("plan", artifact_with("one"))
 
 
 # -- trust --
@@ -56,7 +56,7 @@ def test_give_the_writer_the_secret_and_save_again(site: Site, readers_secret: s
     with site.store_on("reader", readers_secret, trust=TrustSet([caught.value.signer])) as store:
         assert store.load("plan").texts == ["one"]
     with site.store_on("writer") as store:
-        put(store, "plan", store.load("plan"))
+        store.save("plan", store.load("plan"))
     assert site.texts() == ["one"]
 
 
@@ -110,14 +110,14 @@ def test_a_writer_needs_the_secret_or_the_read_write_credential(site: Site) -> N
         site.secret(role.name).write_text(credential(site.secret("first").read_text(), role))
     for secret in (None, "READ"):
         with site.store_on("writer", secret) as store, pytest.raises(Denied, match="LAILA_SECRET_FILE"):
-            add(store, "plan", "unreadable")
+            store.add("plan", "unreadable")
         with site.store_on("writer", secret) as store, pytest.raises(Denied):
-            put(store, "a new name", artifact_with("unreadable"))
+            store.save("a new name", artifact_with("unreadable"))
     with site.store_on("writer", "WRITE") as store:
-        add(store, "plan", "two")
+        store.add("plan", "two")
     assert site.texts() == ["one", "two"]
     with site.machine("writer", None), site.open(trust=TrustSet([default_identity()])) as store:
-        add(store, "plan", "for readers that pin the key")
+        store.add("plan", "for readers that pin the key")
 
 
 def test_get_rid_of_an_artifact_of_another_cluster(site: Site) -> None:
@@ -125,7 +125,7 @@ def test_get_rid_of_an_artifact_of_another_cluster(site: Site) -> None:
         with site.open(**options) as store:
             if site.kind == "shared":
                 store.remove("plan")
-            put(store, "plan", artifact_with("ours"))
+            store.save("plan", artifact_with("ours"))
 
     write(site, "other")
     with site.machine("operator"):
@@ -142,10 +142,10 @@ def test_trust_your_own_key(site: Site) -> None:
         site.store_on("writer", trust=trust) as store,
         pytest.raises(UntrustedSigner, match="add the key") as caught,
     ):
-        put(store, "plan", artifact_with("one"))
+        store.save("plan", artifact_with("one"))
     for options in ({"trust": trust, "identity": other}, {"trust": trust.with_keys(caught.value.signer)}):
         with site.store_on("writer", **options) as store:
-            put(store, "plan", artifact_with("one"))
+            store.save("plan", artifact_with("one"))
 
 
 @replicated_only
@@ -169,18 +169,18 @@ def test_load_again_or_save_a_copy(site: Site) -> None:
     write(site)
     with site.store_on("writer") as store:
         stale = store.load("plan")
-        add(store, "plan", "two")
+        store.add("plan", "two")
         with pytest.raises(AlreadyPublished, match="load it again.*save a copy"):
-            put(store, "plan", stale)
-        put(store, "plan", store.load("plan"))
-        put(store, "plan", stale.copy())
+            store.save("plan", stale)
+        store.save("plan", store.load("plan"))
+        store.save("plan", stale.copy())
         with pytest.raises(BadValue, match="save a copy"):
-            put(store, "other", stale)
-        put(store, "other", stale.copy())
-        remove(store, "plan")
+            store.save("other", stale)
+        store.save("other", stale.copy())
+        store.remove("plan")
         with pytest.raises(AlreadyPublished, match="removed since.*save a copy"):
-            put(store, "plan", stale)
-        put(store, "plan", stale.copy())
+            store.save("plan", stale)
+        store.save("plan", stale.copy())
     with pytest.raises(Closed, match="open it again"):
         store.names()
     assert site.texts() == site.texts("other") == ["one"]
@@ -204,25 +204,25 @@ def test_create_it_first_and_redo_the_work(site: Site) -> None:
 @replicated_only
 def test_edit_it_again(site: Site) -> None:
     with site.store_on("writer") as store:
-        with pytest.raises(AlreadyPublished, match="edit it again"), store.edit("plan", create=True) as plan:
+        with pytest.raises(AlreadyPublished, match="edit that one"), store.edit("plan", create=True) as plan:
             plan.add_text("two")
             write(site)
-        add(store, "plan", "two")
+        store.add("plan", "two")
     assert site.texts() == ["one", "two"]
 
 
 @replicated_only
-def test_forget_what_is_no_artifact(site: Site) -> None:
+def test_remove_what_is_no_artifact(site: Site) -> None:
     write(site)
     batch = Batch()
     batch.put(b"/plan.maif", Value([b"rubbish"]))
     client = open_client(site.directories)
     with contextlib.closing(client.transport):
         client.commit(batch)
-    with pytest.raises(ArtifactCorrupt, match="forget it"):
+    with pytest.raises(ArtifactCorrupt, match="remove it"):
         write(site)
     with site.store_on("writer") as store:
-        store.forget("plan")
+        store.remove("plan")
     write(site)
 
 
@@ -237,7 +237,7 @@ def test_list_the_names_and_create_a_new_artifact(site: Site) -> None:
         removed.name_as(name, sequence=2, parent=store.load(name).root, tombstone=True)
         removed.save(site.root / "tombstone.maif")
         with pytest.raises(BadValue, match="create a new artifact"):
-            store.put(name, removed)
+            store.save(name, removed)
         store.create(name, "new")
     assert site.texts() == ["new"]
 
@@ -247,7 +247,7 @@ def test_redo_a_save_after_losing_the_lock(site: Site) -> None:
     def overtake() -> None:
         site.file().with_suffix(".lock").unlink()
         with site.open() as other, ThreadPoolExecutor(1) as thread:
-            thread.submit(add, other, "plan", "two").result()
+            thread.submit(other.add, "plan", "two").result()
 
     def work(**options: Any) -> None:
         with store.locked_artifact("plan", "w") as path:
@@ -281,9 +281,9 @@ def test_repair_the_disk_and_put_it_again(site: Site, number: int, advice: str) 
         plan = store.load("plan")
         plan.add_text("two")
         with failing("replace", number), pytest.raises(StorageError, match=advice):
-            store.put("plan", plan)
+            store.save("plan", plan)
         assert site.texts() == ["one"]
-        store.put("plan", plan)
+        store.save("plan", plan)
     assert site.texts() == ["one", "two"]
 
 
@@ -319,13 +319,13 @@ def test_recover_replicas_that_were_rolled_back(site: Site) -> None:
     write(site)
     snapshot = shutil.copytree(site.volume, site.root / "snapshot")
     with site.store_on("writer") as running:
-        add(running, "plan", "a mistake")
+        running.add("plan", "a mistake")
         shutil.rmtree(site.volume)
         shutil.copytree(snapshot, site.volume)
         with pytest.raises(RolledBack, match="laila replicas recover"):
             running.load("plan")
         assert command("replicas", "recover", "--replica", site.directories[0]) == 0
-        add(running, "plan", "two")
+        running.add("plan", "two")
     assert site.texts() == ["one", "two"]
 
 
@@ -358,15 +358,15 @@ def test_name_an_intact_backup_and_trust_its_signers(site: Site, capsys: pytest.
 
 
 @replicated_only
-@pytest.mark.parametrize("remedy", ["laila secret renew", "forget"])
+@pytest.mark.parametrize("remedy", ["laila secret renew", "remove"])
 def test_complete_a_backup(site: Site, remedy: str, capsys: pytest.CaptureFixture[str]) -> None:
     write(site)
     backup = "replicas", "backup", site.root / "backup", "--replica", site.directories[0]
     with site.store_on("job", "second") as store:
         assert command(*backup) == 1
         assert remedy in capsys.readouterr().err
-        if remedy == "forget":
-            store.forget("plan")
+        if remedy == "remove":
+            store.remove("plan")
             store.save("notes", artifact_with("new"))  # an empty backup would replace no file
         else:
             assert site.renew("first", "second") == 0

@@ -20,7 +20,7 @@ from laila.pools.table import ANY_VERSION
 from laila.system.files import format_file
 from laila.tables.opening import open_table
 from tests.peering.support import SECRET
-from tests.stores.machines import Site, Store, add, artifact_with, command, put, remove
+from tests.stores.machines import Site, Store, artifact_with, command
 from tests.support.system_calls import Stopped
 from tests.tables.storages import POSTGRES, opened_storage
 
@@ -43,7 +43,7 @@ def site(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Site]:
 @pytest.fixture
 def store(site: Site) -> Iterator[Store]:
     with site.store_on("writer") as opened:
-        put(opened, "plan", artifact_with("one"))
+        opened.save("plan", artifact_with("one"))
         yield opened
 
 
@@ -56,13 +56,13 @@ def only(*kinds: str) -> pytest.MarkDecorator:
 
 def test_a_copy_of_an_earlier_version_is_refused(site: Site, store: Store) -> None:
     local = store.load("plan").save(site.root / "local.maif")
-    add(store, "plan", "a mistake")
+    store.add("plan", "a mistake")
     with pytest.raises(AlreadyPublished, match="save a copy"):
-        put(store, "plan", load_maif(local))
-    remove(store, "plan")
+        store.save("plan", load_maif(local))
+    store.remove("plan")
     with pytest.raises(AlreadyPublished, match="removed since"):
-        put(store, "plan", load_maif(local))
-    put(store, "plan", load_maif(local).copy())
+        store.save("plan", load_maif(local))
+    store.save("plan", load_maif(local).copy())
     assert store.load("plan").sequence > 2
 
 
@@ -78,7 +78,7 @@ def test_a_save_inside_an_edit_is_refused(site: Site, store: Store) -> None:
     with pytest.raises(BadValue, match="without a save"), store.edit("plan") as plan:
         plan.add_text("two")
         plan.save(plan.path)
-    add(store, "plan", "two")
+    store.add("plan", "two")
     assert site.texts() == ["one", "two"]
 
 
@@ -102,9 +102,9 @@ def test_a_mirror_follows_its_source(site: Site) -> None:
     ):
         source.create("plan", "one")
         for _ in range(2):
-            put(mirror, "plan", source.load("plan"))
+            mirror.save("plan", source.load("plan"))
         source.add("plan", "two")
-        put(mirror, "plan", source.load("plan"))
+        mirror.save("plan", source.load("plan"))
     assert site.texts() == ["one", "two"]
 
 
@@ -114,7 +114,7 @@ def test_a_deep_copy_is_an_independent_object_of_the_same_version(site: Site, st
     plan.add_text("two")
     other = copy.deepcopy(plan)
     other.add_text("three")
-    put(store, "plan", other)
+    store.save("plan", other)
     assert (plan.texts, site.texts()) == (["one", "two"], ["one", "two", "three"])
 
 
@@ -123,7 +123,7 @@ def test_a_deep_copy_is_an_independent_object_of_the_same_version(site: Site, st
 def test_numbers_continue_after_a_new_node_replaces_a_damaged_file(
     site: Site, store: Store, repair: str
 ) -> None:
-    add(store, "plan", "two")
+    store.add("plan", "two")
     os.truncate(site.file(), 500)
     with site.store_on("new") as new:
         if repair == "remove":
@@ -140,7 +140,7 @@ def test_numbers_continue_after_a_new_node_replaces_a_damaged_file(
 
 def test_a_program_without_the_secret_removes_nothing(site: Site, store: Store) -> None:
     with site.store_on("stranger", None) as stranger, pytest.raises(Denied, match="LAILA_SECRET_FILE"):
-        remove(stranger, "plan")
+        stranger.remove("plan")
     assert store.exists("plan")
 
 
@@ -148,7 +148,7 @@ def test_a_program_without_the_secret_removes_nothing(site: Site, store: Store) 
 def test_a_second_renewal_repairs_a_late_write_under_the_old_secret(site: Site, store: Store) -> None:
     assert site.renew("first", "second") == 0
     with site.store_on("late") as late:
-        add(late, "plan", "two")
+        late.add("plan", "two")
     with pytest.raises(UntrustedSigner, match="laila secret renew"):
         site.texts("plan", "second")
     assert site.renew("first", "second") == 0
@@ -163,7 +163,7 @@ def test_no_shared_write_is_acknowledged_after_the_adoption(
     site: Site, store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(format_file, "RECHECK", 3600.0)
-    before_its_rename = Stopped(lambda: add(store, "plan", "late"), 1, only=["rename"])
+    before_its_rename = Stopped(lambda: store.add("plan", "late"), 1, only=["rename"])
     with ReplicatedStore(site.directories) as replicated:
         assert isinstance(before_its_rename.finish(), StorageError)
         with pytest.raises(StorageError, match="open it with ReplicatedStore"):
@@ -191,7 +191,7 @@ def test_root_leaves_the_files_of_a_store_to_its_owner(site: Site) -> None:
     for directory in (site.root, *site.directories):
         os.chown(directory, 1234, 1234)
     with site.store_on("root") as store:
-        put(store, "plan", artifact_with("one"))
+        store.save("plan", artifact_with("one"))
         assert site.renew("first", "second") == 0
         if site.kind == "shared":
             store.restored()

@@ -124,7 +124,7 @@ def test_every_way_to_write_keeps_the_additions_of_others(users: Users) -> None:
         list(threads.map(lambda store, text: store.add("plan", text), (one, two), "de"))
     stale.add_text("late")
     with pytest.raises(AlreadyPublished):
-        two.put("plan", stale)
+        two.save("plan", stale)
     assert sorted(two.load_cached("plan").texts) == sorted(two.load_cached("plan").texts) == list("abcde")
     with one.locked_artifact("plan") as path, pytest.raises(BadValue, match="'w'"):
         load_maif(path).save(path)

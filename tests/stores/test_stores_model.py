@@ -28,11 +28,8 @@ from tests.stores.machines import (
     CombinedSite,
     Site,
     Store,
-    add,
     artifact_with,
     command,
-    put,
-    remove,
 )
 from tests.support.effort import amount
 from tests.tables.storages import POSTGRES, S3
@@ -151,7 +148,7 @@ class Walk(contextlib.ExitStack):
 
     def replace(self, node: Node, name: str) -> None:
         self.model.texts[name] = [self.unique()]
-        put(node.store, name, artifact_with(*self.model.texts[name]))
+        node.store.save(name, artifact_with(*self.model.texts[name]))
 
     def edit(self, node: Node, name: str) -> None:
         text = self.unique()
@@ -178,12 +175,12 @@ class Walk(contextlib.ExitStack):
         is_current = artifact.texts == self.model.texts.get(name)
         artifact.add_text(self.unique())
         with contextlib.nullcontext() if is_current else pytest.raises(AlreadyPublished):
-            put(node.store, name, artifact)
+            node.store.save(name, artifact)
             self.model.texts[name] = artifact.texts
 
     def remove(self, node: Node, name: str) -> None:
         if self.model.texts.pop(name, None):
-            remove(node.store, name)
+            node.store.remove(name)
 
     # -- tasks --
 
@@ -262,7 +259,7 @@ class Walk(contextlib.ExitStack):
 
         def work() -> None:
             if name in self.model.texts:
-                add(node.store, name, task)
+                node.store.add(name, task)
             os._exit(not node.agent.claim_task(task))
 
         child = multiprocessing.get_context("fork").Process(target=work)

@@ -12,7 +12,7 @@ from laila.artifacts import TrustSet
 from laila.errors import AlreadyPublished, ArtifactError, UntrustedSigner
 from laila.maif import load_maif
 from laila.system.identity import Identity
-from tests.stores.machines import Site, add, artifact_with, put, remove
+from tests.stores.machines import Site, artifact_with
 
 SEEDS = Path(__file__).parents[1] / "seeds"
 shared_only = pytest.mark.parametrize("site", ["shared"], indirect=True)
@@ -37,7 +37,7 @@ def test_the_program_of_the_seed_on_two_nodes(site: Site, classes: str) -> None:
                 variables["store"].close()
     with site.store_on("three") as store:
         (name,) = store.names()
-        add(store, name, "more")
+        store.add(name, "more")
     assert site.texts(name) == [*variables["artifact"].texts, "more"]
 
 
@@ -71,14 +71,14 @@ def test_a_stale_plain_file_is_refused(site: Site, source: str, meanwhile: str) 
         if source == "local copy":
             stale = load_maif(stale.save(site.root / "copy.maif"))
         for _ in range(2 * (meanwhile == "replaced")):
-            put(store, "plan", store.load("plan").copy())
+            store.save("plan", store.load("plan").copy())
         if meanwhile == "removed":
-            remove(store, "plan")
-            put(store, "plan", artifact_with("first"))
-        add(store, "plan", "tick")
+            store.remove("plan")
+            store.save("plan", artifact_with("first"))
+        store.add("plan", "tick")
         acknowledged = store.version("plan")
         with pytest.raises(AlreadyPublished):
-            put(store, "plan", stale)
+            store.save("plan", stale)
         assert store.version("plan") == acknowledged
 
 
@@ -87,10 +87,10 @@ def test_a_removed_plain_file_does_not_come_back(site: Site) -> None:
         site.save_plainly(artifact_with("first"))
     with site.store_on("one") as store:
         stale = store.load("plan")
-        remove(store, "plan")
+        store.remove("plan")
         with pytest.raises(AlreadyPublished, match="removed since"):
-            put(store, "plan", stale)
-        put(store, "another name", stale)
+            store.save("plan", stale)
+        store.save("another name", stale)
 
 
 def test_a_local_file_can_be_published_again_and_again(site: Site) -> None:
@@ -100,7 +100,7 @@ def test_a_local_file_can_be_published_again_and_again(site: Site) -> None:
         for _ in range(2):
             local = artifact_with("first")
             for text in ("second", "third"):
-                put(store, "plan", load_maif(local.save(site.root / "local.maif")))
+                store.save("plan", load_maif(local.save(site.root / "local.maif")))
                 local.add_text(text)
     assert site.texts() == ["first", "second"]
 
@@ -109,7 +109,7 @@ def test_a_local_file_can_be_published_again_and_again(site: Site) -> None:
 def test_a_local_copy_inside_an_edit(site: Site, later: list[str]) -> None:
     """The copy has the store's key, but no certificate, because only the store was given the secret."""
     with site.machine("one", None), site.open(secret=site.secret("first")) as store:
-        put(store, "plan", artifact_with("one"))
+        store.save("plan", artifact_with("one"))
         with store.edit("plan") as plan:
             plan.add_text("two")
             plan.save(site.root / "copy.maif")
@@ -170,11 +170,11 @@ def test_the_creator_of_an_artifact_can_be_stale_too(site: Site) -> None:
 
 def test_a_removed_version_does_not_come_back_from_its_file(site: Site) -> None:
     with site.store_on("one") as store:
-        put(store, "plan", artifact_with("one"))
+        store.save("plan", artifact_with("one"))
         stale = load_maif(site.file())
-        remove(store, "plan")
+        store.remove("plan")
         with pytest.raises(AlreadyPublished):
-            put(store, "plan", stale)
+            store.save("plan", stale)
 
 
 def test_a_plain_save_needs_no_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -257,16 +257,16 @@ def test_a_stale_plain_file_is_recognized_after_many_others(site: Site) -> None:
     with site.store_on("one") as store:
         files = [artifact_with("plain").save(site.root / f"{number}.maif") for number in range(36)]
         for file in files:
-            put(store, "plan", load_maif(file))
-        add(store, "plan", "acknowledged")
+            store.save("plan", load_maif(file))
+        store.add("plan", "acknowledged")
     with site.store_on("two") as store:
         for file in files:
             with pytest.raises(AlreadyPublished):
-                put(store, "plan", load_maif(file))
+                store.save("plan", load_maif(file))
 
 
 def test_a_node_with_another_secret_cannot_add_a_name(site: Site) -> None:
     with site.store_on("one") as store:
-        put(store, "plan", artifact_with("one"))
+        store.save("plan", artifact_with("one"))
     with site.store_on("two", "other") as store, pytest.raises(UntrustedSigner, match="different secrets"):
-        put(store, "notes", artifact_with("two"))
+        store.save("notes", artifact_with("two"))

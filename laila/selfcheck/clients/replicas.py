@@ -125,7 +125,7 @@ class ReplicasClient(ClientBase):
     def remove(self, request: Request, timeout: float) -> dict[str, Any]:
         key = string_field(request, "key")
         value = string_field(request, "value")
-        self._store.forget(f"{key}--{encode_name(value)}")
+        self._store.remove(f"{key}--{encode_name(value)}")
         return {}
 
     def list(self, request: Request, timeout: float) -> dict[str, Any]:

@@ -49,7 +49,7 @@ class SharedClient(ClientBase):
     def write(self, request: Request, timeout: float) -> dict[str, Any]:
         artifact = create_maif("lab-check")
         artifact.add_text(json.dumps(request.get("value")))
-        self._store.put(string_field(request, "key"), artifact)
+        self._store.save(string_field(request, "key"), artifact)
         return {}
 
     def read(self, request: Request, timeout: float) -> dict[str, Any]:

@@ -6,23 +6,18 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from functools import partial, wraps
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 
-from laila.artifacts import Artifact, TrustSet, Version
-from laila.artifacts.artifact import require_artifact
+from laila.artifacts import Artifact, TrustSet
 from laila.errors import (
-    ArtifactNotFound,
     LailaError,
     QuorumLost,
 )
-from laila.locks.callers import in_thread
 from laila.pools.subscriptions import Subscriptions
 from laila.replication.addresses import Location, address_of, is_node
 from laila.replication.admin import Admin
@@ -31,10 +26,10 @@ from laila.replication.commands import FILE, Row
 from laila.replication.opening import ForkSafeClient
 from laila.replication.replica_table import ReplicaTable, name_of, replica_key
 from laila.stores import rows
+from laila.stores.base import Store, for_coroutines
 from laila.stores.replicated.adoption import adopt_files
 from laila.stores.rows import VersionSummary, key_of
 from laila.stores.table_store import TableStore
-from laila.system.closable import Closable
 from laila.system.keyring import Secret
 from laila.system.name_rules import check_name
 
@@ -42,29 +37,16 @@ if TYPE_CHECKING:
     from laila.peering.policy import Policy
     from laila.system.identity import Identity
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def _for_coroutines(method: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
-    """Return an async version of a method. It runs in its own thread and never blocks the event loop.
-
-    Cancellation ends only the wait. A save that has started continues, so the caller does not learn its outcome.
-    """
-
-    @wraps(method)
-    async def call(*values: P.args, **named: P.kwargs) -> T:
-        return await in_thread(partial(method, *values, **named))
-
-    return call
-
-
-class ReplicatedStore(Closable):
+class ReplicatedStore(Store):
     """Stores signed artifacts by name on several replicas, and keeps working while a minority of them is down.
 
     While a majority of the replicas answers, `load` returns the version that the last `save` acknowledged, in every
     process. A replica that was offline, lost its disk or was damaged is brought up to date. The store is thread-safe,
     and a forked child opens its own connections on first use.
+
+    `edit` takes a lock, but `save` and `remove` do not wait for it. A save during an edit makes that edit raise
+    `AlreadyPublished`.
 
     Example:
         Save an artifact to three directories, and load it again::
@@ -95,6 +77,8 @@ class ReplicatedStore(Closable):
         MixedReplicas: A listed replica belongs to another store, or is a copy of a member.
     """
 
+    _engine: TableStore
+
     def __init__(
         self,
         replicas: Sequence[Location] | Client,
@@ -112,7 +96,7 @@ class ReplicatedStore(Closable):
         listed = () if isinstance(replicas, Client) else replicas
         self._labels = {address_of(location): os.fspath(location) for location in listed}
         directories = [Path(address) for address in self._labels if not is_node(address)]
-        self._versions = TableStore(table, self._keys, self._client().timeout, directories=directories)
+        self._engine = TableStore(table, self._keys, self._client().timeout, directories=directories)
         try:
             adopt_files(self._client(), directories, self._keys)
         except BaseException:
@@ -123,75 +107,6 @@ class ReplicatedStore(Closable):
     def admin(self) -> Admin:
         """The status of the replicas, and changes of their membership."""
         return Admin(self._client())
-
-    def save(self, name: str, artifact: Artifact) -> Version:
-        """Save an artifact as the next version of `name`, durably on a majority.
-
-        Saving a loaded artifact is a compare-and-swap: it succeeds only if the loaded version is still the current one,
-        so of two overlapping saves one raises `AlreadyPublished`. Load it again and repeat the addition, or use `edit`.
-        A new artifact replaces whatever version is current.
-
-        Args:
-            name: The name of the artifact in the store.
-            artifact: A new artifact, or one that was loaded under this name.
-
-        Returns:
-            The version that was saved.
-
-        Raises:
-            QuorumLost: No majority answered. Save the same artifact again when it is back; it is stored only once.
-            AlreadyPublished: A newer version was saved after the artifact was loaded. Nothing was saved.
-            BadName: The name is invalid.
-            BadValue: `artifact` is not an artifact, or is a version of another name.
-            UntrustedSigner: The store's trust set does not include its own identity.
-            Denied: This process lacks the cluster's secret, so other nodes could not read the new version.
-            ArtifactCorrupt: The artifact is damaged.
-            StorageError: The replicas are full, or the temporary file of a large artifact cannot be written.
-        """
-        check_name("artifact", name)
-        require_artifact("save", artifact)
-        self._versions.save(name, artifact)
-        assert artifact.version is not None
-        return artifact.version
-
-    @contextlib.contextmanager
-    def edit(self, name: str, *, create: bool = False) -> Iterator[Artifact]:
-        """Lock an artifact against other edits, yield its latest version, and save your additions when the block ends.
-
-        Nothing is saved if the block raises or adds nothing. The lock of a dead process expires after ten seconds.
-        `save` and `forget` do not wait for the lock.
-
-        Example:
-            Add to an artifact that other processes add to as well::
-
-                with store.edit("notes", create=True) as notes:
-                    notes.add_text("Ship on Friday")
-
-        Args:
-            name: The name of the artifact in the store.
-            create: If true, start with an empty artifact instead of raising `ArtifactNotFound`.
-
-        Raises:
-            LockTimeout: One other edit held the lock for the store's whole `timeout`.
-            AlreadyPublished: Another version was saved during the block, by `save`. Nothing was saved.
-            LockLost: Another edit took the lock over. The other errors are those of `load` and `save`.
-        """
-        with self._versions.edit(check_name("artifact", name), create=create) as artifact:
-            yield artifact
-
-    def load(self, name: str) -> Artifact:
-        """Return the newest version of an artifact, verified.
-
-        Args:
-            name: The name of the artifact in the store.
-
-        Raises:
-            ArtifactNotFound: The name was never saved, or was forgotten. This is a `FileNotFoundError`.
-            UntrustedSigner: The store's trust set does not include the version's signer.
-            RolledBack: This process has already seen a later state of the store.
-            BadName: The name is invalid.
-        """
-        return self._versions.load(check_name("artifact", name))
 
     def verify_replicas(self, name: str) -> dict[str, dict[str, Any]]:
         """Have each replica read and verify every byte of an artifact. `admin.scrub` repairs what this finds.
@@ -216,66 +131,7 @@ class ReplicatedStore(Closable):
             for address, answer in answers.items()
         }
 
-    def forget(self, name: str, *, missing_ok: bool = False) -> None:
-        """Delete an artifact. It does not reappear when a replica that is offline now comes back.
-
-        If the name is used again, its version numbers continue.
-
-        Args:
-            name: The name of the artifact in the store.
-            missing_ok: Do nothing if the artifact does not exist.
-
-        Raises:
-            ArtifactNotFound: The artifact does not exist, and `missing_ok` is false.
-            Denied: The artifact belongs to a cluster, and this process has no secret.
-        """
-        with contextlib.suppress(ArtifactNotFound) if missing_ok else contextlib.nullcontext():
-            self._versions.delete(check_name("artifact", name))
-
-    def names(self) -> list[str]:
-        """Return the names of all artifacts, sorted."""
-        return self._versions.names()
-
-    def exists(self, name: str) -> bool:
-        """Return whether `load` would find an artifact. Raises BadName."""
-        return self._versions.exists(check_name("artifact", name))
-
-    def version(self, name: str) -> Version | None:
-        """Return the newest version's number, root and time; None if it has no lineage. Raises like `load`."""
-        return self.load(name).version
-
-    def history(self, name: str) -> tuple[Version, ...]:
-        """Return the versions in the lineage of the newest one, oldest first. Raises like `load`."""
-        return self.load(name).history
-
-    def watch(self, name: str, *, timeout: float | None = None) -> Iterator[Artifact]:
-        """Yield the current version of an artifact, and then every later one, in order.
-
-        The iterator keeps waiting while there is no version or no quorum. It raises HistoryCompacted if it falls so far
-        behind that a version is no longer kept.
-
-        Args:
-            name: The name of the artifact in the store.
-            timeout: Stop after this many seconds without a new version. By default the iterator never stops.
-        """
-        self._client()
-        return self._watch(
-            replica_key(key_of(check_name("artifact", name))), math.inf if timeout is None else timeout
-        )
-
-    async def watch_async(self, name: str, *, timeout: float | None = None) -> AsyncIterator[Artifact]:
-        """Yield the current version and then every later one, like `watch`."""
-        watching = self.watch(name, timeout=timeout)
-        while (artifact := await in_thread(partial(next, watching, None))) is not None:
-            yield artifact
-
-    save_async = _for_coroutines(save)
-    load_async = _for_coroutines(load)
-    forget_async = _for_coroutines(forget)
-    exists_async = _for_coroutines(exists)
-    names_async = _for_coroutines(names)
-    history_async = _for_coroutines(history)
-    verify_replicas_async = _for_coroutines(verify_replicas)
+    verify_replicas_async = for_coroutines(verify_replicas)
 
     def close(self) -> None:
         """Release all resources. Idempotent. Loaded artifacts remain usable."""
@@ -285,6 +141,9 @@ class ReplicatedStore(Closable):
     def __repr__(self) -> str:
         state = " closed" if self._client.closed else ""
         return f"<ReplicatedStore {self._client.store[:8]}…{state}>"
+
+    def _require_open(self) -> None:
+        self._client()
 
     def _verdict(self, answer: tuple[Row | None, str] | LailaError, newest: Row | None) -> dict[str, Any]:
         verdict: dict[str, Any] = {
@@ -307,12 +166,13 @@ class ReplicatedStore(Closable):
         behind = "it has an earlier version" if row.revision < newest.revision else ""
         return verdict | {"digest": summary.digest, "lag": lag, "error": error or behind}
 
-    def _watch(self, key: bytes, timeout: float) -> Iterator[Artifact]:
-        name = key.removeprefix(FILE).decode()
+    def _watch(self, name: str, timeout: float) -> Iterator[Artifact]:
+        key = replica_key(key_of(name))
+        followed = key.removeprefix(FILE).decode()
         written = threading.Event()
         after = None
         deadline = time.monotonic() + timeout
-        self._subscriptions.add(name, written.set, lambda names: self._client().follow(FILE, names))
+        self._subscriptions.add(followed, written.set, lambda names: self._client().follow(FILE, names))
         try:
             while True:
                 written.clear()
@@ -321,11 +181,11 @@ class ReplicatedStore(Closable):
                     revision, change = self._client().next_change([key], after, rows.allocate)
                     after = revision if change is None else change.revision
                 if change is not None and change.row is not None:
-                    yield self._versions.verified(name_of(change.row), change.row.value or b"")
+                    yield self._engine.verified(name_of(change.row), change.row.value or b"")
                     deadline = time.monotonic() + timeout
                 elif change is None:
                     if (left := deadline - time.monotonic()) <= 0:
                         return
                     written.wait(min(left, self._client().timeout))
         finally:
-            self._subscriptions.remove(name, written.set)
+            self._subscriptions.remove(followed, written.set)

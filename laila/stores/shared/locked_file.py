@@ -15,7 +15,7 @@ from pathlib import Path
 from laila.artifacts import Artifact, Head, TrustSet
 from laila.artifacts.file_writer import FileOutput
 from laila.artifacts.input_buffer import READ_UP_TO
-from laila.errors import ArtifactError, ArtifactNotFound, BadValue, LailaError, LockLost
+from laila.errors import AlreadyPublished, ArtifactError, ArtifactNotFound, BadValue, LailaError, LockLost
 from laila.stores import lineage
 from laila.stores.shared.publisher import BaseVersion, Publisher
 from laila.stores.shared.store_directory import Fingerprint
@@ -82,7 +82,7 @@ class LockedFile:
             with reported_unless_missing(f"read {self._path}"):
                 artifact = Artifact.load(self._path, trust=self._trust)
             self._publish(artifact)
-        except (ArtifactError, BadValue):
+        except (ArtifactError, AlreadyPublished, BadValue):
             self._put_back()
             raise
 

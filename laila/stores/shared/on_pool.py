@@ -1,120 +1,106 @@
-"""What `SharedArtifactStore` adds to the versions in a table: local files, the cache and the rollback guard."""
+"""The engine of `SharedArtifactStore` for a pool. A `TableStore` keeps the versions, and this adds local files to them.
+
+Programs of the public MAIF library work on paths, but a pool has rows:
+
+    with store.locked_artifact("plan", "w") as path:
+        plan = load_maif(path)
+        plan.add_text("Ship on Friday")
+        plan.save(path)
+
+So `writing` takes the lock, copies the latest version to a temporary file, and yields that file's path. `plan.save`
+recognizes the path (locked_file.py), and the saved file becomes the next version at once. When the block ends, a file
+that was written there by other means is saved too, and a deleted file removes the artifact.
+
+`load_cached` also keeps local files: it reads only the row's summary, and finds the version in the cache by its digest.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
-import os
 import tempfile
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 from laila.artifacts import Artifact, Version
-from laila.errors import ArtifactError, ArtifactNotFound, BadValue, LockReentered, UntrustedSigner
-from laila.locks.callers import Deadline, Holder, current_owner
+from laila.errors import ArtifactNotFound, BadValue, UntrustedSigner
+from laila.locks.callers import Deadline, Holder
 from laila.locks.table_lease import Lease, holder_of
-from laila.pools.table import ANY_VERSION, StoredRow, Table
+from laila.pools.table import Table
 from laila.stores import lineage, rows
 from laila.stores.keys import StoreKeys
+from laila.stores.rollback_guard import RollbackGuard
 from laila.stores.rows import VersionSummary
 from laila.stores.shared.cache import Cache
 from laila.stores.shared.locked_file import publishing_writes, refusing_saves
-from laila.stores.shared.rollback_guard import RESTORED, HighWaterMark, RollbackGuard
 from laila.stores.shared.store_directory import SUFFIX
+from laila.stores.table_guard import TableGuard
 from laila.stores.table_store import TableStore
 from laila.system.files.durable_files import reported
 
 
-class OnPool(TableStore):
-    """The methods of `SharedArtifactStore` for a pool. It owns the table."""
+class OnPool:
+    """The `Engine` for the table of a pool. Closing it closes the table."""
 
     def __init__(
         self, table: Table, keys: StoreKeys, home: Path, cache_bytes: int, timeout: float | None, node: str
     ) -> None:
-        super().__init__(table, keys, Deadline(timeout).timeout, node)
         self.location = table.location
+        self._table = table
+        self._keys = keys
         # The address of nodes stays the same when their pool moves to another server.
         digest = hashlib.sha256(f"{table.location} {table.info().id}".encode()).hexdigest()
         self.cache = Cache(home / f"pool-{digest[:24]}", cache_bytes)
         self.guard = RollbackGuard(self.cache.directory / "seen", self.cache.prepare, self.names)
-        self._held: set[tuple[str, int, object]] = set()
-        self._apply_restore_record()
+        self._table_guard = TableGuard(table, keys, self.guard)
+        self._versions = TableStore(table, keys, Deadline(timeout).timeout, node, guard=self._table_guard)
+        self._table_guard.apply_restore_record()
 
     def location_of(self, name: str) -> str:
         return f"{self.location}#{name}"
 
+    def save(self, name: str, artifact: Artifact, *, exclusive: bool) -> None:
+        with self._versions.lock(name, "publishing") as lease:
+            self._versions.save(name, artifact, lease, exclusive=exclusive)
+
     def load(self, name: str) -> Artifact:
-        floor = self.guard.highest(name)
-        return self._seen(name, floor, super().load(name))
+        return self._versions.load(name)
 
     def load_cached(self, name: str) -> Artifact:
-        floor = self.guard.highest(name)
-        summary = VersionSummary.parse(name, self.row(name, values=False).summary)
-        artifact = self.cache.find(summary.digest, self.keys.trust)
+        floor = self._table_guard.floor(name)
+        artifact = self.cache.find(self.digest(name), self._keys.trust)
         if artifact is not None and artifact.name in (name, None):
-            return self._seen(name, floor, lineage.note_origin(artifact, self.table.info().id, name))
+            self._table_guard.accept(name, floor, artifact)
+            return lineage.note_origin(artifact, self._table.info().id, name)
         artifact = self.load(name)
         with _local_file(name, artifact) as path:
-            self.cache.fill(path, lambda head: None, self.keys.trust)
+            self.cache.fill(path, lambda head: None, self._keys.trust)
         return artifact
+
+    def digest(self, name: str) -> str:
+        return VersionSummary.parse(name, self._versions.row(name, values=False).summary).digest
+
+    def edit(self, name: str, *, create: bool) -> contextlib.AbstractContextManager[Artifact]:
+        return self._versions.edit(name, create=create)
+
+    def remove(self, name: str) -> None:
+        with self._versions.lock(name, "removing") as lease:
+            self._remove(name, lease)
+
+    def exists(self, name: str) -> bool:
+        return self._versions.exists(name)
+
+    def names(self) -> list[str]:
+        return self._versions.names()
 
     def version(self, name: str) -> Version | None:
         return self.load_cached(name).version
 
+    def history(self, name: str) -> tuple[Version, ...]:
+        return self.load_cached(name).history
+
     def holder(self, name: str) -> Holder | None:
-        return holder_of(self.table, f"locks/{name}")
-
-    @contextlib.contextmanager
-    def lock(self, name: str, purpose: str) -> Iterator[Lease]:
-        caller = name, os.getpid(), current_owner()
-        if caller in self._held:
-            raise LockReentered(
-                f"this thread holds the lock {name!r} already; make the change in its outer block"
-            )
-        self._held.add(caller)
-        try:
-            with super().lock(name, purpose) as lease:
-                yield lease
-        finally:
-            self._held.discard(caller)
-
-    def put(self, name: str, artifact: Artifact, *, exclusive: bool) -> None:
-        with self.lock(name, "publishing") as lease:
-            self.save(name, artifact, lease, if_absent=exclusive)
-
-    def save(
-        self, name: str, artifact: Artifact, lease: Lease | None = None, *, if_absent: bool = False
-    ) -> None:
-        super().save(name, artifact, lease, if_absent=if_absent)
-        self._seen(name, None, artifact)
-
-    def remove(self, name: str) -> None:
-        with self.lock(name, "removing") as lease:
-            self.delete(name, lease)
-
-    def delete(self, name: str, lease: Lease | None = None) -> None:
-        if signer := rows.signer_of(self.row(name, values=False)):
-            try:
-                self.keys.require_readable(name, signer[0].hex(), signer[1])
-            except UntrustedSigner:
-                if self.row(name).summary:  # only a full read notices that the signer's key is damaged
-                    raise
-        super().delete(name, lease)
-
-    def base(self, name: str, current: VersionSummary | None, removal: StoredRow | None) -> lineage.Base:
-        base = super().base(name, current, removal)
-        if current is None:
-            self._apply_restore_record()
-            floor = self.guard.highest(name)
-            return (
-                replace(base, sequence=floor.sequence) if floor and floor.sequence > base.sequence else base
-            )
-        is_trusted = self.keys.trust.trusts(bytes.fromhex(current.signer), current.certificate)
-        floor = self.guard.highest(name)
-        if not is_trusted or (floor and floor > HighWaterMark(current.sequence, current.root)):
-            self.load(name)  # it raises the reason
-        return base
+        return holder_of(self._table, f"locks/{name}")
 
     @contextlib.contextmanager
     def reading(self, name: str) -> Iterator[Path]:
@@ -129,63 +115,56 @@ class OnPool(TableStore):
             nonlocal current
             artifact = Artifact.load(saved)
             artifact.require()  # any key will do: this process has signed it, and the store signs it again
-            self.save(name, artifact, lease)
+            self._versions.save(name, artifact, lease)
             current = artifact
             saved.unlink()
             _write_copy(path, current)
 
         def publish_leftover() -> None:
             if path.exists():
-                leftover = Artifact.load(path, trust=self.keys.trust)
+                leftover = Artifact.load(path, trust=self._keys.trust)
                 if current is None or leftover.digest != current.digest:
-                    self.save(name, leftover, lease)
-            if others := set(path.parent.glob(f"*{SUFFIX}" if path.exists() else "*")) - {path}:
+                    self._versions.save(name, leftover, lease)
+            # If the file is gone, any other one may be the artifact under a new name.
+            pattern = f"*{SUFFIX}" if path.exists() else "*"
+            if others := set(path.parent.glob(pattern)) - {path}:
                 raise BadValue(
                     f"{min(others).name} was not kept, because a pool stores only the file of {name!r} itself; "
-                    "store a copy() under another name with put(), and delete an artifact with remove()"
+                    "store a copy() under another name with save(), and delete an artifact with remove()"
                 )
             # A block that has failed may have deleted the file only to write it again.
             if has_ended and current is not None and path.parent.exists() and not path.exists():
-                self.delete(name, lease)
+                self._remove(name, lease)
 
         has_ended = False
-        with self.lock(name, "writing") as lease:
+        with self._versions.lock(name, "writing") as lease:
             current = self._current(name)
             with _local_file(name, current) as path, publishing_writes(path, publish, publish_leftover):
                 yield path
                 has_ended = True
 
     def restored(self) -> None:
-        self.keys.require_known_writer(self.location)
-        self._apply_restore_record()
-        record = self.guard.restore_record()
-        self.table.put(rows.RESTORE_RECORD, ANY_VERSION, record.to_bytes(key=self.keys.signer))
-        self._apply_restore_record()
+        self._table_guard.write_restore_record()
 
     def close(self) -> None:
-        self.table.close()
+        self._table.close()
 
     def _current(self, name: str) -> Artifact | None:
         with contextlib.suppress(ArtifactNotFound):
             return self.load(name)
         return None
 
-    def _seen(self, name: str, floor: HighWaterMark | None, artifact: Artifact) -> Artifact:
-        """Record a verified version. Raises RolledBack if it is below `floor`, which was seen before it was read."""
-        if not self.table.info().detects_rollback:
-            mark = HighWaterMark(artifact.sequence, artifact.root)
-            self.guard.require(name, floor, mark, self.location_of(name), self._apply_restore_record)
-            if artifact.version is not None and self.guard.highest(name) != mark:
-                self._apply_restore_record()
-                self.guard.record(name, mark)
-        return artifact
-
-    def _apply_restore_record(self) -> None:
-        (row,) = self.table.get([rows.RESTORE_RECORD])
-        with contextlib.suppress(ArtifactError):
-            if row is not None:
-                record = rows.verified(RESTORED, row.value, self.keys.trust)
-                self.guard.apply_restore(HighWaterMark(record.sequence, record.root))
+    def _remove(self, name: str, lease: Lease) -> None:
+        """Remove an artifact. As on a volume, a damaged one may go, but not an intact one of another cluster."""
+        if signer := rows.signer_of(self._versions.row(name, values=False)):
+            public_key, certificate = signer
+            try:
+                self._keys.require_readable(name, public_key.hex(), certificate)
+            except UntrustedSigner:
+                # Only a full read notices that the key is untrusted because the row is damaged.
+                if self._versions.row(name).summary:
+                    raise
+        self._versions.remove(name, lease)
 
 
 @contextlib.contextmanager

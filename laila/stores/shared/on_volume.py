@@ -12,10 +12,10 @@ from laila.artifacts import Artifact, Version
 from laila.errors import AlreadyPublished, ArtifactNotFound
 from laila.stores import lineage
 from laila.stores.keys import StoreKeys
+from laila.stores.rollback_guard import RollbackGuard
 from laila.stores.shared.cache import Cache
 from laila.stores.shared.locked_file import LockedFile, refusing_saves
 from laila.stores.shared.publisher import Publisher
-from laila.stores.shared.rollback_guard import RollbackGuard
 from laila.stores.shared.store_directory import SUFFIX, StoreDirectory, names_in
 from laila.stores.shared.store_locks import StoreLocks
 from laila.stores.shared.version_reader import VersionReader
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class OnVolume:
-    """The methods of `SharedArtifactStore` for a directory."""
+    """The `Engine` for a directory."""
 
     def __init__(
         self,
@@ -53,19 +53,33 @@ class OnVolume:
         self._reader = VersionReader(directory, self._locks, self.cache, self.guard, keys.trust)
         self._reader.apply_restore_record()
         self._publisher = Publisher(directory, self._locks, self._reader, self.guard, keys)
-        self.load = self._reader.load
         self.load_cached = self._reader.load_cached
-        self.exists = self._reader.exists
-        self.remove = self._publisher.remove
         self.restored = self._publisher.write_restore_record
         self.close = self._locks.close
 
-    def location_of(self, name: str) -> str:
+    def require_known_format(self) -> None:
         self._directory.format.check()
+
+    def location_of(self, name: str) -> str:
         return str(self._directory.artifact(name))
+
+    def load(self, name: str) -> Artifact:
+        return self._reader.load(name)
+
+    def digest(self, name: str) -> str:
+        return self._reader.head(name).digest
+
+    def remove(self, name: str) -> None:
+        self._publisher.remove(name)
+
+    def exists(self, name: str) -> bool:
+        return self._reader.exists(name)
 
     def version(self, name: str) -> Version | None:
         return self._reader.head(name).version
+
+    def history(self, name: str) -> tuple[Version, ...]:
+        return self.load_cached(name).history
 
     def names(self) -> list[str]:
         self._directory.require()
@@ -94,7 +108,7 @@ class OnVolume:
             with LockedFile(self._publisher, name, path, base, hold, self._keys.trust).publishing():
                 yield path
 
-    def put(self, name: str, artifact: Artifact, *, exclusive: bool) -> None:
+    def save(self, name: str, artifact: Artifact, *, exclusive: bool) -> None:
         self._publisher.prepare()
         with self._publisher.exclusive(name, "publishing") as (hold, base):
             if exclusive and base.exists:

@@ -33,7 +33,7 @@ from laila.errors import (
 )
 from laila.stores import lineage
 from laila.stores.keys import SAMPLE, StoreKeys
-from laila.stores.shared.rollback_guard import HighWaterMark, RollbackGuard
+from laila.stores.rollback_guard import HighWaterMark, RollbackGuard
 from laila.stores.shared.store_directory import (
     FORMAT,
     SUFFIX,

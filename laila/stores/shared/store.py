@@ -1,32 +1,31 @@
 """Signed artifacts on a volume or in a pool that several nodes share.
 
-The store has the interface of the public MAIF library's store (`locked_artifact`, `create`, `load`, `load_cached`) and
-a few more methods. It checks their arguments, and delegates to on_volume.py or on_pool.py.
+The store has the interface of the public MAIF library's store (`locked_artifact`, `create`, `load`, `load_cached`)
+beside the verbs of every `Store`. Its engine is in on_volume.py or on_pool.py.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator, Mapping
+import time
+from collections.abc import Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from laila.artifacts import Artifact, TrustSet, Version, create_maif
-from laila.artifacts.artifact import require_artifact
+from laila.artifacts import Artifact, TrustSet, create_maif
 from laila.artifacts.signing import agent_id_of
-from laila.errors import BadValue, Closed
+from laila.errors import ArtifactNotFound, BadValue, Closed
 from laila.peering.limits import GIB
+from laila.stores.base import Store
 from laila.stores.keys import StoreKeys
 from laila.stores.shared.certificate_file import CertificateFile
 from laila.stores.shared.on_volume import OnVolume
 from laila.stores.shared.publisher import some_signers
 from laila.stores.shared.store_directory import StoreDirectory
-from laila.system.closable import Closable
 from laila.system.files.durable_files import cache_home
 from laila.system.files.paths import local_path
 from laila.system.keyring import Secret, cluster_keyring
-from laila.system.name_rules import check_name
 from laila.tables.opening import Storage, directory_of, open_table
 
 if TYPE_CHECKING:
@@ -35,9 +34,11 @@ if TYPE_CHECKING:
     from laila.system.identity import Identity
 
 CACHE_BYTES = 4 * GIB
+_FIRST_POLL = 0.01
+_MAX_POLL = 0.5
 
 
-class SharedArtifactStore(Closable):
+class SharedArtifactStore(Store):
     """Named, versioned artifacts that any number of threads, processes and nodes can share.
 
     Writers exclude each other. A reader gets the latest version, complete, under its own name and signed by a trusted
@@ -47,7 +48,7 @@ class SharedArtifactStore(Closable):
 
     Example:
         >>> import tempfile
-        >>> from laila.stores.shared import SharedArtifactStore
+        >>> from laila import SharedArtifactStore
         >>> with SharedArtifactStore(tempfile.mkdtemp(), tempfile.mkdtemp()) as store:
         ...     path = store.create("notes", "first")
         ...     with store.edit("notes") as artifact:
@@ -75,6 +76,8 @@ class SharedArtifactStore(Closable):
         BadConfig: The secret cannot be read, or an address is not valid.
     """
 
+    _engine: OnVolume | OnPool
+
     def __init__(
         self,
         shared_path: Storage,
@@ -91,7 +94,6 @@ class SharedArtifactStore(Closable):
         if not isinstance(cache_bytes, int) or cache_bytes < 0:
             raise BadValue(f"cache_bytes must be a non-negative integer, not {cache_bytes!r}")
         home = local_path(local_cache, "local_cache").absolute() if local_cache is not None else cache_home()
-        self._versions: OnVolume | OnPool
         if (path := directory_of(shared_path, locks)) is not None:
             directory = StoreDirectory(path, home)
             keys = StoreKeys(
@@ -101,7 +103,7 @@ class SharedArtifactStore(Closable):
                 CertificateFile(directory.root).read,
                 partial(some_signers, directory),
             )
-            self._versions = OnVolume(directory, keys, home, cache_bytes, timeout, node, locks)
+            self._engine = OnVolume(directory, keys, home, cache_bytes, timeout, node, locks)
         else:
             from laila.stores import rows  # a store on a directory needs no pools
             from laila.stores.shared import on_pool
@@ -109,10 +111,10 @@ class SharedArtifactStore(Closable):
             with contextlib.ExitStack() as undo:
                 table = undo.enter_context(open_table(shared_path, cluster_keyring(secret)))
                 keys = rows.store_keys(table, identity, trust, secret)
-                self._versions = on_pool.OnPool(table, keys, home, cache_bytes, timeout, node)
+                self._engine = on_pool.OnPool(table, keys, home, cache_bytes, timeout, node)
                 undo.pop_all()
-        self.shared_path = self._versions.location
-        self.local_cache = str(self._versions.cache.directory)
+        self.shared_path = self._engine.location
+        self.local_cache = str(self._engine.cache.directory)
         self._closed = False
 
     # -- the interface of the public MAIF library --------------------------------------------------------
@@ -121,7 +123,7 @@ class SharedArtifactStore(Closable):
     def locked_artifact(self, name: str, mode: str = "r") -> Iterator[str]:
         """Lock an artifact, and yield the path of its file.
 
-        In a "w" block, each `Artifact.save` to that path publishes the next version as `put` does, or raises and
+        In a "w" block, each `Artifact.save` to that path publishes the next version as `save` does, or raises and
         changes nothing. Use `edit` for a change that an exception undoes. A file that is written there by other means
         is published when the block ends, and replaced with the previous version if it is refused. Such a write is
         not atomic, and nothing stops it after the lock was lost.
@@ -143,10 +145,10 @@ class SharedArtifactStore(Closable):
             ArtifactError: The block left a file that readers would reject.
             BadName: `name` is not a valid name.
         """
-        self._locate(name)
+        self._check(name)
         if mode not in ("r", "w"):
             raise BadValue(f"the mode of a locked artifact must be 'r' or 'w', not {mode!r}")
-        with self._versions.reading(name) if mode == "r" else self._versions.writing(name) as path:
+        with self._engine.reading(name) if mode == "r" else self._engine.writing(name) as path:
             yield str(path)
 
     def create(self, name: str, content: str, *, title: str | None = None, exclusive: bool = False) -> str:
@@ -167,111 +169,31 @@ class SharedArtifactStore(Closable):
             StorageError: The file could not be written. The old version is unchanged.
             BadName: `name` is not a valid name.
         """
-        self._locate(name)
+        self._check(name)
         artifact = create_maif(agent_id_of(name))
         artifact.add_text(content, title=title)
-        return self.put(name, artifact, exclusive=exclusive)
-
-    def load(self, name: str) -> Artifact:
-        """Return the latest version of an artifact, fully verified.
-
-        Raises:
-            ArtifactNotFound: There is no artifact with this name.
-            ArtifactError: The file is damaged (ArtifactCorrupt), signed by an untrusted key (UntrustedSigner), or
-                older than a version seen before (RolledBack).
-            StorageError: The volume cannot be read.
-            BadName: `name` is not a valid name.
-        """
-        self._locate(name)
-        return self._versions.load(name)
+        self.save(name, artifact, exclusive=exclusive)
+        return self._engine.location_of(name)
 
     def load_cached(self, name: str) -> Artifact:
         """Return the latest version of an artifact, from the verified copy in the local cache if there is one.
 
         The result is never stale, because the number of the latest version is always read from the volume.
         """
-        self._locate(name)
-        return self._versions.load_cached(name)
+        self._check(name)
+        return self._engine.load_cached(name)
 
     # -- other methods -----------------------------------------------------------------------------------
 
-    def put(self, name: str, artifact: Artifact, *, exclusive: bool = False) -> str:
-        """Publish `artifact` as the next version of `name`, and return its path. Otherwise like `create`.
-
-        Raises:
-            AlreadyPublished: The artifact was loaded from a version that is no longer the latest.
-            BadValue: It is a version of another name, or not an artifact at all.
-        """
-        location = self._locate(name)
-        require_artifact("put", artifact)
-        self._versions.put(name, artifact, exclusive=exclusive)
-        return location
-
-    @contextlib.contextmanager
-    def edit(self, name: str, *, create: bool = False) -> Iterator[Artifact]:
-        """Lock an artifact exclusively, yield its latest version, and publish your additions when the block ends.
-
-        Nothing is published if the block raises or adds nothing. Raises the same errors as `create` and `load`, and
-        BadValue if the block saves to the artifact's file in the store.
-
-        Args:
-            name: The artifact's name.
-            create: If True, start with an empty artifact instead of raising ArtifactNotFound.
-        """
-        self._locate(name)
-        with self._versions.edit(name, create=create) as artifact:
-            yield artifact
-
-    def add(
-        self, name: str, text: str, title: str | None = None, metadata: Mapping[str, Any] | None = None
-    ) -> str:
-        """Publish a new version with one more text item, and return that item's id.
-
-        Raises the same errors as `edit`.
-        """
-        with self.edit(name) as artifact:
-            block = artifact.add_text(text, title=title, metadata=metadata)
-        return block
-
-    def version(self, name: str) -> Version | None:
-        """Return the number, root, fencing token and time of the latest version, without reading its content.
-
-        Returns None for a file without a lineage, as other MAIF programs write. Raises the same errors as `load`.
-        """
-        self._locate(name)
-        return self._versions.version(name)
-
-    def history(self, name: str) -> tuple[Version, ...]:
-        """Return the versions in the artifact's lineage, oldest first. Raises the same errors as `load`."""
-        return self.load_cached(name).history
-
-    def exists(self, name: str) -> bool:
-        """Return whether a file with this name exists, without verifying it. Raises StorageError or BadName."""
-        self._locate(name)
-        return self._versions.exists(name)
-
-    def names(self) -> list[str]:
-        """Return the sorted names of all artifacts, without verifying their files. Raises StorageError."""
-        self._require_open()
-        return self._versions.names()
-
     def holder(self, name: str) -> Holder | None:
         """Return the exclusive holder of the artifact's lock, or None if none is known. Raises LockUnavailable."""
-        self._locate(name)
-        return self._versions.holder(name)
-
-    def remove(self, name: str) -> None:
-        """Durably remove an artifact, even a damaged one. If the name is used again, its version numbers continue.
-
-        Raises ArtifactNotFound, LockTimeout, LockLost or StorageError.
-        """
-        self._locate(name)
-        self._versions.remove(name)
+        self._check(name)
+        return self._engine.holder(name)
 
     def forget_seen(self, name: str) -> None:
         """Forget which versions of `name` this user has seen, so that a deliberately restored older one is accepted."""
-        self._locate(name)
-        self._versions.guard.forget(name)
+        self._check(name)
+        self._engine.guard.forget(name)
 
     def restored(self) -> None:
         """Record that the volume was restored from a backup, so that every reader accepts the older versions.
@@ -284,24 +206,46 @@ class SharedArtifactStore(Closable):
             StorageError: The record could not be written.
         """
         self._require_open()
-        self._versions.restored()
+        self._engine.restored()
 
     def close(self) -> None:
         """Release all locks and file descriptors. Loaded artifacts remain usable. Calling this again does nothing."""
         if not self._closed:
             self._closed = True
-            self._versions.close()
+            self._engine.close()
 
     def __repr__(self) -> str:
         return f"<SharedArtifactStore {self.shared_path!r}{' closed' if self._closed else ''}>"
 
-    # -- checks ------------------------------------------------------------------------------------------
+    def _check(self, name: str) -> None:
+        super()._check(name)
+        if isinstance(self._engine, OnVolume):
+            self._engine.require_known_format()
 
-    def _locate(self, name: str) -> str:
-        """Check the name and the store, and return the artifact's location. Raises BadName, Closed or StorageError."""
-        check_name("artifact", name)
-        self._require_open()
-        return self._versions.location_of(name)
+    def _watch(self, name: str, timeout: float) -> Iterator[Artifact]:
+        yielded = None
+        pause = _FIRST_POLL
+        deadline = time.monotonic() + timeout
+        while True:
+            self._check(name)
+            artifact = self._load_unless(name, yielded)
+            if artifact is not None:
+                yielded = artifact.digest
+                yield artifact
+                pause = _FIRST_POLL
+                deadline = time.monotonic() + timeout
+            elif (left := deadline - time.monotonic()) > 0:
+                time.sleep(min(pause, left))
+                pause = min(2 * pause, _MAX_POLL)
+            else:
+                return
+
+    def _load_unless(self, name: str, digest: str | None) -> Artifact | None:
+        """Return the latest version, or None if there is none or it has this digest."""
+        with contextlib.suppress(ArtifactNotFound):
+            if self._engine.digest(name) != digest:
+                return self._engine.load(name)
+        return None
 
     def _require_open(self) -> None:
         if self._closed:

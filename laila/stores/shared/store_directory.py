@@ -31,7 +31,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from laila.errors import RolledBack, StorageError
-from laila.stores.shared.rollback_guard import HighWaterMark
+from laila.stores.rollback_guard import HighWaterMark
 from laila.system.files.durable_files import (
     closing,
     fsync,

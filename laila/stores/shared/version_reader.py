@@ -32,12 +32,12 @@ from laila.errors import (
     RolledBack,
 )
 from laila.stores.lineage import note_origin
-from laila.stores.shared.cache import Cache
-from laila.stores.shared.rollback_guard import (
+from laila.stores.rollback_guard import (
     RESTORED,
     HighWaterMark,
     RollbackGuard,
 )
+from laila.stores.shared.cache import Cache
 from laila.stores.shared.store_directory import StoreDirectory
 from laila.stores.shared.store_locks import StoreLocks
 from laila.system.files.durable_files import reported_unless_missing, storage_error, sync_directory

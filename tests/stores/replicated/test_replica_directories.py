@@ -66,7 +66,7 @@ def test_a_directory_that_was_away_catches_up(store: ReplicatedStore, places: li
     for number, place in enumerate(places):  # one of them leads
         with away(place):
             store.save("plan", artifact(str(number), LARGE))
-            store.forget("forgotten", missing_ok=True)
+            store.remove("forgotten", missing_ok=True)
             row = store.verify_replicas("plan")[str(place)]
             assert (row["exists"], str(place) in row["error"]) == (False, True)
             with ReplicatedStore(places) as other:
@@ -221,7 +221,7 @@ def test_a_rollback_of_all_is_refused_until_it_is_accepted(
     issued = store.admin.status()["revision"]
     for place in places:
         roll_back(place)
-    for call in (lambda: store.load("plan"), lambda: store.forget("plan")):
+    for call in (lambda: store.load("plan"), lambda: store.remove("plan")):
         with pytest.raises(RolledBack, match="laila replicas recover"):
             call()
     assert store.admin.recover()["survivor"] is None

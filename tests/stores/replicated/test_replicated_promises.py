@@ -367,7 +367,7 @@ def test_credentials_limit_what_a_program_may_do(cluster: Cluster) -> None:
         with pytest.raises(AccessDenied):
             call()
     with pytest.raises(Denied, match="read-only"):
-        loader.forget("plan")
+        loader.remove("plan")
     with pytest.raises(LailaError):
         loader.save("plan", artifact("two"))
     assert (writer["k"], saver.load("plan").texts, len(writer.admin.members())) == (large, ["one"], 3)

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from laila.errors import ArtifactNotFound, RolledBack, StorageError
+from laila.stores.rollback_guard import HighWaterMark, RollbackGuard
 from laila.stores.shared import SharedArtifactStore
-from laila.stores.shared.rollback_guard import HighWaterMark, RollbackGuard
 from tests.stores.shared.child import at_once
 
 ROOT_A, ROOT_B = "aa" * 32, "bb" * 32
@@ -112,8 +112,8 @@ def test_many_processes_at_once(tmp_path: Path) -> None:
 @pytest.fixture
 def networked(store: SharedArtifactStore) -> SharedArtifactStore:
     """A store that takes its volume for one of many kernels, where a rename may leave nothing for a moment."""
-    store._versions._directory.mount = replace(
-        store._versions._directory.mount, fstype="fuse.glusterfs", source="server:/volume"
+    store._engine._directory.mount = replace(
+        store._engine._directory.mount, fstype="fuse.glusterfs", source="server:/volume"
     )
     return store
 

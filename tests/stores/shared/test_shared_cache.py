@@ -17,7 +17,8 @@ import pytest
 from laila.artifacts import Artifact, TrustSet, default_identity
 from laila.errors import ArtifactCorrupt, BadConfig, RolledBack, StorageError, UntrustedSigner
 from laila.maif import create_maif, load_maif
-from laila.stores.shared import SharedArtifactStore, cache, rollback_guard, version_reader
+from laila.stores import rollback_guard
+from laila.stores.shared import SharedArtifactStore, cache, version_reader
 from laila.stores.shared.cache import Cache
 from laila.stores.shared.store_directory import COARSE_SETTLE_TIME, SETTLE_TIME, Fingerprint
 from laila.system.files.durable_files import cache_home, private_directory
@@ -47,9 +48,9 @@ def copies(store: SharedArtifactStore) -> list[Path]:
 
 def settle(store: SharedArtifactStore, name: str) -> None:
     """Load until the copy is served by its fingerprint."""
-    hits = store._versions.cache.counts["hits"]
+    hits = store._engine.cache.counts["hits"]
     deadline = time.monotonic() + 60
-    while store._versions.cache.counts["hits"] == hits:
+    while store._engine.cache.counts["hits"] == hits:
         assert time.monotonic() < deadline
         store.load_cached(name)
 
@@ -69,9 +70,9 @@ def change(path: Path, at: int = -600) -> None:
 
 
 def test_an_unchanged_copy_is_served_without_hashing_it(store: SharedArtifactStore) -> None:
-    store.put("blob", blob(1, 5 * MIB))
+    store.save("blob", blob(1, 5 * MIB))
     settle(store, "blob")
-    counts = store._versions.cache.counts
+    counts = store._engine.cache.counts
     checks, hits = counts["checks"], counts["hits"]
     for _ in range(5):
         assert first(store.load_cached("blob")) == 1
@@ -79,22 +80,22 @@ def test_an_unchanged_copy_is_served_without_hashing_it(store: SharedArtifactSto
 
 
 def test_a_large_copy_is_served_so_from_the_second_time_on(store: SharedArtifactStore) -> None:
-    store.put("blob", blob(1, 5 * MIB))
+    store.save("blob", blob(1, 5 * MIB))
     store.load_cached("blob")
     store.load_cached("blob")
-    assert (store._versions.cache.counts["hits"], store._versions.cache.counts["checks"]) == (1, 0)
+    assert (store._engine.cache.counts["hits"], store._engine.cache.counts["checks"]) == (1, 0)
 
 
 def test_a_new_process_verifies_the_copy_once(open_store: Open) -> None:
     with open_store() as store:
-        store.put("blob", blob(1, 5 * MIB))
+        store.save("blob", blob(1, 5 * MIB))
         settle(store, "blob")
     with open_store() as store:
         assert first(store.load_cached("blob")) == 1
         assert (
-            store._versions.cache.counts["fills"],
-            store._versions.cache.counts["checks"],
-            store._versions.cache.counts["hits"],
+            store._engine.cache.counts["fills"],
+            store._engine.cache.counts["checks"],
+            store._engine.cache.counts["hits"],
         ) == (
             0,
             1,
@@ -107,7 +108,7 @@ def test_a_new_process_verifies_the_copy_once(open_store: Open) -> None:
 def test_a_changed_copy_is_noticed_and_fetched_again(
     store: SharedArtifactStore, caplog: pytest.LogCaptureFixture, size: int, settled: bool
 ) -> None:
-    store.put("blob", blob(1, size))
+    store.save("blob", blob(1, size))
     store.load_cached("blob")
     if settled:
         settle(store, "blob")
@@ -115,7 +116,7 @@ def test_a_changed_copy_is_noticed_and_fetched_again(
     change(copy, at=500)
     with caplog.at_level(logging.WARNING, "laila.stores.shared"):
         assert first(store.load_cached("blob")) == 1
-    assert store._versions.cache.counts["damaged"] == 1
+    assert store._engine.cache.counts["damaged"] == 1
     assert "fetched again" in caplog.text
     assert first(load_maif(copies(store)[0])) == 1
 
@@ -133,32 +134,32 @@ def test_a_changed_copy_is_noticed_and_fetched_again(
     ids=["emptied", "cut off", "rubbish", "gone", "header", "last byte"],
 )
 def test_a_spoiled_copy_is_fetched_again(store: SharedArtifactStore, spoil: Callable[[Path], object]) -> None:
-    store.put("blob", blob(1))
+    store.save("blob", blob(1))
     settle(store, "blob")
     (copy,) = copies(store)
     copy.chmod(0o600)
     spoil(copy)
     assert first(store.load_cached("blob")) == 1
-    assert store._versions.cache.counts["fills"] == 2
+    assert store._engine.cache.counts["fills"] == 2
 
 
 def test_a_copy_that_was_exchanged_for_another_good_artifact(store: SharedArtifactStore) -> None:
-    store.put("one", blob(1))
+    store.save("one", blob(1))
     store.load_cached("one")
     (one,) = copies(store)
-    store.put("two", blob(2))
+    store.save("two", blob(2))
     store.load_cached("two")
     (two,) = set(copies(store)) - {one}
     two.replace(one)
     assert first(store.load_cached("one")) == 1
     assert first(store.load_cached("two")) == 2
-    assert (store._versions.cache.counts["damaged"], store._versions.cache.counts["fills"]) == (1, 4)
+    assert (store._engine.cache.counts["damaged"], store._engine.cache.counts["fills"]) == (1, 4)
 
 
 def test_a_copy_changed_while_an_artifact_of_it_is_in_use_never_gives_other_bytes(
     store: SharedArtifactStore,
 ) -> None:
-    store.put("blob", blob(1, 5 * MIB))
+    store.save("blob", blob(1, 5 * MIB))
     settle(store, "blob")
     artifact = store.load_cached("blob")  # its content has not been looked at
     change(copies(store)[0], at=3 * MIB)
@@ -170,7 +171,7 @@ def test_a_copy_changed_while_an_artifact_of_it_is_in_use_never_gives_other_byte
 def test_a_signer_who_is_trusted_no_longer_is_not_served_from_a_copy(open_store: Open) -> None:
     peers: set[str] = {default_identity().node_id}
     reader = open_store(identity=Identity.ephemeral(), trust=TrustSet(node_ids=lambda: peers))
-    open_store().put("blob", blob(1))
+    open_store().save("blob", blob(1))
     settle(reader, "blob")
     peers.clear()
     with pytest.raises(UntrustedSigner):
@@ -238,20 +239,20 @@ def test_a_clock_that_went_back_only_costs_time(tmp_path: Path) -> None:
 def test_the_least_recently_used_copies_go(open_store: Open) -> None:
     store = open_store(cache_bytes=3 * MIB + MIB // 2)
     for number in range(3):
-        store.put(f"blob{number}", blob(number))
+        store.save(f"blob{number}", blob(number))
         store.load_cached(f"blob{number}")
     for age, copy in enumerate(sorted(copies(store), key=lambda path: path.stat().st_mtime_ns)):
         os.utime(copy, (1000 + age, 1000 + age))
-    store._versions.cache._touched.clear()
+    store._engine.cache._touched.clear()
     store.load_cached("blob0")  # used again
-    store.put("blob3", blob(3))
+    store.save("blob3", blob(3))
     store.load_cached("blob3")
-    assert store._versions.cache.counts["evicted"] == 1
-    fills = store._versions.cache.counts["fills"]
+    assert store._engine.cache.counts["evicted"] == 1
+    fills = store._engine.cache.counts["fills"]
     assert [first(store.load_cached(name)) for name in ("blob0", "blob2", "blob3")] == [0, 2, 3]
-    assert store._versions.cache.counts["fills"] == fills
+    assert store._engine.cache.counts["fills"] == fills
     assert first(store.load_cached("blob1")) == 1
-    assert store._versions.cache.counts["fills"] == fills + 1
+    assert store._engine.cache.counts["fills"] == fills + 1
 
 
 def test_all_processes_together_keep_the_number_of_copies_bounded(
@@ -264,7 +265,7 @@ def test_all_processes_together_keep_the_number_of_copies_bounded(
         with open_store(cache_bytes=40 * MIB) as store:
             store.create("status", str(number))
             store.load_cached("status")
-            evictions += bool(store._versions.cache.counts["evicted"])
+            evictions += bool(store._engine.cache.counts["evicted"])
             assert len(copies(store)) <= 40
     assert evictions == 4
 
@@ -278,8 +279,8 @@ def test_the_versions_seen_of_removed_names_are_bounded(
     for number in range(6):
         store.create(f"job-{number}", "text")
         store.remove(f"job-{number}")
-    assert len(store._versions.guard.names()) == 4
-    assert "kept" in store._versions.guard.names()
+    assert len(store._engine.guard.names()) == 4
+    assert "kept" in store._engine.guard.names()
 
 
 def test_the_cache_may_vanish_before_any_system_call(
@@ -320,11 +321,11 @@ def test_copies_that_are_in_use_stay(open_store: Open) -> None:
     store = open_store(cache_bytes=MIB + MIB // 2)
     held = []
     for number in range(3):
-        store.put(f"blob{number}", blob(number))
+        store.save(f"blob{number}", blob(number))
         held.append(store.load_cached(f"blob{number}"))
     assert len(copies(store)) == 3
     held.clear()
-    store.put("blob3", blob(3))
+    store.save("blob3", blob(3))
     assert first(store.load_cached("blob3")) == 3
     assert len(copies(store)) == 1
 
@@ -332,7 +333,7 @@ def test_copies_that_are_in_use_stay(open_store: Open) -> None:
 def test_without_room_for_anything_artifacts_are_served_all_the_same(open_store: Open) -> None:
     store = open_store(cache_bytes=0)
     for number in range(3):
-        store.put("blob", blob(number))
+        store.save("blob", blob(number))
         assert first(store.load_cached("blob")) == number
     assert len(copies(store)) <= 1
 
@@ -346,7 +347,7 @@ def test_what_killed_fillers_left_is_removed(store: SharedArtifactStore) -> None
         os.utime(path, (1000, 1000))
     with alive.open("r+b") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
-        store._versions.cache._evict(0)
+        store._engine.cache._evict(0)
         assert sorted(path.name for path in new.iterdir()) == ["alive", "fresh"]
 
 
@@ -355,7 +356,7 @@ def test_what_killed_fillers_left_is_removed(store: SharedArtifactStore) -> None
 def test_filling_at_once_from_several_processes(
     store: SharedArtifactStore, shared: Path, tmp_path: Path
 ) -> None:
-    store.put("blob", blob(7, 3 * MIB))
+    store.save("blob", blob(7, 3 * MIB))
     code = """
 import sys
 from laila.stores.shared import SharedArtifactStore
@@ -390,7 +391,7 @@ def test_a_large_artifact_is_never_mapped_from_the_volume(
 ) -> None:
     """A program that shortens the file there would kill a reader that has mapped it."""
     monkeypatch.setattr(version_reader, "READ_UP_TO", MIB)
-    store.put("blob", blob(1, 5 * MIB))
+    store.save("blob", blob(1, 5 * MIB))
     artifact = store.load("blob")
     os.truncate(shared / "blob.maif", 1000)
     assert first(artifact) == 1
@@ -399,7 +400,7 @@ def test_a_large_artifact_is_never_mapped_from_the_volume(
 
 @pytest.mark.real
 def test_shortening_a_file_on_the_volume_kills_nobody(store: SharedArtifactStore, shared: Path) -> None:
-    store.put("blob", blob(1, 8 * MIB))
+    store.save("blob", blob(1, 8 * MIB))
     code = """
 import os, sys
 from laila.stores.shared import SharedArtifactStore
@@ -418,7 +419,7 @@ with SharedArtifactStore(sys.argv[1]) as store:
 
 
 def test_the_default_cache_is_private(store: SharedArtifactStore, state: Path) -> None:
-    store.put("blob", blob(1))
+    store.save("blob", blob(1))
     store.load_cached("blob")
     directory = Path(store.local_cache)
     assert directory.parent == state / "cache"

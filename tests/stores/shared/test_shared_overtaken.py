@@ -178,7 +178,7 @@ def test_a_version_that_comes_in_while_an_edit_begins_is_not_mixed_up(
 ) -> None:
     """Between the look at the head and the loading, by somebody without the lock."""
     store.create("doc", "first")
-    load = store._versions._reader.load_once
+    load = store._engine._reader.load_once
 
     def late(name: str) -> Artifact:
         other = load_maif(shared / "doc.maif")
@@ -186,7 +186,7 @@ def test_a_version_that_comes_in_while_an_edit_begins_is_not_mixed_up(
         other.save(shared / "doc.maif")
         return load(name)
 
-    monkeypatch.setattr(store._versions._reader, "load_once", late)
+    monkeypatch.setattr(store._engine._reader, "load_once", late)
     with pytest.raises(LockLost, match="without the lock"), store.edit("doc"):
         pass
 

@@ -197,11 +197,11 @@ def test_putting_an_artifact_that_was_loaded_before_somebody_else_published(
     another.add("doc", "two")
     mine.add_text("lost update")
     with pytest.raises(AlreadyPublished, match="version 1 .* version 2"):
-        store.put("doc", mine)
+        store.save("doc", mine)
     assert texts(store, "doc") == ["one", "two"]
     fresh = store.load("doc")
     fresh.add_text("three")
-    store.put("doc", fresh)
+    store.save("doc", fresh)
     assert texts(store, "doc") == ["one", "two", "three"]
     assert [version.sequence for version in store.history("doc")] == [1, 2, 3]
 
@@ -212,7 +212,7 @@ def test_an_artifact_of_another_store_goes_on_in_this_one(
     store.create("doc", "one")
     store.add("doc", "two")
     other = open_store(tmp_path / "other")
-    other.put("doc", store.load("doc"))
+    other.save("doc", store.load("doc"))
     assert texts(other, "doc") == ["one", "two"]
     assert [version.sequence for version in other.history("doc")] == [1, 2]
 
@@ -225,14 +225,14 @@ def test_an_artifact_that_was_removed_after_it_was_loaded_does_not_come_back(
     store.remove("doc")
     mine.add_text("two")
     with pytest.raises(AlreadyPublished):
-        store.put("doc", mine)
+        store.save("doc", mine)
     assert not store.exists("doc")
 
 
 def test_putting_a_version_under_another_name_is_refused(store: SharedArtifactStore) -> None:
     store.create("doc", "one")
     with pytest.raises(BadValue, match="version 1 of 'doc'"):
-        store.put("copy", store.load("doc"))
+        store.save("copy", store.load("doc"))
     assert store.names() == ["doc"]
 
 
@@ -240,7 +240,7 @@ def test_putting_an_artifact_of_many_blocks(store: SharedArtifactStore) -> None:
     artifact = create_maif("somebody")
     artifact.add_binary(b"\0\1" * 1000, title="bytes")
     artifact.add_json({"a": [1, 2]})
-    store.put("doc", artifact)
+    store.save("doc", artifact)
     found = store.load("doc")
     assert found.agent_id == "somebody"
     assert [item["content"] for item in found.get_content_list()] == [b"\0\1" * 1000, {"a": [1, 2]}]
@@ -353,7 +353,7 @@ def test_a_name_that_is_no_name_is_refused_everywhere(
     before = sorted(tmp_path.rglob("*"))
     for use in (
         lambda name: store.create(name, "x"),
-        lambda name: store.put(name, create_maif("x")),
+        lambda name: store.save(name, create_maif("x")),
         lambda name: store.add(name, "x"),
         store.load,
         store.load_cached,
@@ -488,8 +488,8 @@ def test_bad_options_are_refused(shared: Path) -> None:
         SharedArtifactStore(shared, timeout=-1)
 
 
-def test_put_refuses_what_is_not_an_artifact(tmp_path: Path) -> None:
+def test_save_refuses_what_is_not_an_artifact(tmp_path: Path) -> None:
     with SharedArtifactStore(tmp_path) as store:
-        with pytest.raises(BadValue, match="put takes an artifact, .* not list"):
-            store.put("name", [1.0, 2.0])
+        with pytest.raises(BadValue, match="save takes an artifact, .* not list"):
+            store.save("name", [1.0, 2.0])
         assert store.names() == []

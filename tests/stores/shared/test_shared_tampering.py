@@ -69,7 +69,7 @@ def test_a_flip_that_no_signature_covers_is_noticed_with_a_verified_copy_at_hand
 ) -> None:
     store.create("doc", "the right text")
     deadline = time.monotonic() + 60
-    while not store._versions.cache.counts["hits"]:
+    while not store._engine.cache.counts["hits"]:
         assert time.monotonic() < deadline
         assert text(store.load_cached("doc")) == "the right text"
     whole = bytearray((shared / "doc.maif").read_bytes())

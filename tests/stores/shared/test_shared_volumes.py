@@ -67,7 +67,7 @@ with SharedArtifactStore(sys.argv[1]) as store:
     store.create("doc", "old")
     big = create_maif("big")
     big.add_binary(os.urandom(8 << 20))
-    for write in (lambda: store.put("doc", big), lambda: store.put("new", big)):
+    for write in (lambda: store.save("doc", big), lambda: store.save("new", big)):
         try:
             write()
         except StorageError as error:
@@ -114,15 +114,15 @@ from laila.stores.shared import SharedArtifactStore
 with SharedArtifactStore(sys.argv[1], sys.argv[2]) as store:
     big = create_maif("big")
     big.add_binary(os.urandom(3 << 20))
-    store.put("one", big)
+    store.save("one", big)
     other = create_maif("other")
     other.add_binary(os.urandom(3 << 20))
-    store.put("two", other)
+    store.save("two", other)
     store.load_cached("one")
     store.load_cached("two")  # makes room for itself
     huge = create_maif("huge")
     huge.add_binary(os.urandom(8 << 20))
-    store.put("huge", huge)
+    store.save("huge", huge)
     try:
         store.load_cached("huge")
     except StorageError as error:
@@ -340,6 +340,6 @@ def test_an_artifact_of_much_memory_is_put_and_read(store: SharedArtifactStore) 
     data = os.urandom(5 << 20)
     artifact = create_maif("big")
     artifact.add_binary(data)
-    store.put("big", artifact)
+    store.save("big", artifact)
     for load in (store.load, store.load_cached, store.load_cached):
         assert bytes(load("big").get_content_list()[0]["content"]) == data

@@ -15,15 +15,15 @@ def writes_in_place(module):
 
     from laila.selfcheck.clients.base import RequestRefused
 
-    def put(self, name, artifact, *, exclusive=False):
+    def save(self, name, artifact, *, exclusive=False):
         path = f"{self.shared_path}/{name}.maif"
         markers = Path(os.environ["TMPDIR"], "half-written")
         marker = markers / f"{name}.{os.getpid()}"
-        with self._versions._publisher.exclusive(name, "writing") as (_, base):
+        with self._engine._publisher.exclusive(name, "writing") as (_, base):
             if any(markers.glob(f"{name}.*")):
                 raise RequestRefused(f"{name} is torn")
             artifact.name_as(name, sequence=base.sequence + 1, parent=base.root, fence=base.next_fence)
-            data = artifact.to_bytes(key=self._versions._keys.signer)
+            data = artifact.to_bytes(key=self._engine._keys.signer)
             middle = len(data) // 2
             with Path(path).open("wb", buffering=0) as file:
                 file.write(data[:middle])
@@ -31,6 +31,6 @@ def writes_in_place(module):
                 time.sleep(0.1)
                 marker.unlink()
                 file.write(data[middle:])
-        return path
+        return artifact.version
 
-    module.SharedArtifactStore.put = put
+    module.SharedArtifactStore.save = save

@@ -31,7 +31,7 @@ from laila.system.files.durable_files import reported, storage_error
 from laila.system.forks import unlocked_in_child
 from laila.system.macos import IS_MACOS
 
-log = logging.getLogger("laila.stores.shared")
+log = logging.getLogger("laila.stores")
 RESTORED = "laila-restored"
 """The name of the record of a restored backup."""
 _MARK = re.compile(r"([1-9][0-9]{0,18})\.([0-9a-f]{8,128})", re.ASCII)

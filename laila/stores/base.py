@@ -1,0 +1,234 @@
+"""`Store`: the verbs that `SharedArtifactStore` and `ReplicatedStore` have in common.
+
+A store checks the arguments and has the documentation. Its `Engine` does the work: `OnVolume` in a directory, `OnPool`
+in a pool, and a plain `TableStore` on replicas.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from abc import abstractmethod
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
+from functools import partial, wraps
+from typing import Any, ParamSpec, Protocol, TypeVar
+
+from laila.artifacts import Artifact, Version
+from laila.artifacts.artifact import require_artifact
+from laila.errors import ArtifactNotFound, BadValue
+from laila.locks.callers import in_thread
+from laila.system.closable import Closable
+from laila.system.name_rules import check_name
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Engine(Protocol):
+    """The work behind the methods of `Store` that have the same names. The store has checked the arguments."""
+
+    def save(self, name: str, artifact: Artifact, *, exclusive: bool) -> None: ...
+    def load(self, name: str) -> Artifact: ...
+    def edit(self, name: str, *, create: bool) -> contextlib.AbstractContextManager[Artifact]: ...
+    def remove(self, name: str) -> None: ...
+    def exists(self, name: str) -> bool: ...
+    def names(self) -> list[str]: ...
+    def version(self, name: str) -> Version | None: ...
+    def history(self, name: str) -> tuple[Version, ...]: ...
+
+
+def for_coroutines(method: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
+    """Return an async version of a method. It runs in its own thread and never blocks the event loop.
+
+    Cancellation ends only the wait. A save that has started continues, so the caller does not learn its outcome.
+    """
+
+    @wraps(method)
+    async def call(*values: P.args, **named: P.kwargs) -> T:
+        return await in_thread(partial(method, *values, **named))
+
+    return call
+
+
+class Store(Closable):
+    """Named, versioned artifacts. A program that uses only these methods runs on every kind of storage.
+
+    Every method raises BadName for an invalid name, Closed after `close`, and the errors of the storage: StorageError,
+    LinkError, or QuorumLost if no majority of replicas answers.
+    """
+
+    _engine: Engine
+
+    def save(self, name: str, artifact: Artifact, *, exclusive: bool = False) -> Version:
+        """Save an artifact durably as the next version of `name`, and return that version.
+
+        Saving a loaded artifact is a compare-and-swap: it succeeds only if the loaded version is still the current one,
+        so of two overlapping saves one raises `AlreadyPublished`. Load it again and repeat the addition, or use `edit`.
+        A new artifact replaces whatever version is current.
+
+        Example:
+            Save a new artifact, and then its next version::
+
+                plan = create_maif("planner")
+                plan.add_text("Ship on Friday")
+                assert store.save("plan", plan).sequence == 1
+                plan.add_text("Rest on Saturday")
+                assert store.save("plan", plan).sequence == 2
+
+        Args:
+            name: The name of the artifact in the store.
+            artifact: A new artifact, or one that was loaded under this name.
+            exclusive: If true, fail instead of replacing an existing artifact.
+
+        Raises:
+            AlreadyPublished: A newer version was saved after the artifact was loaded, or `exclusive` is true and the
+                name exists. Nothing was saved.
+            BadValue: `artifact` is not an artifact, or is a version of another name.
+            ArtifactError: The artifact or the current version is damaged, or its signer is not trusted.
+            Denied: This process lacks the cluster's secret, so other nodes could not read the new version.
+            LockTimeout: Another writer kept its lock for the store's whole `timeout`.
+            LockLost: The lock was lost before the version was saved.
+            QuorumLost: No majority answered. Save the same artifact again when it is back; it is stored only once.
+            StorageError: The storage is full or cannot be written.
+        """
+        self._check(name)
+        require_artifact("save", artifact)
+        self._engine.save(name, artifact, exclusive=exclusive)
+        assert artifact.version is not None
+        return artifact.version
+
+    def load(self, name: str) -> Artifact:
+        """Return the latest version of an artifact, fully verified.
+
+        Raises:
+            ArtifactNotFound: The name was never saved, or was removed. This is a `FileNotFoundError`.
+            ArtifactError: The version is damaged (ArtifactCorrupt), signed by an untrusted key (UntrustedSigner), or
+                older than one that was seen before (RolledBack).
+        """
+        self._check(name)
+        return self._engine.load(name)
+
+    @contextlib.contextmanager
+    def edit(self, name: str, *, create: bool = False) -> Iterator[Artifact]:
+        """Lock an artifact against other edits, yield its latest version, and save your additions when the block ends.
+
+        Nothing is saved if the block raises or adds nothing.
+
+        Example:
+            Add to an artifact that other processes add to as well::
+
+                with store.edit("notes", create=True) as notes:
+                    notes.add_text("Ship on Friday")
+
+        Args:
+            name: The name of the artifact in the store.
+            create: If true, start with an empty artifact instead of raising `ArtifactNotFound`.
+
+        Raises:
+            LockTimeout: Another writer kept its lock for the store's whole `timeout`.
+            LockReentered: This thread holds the lock already.
+            LockLost: Another writer took the lock over. The other errors are those of `load` and `save`.
+        """
+        self._check(name)
+        with self._engine.edit(name, create=create) as artifact:
+            yield artifact
+
+    def add(
+        self, name: str, text: str, title: str | None = None, metadata: Mapping[str, Any] | None = None
+    ) -> str:
+        """Save a new version with one more text item, and return that item's id. Raises like `edit`."""
+        with self.edit(name) as artifact:
+            item_id = artifact.add_text(text, title=title, metadata=metadata)
+        return item_id
+
+    def remove(self, name: str, *, missing_ok: bool = False) -> None:
+        """Remove an artifact durably, even a damaged one. If the name is used again, its version numbers continue.
+
+        Args:
+            name: The name of the artifact in the store.
+            missing_ok: Do nothing if the artifact does not exist.
+
+        Raises:
+            ArtifactNotFound: The artifact does not exist, and `missing_ok` is false.
+            Denied: The artifact belongs to a cluster, and this process lacks its secret.
+            LockTimeout: Another writer kept its lock for the store's whole `timeout`.
+        """
+        self._check(name)
+        try:
+            self._engine.remove(name)
+        except ArtifactNotFound:
+            if not missing_ok:
+                raise
+
+    def exists(self, name: str) -> bool:
+        """Return whether an artifact has this name, without verifying it."""
+        self._check(name)
+        return self._engine.exists(name)
+
+    def names(self) -> list[str]:
+        """Return the sorted names of all artifacts, without verifying them."""
+        self._require_open()
+        return self._engine.names()
+
+    def version(self, name: str) -> Version | None:
+        """Return the number, root and time of the latest version. Raises like `load`.
+
+        Returns None for a file without a lineage, as other MAIF programs write.
+        """
+        self._check(name)
+        return self._engine.version(name)
+
+    def history(self, name: str) -> tuple[Version, ...]:
+        """Return the versions in the lineage of the latest one, oldest first. Raises like `load`."""
+        self._check(name)
+        return self._engine.history(name)
+
+    def watch(self, name: str, *, timeout: float | None = None) -> Iterator[Artifact]:
+        """Yield the current version of an artifact, and then later ones, in order. It waits while there is none.
+
+        Replicas keep a history, so a `ReplicatedStore` yields every version, or raises HistoryCompacted if the watcher
+        falls too far behind. A volume and a pool keep only the latest version, so a slow watcher skips to that one.
+
+        Example:
+            Follow a plan until it has not changed for a minute::
+
+                for plan in store.watch("plan", timeout=60):
+                    print(plan.sequence, plan.texts)
+
+        Args:
+            name: The name of the artifact in the store.
+            timeout: Stop after this many seconds without a new version. By default the iterator never stops.
+        """
+        self._check(name)
+        if timeout is None:
+            timeout = math.inf
+        if not isinstance(timeout, int | float) or not timeout >= 0:
+            raise BadValue(f"a timeout must be a non-negative number of seconds, not {timeout!r}")
+        return self._watch(name, timeout)
+
+    async def watch_async(self, name: str, *, timeout: float | None = None) -> AsyncIterator[Artifact]:
+        """Yield the current version and then later ones, like `watch`."""
+        watching = self.watch(name, timeout=timeout)
+        while (artifact := await in_thread(partial(next, watching, None))) is not None:
+            yield artifact
+
+    save_async = for_coroutines(save)
+    load_async = for_coroutines(load)
+    remove_async = for_coroutines(remove)
+    exists_async = for_coroutines(exists)
+    names_async = for_coroutines(names)
+    version_async = for_coroutines(version)
+    history_async = for_coroutines(history)
+
+    def _check(self, name: str) -> None:
+        """Raise BadName for an invalid name, and Closed after `close`."""
+        check_name("artifact", name)
+        self._require_open()
+
+    @abstractmethod
+    def _require_open(self) -> None:
+        """Raise Closed after `close`."""
+
+    @abstractmethod
+    def _watch(self, name: str, timeout: float) -> Iterator[Artifact]:
+        """Yield the versions for `watch`."""
