@@ -9,6 +9,7 @@ does not complete the request within `timeout` seconds. A lost race is a return 
 from __future__ import annotations
 
 import contextlib
+import email.utils
 import json
 import os
 import random
@@ -99,11 +100,31 @@ class KubernetesGateway:
         lost_login = kubernetes.config.ConfigException  # requests read the token file again; it may be gone
         # AttributeError: the client raises it after a TLS failure, which has no body to decode.
         malformed = (ValueError, TypeError, KeyError, AttributeError)
+        self._clock_offset: float | None = None
         self._failures = (exceptions.OpenApiException, lost_login, *broken, *malformed)
 
     def get(self, timeout: float, name: str) -> Object | None:
         """Return the current object, None if it does not exist."""
-        return self._call(timeout, self._api.get_namespaced_custom_object, (404,), name=name)
+        return self._call(timeout, self._get_with_date, (404,), name=name)
+
+    def _get_with_date(self, **arguments: Any) -> Object:
+        response = self._api.get_namespaced_custom_object(_preload_content=False, **arguments)
+        found: Object = json.loads(response.data)
+        try:
+            self._clock_offset = (
+                email.utils.parsedate_to_datetime(response.headers["Date"]).timestamp() - now()
+            )
+        except (KeyError, ValueError):
+            self._clock_offset = None
+        return found
+
+    def server_time(self) -> float | None:
+        """Return the API server's time in seconds since the epoch, or None if the last `get` did not tell it.
+
+        It is never ahead, and about a second behind at most: the Date header has whole seconds.
+        """
+        offset = self._clock_offset
+        return None if offset is None else now() + offset
 
     def create(self, timeout: float, body: Mapping[str, Any]) -> Object | None:
         """Create the object and return it; None when it exists already."""

@@ -75,6 +75,26 @@ class KubernetesHold(LeasedHold):
             self.lease.renewed(sent)
 
     def try_acquire(self, queue: bool) -> int | None:
+        """Advance the request. A first attempt waits while only overdue members block it, to see if they are dead."""
+        is_first = self._state is None
+        token = self._advance(queue)
+        if is_first and token is None:
+            overdue = {
+                (entry.request_id, entry.beat) for entry in self._blockers() if self.cache.is_overdue(entry)
+            }
+            while token is None and self._is_blocked_only_by(overdue) and not self.service.closed:
+                self.wait_for_turn(Deadline(None))
+                token = self._advance(queue)
+        return token
+
+    def _blockers(self) -> tuple[QueueEntry, ...]:
+        return (self._state or QueueState()).ahead(self.request_id, self.shared)
+
+    def _is_blocked_only_by(self, beats: set[tuple[str, int]]) -> bool:
+        blockers = self._blockers()
+        return bool(blockers) and all((entry.request_id, entry.beat) in beats for entry in blockers)
+
+    def _advance(self, queue: bool) -> int | None:
         """Advance the request as far as possible: join the queue, take the lock, remove dead entries."""
         cache = self.cache
 

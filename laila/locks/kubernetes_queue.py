@@ -5,15 +5,17 @@ renewTime and leaseTransitions, the number of exclusive holds so far. The lock i
 `laila/queue`:
 
     {"writes": 7, "token": 4711, "queue": [member, ...]}
-    member: [id, "x" or "r", beat, seconds, token, node, host, pid, since, purpose]
+    member: [id, "x" or "r", beat, seconds, token, node, host, pid, since, purpose, sent, written]
 
 A reader has its turn when no writer is before it, a writer when no member is. A turn stays valid, because new members
 join at the end. A reader holds the lock as soon as it has its turn; a writer holds it once it has written its fencing
-token. A member changes its `beat` to show that it is alive; the times are for people and are never compared.
+token. A member changes its `beat` to show that it is alive. `sent` and `written` are the times of that beat,
+by the member's clock and by the API server's; lease_cache.py says when they make it count as dead.
 
 The fencing token is the object's resourceVersion at which the writer took its turn.
 
-A member is dead when its beat has not changed for a whole lease by the reader's own monotonic clock.
+A member cannot know when the server will write its beat, so it sends 0 as `written`. The server records the time of the
+last write in `managedFields`. Readers take that time in place of a 0, and the next writer stores it in the queue.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ LABELS = {"app.kubernetes.io/managed-by": "laila", "app.kubernetes.io/component"
 MAX_BYTES = 200_000
 """Maximum bytes of a queue: Kubernetes allows 256 KiB for all annotations.
 
-About 500 can wait, with the longest names.
+About 450 can wait, with the longest names.
 """
 MAX_TRANSITIONS = 2**31 - 1
 """Maximum of leaseTransitions, which has 32 bits."""
@@ -57,21 +59,36 @@ class QueueEntry:
     pid: int
     since: float
     purpose: str
+    sent: float = 0.0
+    """When the beat was sent, in seconds since the epoch by the member's clock."""
+    written: int = 0
+    """The second in which the API server wrote the beat, or a later one, by that server's clock. 0 if unknown."""
 
     @classmethod
     def of(cls, row: list[Any]) -> QueueEntry:
         """Parse a row. Raises ValueError or TypeError for an invalid one."""
-        request_id, mode, beat, seconds, token, node, host, pid, since, purpose = row
+        request_id, mode, beat, seconds, token, node, host, pid, since, purpose, sent, written = row
         if mode not in ("x", "r") or int(seconds) < 1:
             raise ValueError(f"not a queue entry: {row}")
-        texts = (str(request_id), str(node), str(host), str(purpose))
-        numbers = (int(beat), int(seconds), int(token))
-        return cls(texts[0], mode == "r", *numbers, texts[1], texts[2], int(pid), float(since), texts[3])
+        return cls(
+            request_id=str(request_id),
+            shared=mode == "r",
+            beat=int(beat),
+            seconds=int(seconds),
+            token=int(token),
+            node=str(node),
+            host=str(host),
+            pid=int(pid),
+            since=float(since),
+            purpose=str(purpose),
+            sent=float(sent),
+            written=int(written),
+        )
 
     def row(self) -> list[Any]:
         mode = "r" if self.shared else "x"
         record = (self.node, self.host, self.pid, self.since, self.purpose)
-        return [self.request_id, mode, self.beat, self.seconds, self.token, *record]
+        return [self.request_id, mode, self.beat, self.seconds, self.token, *record, self.sent, self.written]
 
     def holder(self) -> Holder:
         return Holder(self.node, self.host, self.pid, self.since, self.purpose, self.token)
@@ -147,6 +164,22 @@ class QueueState:
         )
         return dataclasses.replace(self, queue=queue)
 
+    def with_new_beats_sent(self, old: QueueState, at: float) -> QueueState:
+        """Return a copy in which the beats that `old` does not have were sent `at` that time, and not yet written."""
+        old_beats = {entry.request_id: entry.beat for entry in old.queue}
+        queue = []
+        for entry in self.queue:
+            if old_beats.get(entry.request_id) == entry.beat:
+                queue.append(entry)
+            else:
+                queue.append(dataclasses.replace(entry, sent=round(at, 3), written=0))
+        return dataclasses.replace(self, queue=tuple(queue))
+
+    def with_new_beats_written(self, second: int) -> QueueState:
+        """Return a copy in which the beats without a time of the server were written in that second."""
+        queue = tuple(dataclasses.replace(entry, written=entry.written or second) for entry in self.queue)
+        return dataclasses.replace(self, queue=queue)
+
     def with_token(self, request_id: str, version: int, beat: int, since: float) -> QueueState:
         """Return a copy in which that writer holds the lock.
 
@@ -192,11 +225,21 @@ def state_of(lease: Mapping[str, Any], full_name: str) -> QueueState:
             f"it is not laila's Lease of {full_name!r}: its annotation {NAME} says {annotations.get(NAME)!r}"
         )
     try:
-        return QueueState.of(annotations[QUEUE])
+        state = QueueState.of(annotations[QUEUE])
     except (ValueError, KeyError, TypeError, AttributeError):
         raise ValueError(
             f"its annotation {QUEUE} was changed by another program, and cannot be read"
         ) from None
+    return state.with_new_beats_written(_last_write(lease))
+
+
+def _last_write(lease: Mapping[str, Any]) -> int:
+    """Return the second in which the API server last wrote the queue, by its own clock; 0 if it does not say."""
+    for manager in lease["metadata"].get("managedFields") or ():
+        owned = manager.get("fieldsV1", {}).get("f:metadata", {}).get("f:annotations", {})
+        if f"f:{QUEUE}" in owned and manager.get("time"):
+            return int(datetime.datetime.fromisoformat(manager["time"]).timestamp())
+    return 0
 
 
 def version_of(lease: Mapping[str, Any]) -> int:
@@ -209,7 +252,7 @@ def version_of(lease: Mapping[str, Any]) -> int:
 
 def updated_lease(lease: Mapping[str, Any], old: QueueState, new: QueueState, at: float) -> dict[str, Any]:
     """Return the changed object; `at` in seconds since the epoch. Raises ValueError when the queue is too long."""
-    text = dataclasses.replace(new, writes=old.writes + 1).text()
+    text = dataclasses.replace(new.with_new_beats_sent(old, at), writes=old.writes + 1).text()
     if len(text.encode()) > MAX_BYTES:
         raise ValueError(
             f"{len(new.queue)} clients already hold it or wait for it, more than fit in an annotation"

@@ -1,8 +1,18 @@
 """The cached state of one Lease object: its newest version, changes by compare-and-swap, and the age of each beat.
 
-Clocks of other machines are not used. A member counts as dead when its beat has not changed for its whole lease, by our
-own monotonic clock, since we first *saw* this beat. The beat was written before that, and its owner counts from before
-it sent it. A dead member is removed by compare-and-swap on the same version of the object in which it was seen.
+A member counts as dead when its beat is older than its lease. Its owner counts from before it sent that beat, so it has
+given up by then. A dead member is removed by compare-and-swap on the same version of the object in which it was seen.
+There are two ways to know the age of a beat:
+
+1. We have *seen* it unchanged for that long, by our own monotonic clock. That needs no other clock, but a job that
+   starts an hour after the holder was killed, and does not wait, would never get the lock.
+2. The API server's clock says so, and the clocks of the member and of this machine say so too. Neither is trusted
+   alone: clients' clocks differ, and a server's may jump, or differ from that of the next API server.
+
+For example, a holder with a lease of 10 s has its last beat written at 12:00:00.7, which the server records as
+12:00:00. From 12:00:10 on the beat is *overdue*: its lease may have ended. From 12:00:11 on that is certain. A request
+that finds only overdue members before it waits for certainty, even if its caller does not wait for a held lock. That
+takes up to two seconds, or up to a whole lease if the clocks disagree.
 
 A watch wakes the waiters; one thread keeps it for all waiters of this process. Without a watch, because it broke or is
 not allowed, the object is read every FALLBACK_POLL_INTERVAL seconds; and every POLL_INTERVAL seconds in any case.
@@ -34,6 +44,8 @@ WATCH_SECONDS = 20
 """The duration of one watch. The thread ends after a watch when no waiter is left."""
 POLL_INTERVAL = 5.0
 FALLBACK_POLL_INTERVAL = 0.5
+CLOCK_RESOLUTION = 1.0
+"""The API server rounds its times down to whole seconds."""
 INITIAL_BACKOFF = 0.02
 """Maximum seconds before the next try after a lost race; it doubles each time, up to sixteen times that."""
 
@@ -179,10 +191,26 @@ class LeaseCache:
         """Return the seconds until the first member that blocks `request_id` may count as dead."""
         return min((self._remaining(entry) for entry in state.ahead(request_id, shared)), default=0.0)
 
+    def is_overdue(self, member: QueueEntry) -> bool:
+        """Whether the member's lease may have ended: by the API server's clock, or without that by the clients'."""
+        server_time = self._gateway.server_time()
+        if server_time is None or not member.written:
+            return time.time() >= member.sent + member.seconds
+        return server_time + CLOCK_RESOLUTION > member.written + member.seconds
+
     def _remaining(self, member: QueueEntry) -> float:
+        """Return the seconds until the member is certain to be dead, unless its beat changes."""
         with self.changed:
             beat, since = self._seen.get(member.request_id, (None, 0.0))
-        return since + member.seconds - now() if beat == member.beat else float(member.seconds)
+        if beat != member.beat:
+            return float(member.seconds)
+        by_watching = since + member.seconds - now()
+        server_time = self._gateway.server_time()
+        if server_time is None or not member.written:
+            return by_watching
+        by_server = member.written + CLOCK_RESOLUTION + member.seconds - server_time
+        by_clients = member.sent + member.seconds - time.time()
+        return min(by_watching, max(by_server, by_clients))
 
     # --- waiting
 

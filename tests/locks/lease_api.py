@@ -51,12 +51,16 @@ class Store:
         self.objects: dict[tuple[str, str], dict[str, Any]] = {}
         self.events: list[tuple[int, str, dict[str, Any]]] = []
         self.version = self.oldest = 1
+        self.clock_offset = 0.0
         if path.exists():
             for line in path.read_text().splitlines():
                 with contextlib.suppress(ValueError):  # the last one may be half a line
                     self._apply(*json.loads(line))
         self.oldest = self.version  # a server that begins anew cannot tell what was before
         self._file = path.open("a")
+
+    def time(self) -> float:
+        return time.time() + self.clock_offset
 
     def _apply(self, version: int, kind: str, body: dict[str, Any]) -> None:
         key = body["metadata"]["namespace"], body["metadata"]["name"]
@@ -71,6 +75,11 @@ class Store:
         version = self.version + 1
         body = copy.deepcopy(body)
         body["metadata"]["resourceVersion"] = str(version)
+        notes = {f"f:{key}": {} for key in body["metadata"].get("annotations") or {}}
+        written = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(self.time()))
+        body["metadata"]["managedFields"] = [
+            {"operation": "Update", "time": written, "fieldsV1": {"f:metadata": {"f:annotations": notes}}}
+        ]
         self._file.write(json.dumps([version, kind, body]) + "\n")
         self._file.flush()
         self._apply(version, kind, body)
@@ -115,9 +124,8 @@ class Store:
                     "modified; please apply your changes to the latest version and try again",
                     name=name, group="coordination.k8s.io", kind="leases",
                 )  # fmt: skip
-        kept = {
-            key: old["metadata"][key] for key in ("namespace", "uid", "creationTimestamp", "resourceVersion")
-        }
+        own = ("namespace", "uid", "creationTimestamp", "resourceVersion", "managedFields")
+        kept = {key: old["metadata"][key] for key in own}
         new = {**body, "metadata": {**body["metadata"], **kept}}
         return old if new == old else self.change("MODIFIED", new)
 
@@ -234,6 +242,7 @@ class Handler(BaseHTTPRequestHandler):
             if body.pop("compact", False):
                 self.store.events.clear()
                 self.store.oldest = self.store.version
+            self.store.clock_offset = body.pop("clock_offset", self.store.clock_offset)
             self.behavior.update(body)
             return dict(self.behavior)
 
@@ -277,6 +286,9 @@ class Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(text)
         self.wfile.flush()
+
+    def date_time_string(self, timestamp: float | None = None) -> str:
+        return super().date_time_string(self.store.time())
 
     def log_message(self, format: str, *arguments: Any) -> None:
         """Nothing: the log is for what goes wrong."""

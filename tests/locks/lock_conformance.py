@@ -31,6 +31,8 @@ class LockConformance:
     """Subclasses give the fixture `url`; `freed_within` is how long a dead holder may block others, in seconds."""
 
     freed_within = 30.0
+    expired_after = 0.0
+    """Seconds after its death at which nothing of a `short_lived` process blocks a lock any more."""
     long_wait = 0.3
     """Seconds that exceed any patience that the service's readers have for a writer."""
 
@@ -377,6 +379,23 @@ class LockConformance:
             assert service.lock("a").holder().pid == os.getpid()
         assert service.lock("a").holder() is None
         wait_until(lambda: unwanted.holder() is None, timeout=self.freed_within)
+
+    def test_a_new_process_gets_a_dead_holders_lock_at_its_first_try(self, url, short_lived):
+        """Also a dead reader's, and with a dead waiter in the queue. A periodic job never waits for its lock."""
+        token = short_lived("acquire", "written", SOON)
+        short_lived("acquire", "read", SOON, True)
+        with Locker(short_lived.url) as waiter:
+            waiter("acquire", "a", SOON)
+            short_lived.send("acquire", "a", None)
+            waiter.send("acquire", "written", None)
+            time.sleep(0.3)  # if they have not joined the queues by then, this only tests less
+            waiter.stop()
+            short_lived.kill()
+        time.sleep(self.expired_after)
+        with connect(url) as newcomer:
+            assert newcomer.lock("written").acquire(0).token > token
+            newcomer.lock("read").acquire(0)
+            newcomer.lock("a").acquire(0, shared=True)
 
     def test_a_purpose_may_be_any_text(self, service, another):
         """Line breaks, quotes, other alphabets and great length do no harm; what is not text is refused."""

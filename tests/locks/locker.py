@@ -37,6 +37,7 @@ class Locker:
             stdin=subprocess.PIPE, stdout=subprocess.PIPE,
             imports=CLIENTS.get(url.partition(":")[0], ()),
         )  # fmt: skip
+        self.url = url
         self._pending = b""
 
     @property

@@ -46,6 +46,7 @@ class ServedLock(LockConformance):
     """The module of the client library."""
     extra: ClassVar[str]
     freed_within = TTL * 3
+    expired_after = TTL + 1  # etcd looks for expired leases twice a second
 
     @pytest.fixture
     def ttl(self) -> float:

@@ -21,7 +21,7 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from laila.errors import BadConfig, LockLost, LockUnavailable
+from laila.errors import BadConfig, LockLost, LockTimeout, LockUnavailable
 from laila.locks import connect
 from laila.locks.kubernetes_gateway import VERBS, KubernetesAddress
 from laila.locks.kubernetes_queue import (
@@ -36,6 +36,7 @@ from laila.locks.lease_cache import LeaseCache
 from laila.selfcheck.clients.base import RequestRefused
 from tests.locks.kube_servers import NOBODY, ApiServer, Cluster, LeaseApi, server_class
 from tests.locks.lock_conformance import SOON
+from tests.locks.locker import Locker
 from tests.locks.served import TTL, LeasedLock
 from tests.locks.servers import PASSWORD, running, started
 from tests.support.waiting import wait_until
@@ -65,6 +66,7 @@ class TestKubernetesLock(LeasedLock):
     server_class = server_class()
     client = "kubernetes"
     extra = "kubernetes"
+    expired_after = TTL
 
     @pytest.fixture
     def own(self, request: pytest.FixtureRequest) -> Iterator[Any]:
@@ -240,6 +242,35 @@ class TestKubernetesLock(LeasedLock):
                         continue
                 assert another.lock("a").try_acquire() is None
                 assert not hold.lost
+
+    @pytest.mark.parametrize("wrong", ["client", "server"])
+    def test_one_clock_that_jumps_ahead_frees_no_lock(self, api, monkeypatch, wrong):
+        with Locker(api.at(ttl=TTL * 2)) as holder, connect(api.at()) as service:
+            holder("acquire", "a", SOON)
+            if wrong == "client":
+                monkeypatch.setattr(time, "time", lambda real=time.time: real() + 3600)
+            else:
+                api.behavior(clock_offset=3600)
+            assert service.lock("a").try_acquire() is None
+            assert holder("loss", "a") == ""
+
+    def test_a_lock_that_was_abandoned_long_ago_is_taken_without_watching(self, api, monkeypatch):
+        """The holder's lease of ten minutes counts from its own beat, not from a waiter's later write."""
+        with Locker(api.at(ttl=600)) as holder:
+            holder("acquire", "a", SOON)
+        start = time.time
+
+        def acquire_later(seconds: int) -> None:
+            api.behavior(clock_offset=seconds)
+            monkeypatch.setattr(time, "time", lambda: start() + seconds)
+            with connect(api.at()) as service:
+                service.lock("a").acquire(0.01)
+
+        with pytest.raises(LockTimeout):
+            acquire_later(400)
+        before = time.monotonic()
+        acquire_later(610)
+        assert time.monotonic() - before < SOON
 
     def test_a_lease_of_somebody_else_is_left_alone(self, own):
         """An object with our name and not our annotation, or edited by hand: that is said, and it is not touched."""
@@ -479,7 +510,7 @@ class TestQueue:
 
 
 class TestView:
-    """A member counts as dead by this process's clock alone."""
+    """Without the API server's time, a member counts as dead by this process's clock alone."""
 
     def test_only_an_entry_whose_beat_was_seen_unchanged_expires(self, monkeypatch):
         """A full lease since its beat was first seen; a new beat, or another object, starts that anew."""
@@ -512,6 +543,9 @@ class Gateway:
     """None is needed there."""
 
     namespace = "laila"
+
+    def server_time(self) -> None:
+        return None
 
 
 def test_the_role_allows_what_is_done() -> None:
