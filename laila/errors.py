@@ -20,6 +20,7 @@ LailaError
 │   ├── LockLost                            no longer held: the work that it protected must stop
 │   ├── LockReentered                       the holder tried to acquire it again, which would deadlock
 │   └── LockUnavailable                     the lock service or the volume is unavailable
+│       └── LockRefused                         it rejects this client until a password or a setting is changed
 ├── NotFound (also LookupError)
 │   ├── EntryNotFound (also KeyError, and RuntimeError as in the public library)
 │   ├── UnknownPool (also KeyError)
@@ -309,6 +310,12 @@ class LockUnavailable(LockError):
     """The lock service or the volume is unavailable."""
 
     retryable = True
+
+
+class LockRefused(LockUnavailable):
+    """The lock service or the volume rejects this client, and will until a password or a setting is changed."""
+
+    retryable = False
 
 
 class LinkError(LailaError, ConnectionError):

@@ -58,7 +58,7 @@ class Parser(argparse.ArgumentParser):
             return super().parse_known_args(args, namespace)
         if "--" not in args:
             parsed, unknown = super().parse_known_args(args, namespace)
-            self._require_separator(args, parsed.topology, unknown)
+            self._require_separator(args, getattr(parsed, "topology", None), unknown)
             return parsed, unknown
         end = args.index("--")
         parsed, unknown = super().parse_known_args(args[:end], namespace)
@@ -73,7 +73,7 @@ class Parser(argparse.ArgumentParser):
         if first and not first.startswith("-"):
             start = args.index(first)
             fixed = shlex.join([*args[:start], "--", *args[start:]])
-            raise UsageError(f"put -- before the command that runs your tests: {self.prog} {fixed}")
+            raise UsageError(f"put -- before the command to run: {self.prog} {fixed}")
 
     def error(self, message: str) -> NoReturn:
         raise UsageError(f"{message}; see `{self.prog} --help`")

@@ -44,6 +44,7 @@ COMMANDS = {
     "remember": ("laila.cli.entries.remember", "print a value stored on a node"),
     "forget": ("laila.cli.entries.forget", "remove entries from a node"),
     "ls": ("laila.cli.entries.ls", "list the entries in a pool of a node"),
+    "lock": ("laila.cli.lock.lock", "run one active copy of a program, or show who holds a lock"),
     "volume": ("laila.cli.volume.GROUP", "check whether locking works on a shared volume"),
     "artifact": ("laila.cli.artifact.GROUP", "show, verify and trace a signed artifact"),
     "agents": ("laila.cli.agents.agents", "list or clean up the agents and tasks of a shared directory"),

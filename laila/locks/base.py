@@ -125,6 +125,10 @@ class Hold(ABC):
     def _unlock(self) -> None:
         """Release the lock, even when it was lost, and keep nothing open for it. Called once; must not raise."""
 
+    def _descriptor(self) -> int | None:
+        """Return the file or socket that keeps the lock held while any process has it open, if there is one."""
+        return None
+
     @property
     def name(self) -> str:
         """The lock's name."""

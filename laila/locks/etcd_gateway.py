@@ -29,6 +29,8 @@ T = TypeVar("T")
 PORT = 2379
 EXAMPLE = "etcd://user:password@host:2379"
 _PARTS = re.compile(r"(?P<scheme>\w+)://(?P<authority>[^/?#]*)(?P<rest>.*)")
+_DENIED_CODES = (3, 7, 16)
+"""gRPC's INVALID_ARGUMENT, which etcd sends for a wrong password, PERMISSION_DENIED and UNAUTHENTICATED."""
 _LOGIN_AGAIN = ("invalid auth token", "user name is empty", "revision of auth store is old")
 
 
@@ -200,7 +202,7 @@ class EtcdGateway:
                 answer = self._with_login(client, work, max(until - now(), 0.01))
             except self._failures as error:
                 self.unanswered += 1
-                failure = self.server.cannot_lock(error, _reason(error))
+                failure = self.server.cannot_lock(error, _reason(error), refused=_is_denied(error))
                 if _refused(error) or attempt == members or now() >= until:
                     break
             else:
@@ -242,6 +244,14 @@ def _refused(error: BaseException) -> bool:
 
     unreachable = (exceptions.ConnectionFailedError, exceptions.ConnectionTimeoutError)
     return isinstance(error, exceptions.Etcd3Exception) and not isinstance(error, unreachable)
+
+
+def _is_denied(error: BaseException) -> bool:
+    """Whether a member has rejected the login, or the user lacks a permission."""
+    try:
+        return json.loads(_detail(error))["code"] in _DENIED_CODES
+    except (ValueError, KeyError, TypeError):
+        return False
 
 
 def _reason(error: BaseException) -> str:

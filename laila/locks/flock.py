@@ -95,6 +95,11 @@ class FlockHold(Hold):
             lease.renewed(sent)
             time.sleep(PROBE_INTERVAL)
 
+    def _descriptor(self) -> int | None:
+        if self.file.record_lock is not None:  # it belongs to this process, not to the open file
+            return None
+        return self.file.fd
+
     def _unlock(self) -> None:
         self._lock.state.release(self.file)
 

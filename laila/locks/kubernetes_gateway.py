@@ -34,6 +34,7 @@ EXAMPLE = "kubernetes://NAMESPACE?context=NAME"
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 VERBS = "get, create, update and watch"
 KIND = {"group": "coordination.k8s.io", "version": "v1", "plural": "leases"}
+_REFUSED = (401, 403, 404)
 _BUSY = (429, 500, 502, 503, 504)
 _NAMESPACE = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
@@ -206,7 +207,7 @@ class KubernetesGateway:
                 status = getattr(error, "status", 0)
                 if status in race_statuses and not _is_namespace(_details(error)):
                     return None
-                failure = self.server.cannot_lock(error, self._reason(error))
+                failure = self.server.cannot_lock(error, self._reason(error), refused=status in _REFUSED)
                 pause = _pause(error) if status in _BUSY else remaining
                 if may_retry and not status:  # an idle connection may have been closed: try a new one, once
                     may_retry = False

@@ -30,7 +30,7 @@ import stat
 from dataclasses import dataclass
 from pathlib import Path
 
-from laila.errors import LockUnavailable, StorageError
+from laila.errors import LockRefused, LockUnavailable, StorageError
 from laila.locks.callers import Holder, printable_line
 from laila.system import forks
 from laila.system.files.durable_files import drop_cached, hand_over, identity, open_or_create, share
@@ -40,6 +40,7 @@ from laila.system.files.revalidation import SMB, revalidate
 
 READ_ONLY = (errno.EROFS, errno.EACCES, errno.EPERM)
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL)
+_MISCONFIGURED = (*READ_ONLY, *_NO_LOCKS, errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ELOOP)
 # O_NONBLOCK: opening a pipe of that name would wait for its other end
 _FLAGS = os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
 _NO_ATIME = getattr(os, "O_NOATIME", 0)  # only Linux has it
@@ -156,7 +157,7 @@ class LockFile:
             hand_over(path)
         if not stat.S_ISREG(file.mode):
             file.close()
-            raise LockUnavailable(f"{path} is not a regular file, so it cannot be a lock; remove it")
+            raise LockRefused(f"{path} is not a regular file, so it cannot be a lock; remove it")
         return file
 
     def read(self) -> bytes:
@@ -306,4 +307,5 @@ def unavailable(path: str, error: OSError) -> LockUnavailable:
     else:
         text = f"{path} cannot be locked: {error.strerror} ({reason})"
         remedy = "repair the volume, then try again"
-    return LockUnavailable(f"{text}; {remedy}")
+    kind = LockRefused if error.errno in _MISCONFIGURED else LockUnavailable
+    return kind(f"{text}; {remedy}")

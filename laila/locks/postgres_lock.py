@@ -170,13 +170,13 @@ class PostgresService(LockService):
         try:
             return self.sessions.use(operation)
         except UnsuitableServerError as error:
-            failure = self.server.cannot_lock(error, advice=error.advice)
+            failure = self.server.cannot_lock(error, advice=error.advice, refused=error.is_permanent)
         except Failed as failed:
             failure = self.unavailable(failed)
         raise failure
 
     def unavailable(self, failed: Failed) -> LockUnavailable:
-        return self.server.cannot_lock(failed.error, str(failed), failed.advice)
+        return self.server.cannot_lock(failed.error, str(failed), failed.advice, refused=failed.denied)
 
     def _disconnect(self) -> None:
         self._active.drain(self.settings.timeout + SLICE)  # waiters notice the close within SLICE seconds
@@ -308,6 +308,7 @@ class PostgresHold(Hold):
         super().__init__(lock, 0, shared, time.time(), purpose)
         self._service = service
         self._session = session
+        self._socket = session.fileno()
         self._session_lock = threading.Lock()
         self._is_probing = False
         self._lease = Lease(now(), service.ttl)  # the query for the token follows
@@ -378,6 +379,9 @@ class PostgresHold(Hold):
                 return "another client has taken it"
         self._lease.renewed(sent)
         return ""
+
+    def _descriptor(self) -> int:
+        return self._socket
 
     def _unlock(self) -> None:
         self._service.probed.discard(self)

@@ -34,7 +34,7 @@ import secrets
 import time
 from typing import Any, ClassVar
 
-from laila.errors import LockUnavailable
+from laila.errors import LockRefused
 from laila.locks.base import Deadline, Holder, Lock, LockService
 from laila.locks.callers import holder_record
 from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, LeasedHold, LeaseKeeper, now
@@ -252,12 +252,14 @@ class RedisService(LockService):
 
     def execute(self, *commands: Command, timeout: float | None = None) -> RedisReply:
         """Run the commands. Raises LockUnavailable, naming the server, when that fails or takes too long."""
-        from redis import RedisError
+        from redis.exceptions import AuthenticationError, NoPermissionError, RedisError
 
         try:
             return self.client.execute(*commands, timeout=timeout or self.max_timeout)
         except UnsuitableServerError as error:
-            failure = self.server.cannot_lock(error, advice=error.advice)
+            failure = self.server.cannot_lock(error, advice=error.advice, refused=error.is_permanent)
+        except (AuthenticationError, NoPermissionError) as error:
+            failure = self.server.cannot_lock(error, refused=True)
         except (RedisError, OSError) as error:
             failure = self.server.cannot_lock(error)
         raise failure
@@ -270,7 +272,7 @@ class RedisService(LockService):
         """Return the answer of a script that relies on all keys of a lock being there. Raises LockUnavailable."""
         reply = self.execute(self.script(body, keys, *arguments))
         if reply.eviction:
-            raise LockUnavailable(
+            raise LockRefused(
                 f"{self.server} has maxmemory-policy {reply.eviction}, so it may evict a held lock and grant it to a "
                 "second client; set maxmemory-policy to noeviction, or keep the locks in another server"
             )

@@ -21,7 +21,7 @@ from typing import Any, ClassVar
 
 import pytest
 
-from laila.errors import BadConfig, LockTimeout, LockUnavailable
+from laila.errors import BadConfig, LockRefused, LockTimeout, LockUnavailable
 from laila.locks import LockService, connect
 from tests.locks.lock_conformance import SOON, LockConformance
 from tests.locks.locker import Locker
@@ -309,7 +309,7 @@ class ServedLock(LockConformance):
         raise NotImplementedError
 
     def test_passwords_are_never_shown(self, caplog):
-        """Neither in messages, causes, representations nor logs; and a wrong one is refused with LockUnavailable."""
+        """Neither in messages, causes, representations nor logs; and a wrong one is refused with LockRefused."""
         server, right, wrong = self.protected()
         with closing(server), caplog.at_level(logging.DEBUG):
             seen: list[Any] = []
@@ -324,9 +324,10 @@ class ServedLock(LockConformance):
                 server.stop()
                 with pytest.raises(LockUnavailable) as caught:
                     service.lock("b").acquire(SOON)
+                assert caught.value.retryable
             seen += traceback.format_exception(caught.value)
             server.start()
-            with connect(wrong) as service, pytest.raises(LockUnavailable, match=self.refusal) as caught:
+            with connect(wrong) as service, pytest.raises(LockRefused, match=self.refusal) as caught:
                 service.lock("b").acquire(SOON)
             seen += traceback.format_exception(caught.value)
             with pytest.raises(BadConfig) as refused:

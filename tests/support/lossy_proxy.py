@@ -1,4 +1,4 @@
-"""A TCP proxy that loses one reply, or delivers one request late, whatever the protocol."""
+"""A TCP proxy that loses one reply, delivers one request late, or falls silent, whatever the protocol."""
 
 from __future__ import annotations
 
@@ -38,6 +38,7 @@ class LossyProxy(socketserver.ThreadingTCPServer):
         self._mutex = threading.Lock()
         self._next: Mishap | None = None
         self._closing = False
+        self._is_cut = False
         threading.Thread(target=self.serve_forever, args=(0.02,)).start()
 
     def lose_reply(self, marker: bytes = b"", *, skip: int = 0, pause: bool = False) -> Mishap:
@@ -52,8 +53,13 @@ class LossyProxy(socketserver.ThreadingTCPServer):
         self._next = mishap = Mishap(marker, skip, late=True)
         return mishap
 
+    def cut(self) -> None:
+        """Drop all data until `heal`, and leave the connections open, as a partition does."""
+        self._is_cut = True
+
     def heal(self) -> None:
         with self._mutex:
+            self._is_cut = False
             self._next = None
 
     def finish_request(self, client: socket.socket, client_address: object) -> None:
@@ -65,6 +71,8 @@ class LossyProxy(socketserver.ThreadingTCPServer):
                 for source in select.select(list(other), [], [], 0.05)[0]:
                     if not (data := source.recv(1 << 20)):
                         return
+                    if self._is_cut:
+                        continue
                     if source is client and (mishap := self._mishap_for(data)):
                         self._break(client, server, data, mishap)
                         return

@@ -113,6 +113,15 @@ class Failed(Exception):
         return not isinstance(self.error, TimeoutError)
 
     @property
+    def denied(self) -> bool:
+        """Whether the server has rejected the login, or the user lacks a privilege."""
+        if self.sqlstate:
+            return self.sqlstate.startswith((_INVALID_AUTHORIZATION, INSUFFICIENT_PRIVILEGE))
+        # libpq gives no SQLSTATE for a failed login, but it tells whether the server got as far as the password.
+        login = getattr(self.error, "pgconn", None)
+        return login is not None and bool(login.needs_password or login.used_password)
+
+    @property
     def advice(self) -> str:
         """What the user can do about the failure."""
         if isinstance(self.error, UnconfirmedError):
@@ -225,6 +234,10 @@ class PostgresSession:
     def announced_pid(self) -> int:
         """The process id that the server reported at login. A connection pooler reports a made-up one."""
         return self._pg.backend_pid
+
+    def fileno(self) -> int:
+        """Return the descriptor of the connection's socket."""
+        return self._pg.socket
 
     def find_backend(self) -> None:
         """Ask the server whether a pooler is in between, and set `owns_backend`."""

@@ -15,7 +15,7 @@ from types import ModuleType
 from typing import Any, TypeVar
 from urllib.parse import quote, unquote_plus, unquote_to_bytes
 
-from laila.errors import BadConfig, LailaError, LockUnavailable
+from laila.errors import BadConfig, LailaError, LockRefused, LockUnavailable
 
 LOGIN_ADVICE = "check that it is running and accepts this user"
 _HIDDEN = "***"
@@ -122,6 +122,11 @@ class UnsuitableServerError(Exception):
         self.reason = reason
         self.executed = executed
 
+    @property
+    def is_permanent(self) -> bool:
+        """Whether the cause is a setting. A server that is read-only may be in the middle of a failover."""
+        return self.reason != "EROFS"
+
 
 @dataclass(frozen=True, slots=True)
 class ServerAddress:
@@ -152,11 +157,14 @@ class ServerAddress:
         return translated
 
     def cannot_lock(
-        self, error: BaseException, reason: str = "", advice: str = LOGIN_ADVICE
+        self, error: BaseException, reason: str = "", advice: str = LOGIN_ADVICE, *, refused: bool = False
     ) -> LockUnavailable:
-        """Return the error to raise for a failed request of a lock service. `reason` replaces the error's own text."""
+        """Return the error to raise for a failed request of a lock service. `reason` replaces the error's own text.
+
+        `refused` says that the server has rejected this client, so that trying again will not help.
+        """
         text = f"{self} cannot lock now: {self.describe_error(reason or error)}; {advice}"
-        return self.caused(LockUnavailable(text), error)
+        return self.caused(LockRefused(text) if refused else LockUnavailable(text), error)
 
 
 def one_line(error: BaseException | str) -> str:

@@ -617,7 +617,7 @@ def test_the_command_of_client_programs_is_hidden() -> None:
 @pytest.mark.parametrize(
     ("line", "hint"),
     [
-        ("races pytest -x", "put -- before the command that runs your tests: laila lab races -- pytest -x"),
+        ("races pytest -x", "put -- before the command to run: laila lab races -- pytest -x"),
         ("campaign compose.yaml ./check all", "laila lab campaign compose.yaml -- ./check all"),
         ("campaign nope.yaml -- true", "nope.yaml does not exist; did you mean compose.yaml?"),
         ("races -- docker compose run app", "laila lab races compose.yaml -- docker compose run app"),

@@ -1,0 +1,141 @@
+"""`laila lock`: run one active copy of a program, or show who holds a lock."""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import json
+import math
+import os
+import shutil
+import sys
+from functools import partial
+from pathlib import Path
+
+from laila.cli.command import UsageError, command, option
+from laila.cli.output import print_result
+from laila.errors import BadConfig, BadName, BadValue, LailaError, LockLost, LockTimeout
+from laila.locks import Lock, LockService, connect
+from laila.locks.exclusive_run.guard import NOT_EXECUTABLE, NOT_FOUND
+from laila.locks.exclusive_run.wrapper import Wrapper
+
+LOCK_HELD = 75
+"""EX_TEMPFAIL of sysexits.h: try again later."""
+LOCK_LOST = 76
+
+
+def _command_after_options(parser: argparse.ArgumentParser) -> None:
+    parser.set_defaults(trailing=())
+    parser.usage = "%(prog)s NAME [OPTION...] -- COMMAND...\n       %(prog)s NAME [OPTION...] --show"
+
+
+@command(
+    "Run a command while holding a lock, so that only one copy of it is active. Other copies wait as\n"
+    "standbys, also through an outage of the lock service. The command and its children have ended\n"
+    "before the next copy starts. The command gets this program's signals, and the lock's fencing token\n"
+    "in LAILA_LOCK_TOKEN.",
+    "examples:\n"
+    "  export LAILA_LOCKS=laila://node1:7400,node2:7400,node3:7400/cluster LAILA_SECRET_FILE=credential\n"
+    "  laila lock scheduler -- celery -A shop beat     one copy runs, and the others stand by\n"
+    "  laila lock nightly --timeout 0 -- ./report.sh   skip this run if another one is under way\n"
+    "  laila lock scheduler --show                     name the holder\n"
+    "  laila lock backup --locks 'redis://cache?ttl=60' --grace 20 -- ./backup.sh\n"
+    "\n"
+    "exit codes: that of the command, or 128 plus the number of the signal that ended it; otherwise\n"
+    "  75        another copy held the lock until the timeout\n"
+    "  76        the lock was lost, and the command was stopped\n"
+    "  1, 2      the lock service failed or refused; the usage or the configuration is wrong\n"
+    "  126, 127  the command is not executable; it was not found",
+    option("NAME", "the name of the lock"),
+    option(
+        "--locks ADDRESS",
+        "the lock service: a directory, or laila://, s3://, redis://, etcd://, postgresql:// or kubernetes:// "
+        "(or LAILA_LOCKS)",
+    ),
+    option(
+        "--timeout SECONDS", "give up waiting for the lock after this time; 0 tries once (default: never)"
+    ),
+    option(
+        "--grace SECONDS",
+        "time between SIGTERM and SIGKILL when the command or its children must be stopped; at most half of the "
+        "lock's ttl (default: a fifth of it, which is 2 unless the address has ?ttl=)",
+    ),
+    option("--show", "print the exclusive holder instead of running a command"),
+    _command_after_options,
+)
+def lock(arguments: argparse.Namespace) -> int:
+    _check_usage(arguments)
+    if arguments.show:
+        with _connect(arguments) as service:
+            _show(arguments, _named_lock(arguments, service))
+        return 0
+    program = arguments.trailing[0]
+    if shutil.which(program) is None:  # a standby must not find that out only when it is needed
+        if "/" in program and Path(program).exists():
+            _report(arguments, BadConfig(f"cannot run {program}: it is not an executable file"))
+            return NOT_EXECUTABLE
+        _report(arguments, BadConfig(f"cannot run {program}: it was not found; check its name and PATH"))
+        return NOT_FOUND
+    wrapper = Wrapper(partial(_notify, arguments))
+    with _connect(arguments) as service:
+        try:
+            service.check_grace(arguments.grace)
+        except BadValue as error:
+            raise UsageError(f"--grace: {error}") from error
+        try:
+            return wrapper.run(
+                _named_lock(arguments, service), arguments.trailing, arguments.timeout, arguments.grace
+            )
+        except LockTimeout as error:
+            _report(arguments, error)
+            return LOCK_HELD
+        except LockLost as error:
+            _report(arguments, error)
+            return LOCK_LOST
+
+
+def _check_usage(arguments: argparse.Namespace) -> None:
+    if arguments.show:
+        if arguments.trailing or arguments.timeout is not None or arguments.grace is not None:
+            raise UsageError("--show runs nothing, so it takes no command, --timeout or --grace")
+    elif not arguments.trailing:
+        raise UsageError("give a command after --, as in `laila lock NAME -- ./report.sh`, or use --show")
+    if arguments.timeout is not None and not 0 <= arguments.timeout <= math.inf:
+        raise UsageError(f"--timeout {arguments.timeout:g} is out of range; it must be 0 or more seconds")
+
+
+def _connect(arguments: argparse.Namespace) -> LockService:
+    address = arguments.locks or os.environ.get("LAILA_LOCKS")
+    if not address:
+        raise UsageError(
+            "name the lock service with --locks or LAILA_LOCKS: a directory, or an address such as "
+            "laila://node1:7400,node2:7400,node3:7400/cluster"
+        )
+    return connect(address)
+
+
+def _named_lock(arguments: argparse.Namespace, service: LockService) -> Lock:
+    try:
+        return service.lock(arguments.name)
+    except BadName as error:
+        raise UsageError(str(error)) from error
+
+
+def _show(arguments: argparse.Namespace, named: Lock) -> None:
+    holder = named.holder()
+    if holder is None:
+        print_result(arguments, {"name": named.name, "holder": None}, f"{named.name} has no exclusive holder")
+    else:
+        text = f"{named.name} is held by {holder}, with token {holder.token}"
+        print_result(arguments, {"name": named.name, "holder": dataclasses.asdict(holder)}, text)
+
+
+def _notify(arguments: argparse.Namespace, text: str) -> None:
+    """Print a line on standard error; standard output belongs to the command."""
+    print(json.dumps({"notice": text}) if arguments.json else f"laila: {text}", file=sys.stderr, flush=True)
+
+
+def _report(arguments: argparse.Namespace, error: LailaError) -> None:
+    """Print an error that has an exit code of its own, in the form of all other errors."""
+    fields = {"kind": type(error).__name__, "message": str(error)}
+    print(json.dumps({"error": fields}) if arguments.json else f"laila: {error}", file=sys.stderr, flush=True)

@@ -1,0 +1,261 @@
+"""`laila lock`: whatever happens to it, a command and its children have ended before the next copy starts."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import pty
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from laila.cli.main import main
+from laila.locks import connect
+from tests.locks.lock_conformance import SOON
+from tests.locks.servers import PASSWORD, PostgresServer, RedisServer, running
+from tests.support.lossy_proxy import LossyProxy
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.real
+
+LAILA_LOCK = [sys.executable, "-m", "laila.cli.main", "lock", "job"]
+TTL = 3
+STUBBORN = """
+(setsid sh -c 'trap "" TERM; echo $$ >> pids; exec sleep 600' &)
+(trap "" TERM; exec sleep 600) &
+echo $! >> pids
+echo $$ >> pids
+until [ $(wc -l < pids) = 3 ]; do sleep 0.01; done
+echo $PPID > guard
+read line
+"""
+"""A command with a child and a daemon, which both ignore SIGTERM. It exits when it gets a line of input."""
+SURVIVORS = 'for pid in $(cat pids); do grep -s "^State:.[RSDT]" /proc/$pid/status; done; echo started'
+"""A successor, which prints a line for each process of STUBBORN that has not ended."""
+
+
+class Copy:
+    """One `laila lock job -- sh -c SCRIPT`, in a session of its own."""
+
+    def __init__(self, folder: Path, address: str, script: str, *options: str) -> None:
+        self._log = folder / f"stderr-{id(self)}"
+        with self._log.open("w") as log:
+            self.process = subprocess.Popen(
+                [*LAILA_LOCK, *options, "--", "sh", "-c", script],
+                cwd=folder,
+                env={**os.environ, "LAILA_LOCKS": address},
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                text=True,
+                start_new_session=True,
+            )
+
+    def wait_until_it_says(self, text: str) -> None:
+        wait_until(lambda: text in self._log.read_text(), text)
+
+    def result(self, line: str = "") -> tuple[int, str]:
+        """Send a line, and return the exit code and the output."""
+        output, _ = self.process.communicate(line, SOON)
+        return self.process.returncode, output
+
+
+class Copies:
+    """Starts the copies of one test, and ends what is left of them."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._stack = contextlib.ExitStack()
+
+    def start(self, address: str, script: str, *options: str) -> Copy:
+        copy = Copy(self.folder, address, script, *options)
+        self._stack.enter_context(copy.process)
+        self._stack.callback(copy.process.kill)
+        return copy
+
+    def active_and_standby(self, address: str, standby_address: str = "") -> tuple[Copy, Copy]:
+        active = self.start(address, STUBBORN, "--grace", "0.5")
+        wait_until(lambda: self.guard)
+        standby = self.start(standby_address or address, SURVIVORS)
+        standby.wait_until_it_says(f"held by pid {active.process.pid}")
+        return active, standby
+
+    @property
+    def guard(self) -> int:
+        """The process id of the active copy's guard, or 0 until its command is ready."""
+        path = self.folder / "guard"
+        return int(path.read_text() or 0) if path.exists() else 0
+
+    def close(self) -> None:
+        self._stack.close()
+
+
+@pytest.fixture
+def copies(tmp_path: Path) -> Iterator[Copies]:
+    with contextlib.closing(Copies(tmp_path)) as started:
+        yield started
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> str:
+    return str(tmp_path / "locks")
+
+
+@pytest.fixture
+def redis() -> Iterator[Any]:
+    yield from running(RedisServer, PASSWORD)
+
+
+class TestOneCopyAtATime:
+    def test_children_that_the_command_leaves_behind_are_stopped(self, copies, directory):
+        active, standby = copies.active_and_standby(directory)
+        assert active.result("end\n") == (0, "")
+        assert standby.result() == (0, "started\n")
+
+    @pytest.mark.parametrize("victim", ["wrapper", "group", "guard"])
+    def test_a_lock_file_outlasts_the_command_after_kill_9(self, copies, directory, victim):
+        active, standby = copies.active_and_standby(directory)
+        pids = {"wrapper": active.process.pid, "group": -active.process.pid, "guard": copies.guard}
+        os.kill(pids[victim], signal.SIGKILL)
+        assert standby.result() == (0, "started\n")
+        assert active.process.wait(SOON) != 0
+
+    def test_killing_both_processes_kills_the_group_and_a_daemon_keeps_the_lock_file(self, copies, directory):
+        active, standby = copies.active_and_standby(directory)
+        pids = [int(pid) for pid in (copies.folder / "pids").read_text().split()]
+        [daemon] = [pid for pid in pids if os.getsid(pid) == pid]
+        try:
+            os.kill(active.process.pid, signal.SIGSTOP)
+            os.kill(copies.guard, signal.SIGKILL)
+            active.process.kill()
+            active.process.wait(SOON)
+            with connect(directory) as service:
+                assert service.lock("job").try_acquire() is None
+        finally:
+            os.kill(daemon, signal.SIGKILL)
+        assert standby.result() == (0, "started\n")
+
+    @pytest.mark.xdist_group("postgres")
+    def test_a_connection_to_postgres_outlasts_the_command_after_kill_9(self, copies):
+        for server in running(PostgresServer):
+            active, standby = copies.active_and_standby(server.url)
+            active.process.kill()
+            assert standby.result() == (0, "started\n")
+
+    def test_the_command_of_a_paused_wrapper_is_stopped_before_its_lease_ends(self, copies, redis):
+        active, standby = copies.active_and_standby(redis.at(ttl=TTL))
+        active.process.send_signal(signal.SIGSTOP)
+        assert standby.result() == (0, "started\n")
+        active.process.send_signal(signal.SIGCONT)
+        assert active.process.wait(SOON) == 76
+
+    def test_a_command_that_is_cut_off_is_stopped_even_if_its_guard_was_paused(self, copies, redis):
+        address = redis.at(ttl=TTL, timeout=1)
+        with LossyProxy(redis.port) as proxy:
+            proxied = address.replace(f":{redis.port}", f":{proxy.port}")
+            active, standby = copies.active_and_standby(proxied, address)
+            os.kill(copies.guard, signal.SIGSTOP)
+            proxy.cut()
+            assert standby.result() == (0, "started\n")
+            active.wait_until_it_says("could not be renewed in time")
+        assert active.process.wait(SOON) == 76
+
+
+class TestWaiting:
+    def test_a_standby_outlasts_an_outage_but_not_a_wrong_password(self, copies, redis):
+        assert copies.start(redis.url.replace(PASSWORD, "wrong"), "echo started").result() == (1, "")
+        redis.stop()
+        standby = copies.start(redis.url, "echo started")
+        standby.wait_until_it_says("waiting for the lock service")
+        redis.start()
+        assert standby.result() == (0, "started\n")
+
+    def test_a_timeout_and_a_signal_end_the_wait(self, copies, directory):
+        with connect(directory) as service, service.lock("job"):
+            skipped = copies.start(directory, "echo started", "--timeout", "0")
+            standby = copies.start(directory, "echo started")
+            standby.wait_until_it_says("waiting for lock 'job'")
+            standby.process.terminate()
+            assert skipped.result() == (75, "")
+            assert standby.result() == (128 + signal.SIGTERM, "")
+
+
+class TestPassingThrough:
+    def test_the_token_signals_and_the_exit_code(self, copies, directory, capsys):
+        script = (
+            'trap "echo hup" HUP; trap "exit 7" TERM; echo $LAILA_LOCK_TOKEN; while :; do sleep 0.01; done'
+        )
+        process = copies.start(directory, script).process
+        token = int(process.stdout.readline())
+        assert main(["lock", "job", "--locks", directory, "--show", "--json"]) == 0
+        holder = json.loads(capsys.readouterr().out)["holder"]
+        assert (holder["pid"], holder["token"], holder["purpose"]) == (process.pid, token, "sh")
+        process.send_signal(signal.SIGHUP)
+        assert process.stdout.readline() == "hup\n"
+        process.terminate()
+        assert process.wait(SOON) == 7
+        assert main(["lock", "job", "--locks", directory, "--show"]) == 0
+        assert capsys.readouterr().out == "job has no exclusive holder\n"
+
+    def test_on_a_terminal_the_command_reads_and_gets_ctrl_c_once(self, directory):
+        """SIGUSR1 takes the way of a forwarded SIGINT, so that would have arrived before it."""
+        program = (
+            "import signal as s; numbers = {s.SIGINT, s.SIGUSR1}; s.pthread_sigmask(s.SIG_BLOCK, numbers)\n"
+            "print('read', input(), flush=True)\n"
+            "while True: print(s.sigwait(numbers).name, flush=True)"
+        )
+        terminal, device = pty.openpty()
+        with (
+            subprocess.Popen(
+                ["setsid", "--ctty", *LAILA_LOCK, "--locks", directory, "--", sys.executable, "-c", program],
+                stdin=device,
+                stdout=subprocess.PIPE,
+                text=True,
+            ) as process,
+            contextlib.ExitStack() as stack,
+        ):
+            stack.callback(os.close, terminal)
+            stack.callback(os.close, device)
+            stack.callback(process.kill)
+            os.write(terminal, b"this\n")
+            assert process.stdout.readline() == "read this\n"
+            process.send_signal(signal.SIGSTOP)  # or the kernel could merge a second SIGINT with the first
+            os.write(terminal, b"\x03")
+            assert process.stdout.readline() == "SIGINT\n"
+            process.send_signal(signal.SIGCONT)
+            process.send_signal(signal.SIGUSR1)
+            assert process.stdout.readline() == "SIGUSR1\n"
+            process.terminate()
+            assert process.wait(SOON) == 128 + signal.SIGTERM
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "message"),
+    [
+        ("job -- true", 2, "LAILA_LOCKS"),
+        ("job --locks nowhere://x -- true", 2, "no lock service for the scheme"),
+        ("job --locks redis://localhost --grace 6 -- true", 2, "ttl=30"),
+        ("job --timeout -1 -- true", 2, "out of range"),
+        ("job true", 2, "laila lock job -- true"),
+        ("job --show -- true", 2, "takes no command"),
+        ("job -- no-such-program", 127, "not found"),
+    ],
+)
+def test_a_mistake_fails_at_once(arguments: str, code: int, message: str) -> None:
+    environment = {name: value for name, value in os.environ.items() if name != "LAILA_LOCKS"}
+    done = subprocess.run(
+        [*LAILA_LOCK[:-1], *arguments.split()],
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=SOON,
+        check=False,
+    )
+    assert done.returncode == code
+    assert message in done.stderr
