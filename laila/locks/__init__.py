@@ -8,8 +8,8 @@ Use `flock` on a single host, or on a shared volume that `laila volume check` re
 servers. No lock service can stop a holder that is paused between its last check and its write. To be safe against that,
 the storage must compare `hold.token`, which increases with every exclusive hold, and reject a smaller one.
 
-`volumecheck/` is the check of a volume. The package may import `tables` and the packages below it. Start reading at
-`base.py`, and then at `flock.py`.
+`volumecheck/` is the check of a volume, and `exclusive_run/` runs a program under a lock. The package may import
+`tables` and the packages below it. Start reading at `base.py`, and then at `flock.py`.
 """
 
 from __future__ import annotations

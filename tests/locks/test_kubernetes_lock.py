@@ -21,7 +21,7 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from laila.errors import BadConfig, LockLost, LockTimeout, LockUnavailable
+from laila.errors import BadConfig, LockLost, LockRefused, LockTimeout, LockUnavailable
 from laila.locks import connect
 from laila.locks.kubernetes_gateway import VERBS, KubernetesAddress
 from laila.locks.kubernetes_queue import (
@@ -327,7 +327,7 @@ class TestKubernetesLock(LeasedLock):
         with connect(secure.url) as service, service.lock("a").acquire(SOON) as hold:
             assert not hold.lost
         with connect(secure.as_user(PASSWORD, trusted=False)) as service:
-            with pytest.raises(LockUnavailable, match="certificate"):
+            with pytest.raises(LockRefused, match="certificate"):
                 service.lock("a").acquire(SOON)
 
     def test_in_a_pod(self, monkeypatch, tmp_path, secure):

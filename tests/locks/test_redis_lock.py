@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import redis
 
-from laila.errors import BadConfig, LockUnavailable
+from laila.errors import BadConfig, LockRefused, LockUnavailable
 from laila.locks import connect
 from laila.locks.redis_lock import RedisService
 from tests.locks.lock_conformance import SOON
@@ -135,7 +135,7 @@ class TestRedisLock(LeasedLock):
                 assert not hold.lost
             with (
                 connect(server.url.partition("?")[0]) as service,
-                pytest.raises(LockUnavailable, match="verify"),
+                pytest.raises(LockRefused, match="verify"),
             ):
                 service.lock("a").acquire(0)
 

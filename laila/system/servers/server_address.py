@@ -164,7 +164,19 @@ class ServerAddress:
         `refused` says that the server has rejected this client, so that trying again will not help.
         """
         text = f"{self} cannot lock now: {self.describe_error(reason or error)}; {advice}"
-        return self.caused(LockRefused(text) if refused else LockUnavailable(text), error)
+        if refused or _is_untrusted(error):
+            return self.caused(LockRefused(text), error)
+        return self.caused(LockUnavailable(text), error)
+
+
+def _is_untrusted(error: BaseException) -> bool:
+    """Whether the error was caused by a certificate of the server that this client does not trust."""
+    import ssl
+
+    cause: BaseException | None = error
+    while cause is not None and not isinstance(cause, ssl.SSLCertVerificationError):
+        cause = cause.__cause__ or cause.__context__
+    return cause is not None
 
 
 def one_line(error: BaseException | str) -> str:
