@@ -49,7 +49,7 @@ x-environment: &environment
   LAILA_POOLS: "scratch=memory,durable=sqlite:/var/lib/laila/durable.sqlite,files=filesystem:/var/lib/laila/files,\
     cluster=replicated:store@node1:7400+node2:7400+node3:7400"
   LAILA_REPLICAS: store=/var/lib/laila/replica # laila://node1:7400/store and so on
-  LAILA_REPLICATED: laila://node1:7400/store,laila://node2:7400/store,laila://node3:7400/store # for `laila replicas`
+  LAILA_STORE: laila://node1:7400,node2:7400,node3:7400/store # for `laila replicas` and `laila backup`
   LAILA_GRACE: "10"
 
 services:

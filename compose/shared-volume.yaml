@@ -6,7 +6,7 @@ x-environment: &environment
   LAILA_VOLUMES: /mnt/shared
   LAILA_POOLS: scratch=memory,durable=sqlite:/var/lib/laila/durable.sqlite,files=filesystem:/var/lib/laila/files
   LAILA_REPLICAS: ""
-  LAILA_REPLICATED: ""
+  LAILA_STORE: ""
 
 services:
   node1:

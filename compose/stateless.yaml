@@ -40,7 +40,7 @@ x-node: &node
 x-environment: &environment
   LAILA_STATE_DIR: /tmp/state
   LAILA_POOLS: scratch=memory,cluster=${LAILA_SERVER_KIND:-postgres}:/run/secrets/laila_server
-  LAILA_RESTORE_INTO: ${LAILA_SERVER_KIND:-postgres}:/run/secrets/laila_server # for `laila replicas restore`
+  LAILA_STORE: ${LAILA_SERVER_KIND:-postgres}:/run/secrets/laila_server # for `laila backup`
   LAILA_GRACE: "10"
 
 services:

@@ -137,7 +137,7 @@ networkPolicy:
     ports: [443, 6443, 8443]
   extraEgress: [] # egress rules, such as one for a pool's database
 
-# For the topology replicated: a CronJob that runs `laila replicas backup`. Set either existingClaim or s3.url.
+# For the topology replicated: a CronJob that runs `laila backup create`. Set either existingClaim or s3.url.
 backup:
   enabled: false
   schedule: "0 3 * * *" # in UTC

@@ -123,7 +123,8 @@ class DistributedAgent(AgentDirectory):
     Args:
         agent_id: This agent's name.
         shared_path: The directory that the agents share, which is created if it is missing. Or a pool, or its address:
-            `postgresql://…`, `s3://…`, or `laila://node1:7400,node2:7400/cluster` for the pool of nodes.
+            `postgresql://…`, `s3://…`, or `laila://node1:7400,node2:7400/cluster` for the pool of nodes. With
+            `/cluster/shop`, the application "shop" has its own artifacts and tasks in that pool.
         identity: The key that signs this agent's files. Defaults to the identity of this node or user.
         trust: The keys to trust besides this agent's own. Defaults to every node that has the cluster's secret.
         secret: The cluster's secret. Defaults to the content of the file named by LAILA_SECRET_FILE.

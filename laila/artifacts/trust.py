@@ -226,7 +226,7 @@ class TrustSet:
             return (
                 "its signer and this program use different secrets: give both the same one; while a cluster rotates "
                 "its secret, name the file of the old one in LAILA_ALSO_ACCEPT. If the secret has been replaced, "
-                "repair the store with `laila secret renew STORE --also-accept OLD_SECRET_FILE`"
+                "repair the store with `laila secret renew --store STORE --also-accept OLD_SECRET_FILE`"
             )
         return (
             f"its signer belongs to a cluster, and this program does not have its secret{self._missing_file_hint()}: "

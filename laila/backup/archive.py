@@ -17,6 +17,8 @@ has a slash in its name, and these *rows* do. Their digest is their SHA-256 too.
     removed/NAME       the `VersionSummary` of the last version of a removed artifact
     plain/NAME[/PART]  the ids of an artifact's earlier files without a lineage, separated by white space
 
+The artifacts and the rows of an application have the same names, after `applications/APPLICATION/`.
+
 The summary is JSON with the SHA-256 of everything before it, so its one signature covers the entries and the list of
 names too. The signed message begins with the first line, so that nothing else that a trusted key has signed, such as an
 artifact, can pass for a summary.
@@ -41,6 +43,7 @@ from laila.artifacts.trust import raw_key
 from laila.codec import Buffer, Encoded
 from laila.errors import BadValue, Corrupt, UntrustedSigner
 from laila.pools import record_format
+from laila.replication.addresses import is_application_name
 from laila.stores import rows
 from laila.system.name_rules import is_name
 
@@ -52,6 +55,7 @@ UNSETTLED = "this manifest kept changing, and may lack entries"
 TASK = "tasks/"
 REMOVAL = "removed/"
 PLAIN_FILES = "plain/"
+_APPLICATIONS = "applications/"
 _MAGIC = b"laila backup "
 _FIRST_LINE = _MAGIC + b"1\n"
 _HEADER = struct.Struct("<HQ32s")
@@ -68,6 +72,19 @@ _SIGNATURE_SIZE = 64
 
 def no_progress(done: int, total: int | None, size: int) -> None:
     """The default `OnProgress`."""
+
+
+def backup_name(application: str, name: str) -> str:
+    """Return the name that an artifact or a row of an application has in a backup. "" is no application."""
+    return f"{_APPLICATIONS}{application}/{name}" if application else name
+
+
+def _split_application(name: str) -> tuple[str, str]:
+    if name.startswith(_APPLICATIONS):
+        application, _, rest = name.removeprefix(_APPLICATIONS).partition("/")
+        if is_application_name(application):
+            return application, rest
+    return "", name
 
 
 @dataclass(slots=True)
@@ -180,7 +197,8 @@ class VerifiedBackup:
         self._bytes_read = 0
         self._versions: dict[str, tuple[int, int, bytes]] = {}
         """The offset, size and SHA-256 of each name's version."""
-        self.artifact_digests: dict[str, bytes] = {}
+        self.artifact_digests: dict[str, dict[str, bytes]] = {"": {}}
+        """The digest of each artifact, by application and name. It has every application, even without artifacts."""
         self._check_format()
         hash = hashlib.sha256(_FIRST_LINE)
         while True:
@@ -200,23 +218,26 @@ class VerifiedBackup:
                 self._versions.pop(name, None)
                 continue
             self._versions[name] = offset, size, own_hash.digest()
-            if not name.startswith(_ENTRY) and "/" not in name:
-                self.artifact_digests[name] = digest
+            application, own_name = _split_application(name)
+            digests = self.artifact_digests.setdefault(application, {})
+            if not own_name.startswith(_ENTRY) and "/" not in own_name:
+                digests[own_name] = digest
             progress(len(self._versions), None, self._bytes_read)
         if any(digest) or size > _MAX_SUMMARY_SIZE:
             raise self._damaged("its summary is missing")
         self.summary = self._read_summary(size, hash.hexdigest(), trust)
 
-    def artifacts(self) -> Iterator[tuple[str, memoryview]]:
+    def artifacts(self, application: str = "") -> Iterator[tuple[str, memoryview]]:
         """Read a seekable file again, and yield the name and the file of each artifact. Raises Corrupt."""
-        for name in self.artifact_digests:
-            yield name, self._read_again(name)
+        for name in self.artifact_digests[application]:
+            yield name, self._read_again(backup_name(application, name))
 
-    def rows(self, prefix: str) -> Iterator[tuple[str, bytes]]:
+    def rows(self, kind: str, application: str = "") -> Iterator[tuple[str, bytes]]:
         """Read the file again, and yield the rows of one kind, each with the name of its task or artifact."""
+        prefix = backup_name(application, kind)
         for row in self._versions:
             # Whoever may write a table chooses its keys, and these may become paths.
-            if row.startswith(prefix) and is_name(name := row.split("/")[1]):
+            if row.startswith(prefix) and is_name(name := row.removeprefix(prefix).partition("/")[0]):
                 yield name, bytes(self._read_again(row))
 
     def entries(self, wanted: Callable[[str], bool]) -> Iterator[tuple[str, Encoded]]:
@@ -250,7 +271,7 @@ class VerifiedBackup:
                 f"{self._location} has an unknown format: a newer version of laila wrote it, or a terminal altered "
                 "it; upgrade laila, or use another backup"
             )
-        raise Corrupt(f"{self._location} is not a backup; name a file that `laila replicas backup` wrote")
+        raise Corrupt(f"{self._location} is not a backup; name a file that `laila backup create` wrote")
 
     def _read_summary(self, size: int, sha256: str, trust: TrustSet) -> BackupSummary:
         data = self._read(size)
@@ -273,9 +294,9 @@ class VerifiedBackup:
         if trust.trusts(key, certificate or None) is None:
             signer = key.hex()
             raise UntrustedSigner(
-                f"{self._location} was not signed under the current secret. Pass --trust {signer}, if `laila replicas "
-                "backup` printed this signer. Otherwise confirm it first, on the machine that has the old secret, with "
-                "`laila replicas restore BACKUP --verify-only --also-accept OLD_SECRET_FILE`",
+                f"{self._location} was not signed under the current secret. Pass --trust {signer}, if `laila backup "
+                "create` printed this signer. Otherwise confirm it first, on the machine that has the old secret, with "
+                "`laila backup verify BACKUP --also-accept OLD_SECRET_FILE`",
                 path=self._location,
                 signer=signer,
             )

@@ -13,7 +13,15 @@ import msgspec
 from laila.agents.signatures import Signatures
 from laila.agents.task_logs import Record
 from laila.artifacts import Artifact, Signer, TrustSet
-from laila.backup.archive import TASK, UNSETTLED, BackupSummary, BackupWriter, OnProgress, no_progress
+from laila.backup.archive import (
+    TASK,
+    UNSETTLED,
+    BackupSummary,
+    BackupWriter,
+    OnProgress,
+    backup_name,
+    no_progress,
+)
 from laila.backup.batches import batches
 from laila.backup.task_records import TaskRecords
 from laila.codec import Buffer, Encoded
@@ -59,7 +67,8 @@ class Dump:
         self.summary = self._writer.summary
         self.add_row = self._writer.add_row
 
-    def add_artifact(self, name: str, load: Callable[[], Artifact]) -> None:
+    def add_artifact(self, name: str, load: Callable[[], Artifact], application: str = "") -> None:
+        full_name = backup_name(application, name)
         try:
             check_name("artifact", name)
             artifact = load()
@@ -67,25 +76,28 @@ class Dump:
         except ArtifactNotFound:  # it was removed after the listing
             return
         except UntrustedSigner as error:
-            self.summary.missing[name] = f"its signer {error.signer} is not trusted"
+            self.summary.missing[full_name] = f"its signer {error.signer} is not trusted"
         except RolledBack as error:
-            self.summary.missing[name] = str(error)
+            self.summary.missing[full_name] = str(error)
         except (ArtifactError, BadName):
-            self.summary.missing[name] = "it is not a valid artifact"
+            self.summary.missing[full_name] = "it is not a valid artifact"
         else:
-            self._writer.add_artifact(name, artifact)
+            self._writer.add_artifact(full_name, artifact)
         self._report()
 
-    def add_task(self, task_id: str, records: Iterable[bytes], public: Record | None = None) -> None:
+    def add_task(
+        self, task_id: str, records: Iterable[bytes], public: Record | None = None, application: str = ""
+    ) -> None:
         """Add the trusted records of a task. It is missing if it seems to have a result, but no trusted one."""
+        full_name = backup_name(application, TASK + task_id)
         task = TaskRecords.parse(task_id, records, self._signatures, public)
         trusted = task.trusted_by(self.trust)
         if task.results and not trusted.results:
-            self.summary.missing[TASK + task_id] = f"its signer {task.results[0].file.signer} is not trusted"
+            self.summary.missing[full_name] = f"its signer {task.results[0].file.signer} is not trusted"
         elif task.is_damaged and not trusted.results:
-            self.summary.missing[TASK + task_id] = "it has a damaged record, and no result"
+            self.summary.missing[full_name] = "it has a damaged record, and no result"
         if trusted.records:
-            self.add_row(TASK + task_id, msgspec.msgpack.encode([record.data for record in trusted.records]))
+            self.add_row(full_name, msgspec.msgpack.encode([record.data for record in trusted.records]))
             for record in trusted.records:
                 self._writer.add_signer(record.file.signer, record.file.certificate)
             self.summary.tasks += 1

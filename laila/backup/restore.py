@@ -19,7 +19,15 @@ from laila.agents.signatures import Signatures
 from laila.agents.task_logs import Record
 from laila.agents.tasks import Tasks
 from laila.artifacts import TrustSet
-from laila.backup.archive import PLAIN_FILES, REMOVAL, TASK, OnProgress, VerifiedBackup, no_progress
+from laila.backup.archive import (
+    PLAIN_FILES,
+    REMOVAL,
+    TASK,
+    OnProgress,
+    VerifiedBackup,
+    backup_name,
+    no_progress,
+)
 from laila.backup.batches import batches
 from laila.backup.dump import is_entry
 from laila.backup.site import Site
@@ -67,38 +75,83 @@ def restore_backup(
         UntrustedSigner: The site belongs to another secret; or there is none, and the backup's writers are not trusted.
         Denied: The site belongs to a cluster, and this process cannot sign for that.
     """
-    restore = _Restore(site, backup, trust, on_conflict, progress)
+    tally = _Tally(backup, on_conflict, progress)
+    whole = _Restore(site, backup, "", trust, tally)
+    parts = [whole]
+    for application in filter(None, backup.artifact_digests):
+        parts.append(_Restore(site.application(application), backup, application, trust, tally))
     if site.pool is not None:
-        restore.compare_entries(site.pool)
-    restore.compare_artifacts()
-    restore.compare_tasks()
-    restore.require_no_conflict()
-    _certify_writers(site, backup.summary.writers, trust)
+        whole.compare_entries(site.pool)
+    for part in parts:
+        part.compare_artifacts()
+        part.compare_tasks()
+    if on_conflict == "fail":
+        _require_no_conflict(sorted(name for part in parts for name in part.conflicts()))
+    for part in parts:
+        part.certify_writers()
     site.skip_revisions(backup.summary.revision)
-    restore.write_artifacts()
+    for part in parts:
+        part.write_artifacts()
     if site.pool is not None:
-        restore.write_entries(site.pool)
+        whole.write_entries(site.pool)
     else:
-        restore.report.skipped = backup.summary.entries
-    restore.write_tasks()  # last, because a result may tell its reader to load something
-    return restore.report
+        tally.report.skipped = backup.summary.entries
+    for part in parts:
+        part.write_tasks()  # last, because a result may tell its reader to load something
+    return tally.report
+
+
+def _require_no_conflict(conflicts: list[str]) -> None:
+    if conflicts:
+        raise ConditionFailed(
+            f"nothing was restored: the target has other versions of {len(conflicts):,} of the backup's names, "
+            f"such as {', '.join(conflicts[:3])}. Pass --keep-existing to restore only the others, or --overwrite "
+            "to replace these too"
+        )
+
+
+class _Tally:
+    """Decides what becomes of each name of a backup, and counts that."""
+
+    def __init__(self, backup: VerifiedBackup, on_conflict: OnConflict, progress: OnProgress) -> None:
+        self.report = RestoreReport()
+        self.on_conflict = on_conflict
+        self._total = backup.summary.names
+        self._progress = progress
+        self._done = 0
+        self._bytes = 0
+
+    def takes(self, equal: bool | None, size: int) -> bool:
+        """Count a name, and return whether to write it. `equal` is None if the target does not have it."""
+        self._done += 1
+        self._bytes += size
+        self._progress(self._done, self._total, self._bytes)
+        if equal is None:
+            self.report.restored += 1
+            return True
+        if equal:
+            self.report.unchanged += 1
+            return False
+        if self.on_conflict == "keep":
+            self.report.kept += 1
+            return False
+        self.report.overwritten += 1
+        return True
 
 
 class _Restore:
+    """The restore of one application into its site, or with "" of the names that belong to none."""
+
     def __init__(
-        self,
-        site: Site,
-        backup: VerifiedBackup,
-        trust: TrustSet,
-        on_conflict: OnConflict,
-        progress: OnProgress,
+        self, site: Site, backup: VerifiedBackup, application: str, trust: TrustSet, tally: _Tally
     ) -> None:
-        self.report = RestoreReport()
         self._site = site
         self._backup = backup
+        self._application = application
+        self._digests = backup.artifact_digests[application]
         self._trust = trust
-        self._on_conflict = on_conflict
-        self._progress = progress
+        self._tally = tally
+        self._on_conflict = tally.on_conflict
         self._signatures = Signatures(trust)
         self._signatures.signer = site.keys.signer
         # The names that the target has, and whether with the backup's version.
@@ -107,8 +160,6 @@ class _Restore:
         self._tasks: dict[str, bool] = {}
         self._unusable: set[str] = set()
         """The artifacts to overwrite that are damaged or untrusted, so that no version can follow them."""
-        self._done = 0
-        self._bytes = 0
 
     def compare_entries(self, pool: Pool) -> None:
         for batch in self._entry_batches() if pool.count() else ():
@@ -119,8 +170,7 @@ class _Restore:
                     self._entries[key] = same(stored, record)
 
     def compare_artifacts(self) -> None:
-        digests = self._backup.artifact_digests
-        for name in digests.keys() & self._site.names():
+        for name in self._digests.keys() & self._site.names():
             try:
                 stored = self._site.read(name)
                 stored.require()
@@ -128,7 +178,7 @@ class _Restore:
                 continue
             except ArtifactError:
                 stored = None
-            self._artifacts[name] = stored is not None and stored.digest == digests[name].hex()
+            self._artifacts[name] = stored is not None and stored.digest == self._digests[name].hex()
             if not self._artifacts[name] and self._on_conflict == "overwrite":
                 if stored is not None:
                     self._site.keys.require_readable(name, stored.signer, stored.certificate)
@@ -150,15 +200,15 @@ class _Restore:
             elif not _lacking(saved, stored):
                 self._tasks[task_id] = True
 
-    def require_no_conflict(self) -> None:
-        compared = self._artifacts, self._tasks, self._entries
-        conflicts = sorted(name for names in compared for name, equal in names.items() if not equal)
-        if conflicts and self._on_conflict == "fail":
-            raise ConditionFailed(
-                f"nothing was restored: the target has other versions of {len(conflicts):,} of the backup's names, "
-                f"such as {', '.join(conflicts[:3])}. Pass --keep-existing to restore only the others, or --overwrite "
-                "to replace these too"
-            )
+    def conflicts(self) -> Iterator[str]:
+        """Yield the names of which the target has another version."""
+        for compared in (self._artifacts, self._tasks, self._entries):
+            for name, equal in compared.items():
+                if not equal:
+                    yield backup_name(self._application, name)
+
+    def certify_writers(self) -> None:
+        _certify_writers(self._site, self._backup.summary.writers, self._trust)
 
     def write_artifacts(self) -> None:
         for name in self._unusable:
@@ -167,14 +217,14 @@ class _Restore:
         # again, so even the next version of a name may be older than one that a reader has seen.
         if self._additions() or (self._on_conflict == "overwrite" and not all(self._artifacts.values())):
             self._site.allow_older_versions()
-        for name, data in self._backup.rows(REMOVAL):
+        for name, data in self._backup.rows(REMOVAL, self._application):
             self._site.add_removal(name, rows.VersionSummary.parse(name, data))
-        for name, data in self._backup.rows(PLAIN_FILES):
+        for name, data in self._backup.rows(PLAIN_FILES, self._application):
             self._site.add_plain_files(name, data.decode(errors="ignore").split())
-        for versions in batches((item, len(item[1])) for item in self._backup.artifacts()):
+        for versions in batches((item, len(item[1])) for item in self._backup.artifacts(self._application)):
             new = []
             for name, file in versions:
-                if self._takes(self._artifacts.get(name), len(file)):
+                if self._tally.takes(self._artifacts.get(name), len(file)):
                     artifact = rows.verified(name, file, None)
                     if name in self._artifacts and name not in self._unusable:
                         self._site.replace(name, artifact.copy())
@@ -185,7 +235,7 @@ class _Restore:
     def write_tasks(self) -> None:
         for task_id, saved in self._saved_tasks():
             size = sum(len(record.data) for record in saved.records)
-            if not self._takes(self._tasks.get(task_id), size):
+            if not self._tally.takes(self._tasks.get(task_id), size):
                 continue
             if not any(self._write_task(task_id, saved) for _ in range(_MAX_ATTEMPTS)):
                 raise Busy(f"agents keep changing task {task_id!r}; stop them, and run the restore again")
@@ -197,7 +247,7 @@ class _Restore:
                 items = [
                     (key, record)
                     for key, record in batch
-                    if self._takes(self._entries.get(key), record.nbytes)
+                    if self._tally.takes(self._entries.get(key), record.nbytes)
                 ]
                 # Keeping or replacing an index would hide the other side's versions, so both are merged.
                 keys = [
@@ -211,14 +261,10 @@ class _Restore:
 
     def _additions(self) -> list[str]:
         """Return the artifacts that will get the backup's own file."""
-        return [
-            name
-            for name in self._backup.artifact_digests
-            if name not in self._artifacts or name in self._unusable
-        ]
+        return [name for name in self._digests if name not in self._artifacts or name in self._unusable]
 
     def _saved_tasks(self) -> Iterator[tuple[str, TaskRecords]]:
-        for task_id, data in self._backup.rows(TASK):
+        for task_id, data in self._backup.rows(TASK, self._application):
             yield task_id, TaskRecords.parse(task_id, msgspec.msgpack.decode(data), self._signatures)
 
     def _stored_task(self, task_id: str) -> tuple[list[Record], TaskRecords]:
@@ -260,16 +306,6 @@ class _Restore:
             )
 
         return batches((item, item[1].nbytes) for item in self._backup.entries(wanted))
-
-    def _takes(self, equal: bool | None, size: int) -> bool:
-        """Count a name, and return whether to write it. `equal` is None if the target does not have it."""
-        outcome = {None: "restored", True: "unchanged", False: "overwritten"}[equal]
-        outcome = "kept" if equal is False and self._on_conflict == "keep" else outcome
-        setattr(self.report, outcome, getattr(self.report, outcome) + 1)
-        self._done += 1
-        self._bytes += size
-        self._progress(self._done, self._backup.summary.names, self._bytes)
-        return outcome in ("restored", "overwritten")
 
 
 def _differ(saved: TaskRecords, stored: TaskRecords) -> bool:

@@ -32,6 +32,10 @@ class Site(ABC):
         """Add everything to a backup. Without a snapshot, tasks come first, since results may name later artifacts."""
 
     @abstractmethod
+    def application(self, name: str) -> Site:
+        """Return the site of one application in this one. Raises BadConfig if this is an application's site."""
+
+    @abstractmethod
     def names(self) -> list[str]:
         """Return the names of the artifacts."""
 

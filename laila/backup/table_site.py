@@ -9,13 +9,13 @@ from pathlib import Path
 
 from laila.agents.on_pool import TASKS, PoolStorage, records_in
 from laila.artifacts import Artifact, TrustSet
-from laila.backup.archive import PLAIN_FILES, REMOVAL
+from laila.backup.archive import PLAIN_FILES, REMOVAL, backup_name
 from laila.backup.dump import Dump, is_entry
 from laila.backup.site import Site
-from laila.errors import Corrupt
+from laila.errors import BadConfig, Corrupt
 from laila.pools.base import Pool
 from laila.pools.table import ARTIFACTS, StoredRow, Table
-from laila.replication.addresses import is_node
+from laila.replication.addresses import is_application_name, is_node
 from laila.replication.admin import revision_floor
 from laila.replication.client import Batch, Value
 from laila.replication.commands import FILE
@@ -30,6 +30,7 @@ from laila.stores.table_store import PlainFileRows, TableStore
 from laila.system.clock import SYSTEM
 from laila.system.files.durable_files import cache_home
 from laila.system.keyring import Keyring
+from laila.tables.application_table import ApplicationTable, keys_in, split_application
 
 _TIMEOUT = 30.0
 _REMOVED = "removed"
@@ -37,9 +38,15 @@ _PLAIN = "plain"
 
 
 class TableSite(Site):
-    """A table, and its `pool` unless nodes serve it. `trust` has the signers whose versions may be replaced."""
+    """A table, and its `pool` unless nodes serve it.
 
-    def __init__(self, table: Table, pool: Pool | None, trust: TrustSet, secret: Keyring | None) -> None:
+    `trust` has the signers whose versions may be replaced. Without a pool, `entries_at` tells where its entries are.
+    """
+
+    def __init__(
+        self, table: Table, pool: Pool | None, trust: TrustSet, secret: Keyring | None, entries_at: str = ""
+    ) -> None:
+        self._entries_at = entries_at
         self.id = table.info().id or hashlib.sha256(table.location.encode()).hexdigest()
         if pool is None:  # with `--keep`, backups without the entries must not displace those that have them
             self.id = hashlib.sha256(self.id.encode()).hexdigest()
@@ -47,22 +54,27 @@ class TableSite(Site):
         self.logs = PoolStorage(table, trust, SYSTEM, None).logs
         self.pool = pool
         self._table = table
+        self._trust = trust
+        self._secret = secret
         self._store = TableStore(table, rows.store_keys(table, None, trust, secret), _TIMEOUT)
 
     def export(self, dump: Dump) -> None:
         dump.trust.learn(rows.certificates(self._table))
-        for space in (TASKS, _REMOVED, _PLAIN):
-            for key, row in self._table.scan([f"{space}/{name}" for name in self._table.names(space)]):
-                _export_row(dump, key, row)
-        for name in self.names():  # one at a time, because they may have any size
-            dump.add_artifact(name, partial(self.read, name))
+        for key, row in self._table.scan(keys_in(self._table, (TASKS, _REMOVED, _PLAIN))):
+            _export_row(dump, key, row)
+        for key in keys_in(self._table, [ARTIFACTS]):  # one at a time, because they may have any size
+            (stored,) = self._table.get([key])
+            if stored is not None:
+                _export_row(dump, key, stored)
         if self.pool is not None:
             dump.add_entries(self.pool.backend)
-        else:
+        elif self._entries_at:
             dump.summary.notes.append(
-                "the entries are NOT included, because the backup was taken through nodes; to include them, pass the "
-                "server's address to --from, or the replicas to --replica"
+                f"the entries are NOT included; to include them, use --store {self._entries_at}"
             )
+
+    def application(self, name: str) -> Site:
+        return ApplicationSite(ApplicationTable(self._table, name), None, self._trust, self._secret)
 
     def names(self) -> list[str]:
         return self._store.names()
@@ -93,6 +105,16 @@ class TableSite(Site):
     def add_plain_files(self, name: str, file_ids: Sequence[str]) -> None:
         archive = PlainFileRows(self._table, name)
         archive.add([file_id for file_id in file_ids if file_id not in archive])
+
+
+class ApplicationSite(TableSite):
+    """The artifacts and tasks of one application. Entries belong to none."""
+
+    def application(self, name: str) -> Site:
+        raise BadConfig(
+            f"nothing was restored: this backup has applications of its own, such as {name!r}; restore it into an "
+            "address that names no application"
+        )
 
 
 class ReplicaSite(TableSite):
@@ -143,12 +165,15 @@ class ReplicaSite(TableSite):
 
 
 def _export_row(dump: Dump, key: str, row: StoredRow) -> None:
-    space, _, name = key.partition("/")
+    application, own_key = split_application(key)
+    if application and not is_application_name(application):  # no address leads to such a row
+        return
+    space, _, name = own_key.partition("/")
     if space == ARTIFACTS:
-        dump.add_artifact(name, partial(rows.verified, name, row.value, None))
+        dump.add_artifact(name, partial(rows.verified, name, row.value, None), application)
     elif space == TASKS:
-        dump.add_task(name, records_in(row))
+        dump.add_task(name, records_in(row), application=application)
     elif space == _REMOVED and rows.signer_of(row):
-        dump.add_row(REMOVAL + name, row.summary)
+        dump.add_row(backup_name(application, REMOVAL + name), row.summary)
     elif space == _PLAIN:
-        dump.add_row(PLAIN_FILES + name, row.value)
+        dump.add_row(backup_name(application, PLAIN_FILES + name), row.value)

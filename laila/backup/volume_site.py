@@ -51,7 +51,9 @@ class VolumeSite(Site, Closable):
         self, path: Path, trust: TrustSet, secret: Keyring | None, locks: str | None, *, create: bool
     ) -> None:
         if Directory(path).stored_identity() is not None:
-            raise BadConfig(f"{path} is a replica; name it with --replica")
+            raise BadConfig(f"{path} is a replica, not a shared directory")
+        self._open_application = partial(VolumeSite, trust=trust, secret=secret, locks=locks, create=True)
+        self._applications = contextlib.ExitStack()
         files = AgentFiles(path, trust, create=create)
         self._files = files
         self._metadata = files.root / METADATA_DIR
@@ -68,8 +70,16 @@ class VolumeSite(Site, Closable):
         files.enable_writing(self.keys.signer, self._locks, storage.clock.refresh)
 
     def close(self) -> None:
+        self._applications.close()
         self._locks.close()
         self._store.close()
+
+    def application(self, name: str) -> Site:
+        """Return the site in `applications/NAME`. On a volume, applications are separated by their directories."""
+        self._files.format.write()  # or a repeated restore would find stores in a directory that is none
+        return self._applications.enter_context(
+            self._open_application(self._files.root / "applications" / name)
+        )
 
     def export(self, dump: Dump) -> None:
         dump.trust.learn(self._certificates.read())

@@ -16,7 +16,7 @@ from laila.agents.directory import AgentDirectory
 from laila.artifacts import TrustSet
 from laila.cli.command import command, option, trust_options
 from laila.cli.output import print_result, trust_set, when
-from laila.cli.storages import STORAGE_HELP, open_storage
+from laila.cli.storages import named_store, open_storage, store_option
 from laila.errors import BadConfig, NotFound
 from laila.system.display.formatting import plain, span, table
 
@@ -26,7 +26,7 @@ Without either option, the key of this node or user and the secret in LAILA_SECR
 Files from other signers are listed as untrusted, and their content is never printed.
 
 exit codes: 0 success; 1 no such directory, or no trusted result; 2 invalid arguments."""
-_COMMON = (option("--store WHERE", STORAGE_HELP, required=True), *trust_options())
+_COMMON = (store_option(), *trust_options())
 _REMOVABLE = {"finished": "tasks", "failed": "tasks", "expired": "agents"}
 _AGENT_HEAD = ["AGENT", "STATUS", "SEEN", "NODE", "CAPABILITIES", "SIGNED BY", "REGISTERED"]
 _TASK_HEAD = ["TASK", "STATUS", "HOLDER", "PID", "FAILURES", "LAST FAILURE"]
@@ -42,7 +42,10 @@ def _keys(arguments: argparse.Namespace) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def _directory(arguments: argparse.Namespace) -> Iterator[AgentDirectory]:
-    with open_storage(arguments.store) as storage, AgentDirectory(storage, **_keys(arguments)) as directory:
+    with (
+        open_storage(named_store(arguments)) as storage,
+        AgentDirectory(storage, **_keys(arguments)) as directory,
+    ):
         yield directory
 
 
@@ -50,7 +53,7 @@ def _directory(arguments: argparse.Namespace) -> Iterator[AgentDirectory]:
     "List the agents of a shared directory or a pool, who holds which task, and the tasks that have failed.\n"
     + _TRUST_HELP,
     "examples:\n  laila agents --store /mnt/shared/coordination\n"
-    "  laila agents --store laila://node1:7400/cluster --remove finished --remove expired",
+    "  laila agents --store laila://node1:7400/cluster/shop --remove finished --remove expired",
     *_COMMON,
     option(
         "--remove WHAT",
@@ -79,7 +82,7 @@ def agents(arguments: argparse.Namespace) -> None:
 
 def _remove(arguments: argparse.Namespace) -> None:
     with (
-        open_storage(arguments.store) as storage,
+        open_storage(named_store(arguments)) as storage,
         DistributedAgent("laila-agents", storage, locks=arguments.locks, **_keys(arguments)) as agent,
     ):
         removed = {

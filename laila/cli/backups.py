@@ -1,4 +1,4 @@
-"""The streams, files and output of `laila replicas backup` and `laila replicas restore`."""
+"""`laila backup create|verify|restore|restored`: signed backups of any storage, in files, pipes and S3."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ import signal
 import sys
 import tempfile
 from collections.abc import Callable, Collection, Iterator
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, NamedTuple
+from typing import IO, Any
 
 from laila.artifacts import TrustSet, default_identity
 from laila.backup.archive import UNSETTLED, BackupSummary, VerifiedBackup
+from laila.backup.dump import Dump
 from laila.backup.locations import (
     BackupFolder,
     backups_in,
@@ -25,35 +26,29 @@ from laila.backup.locations import (
     open_folder,
     prune,
 )
-from laila.cli.identity import command_policy
-from laila.cli.output import ProgressBar, print_result, trust_set, when
-from laila.cli.storages import open_storage
-from laila.errors import AlreadyPublished, BadConfig, BadValue
+from laila.backup.restore import OnConflict, restore_backup
+from laila.backup.site import Site
+from laila.backup.table_site import ReplicaSite, TableSite
+from laila.backup.volume_site import VolumeSite
+from laila.cli.command import command, group, option, timeout_option, trust_options
+from laila.cli.identity import IDENTITY_OPTION, command_policy
+from laila.cli.output import ProgressBar, print_result, when
+from laila.cli.replicas import credentials, open_replicas
+from laila.cli.storages import STORAGE_HELP, named_store, named_stores, names_pool, open_storage, store_option
+from laila.errors import AlreadyPublished, BadConfig, BadValue, ConditionFailed, Corrupt, LailaError, NotFound
 from laila.pools.base import Pool
-from laila.replication.addresses import is_node
-from laila.replication.client import Client
+from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
 from laila.replication.pool import ReplicatedPool
+from laila.replication.served_names import pools_at
+from laila.replication.storage.directory import Directory
+from laila.stores.shared import SharedArtifactStore
+from laila.stores.shared.certificate_file import store_directories
+from laila.stores.shared.store_directory import FORMAT, SUFFIX, names_in
 from laila.system.display.formatting import first_few, plain, size
 from laila.system.files.durable_files import reported
-from laila.system.keyring import Keyring, command_keyring
+from laila.system.keyring import command_keyring
 from laila.system.secret import is_known, read_secret
 from laila.tables.opening import directory_of, open_table
-
-if TYPE_CHECKING:  # the other actions of `laila replicas` start faster without agents and shared stores
-    from laila.backup.restore import OnConflict
-    from laila.backup.site import Site
-
-
-class OpenedStore(NamedTuple):
-    """A store, and what a command knows of its cluster."""
-
-    client: Client
-    trust: TrustSet
-    secret: Keyring | None
-
-
-OpenStore = Callable[[], contextlib.AbstractContextManager[OpenedStore]]
-_OpenSite = Callable[[], contextlib.AbstractContextManager[tuple["Site", TrustSet]]]
 
 _PIPE = "-"
 _KEEP_USAGE = (
@@ -61,6 +56,32 @@ _KEEP_USAGE = (
 )
 _MAX_LISTED = 20
 _INCOMPLETE = ".incomplete"
+_FAILURES = (NotFound, ConditionFailed, Corrupt)
+_HELP = """
+Trusted signers are the keys given with --trust and those certified under the cluster's secret, which comes from
+--secret-file, LAILA_SECRET_FILE or /run/secrets/laila_secret. Without either, only this node or user is trusted.
+
+exit codes: 0 {0};
+1 {1};
+2 the storage cannot be reached, or the arguments are invalid."""
+_TRUST_OPTIONS = trust_options("file that contains the cluster's secret")
+_LOCKS_OPTION = option("--locks URL", "the lock service of a shared directory, if it has one")
+_STORAGE_OPTIONS = (
+    store_option(f"replicas, as laila://HOST:PORT,…/STORE or DIRECTORY,DIRECTORY,…; {STORAGE_HELP}"),
+    _LOCKS_OPTION,
+    *_TRUST_OPTIONS,
+    IDENTITY_OPTION,
+    timeout_option(None, "seconds without progress after which a request to replicas fails (default: 30)"),
+)
+_SOURCE_OPTIONS = (
+    option("SOURCE", "a file, s3://BUCKET/KEY, or - for standard input"),
+    option(
+        "--also-accept FILE", "the secret at the time of the backup, if it has changed; or --trust its signer"
+    ),
+)
+
+
+_OpenSite = Callable[[], contextlib.AbstractContextManager[tuple[Site, TrustSet]]]
 
 
 @contextlib.contextmanager
@@ -79,47 +100,106 @@ def _as_job() -> Iterator[None]:
         signal.signal(signal.SIGTERM, handler)
 
 
-def credentials(
-    arguments: argparse.Namespace, locations: Collection[str], *, restoring: bool
-) -> tuple[TrustSet, Keyring | None]:
-    """Return whom a command trusts, and its secret, which it must have if one of the locations is a node."""
-    named = arguments.secret_file
-    secret = command_keyring(named) if any(map(is_node, locations)) or is_known(named) else None
-    trust = (trust_set(arguments, secret) if arguments.trust else None) or TrustSet.default(secret=secret)
-    if restoring:  # this process signs what it overwrites
-        trust = trust.with_keys(default_identity())
-    return trust, secret
+@contextlib.contextmanager
+def _open_site(arguments: argparse.Namespace, *, restoring: bool = False) -> Iterator[tuple[Site, TrustSet]]:
+    """Open the storage in --store, and yield it with the signers that the command trusts."""
+    store, *others = named_stores(arguments)
+    if arguments.locks is not None and (others or is_node(store) or _names_replica_directories(store)):
+        raise BadConfig("only a shared directory has a lock service; leave out --locks")
+    if others or _names_replica_directories(store):
+        opening = _open_replicas
+    elif is_node(store):
+        opening = _open_nodes
+    else:
+        opening = _open_directory_or_pool
+    with opening(arguments, restoring=restoring) as opened:
+        yield opened
+
+
+def _names_replica_directories(store: str) -> bool:
+    """Return whether an argument is a list of directories, or one directory that is a replica."""
+    if names_pool(store):
+        return False
+    if "," in store and not Path(store).is_dir():
+        return True
+    with reported(f"read {store}"):
+        return Directory(Path(store)).stored_identity() is not None
 
 
 @contextlib.contextmanager
-def _open_site(
-    arguments: argparse.Namespace, open_store: OpenStore, *, restoring: bool = False
-) -> Iterator[tuple[Site, TrustSet]]:
-    """Open the storage in --from or --into, or else the replicas."""
-    from laila.backup.table_site import ReplicaSite, TableSite
-    from laila.backup.volume_site import VolumeSite
+def _open_replicas(arguments: argparse.Namespace, *, restoring: bool) -> Iterator[tuple[Site, TrustSet]]:
+    with open_replicas(arguments, restoring=restoring) as store, ReplicatedPool(store.client) as pool:
+        site: Site = ReplicaSite(pool, store.trust, store.secret)
+        if store.application:
+            site = site.application(store.application)
+        yield site, store.trust
 
-    if not arguments.storage:
-        with open_store() as store, ReplicatedPool(store.client) as pool:
-            yield ReplicaSite(pool, store.trust, store.secret), store.trust
+
+@contextlib.contextmanager
+def _open_nodes(arguments: argparse.Namespace, *, restoring: bool) -> Iterator[tuple[Site, TrustSet]]:
+    """Open a pool of nodes or their replicas, whichever the address names."""
+    store = named_store(arguments)
+    address = NodesAddress.parse(store, DEFAULT_POOL)
+    trust, secret = credentials(arguments, [store], restoring=restoring)
+    with command_policy(arguments) as policy:
+        pool = pools_at(address, secret, policy, arguments.timeout).get(address.name)
+    if pool is None:
+        with _open_replicas(arguments, restoring=restoring) as opened:
+            yield opened
         return
-    trust, secret = credentials(arguments, [arguments.storage], restoring=restoring)
-    with open_storage(arguments.storage, create=restoring) as storage:
+    whole = replace(address, application="")
+    entries_at = (
+        str(replace(whole, name=pool.replica)) if pool.replica else f"{pool.kind}:PLACE, as in LAILA_POOLS"
+    )
+    with command_policy(arguments) as policy, open_table(str(whole), secret, policy) as table:
+        site: Site = TableSite(table, None, trust, secret, entries_at)
+        if address.application:
+            site = site.application(address.application)
+        yield site, trust
+
+
+@contextlib.contextmanager
+def _open_directory_or_pool(
+    arguments: argparse.Namespace, *, restoring: bool
+) -> Iterator[tuple[Site, TrustSet]]:
+    trust, secret = credentials(arguments, [], restoring=restoring)
+    with open_storage(named_store(arguments), create=restoring) as storage:
         if (path := directory_of(storage, arguments.locks)) is not None:
             with VolumeSite(path, trust, secret, arguments.locks, create=restoring) as site:
                 yield site, trust
         else:
-            with command_policy(arguments) as policy, open_table(storage, secret, policy) as table:
-                yield TableSite(table, storage if isinstance(storage, Pool) else None, trust, secret), trust
+            assert isinstance(storage, Pool)
+            with open_table(storage) as table:
+                yield TableSite(table, storage, trust, secret), trust
 
 
+@command(
+    "Write a signed backup while the storage is in use. Of replicas, it is one revision, and needs a quorum. A file\n"
+    "or S3 object appears only when it is finished, and is read back and verified. The backup is not encrypted.\n"
+    "It has all applications, unless the address names one. Through the pool of nodes, it has no entries.\n"
+    "Untrusted data is left out and named. Such a backup deletes no other, and gets the suffix .incomplete\n"
+    "if its name is generated or taken.\n"
+    + _HELP.format("the backup is complete", "it lacks names, there is no store, or verification failed"),
+    "examples:\n  laila backup create laila.backup --store laila://node1:7400,node2:7400/store\n"
+    "  laila backup create /backups/ --keep 14 --store /mnt/shared/jobs\n"
+    "  laila backup create 's3://bucket/laila/?endpoint=https://s3.example.org&region=us-east-1'\n"
+    "  kubectl exec laila-0 -- laila backup create - >laila.backup",
+    option(
+        "TARGET",
+        "a file, s3://BUCKET/KEY, or - for standard output; in a directory, or after a final /, the backup is named "
+        "laila-TIME-STORE.backup",
+    ),
+    option("--keep N", "afterwards delete all but this store's N newest backups in that directory"),
+    *_STORAGE_OPTIONS,
+    summary="write the artifacts, tasks and entries of any storage to a file or to S3",
+    failures=_FAILURES,
+)
 @_as_job()
-def back_up(arguments: argparse.Namespace, open_store: OpenStore) -> int:
-    """Run `laila replicas backup`, and return its exit code."""
+def create(arguments: argparse.Namespace) -> int:
     to_pipe = arguments.target == _PIPE
     if arguments.keep is not None and (to_pipe or arguments.keep < 1):
         raise BadConfig(_KEEP_USAGE)
-    open_site = partial(_open_site, arguments, open_store)
+    open_site = partial(_open_site, arguments)
     result = _to_pipe(open_site) if to_pipe else _to_folder(open_site, arguments.target, arguments.keep)
     lines = _summary_lines("wrote" if to_pipe else "wrote and verified", result)
     lines += [f"deleted {name}" for name in result["deleted"]]
@@ -198,48 +278,75 @@ def _to_file(site: Site, trust: TrustSet, folder: BackupFolder, name: str) -> Ba
 
 
 def _dump(site: Site, trust: TrustSet, write: Callable[[Any], object], bar: ProgressBar) -> BackupSummary:
-    from laila.backup.dump import Dump
-
     dump = Dump(site.id, site.keys.signer, trust, write, bar.update)
     site.export(dump)
     return dump.finish()
 
 
+@command(
+    "Read a whole backup, and check its signature and its content. This needs no storage.\n"
+    + _HELP.format("the backup is intact", "it is damaged"),
+    "examples:\n  laila backup verify laila.backup\n  laila backup verify - --also-accept old-secret <laila.backup",
+    *_SOURCE_OPTIONS,
+    *_TRUST_OPTIONS,
+    summary="check that a backup is intact and trusted",
+    failures=_FAILURES,
+)
 @_as_job()
-def restore(arguments: argparse.Namespace, open_store: OpenStore) -> int:
-    """Run `laila replicas restore`, and return its exit code."""
-    from laila.backup.restore import restore_backup
+def verify(arguments: argparse.Namespace) -> None:
+    trust = _backup_signers(arguments)
+    with _open_source(arguments.source, seekable=False) as (file, location):
+        result = _described(_verified(file, location, trust).summary, location)
+    print_result(arguments, result, "\n".join(_summary_lines("verified", result)))
 
-    if arguments.keep_existing + arguments.overwrite + arguments.verify_only > 1:
-        raise BadConfig("specify only one of --keep-existing, --overwrite and --verify-only")
-    on_conflict: OnConflict = (
-        "keep" if arguments.keep_existing else "overwrite" if arguments.overwrite else "fail"
-    )
-    secret = command_keyring(arguments.secret_file) if is_known(arguments.secret_file) else None
-    trust = _backup_signers(arguments, secret)
-    with _open_source(arguments.source, seekable=not arguments.verify_only) as (file, location):
+
+@command(
+    "Verify a backup, then write its artifacts, tasks and entries, with their signatures and version numbers. If the\n"
+    "listed replicas are blank, they become the members of a new store; there may be any number of them. One blank\n"
+    "directory becomes a shared directory, or with a comma after it a replica. If the storage has another version of\n"
+    "any of the backup's names, nothing is written until you choose what happens to those. Names that are not in the\n"
+    "backup stay as they are. After an interruption, run the command again.\n"
+    + _HELP.format("done", "the backup is damaged, or the storage has other versions of its names"),
+    "examples:\n  laila backup restore laila.backup --store postgresql://laila@db/laila\n"
+    "  laila backup restore s3://bucket/laila.backup --also-accept old-secret\n"
+    "  kubectl exec -i laila-0 -- laila backup restore - <laila.backup",
+    *_SOURCE_OPTIONS,
+    option("--keep-existing", "leave the names of which the storage has another version as they are"),
+    option("--overwrite", "save the backup's content as the next version of those names"),
+    *_STORAGE_OPTIONS,
+    summary="write a backup into a new or existing storage",
+    failures=_FAILURES,
+)
+@_as_job()
+def restore(arguments: argparse.Namespace) -> None:
+    on_conflict = _on_conflict(arguments)
+    named_stores(arguments)  # report a mistake before the whole backup is read
+    trust = _backup_signers(arguments)
+    with _open_source(arguments.source, seekable=True) as (file, location):
         backup = _verified(file, location, trust)
-        result = _described(backup.summary, location)
-        lines = _summary_lines("verified", result)
-        if not arguments.verify_only:
-            with (
-                _open_site(arguments, open_store, restoring=True) as (site, readers),
-                ProgressBar("restoring") as bar,
-            ):
-                counts = asdict(restore_backup(site, backup, readers, on_conflict, bar.update))
-            result |= counts
-            skipped = counts.pop("skipped")
-            lines.append("names: " + ", ".join(f"{count:,} {outcome}" for outcome, count in counts.items()))
-            if skipped:
-                lines.append(
-                    f"{skipped:,} entries were NOT restored; for those, pass the address of a server to --into, or "
-                    "replicas to --replica"
-                )
+        with _open_site(arguments, restoring=True) as (site, readers), ProgressBar("restoring") as bar:
+            counts = asdict(restore_backup(site, backup, readers, on_conflict, bar.update))
+    result = _described(backup.summary, location) | counts
+    lines = _summary_lines("verified", result)
+    skipped = counts.pop("skipped")
+    lines.append("names: " + ", ".join(f"{count:,} {outcome}" for outcome, count in counts.items()))
+    if skipped:
+        lines.append(
+            f"{skipped:,} entries were NOT restored; for those, pass the address of a server or of replicas to --store"
+        )
     print_result(arguments, result, "\n".join(lines))
-    return 0
 
 
-def _backup_signers(arguments: argparse.Namespace, secret: Keyring | None) -> TrustSet:
+def _on_conflict(arguments: argparse.Namespace) -> OnConflict:
+    if arguments.keep_existing and arguments.overwrite:
+        raise BadConfig("specify only one of --keep-existing and --overwrite")
+    if arguments.keep_existing:
+        return "keep"
+    return "overwrite" if arguments.overwrite else "fail"
+
+
+def _backup_signers(arguments: argparse.Namespace) -> TrustSet:
+    secret = command_keyring(arguments.secret_file) if is_known(arguments.secret_file) else None
     old = [read_secret(Path(arguments.also_accept))] if arguments.also_accept else []
     trust = TrustSet([default_identity()], secret=secret, also_accept=old)
     try:
@@ -308,3 +415,60 @@ def _summary_lines(verb: str, summary: dict[str, Any]) -> list[str]:
         *(plain(f"MISSING {name}: {reason}") for name, reason in summary["missing"].items()),
         *(plain(f"note: {note}") for note in summary["notes"]),
     ]
+
+
+@command(
+    "Readers refuse versions that are older than those they have seen. After a volume or a server has been\n"
+    "restored by its own means, this command writes a signed record that makes all readers accept the older\n"
+    "versions. Run it once for each volume or pool; `laila backup restore` does that by itself. The readers must\n"
+    "trust the key of this node or user, for example because LAILA_SECRET_FILE names the cluster's secret.",
+    "example:\n  laila backup restored --store /mnt/shared/artifacts\n\nexit codes: 0 done, 2 an error",
+    store_option(f"a volume with several stores, {STORAGE_HELP}"),
+    _LOCKS_OPTION,
+    summary="record that a volume or a server was restored without laila",
+    failures=(),
+)
+def restored(arguments: argparse.Namespace) -> None:
+    named = named_store(arguments)
+    errors: list[Exception] = []
+    volume = None if names_pool(named) else directory_of(named)
+    places = [named] if volume is None else list(map(str, _shared_stores(volume, errors)))
+    for place in places:
+        try:
+            with open_storage(place) as storage, SharedArtifactStore(storage, locks=arguments.locks) as store:
+                store.restored()
+        except LailaError as error:
+            errors.append(error)
+        else:
+            message = f"every reader accepts the versions in {store.shared_path} from now on"
+            print_result(arguments, {"restored": store.shared_path}, message)
+    if errors:
+        raise BadConfig("; ".join(map(str, errors)))
+
+
+def _shared_stores(volume: Path, errors: list[Exception]) -> list[Path]:
+    """Return the directories of the shared stores on a volume. Raises BadConfig if there is none."""
+    if volume.is_dir() and not names_in(volume, checked=False):  # a store that starts over
+        return [volume]
+    stores = [
+        directory
+        for directory in store_directories(volume, errors.append)
+        if (directory / FORMAT).exists() or names_in(directory, SUFFIX)
+        if Directory(directory).stored_identity() is None
+    ]
+    if not stores and not errors:
+        raise BadConfig(
+            f"there is no shared store in {volume}; specify its directory or its volume, or for replicas run "
+            "`laila replicas recover`"
+        )
+    return stores
+
+
+GROUP = group(
+    "backup",
+    "Back up a shared directory, a pool or replicas, and restore the backup into any of them.",
+    "examples:\n  laila backup create laila.backup --store laila://node1:7400,node2:7400/store\n"
+    "  laila backup verify laila.backup\n  laila backup restore laila.backup --store postgresql://laila@db/laila\n\n"
+    "Every action has its own --help.",
+    [create, verify, restore, restored],
+)

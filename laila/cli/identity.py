@@ -26,7 +26,7 @@ IDENTITY_OPTION = option(
     "there is none. The directory is a node's state_dir, or the --identity-dir of commands. Only one\n"
     "process at a time can connect with a key.",
     "examples:\n  laila id /var/lib/laila-backup\n"
-    "  laila replicas backup /backups/ --identity-dir /var/lib/laila-backup",
+    "  laila backup create /backups/ --identity-dir /var/lib/laila-backup",
     option("DIRECTORY", "the directory of the key"),
     name="id",
     json='print {"id": "…"}',

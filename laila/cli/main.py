@@ -51,8 +51,9 @@ COMMANDS = {
     "results": ("laila.cli.agents.results", "list or print the results of agents in a shared directory"),
     "replicas": (
         "laila.cli.replicas.GROUP",
-        "manage the replicas of a store: status, verify, repair, backup, restore, members",
+        "manage the replicas of a store: status, verify, repair, members",
     ),
+    "backup": ("laila.cli.backups.GROUP", "back up and restore artifacts, tasks and entries"),
     "lab": ("laila.cli.lab.GROUP", "test a system under injected faults (needs laila-kit[lab])"),
     "version": ("laila.cli.main.version", "print the version"),
 }

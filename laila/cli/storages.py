@@ -1,22 +1,46 @@
-"""The argument that says where a store or agents keep their data."""
+"""The option `--store`, with which every command names the storage of artifacts and tasks."""
 
 from __future__ import annotations
 
+import argparse
 import contextlib
+import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from laila.cli.command import Option, option
 from laila.errors import BadConfig
 
 if TYPE_CHECKING:
     from laila.tables.opening import Storage
 
+STORE_ENV = "LAILA_STORE"
 STORAGE_HELP = (
-    "a shared directory, postgresql://…, s3://…, laila://HOST:PORT/POOL, or KIND:PLACE as in LAILA_POOLS, such as "
-    "postgres:URL_FILE"
+    "a shared directory, postgresql://…, s3://…, laila://HOST:PORT,…/POOL[/APPLICATION], or KIND:PLACE as in "
+    "LAILA_POOLS, such as postgres:URL_FILE"
 )
+
+
+def store_option(text: str = STORAGE_HELP) -> Option:
+    return option("--store WHERE", f"{text} (or {STORE_ENV})", action="append", default=[])
+
+
+def named_stores(arguments: argparse.Namespace) -> list[str]:
+    """Return the values of `--store`, or else that of its variable. Raises BadConfig if there is none."""
+    stores: list[str] = arguments.store or [os.environ.get(STORE_ENV, "")]
+    if not all(store.strip() for store in stores):
+        raise BadConfig(f"no storage was specified; pass --store WHERE, or set {STORE_ENV}")
+    return stores
+
+
+def named_store(arguments: argparse.Namespace) -> str:
+    """Return the only value of `--store`. Raises BadConfig."""
+    store, *others = named_stores(arguments)
+    if others:
+        raise BadConfig("this command works on one storage; pass --store only once")
+    return store
 
 
 def names_pool(text: str) -> bool:

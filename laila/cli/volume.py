@@ -1,6 +1,4 @@
-"""`laila volume check|show|restored|probe`: test with real nodes whether locks on a shared volume exclude
-each other.
-"""
+"""`laila volume check|show|probe`: test with real nodes whether locks on a shared volume exclude each other."""
 
 from __future__ import annotations
 
@@ -12,8 +10,7 @@ from pathlib import Path
 from laila.cli.command import command, group, option, path_argument
 from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import print_result
-from laila.cli.storages import STORAGE_HELP, names_pool, open_storage
-from laila.errors import BadConfig, LailaError
+from laila.errors import BadConfig
 from laila.system.files.volume_verdict import SAFE, UNSAFE, VolumeVerdict, assess
 
 _CHECK = """\
@@ -113,58 +110,6 @@ def show(arguments: argparse.Namespace) -> int:
     return _print_verdict(arguments, assess(arguments.path))
 
 
-@command(
-    "Readers of shared artifacts refuse versions that are older than those they have seen. After a\n"
-    "backup has been restored, this command writes a signed record that makes all readers accept the restored\n"
-    "versions. Run it once for each volume or pool. The readers must trust the key of this node\n"
-    "or user, for example because LAILA_SECRET_FILE names the cluster's secret.",
-    "example:\n  laila volume restored /mnt/shared/artifacts\n\nexit codes: 0 done, 2 an error",
-    option("STORE", f"a volume with several stores, {STORAGE_HELP}"),
-    option("--locks URL", "the store's lock service, if it has one"),
-    summary="record that a backup of shared artifacts was restored",
-    failures=(),
-)
-def restored(arguments: argparse.Namespace) -> None:
-    from laila.stores.shared import SharedArtifactStore
-    from laila.tables.opening import directory_of
-
-    errors: list[Exception] = []
-    volume = None if names_pool(arguments.store) else directory_of(arguments.store)
-    for where in [arguments.store] if volume is None else map(str, _shared_stores(volume, errors)):
-        try:
-            with open_storage(where) as storage, SharedArtifactStore(storage, locks=arguments.locks) as store:
-                store.restored()
-        except LailaError as error:
-            errors.append(error)
-        else:
-            message = f"every reader accepts the versions in {store.shared_path} from now on"
-            print_result(arguments, {"restored": store.shared_path}, message)
-    if errors:
-        raise BadConfig("; ".join(map(str, errors)))
-
-
-def _shared_stores(volume: Path, errors: list[Exception]) -> list[Path]:
-    """Return the directories of the shared stores on a volume. Raises BadConfig if there is none."""
-    from laila.replication.storage.directory import Directory
-    from laila.stores.shared.certificate_file import store_directories
-    from laila.stores.shared.store_directory import FORMAT, SUFFIX, names_in
-
-    if volume.is_dir() and not names_in(volume, checked=False):  # a store that starts over
-        return [volume]
-    stores = [
-        directory
-        for directory in store_directories(volume, errors.append)
-        if (directory / FORMAT).exists() or names_in(directory, SUFFIX)
-        if Directory(directory).stored_identity() is None
-    ]
-    if not stores and not errors:
-        raise BadConfig(
-            f"there is no shared store in {volume}; specify its directory or its volume, or for replicas run "
-            "`laila replicas recover`"
-        )
-    return stores
-
-
 def _print_verdict(arguments: argparse.Namespace, verdict: VolumeVerdict) -> int:
     """Print the verdict; return the exit code."""
     lines = [str(verdict), f"mount: {verdict.mount}"]
@@ -193,5 +138,5 @@ GROUP = group(
     "volume",
     "Check whether locking works on a shared volume, or show the last verdict.",
     "examples:\n  laila volume check /mnt/shared --with ssh:node2\n  laila volume show /mnt/shared",
-    [check, show, restored, probe],
+    [check, show, probe],
 )

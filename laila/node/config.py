@@ -35,7 +35,7 @@ LOG_LEVELS = ("debug", "info", "warning", "error")
 LOG_FORMATS = ("json", "text")
 MAX_GRACE = 3600.0
 _SEPARATORS = {"access": ";"}
-_COMMANDS = ("LAILA_REPLICATED", "LAILA_RESTORE_INTO")
+_COMMANDS = ("LAILA_STORE",)
 """Environment variables of the `laila` commands. They look like settings of a node, but are not."""
 _HEADER = re.compile(r"^\s*\[\[?\s*([^\[\]]+?)\s*\]\]?\s*(?:#.*)?$")
 _ASSIGN = re.compile(r"^\s*([A-Za-z0-9_.\"'-]+(?:\s*\.\s*[A-Za-z0-9_\"'-]+)*)\s*=")

@@ -198,7 +198,9 @@ class Daemon:
             served = replicas[pool.replica]
             if pool.initial_members or self.config.statefulset:
                 served.initial_members = partial(self._initial_members, pool)
-            policy.memory.extend(ReplicatedPool(served.client), pool.name, replace=True)
+            replicated = ReplicatedPool(served.client)
+            replicated.replica = served.name
+            policy.memory.extend(replicated, pool.name, replace=True)
             yield pool.name, served
 
     def _initial_members(self, pool: PoolConfig) -> Sequence[ListenAddress]:

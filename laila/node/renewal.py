@@ -14,7 +14,7 @@ from laila.agents.signed_files import MAX_FILE
 from laila.artifacts import TrustSet
 from laila.artifacts.trust import Renewed
 from laila.errors import LailaError, MixedReplicas
-from laila.pools.table import ARTIFACTS, Table
+from laila.pools.table import ARTIFACTS, Table, space_of
 from laila.replication.addresses import Location
 from laila.replication.opening import await_store, open_client
 from laila.replication.replica_table import ReplicaTable
@@ -22,6 +22,7 @@ from laila.replication.storage.directory import Directory
 from laila.stores import rows
 from laila.stores.shared import certificate_file
 from laila.system.keyring import Keyring
+from laila.tables.application_table import keys_in
 
 if TYPE_CHECKING:
     from laila.peering.policy import Policy
@@ -34,7 +35,7 @@ _MAX_ROW = 4 * MAX_FILE
 
 
 class TableRenewal:
-    """Certifies the signers in one table. A later pass reads only the rows that have changed since."""
+    """Certifies the signers of all applications in one table. A later pass reads only the rows that have changed."""
 
     def __init__(self, table: Table) -> None:
         self._table = table
@@ -43,9 +44,7 @@ class TableRenewal:
 
     def renew(self, secrets: Sequence[str]) -> Renewed:
         """Certify each signer that one of the secrets makes trusted under all of them. Raises like the table."""
-        keys = [
-            f"{space}/{name}" for space in (ARTIFACTS, AGENTS, TASKS) for name in self._table.names(space)
-        ]
+        keys = keys_in(self._table, (ARTIFACTS, AGENTS, TASKS))
         distinct: dict[_Signers, _Signers] = {}  # most rows have the same signers, and share one tuple
         self._known = {
             row: distinct.setdefault(signers, signers)
@@ -73,12 +72,12 @@ class TableRenewal:
             yield from self._read(changed)
 
     def _read(self, keys: Sequence[str]) -> Iterator[tuple[int, _Signers]]:
-        artifacts = [key for key in keys if key.startswith(ARTIFACTS)]
+        artifacts = [key for key in keys if space_of(key) == ARTIFACTS]
         for key, row in zip(artifacts, self._table.get(artifacts, values=False), strict=True):
             if row is not None:
                 yield hash((key, row.version)), (rows.signer_of(row),)
         signatures = Signatures(TrustSet())
-        for key, row in self._table.scan([key for key in keys if not key.startswith(ARTIFACTS)]):
+        for key, row in self._table.scan([key for key in keys if space_of(key) != ARTIFACTS]):
             files = map(signatures.intact, records_in(row)) if len(row.value) <= _MAX_ROW else [None]
             signers = tuple(
                 (bytes.fromhex(file.signer), file.certificate) if file else None for file in files

@@ -209,7 +209,7 @@ class RemoteMemory(MemoryApi):
 
     @property
     def pools(self) -> list[dict[str, Any]]:
-        """The pools that this node may use there: the name, kind and durability of each, and `read` and `write`."""
+        """The pools that this node may use there: their `name`, `kind`, `durable`, `replica`, `read` and `write`."""
         return self._query(Opcode.POOLS)  # type: ignore[no-any-return]  # the answer to POOLS, see docs/reference/wire.md
 
     @property

@@ -36,6 +36,8 @@ ANY_VERSION = "*"
 """Makes a write unconditional."""
 ARTIFACTS = "artifacts"
 """The space whose rows a replica also publishes as files."""
+APPLICATION_SEPARATOR = "@"
+"""Follows the space in the keys of an application: `tasks@shop/image-1` (tables/application_table.py)."""
 FORMAT = b"table 1"
 _IDENTITY = "table/identity"
 _PREFIX = "laila-"
@@ -114,6 +116,10 @@ class Table(Closable):
     @abstractmethod
     def names(self, space: str, limit: int | None = None) -> list[str]:
         """Return the names in a space, sorted. With a `limit`, return any that many."""
+
+    @abstractmethod
+    def applications(self, space: str) -> list[str]:
+        """Return the applications that have rows in their part of a space, sorted."""
 
     @abstractmethod
     def wait(self, key: str, version: str | None, timeout: float) -> bool:
@@ -355,20 +361,30 @@ class PoolTable(DirectTable):
 
     def names(self, space: str, limit: int | None = None) -> list[str]:
         prefix = f"{_PREFIX}{space}/"
-        keys = (
-            key
-            for key in self._tagged.keys_from(prefix)
-            if key.startswith(prefix) and key.endswith(TABLE_ROW)
-        )
-        names = {key[len(prefix) : -len(TABLE_ROW)] for key in islice(keys, limit)}
+        names = {key[len(prefix) : -len(TABLE_ROW)] for key in islice(self._rows_from(prefix), limit)}
         hashed = [name for name in names if name.startswith(_HASHED)]
         read = self._backend.peek if isinstance(self._backend, Tagged) else self._backend.read
         peeks = read([prefix + name + TABLE_ROW for name in hashed]) if hashed else ()
         long_names = [_head(peek[0]).key.partition("/")[2] for peek in peeks if peek]
         return sorted([*names.difference(hashed), *filter(None, long_names)])
 
+    def applications(self, space: str) -> list[str]:
+        prefix = f"{_PREFIX}{space}{APPLICATION_SEPARATOR}"
+        return sorted({key.removeprefix(prefix).partition("/")[0] for key in self._rows_from(prefix)})
+
+    def _rows_from(self, prefix: str) -> Iterator[str]:
+        """Yield the keys of the records that are rows, and begin with this prefix."""
+        for key in self._tagged.keys_from(prefix):
+            if key.startswith(prefix) and key.endswith(TABLE_ROW):
+                yield key
+
     def marks(self, keys: Sequence[str]) -> list[int | None]:
         return [size and size % _MARKS for size in self._tagged.sizes(list(map(_record_key, keys)))]
+
+
+def space_of(key: str) -> str:
+    """Return the space of a key, whichever application it belongs to."""
+    return key.partition("/")[0].partition(APPLICATION_SEPARATOR)[0]
 
 
 def with_tags(backend: Backend) -> Tagged:

@@ -1,7 +1,11 @@
-"""The locations of replicas: directories, and `laila://NODE/STORE` for those that nodes serve.
+"""The addresses of nodes, and the locations of replicas. Every class and command parses `laila://` here.
 
-Directories and nodes do not mix. One path is a different directory on each machine, so that member would exist several
-times.
+    laila://node1:7400,node2:7400,node3:7400/cluster        a pool of these nodes
+    laila://node1:7400,node2:7400,node3:7400/store          their replicas
+    laila://node1:7400,node2:7400,node3:7400/cluster/shop   the part of either that belongs to one application
+
+A membership records each replica by itself: as such an address with one node, or as a directory. Directories and nodes
+do not mix. One path is a different directory on each machine, so that member would exist several times.
 """
 
 from __future__ import annotations
@@ -10,6 +14,7 @@ import ipaddress
 import os
 import re
 from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
 from urllib.parse import quote, unquote
@@ -19,9 +24,80 @@ from laila.system.files.home import expanded
 from laila.system.host_port import split_address
 
 Location = str | os.PathLike[str]
+Replicas = str | Sequence[Location]
+"""The address of nodes, or a list of such addresses or of directories."""
 SCHEME = "laila://"
 DEFAULT_STORE = "store"
+DEFAULT_POOL = "cluster"
 _HOST_PORT = re.compile(r"[^/]+:[0-9]{2,5}(/[^/]*)?")
+_APPLICATION = re.compile(r"[a-z0-9][a-z0-9_-]{0,39}")
+_EXAMPLE = f"{SCHEME}node1:7400,node2:7400,node3:7400"
+
+
+@dataclass(frozen=True, slots=True)
+class NodesAddress:
+    """A parsed `laila://NODE[,NODE…][/NAME[/APPLICATION]]`.
+
+    Attributes:
+        nodes: Each is HOST:PORT, or the name of a peer.
+        name: The name of a pool or of a replica on those nodes.
+        application: The application that has a store, agents and locks of its own there, or "".
+    """
+
+    nodes: tuple[str, ...]
+    name: str
+    application: str = ""
+
+    @classmethod
+    def parse(cls, text: str, default_name: str) -> NodesAddress:
+        """Parse an address. Raises BadConfig, whose message has no password."""
+        if "@" in text or "?" in text:
+            raise BadConfig(
+                f"an address of nodes has no login and no options; write it like {_EXAMPLE}/{default_name}, and name "
+                "the credential in LAILA_SECRET_FILE"
+            )
+        if f",{SCHEME}" in text.replace(" ", ""):
+            raise BadConfig(f"list all nodes in one address: {_joined(text, default_name)}")
+        hosts, *path = text.removeprefix(SCHEME).rstrip("/").split("/")
+        nodes = tuple(unquote(node.strip()) for node in hosts.split(","))
+        if not all(nodes) or not all(path) or len(path) > 2:
+            raise BadConfig(f"this is not an address of nodes; write it like {_EXAMPLE}/{default_name}")
+        for node in nodes:
+            if ":" in node:
+                split_address(node)
+        address = cls(nodes, *path) if path else cls(nodes, default_name)
+        if address.application and not is_application_name(address.application):
+            raise BadConfig(
+                f"{address.application[:80]!r} cannot name an application; use up to 40 lowercase letters, digits, "
+                "'-' and '_'"
+            )
+        return address
+
+    def members(self) -> list[str]:
+        """Return one address for each node, without the application."""
+        return [node_address(node, self.name) for node in self.nodes]
+
+    def require_ports(self) -> None:
+        """Raise BadConfig for a node without a port. Only a program that is its peer already can resolve that."""
+        for node in self.nodes:
+            if ":" not in node:
+                raise BadConfig(f"the node {node!r} has no port; use {SCHEME}HOST:PORT/{self.name}")
+
+    def __str__(self) -> str:
+        hosts = ",".join(quote(node, safe=":[]") for node in self.nodes)
+        return f"{SCHEME}{hosts}/{self.name}/{self.application}".removesuffix("/")
+
+
+def _joined(addresses: str, default_name: str) -> NodesAddress:
+    parsed = [
+        NodesAddress.parse(text, default_name)
+        for text in addresses.replace(" ", "").rstrip(",").split(f",{SCHEME}")
+    ]
+    return replace(parsed[0], nodes=tuple(node for address in parsed for node in address.nodes))
+
+
+def is_application_name(text: str) -> bool:
+    return _APPLICATION.fullmatch(text) is not None
 
 
 def address_of(location: Location) -> str:
@@ -31,7 +107,7 @@ def address_of(location: Location) -> str:
         raise BadConfig(
             f"{location!r} is not the location of a replica; use a directory, or {SCHEME}NODE/STORE"
         )
-    if text.startswith(SCHEME):
+    if is_node(text):
         return node_address(*split_node(text))
     if "://" in text:
         raise BadConfig(
@@ -45,12 +121,42 @@ def address_of(location: Location) -> str:
     return os.path.normpath(expanded(text).absolute())
 
 
-def addresses_of(locations: Sequence[Location]) -> list[str]:
-    """Return the addresses of a list of replicas: all nodes, or all directories. Raises BadConfig."""
-    if isinstance(locations, str | bytes) or not isinstance(locations, Sequence) or not locations:
+def listed_replicas(replicas: Replicas) -> tuple[list[Location], str]:
+    """Return one location for each replica, and the application that the addresses name, or "". Raises BadConfig."""
+    if isinstance(replicas, str) and is_node(replicas):
+        replicas = [replicas]
+    if isinstance(replicas, str | bytes) or not isinstance(replicas, Sequence) or not replicas:
+        shown = (
+            f"{replicas.partition('://')[0]}://…"
+            if isinstance(replicas, str) and "://" in replicas
+            else replicas
+        )
         raise BadConfig(
-            "expected a list of replicas, such as ['/data/primary', '/data/backup1', '/data/backup2'], not "
-            f"{locations!r}"
+            f"expected an address like {_EXAMPLE}/{DEFAULT_STORE}, or a list of replicas like "
+            f"['/data/primary', '/data/backup1', '/data/backup2'], not {shown!r}"
+        )
+    locations: list[Location] = []
+    applications = set()
+    for location in replicas:
+        if isinstance(location, str) and is_node(location):
+            address = NodesAddress.parse(location, DEFAULT_STORE)
+            applications.add(address.application)
+            is_one_member = len(address.nodes) == 1 and not address.application
+            locations += [location] if is_one_member else address.members()
+        else:
+            locations.append(location)
+    if len(applications) > 1:
+        raise BadConfig("these addresses name different applications; list all nodes in one address")
+    return locations, "".join(applications)
+
+
+def addresses_of(replicas: Replicas) -> list[str]:
+    """Return the address of each replica: all are nodes, or all directories. Raises BadConfig."""
+    locations, application = listed_replicas(replicas)
+    if application:
+        raise BadConfig(
+            f"members and entries belong to the whole store, not to the application {application!r}; remove "
+            f"/{application} from the address"
         )
     addresses = list(map(address_of, locations))
     if len(set(addresses)) < len(addresses):
@@ -80,13 +186,10 @@ def node_address(node: str, store: str) -> str:
 @lru_cache(maxsize=256)
 def split_node(address: str) -> tuple[str, str]:
     """Return the node, as HOST:PORT or a peer's name, and the name of its replica. Raises BadConfig."""
-    node, _, store = address.removeprefix(SCHEME).rstrip("/").partition("/")
-    if not node or "/" in store or "@" in node:
-        raise BadConfig(f"this is not a replica's address; write it like {SCHEME}node1:7400/{DEFAULT_STORE}")
-    node = unquote(node)
-    if ":" in node:
-        split_address(node)
-    return node, store or DEFAULT_STORE
+    parsed = NodesAddress.parse(address, DEFAULT_STORE)
+    if len(parsed.nodes) > 1 or parsed.application:
+        raise BadConfig(f"expected the address of one replica, such as {parsed.members()[0]}")
+    return parsed.nodes[0], parsed.name
 
 
 def is_usable(advertised: str, address: str) -> bool:

@@ -26,7 +26,15 @@ from laila.errors import (
     UnknownService,
 )
 from laila.replication import protocol, timeouts
-from laila.replication.addresses import Location, address_of, addresses_of, is_loopback, is_node, is_usable
+from laila.replication.addresses import (
+    Location,
+    Replicas,
+    address_of,
+    addresses_of,
+    is_loopback,
+    is_node,
+    is_usable,
+)
 from laila.replication.client import Batch, Client
 from laila.replication.commands import Row
 from laila.replication.member.requests import store_id
@@ -116,7 +124,7 @@ class Admin:
             "replicas": rows,
         }
 
-    def set_members(self, locations: Sequence[Location], *, progress: Progress | None = None) -> Membership:
+    def set_members(self, locations: Replicas, *, progress: Progress | None = None) -> Membership:
         """Make exactly these replicas the members, one change at a time, and return the new membership.
 
         New ones are added first, and count once they have caught up. A member that answers at another address than

@@ -7,12 +7,12 @@ import math
 import os
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator
 
-from laila.errors import BadConfig, Closed, MixedReplicas, NotLeader, QuorumLost
+from laila.errors import BadConfig, Closed, MixedReplicas, NotLeader, QuorumLost, UnknownService
 from laila.peering.policy import Policy, local
 from laila.replication import timeouts
-from laila.replication.addresses import Location, addresses_of, is_node
+from laila.replication.addresses import Replicas, addresses_of, is_node
 from laila.replication.admin import Admin
 from laila.replication.client import Client
 from laila.replication.local import LocalTransport
@@ -23,7 +23,7 @@ from laila.system.keyring import Secret
 
 
 def open_client(
-    replicas: Sequence[Location],
+    replicas: Replicas,
     *,
     secret: Secret | None = None,
     policy: Policy | None = None,
@@ -42,6 +42,27 @@ def open_client(
 
 def await_store(client: Client, *, create: bool, restoring: bool = False) -> None:
     """Wait until the store has a leader. With `create`, `Admin.create` gets blank replicas. Raises QuorumLost."""
+    with refusing_pools(client):
+        _await_store(client, create=create, restoring=restoring)
+
+
+@contextlib.contextmanager
+def refusing_pools(client: Client) -> Iterator[None]:
+    """If the block fails because the client's address names a pool, raise BadConfig with the right address."""
+    try:
+        yield
+    except (UnknownService, QuorumLost):
+        refuse_pools(client)
+        raise
+
+
+def refuse_pools(client: Client) -> None:
+    """Raise BadConfig with the right address, if nodes have answered that the client's address names no replica."""
+    if isinstance(client.transport, RemoteTransport):
+        client.transport.refuse_pool_names()
+
+
+def _await_store(client: Client, *, create: bool, restoring: bool) -> None:
     transport = client.transport
     deadline = time.monotonic() + client.timeout
     with transport.exclusive():
@@ -57,8 +78,9 @@ def await_store(client: Client, *, create: bool, restoring: bool = False) -> Non
             if transport.store or time.monotonic() > deadline:
                 break
         except (QuorumLost, MixedReplicas):
-            if time.monotonic() > deadline or not is_node(transport.listed[0]):
+            if time.monotonic() > deadline or not isinstance(transport, RemoteTransport):
                 raise
+            transport.refuse_pool_names()  # without waiting for a node that is down
         time.sleep(timeouts.TICK / 5)
     client.revision()
     if foreign := [
@@ -79,7 +101,7 @@ class ForkSafeClient:
 
     def __init__(
         self,
-        replicas: Sequence[Location] | Client,
+        replicas: Replicas | Client,
         secret: Secret | None,
         policy: Policy | None,
         timeout: float | None,

@@ -8,7 +8,15 @@ from itertools import repeat
 
 from laila.codec import Buffer
 from laila.pools.subscriptions import Subscription, Wake
-from laila.pools.table import ANY_VERSION, ARTIFACTS, DirectTable, StoredRow, TableInfo
+from laila.pools.table import (
+    ANY_VERSION,
+    APPLICATION_SEPARATOR,
+    ARTIFACTS,
+    DirectTable,
+    StoredRow,
+    TableInfo,
+    space_of,
+)
 from laila.replication.client import Allocate, Batch, Client, Value
 from laila.replication.commands import ABSENT, FILE, FILE_SUFFIX, Row
 from laila.replication.leader_wait import LeaderWait
@@ -17,7 +25,7 @@ from laila.system import buffers
 
 ROW = b"r"
 """Begins the key of every row that is not an artifact."""
-_UPKEEP = ("certificates/", "locks/", "turns/", "plain/", "removed/")
+_UPKEEP = ("certificates", "locks", "turns", "plain", "removed")
 """Full disks accept these small rows, because a removal and a rotation of the secret need them."""
 
 
@@ -71,7 +79,7 @@ class ReplicaTable(DirectTable):
         if (batch := _conditional(key, version)) is None:
             return None
         batch.put(replica_key(key), Value([value]), summary=summary)
-        result = self._client().commit(batch, frees_space=key.startswith(_UPKEEP))
+        result = self._client().commit(batch, frees_space=space_of(key) in _UPKEEP)
         return None if result is None else str(result.revision)
 
     def delete(self, key: str, version: str) -> bool:
@@ -84,6 +92,11 @@ class ReplicaTable(DirectTable):
     def names(self, space: str, limit: int | None = None) -> list[str]:
         prefix = FILE if space == ARTIFACTS else replica_key(f"{space}/")
         return sorted(self._client().scan(prefix, name_of, first_page=limit is not None)[:limit])
+
+    def applications(self, space: str) -> list[str]:
+        prefix = f"{space}{APPLICATION_SEPARATOR}"
+        keys = self._client().scan(ROW + prefix.encode(), lambda row: table_key(row.key))
+        return sorted({key.removeprefix(prefix).partition("/")[0] for key in keys})
 
     def subscribe(self, key: str, version: str | None, seconds: float, wake: Wake) -> Subscription:
         revision = revision_of(version)

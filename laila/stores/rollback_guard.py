@@ -248,7 +248,7 @@ def fork_error(name: str, known: HighWaterMark, mark: HighWaterMark) -> RolledBa
         f"there are two versions {mark.sequence} of {name!r}: root {known.root[:16]} was seen before, {mark.root[:16]} "
         "is there now; one was written by a holder that was overtaken, or copied there: find out which one is right, "
         "put it back, and call forget_seen() if it is not the one seen first; after a backup was restored, `laila "
-        "volume restored STORE` tells all readers"
+        "backup restored --store STORE` tells all readers"
     )
 
 
@@ -264,6 +264,6 @@ def rollback_error(
     return RolledBack(
         f"{path} holds {held} of {name!r}, but version {known.sequence} was seen before: an older file was put back, "
         "or this volume shows stale data; restore the newest one, or call forget_seen() if the rollback is intended; "
-        "after a backup was restored, `laila volume restored STORE` tells all readers",
+        "after a backup was restored, `laila backup restored --store STORE` tells all readers",
         path=path,
     )

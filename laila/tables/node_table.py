@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 import msgspec
 
 from laila.codec import Buffer
 from laila.errors import (
+    AccessDenied,
     BadConfig,
     Closed,
     DeadlineExceeded,
@@ -18,6 +20,7 @@ from laila.errors import (
     PeerLost,
     PoolClosed,
     ProtocolError,
+    UnknownPool,
     Unreachable,
 )
 from laila.peering.futures import Future
@@ -27,41 +30,30 @@ from laila.peering.verbs.long_poll import MAX_HOLD
 from laila.peering.verbs.table_operations import MAX_KEYS, TABLE_SERVICE, TableRequest
 from laila.pools.table import StoredRow, Table, TableInfo, Waiters
 from laila.replication import timeouts
-from laila.replication.addresses import SCHEME, node_address
+from laila.replication.addresses import DEFAULT_POOL, NodesAddress
 from laila.replication.links import Links
+from laila.replication.served_names import pools_of, refuse_replica
 from laila.system.forks import unlocked_in_child
-from laila.system.host_port import split_address
 from laila.system.keyring import Secret
 from laila.tables.retrying_table import is_transient
 
-DEFAULT_POOL = "cluster"
-_EXAMPLE = f"{SCHEME}node1:7400,node2:7400,node3:7400/{DEFAULT_POOL}"
 _Rows = list[tuple[str, bytes, bool] | None]
 _Await = Callable[[Future], None]
 """Returns when a long poll has ended."""
 
 
 class NodeTable(Table):
-    """Sends each call once. After a failure, the next call goes to another node. Raises BadConfig."""
+    """The whole table of a pool, whichever application the address names. Raises BadConfig.
 
-    def __init__(self, address: str, secret: Secret | None, policy: Policy | None = None) -> None:
-        nodes, _, pool = address.removeprefix(SCHEME).rstrip("/").partition("/")
-        if (
-            "/" in pool
-            or "@" in address
-            or "?" in address
-            or not all(":" in node for node in nodes.split(","))
-        ):
-            raise BadConfig(
-                f"this is not the address of a pool of nodes; write it like {_EXAMPLE}, and name the "
-                "credential in LAILA_SECRET_FILE"
-            )
-        self._pool = pool or DEFAULT_POOL
-        self.location = f"{SCHEME}{nodes}/{self._pool}"
-        self._addresses = []
-        for node in nodes.split(","):
-            split_address(node)
-            self._addresses.append(node_address(node, self._pool))
+    It sends each call once. After a failure, the next call goes to another node.
+    """
+
+    def __init__(self, address: NodesAddress, secret: Secret | None, policy: Policy | None = None) -> None:
+        address.require_ports()
+        self.location = str(replace(address, application=""))
+        self._address = address
+        self._pool = address.name
+        self._addresses = address.members()
         self._secret = secret
         self._mutex = unlocked_in_child(threading.Lock())
         self._links = Links(policy or local(), secret)
@@ -124,6 +116,9 @@ class NodeTable(Table):
     def end_waits(self) -> None:
         self._waiters.end()
 
+    def applications(self, space: str) -> list[str]:
+        return list(self._call(TableRequest("applications", self._pool, [space]), list[str])[0])
+
     def close(self) -> None:
         self.end_waits()
         if self._pid == os.getpid():
@@ -168,7 +163,11 @@ class NodeTable(Table):
         raise Unreachable(f"no node of {self.location} answers: {'; '.join(map(str, errors))}")
 
     def _require_same_table(self, peer: Peer) -> None:
-        info = _ask(peer, TableRequest("info", self._pool), TableInfo)[0]
+        try:
+            info = _ask(peer, TableRequest("info", self._pool), TableInfo)[0]
+        except (UnknownPool, AccessDenied):
+            refuse_replica(self._address, pools_of(peer))
+            raise
         self._info = self._info or info
         if info.id != self._info.id:
             raise BadConfig(

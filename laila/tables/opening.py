@@ -40,7 +40,7 @@ def open_table(storage: Storage, secret: Secret | None = None, policy: Policy | 
     """Connect to the table of a pool or an address. Closing it leaves a pool of the caller open.
 
     Args:
-        storage: A pool, the address of a server, or `laila://HOST:PORT[,HOST:PORT…]/POOL` for the pool of nodes.
+        storage: A pool, the address of a server, or `laila://HOST:PORT[,HOST:PORT…]/POOL[/APPLICATION]`.
         secret: Authenticates connections to nodes.
         policy: The policy that connects to nodes. Defaults to the active one.
 
@@ -53,9 +53,12 @@ def open_table(storage: Storage, secret: Secret | None = None, policy: Policy | 
 
     with contextlib.ExitStack() as opened:
         if isinstance(storage, str) and storage.startswith("laila://"):
+            from laila.replication.addresses import DEFAULT_POOL, NodesAddress
+            from laila.tables.application_table import table_of
             from laila.tables.node_table import NodeTable
 
-            nodes = opened.enter_context(NodeTable(storage, secret, policy))
+            address = NodesAddress.parse(storage, DEFAULT_POOL)
+            nodes = table_of(opened.enter_context(NodeTable(address, secret, policy)), address.application)
             info = RetryingTable(nodes).info()  # nodes may start together with their applications
             return RetryingTable(nodes, info, opened.pop_all().close)
         pool = opened.enter_context(open_pool(storage)) if isinstance(storage, str) else _checked(storage)

@@ -86,6 +86,9 @@ class RetryingTable(Table):
     def names(self, space: str, limit: int | None = None) -> list[str]:
         return self._repeat(partial(self._table.names, space, limit))
 
+    def applications(self, space: str) -> list[str]:
+        return self._repeat(partial(self._table.applications, space))
+
     def put(self, key: str, version: str | None, value: Buffer = b"", summary: bytes = b"") -> str | None:
         """Write a row on a condition, as `Table.put` does. Two writers must not have equal rows. Raises Overwritten."""
         doubts: list[LailaError] = []

@@ -217,7 +217,7 @@ def _store_settings(hosts: Collection[str]) -> dict[str, str]:
     initial = f"@{'+'.join(members)}" if len(members) > 1 else ""
     return {
         "LAILA_POOLS": ",".join([*pools, f"cluster=replicated:{STORE}{initial}"]),
-        "LAILA_REPLICATED": ",".join(f"laila://{member}/{STORE}" for member in members),
+        "LAILA_STORE": f"laila://{','.join(members)}/{STORE}",
     }
 
 

@@ -87,7 +87,7 @@ def test_nothing_is_stored_in_the_open_after_a_secret_was_given(tmp_path: Path) 
     secret, plain = new_secret(), create_maif("agent")
     plain.add_text("open")
     with SharedArtifactStore(str(tmp_path / "shared"), str(tmp_path / "cache")) as store:
-        store.put("replaced", plain)  # as when another writer replaces a private artifact
+        store.save("replaced", plain)  # as when another writer replaces a private artifact
         for name, texts in (("new", ["hidden"]), ("replaced", ["open", "hidden"])):
             with store.edit(name, create=True) as edited:
                 edited.unlock(secret).add_text("hidden")
@@ -173,7 +173,8 @@ def test_a_store_keeps_a_private_artifact_without_its_key(
     artifact = create_maif("agent", secret=secret)
     artifact.add_text("one", title="hidden")
     with SharedArtifactStore(str(tmp_path / "shared"), str(tmp_path / "cache")) as store:
-        path = store.put("doc", artifact)
+        store.save("doc", artifact)
+        path = f"{store.shared_path}/doc.maif"
         with pytest.raises(Denied):
             store.add("doc", "would be open")
         with store.edit("doc") as edited:

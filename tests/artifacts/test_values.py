@@ -92,7 +92,7 @@ def test_both_stores_keep_values(tmp_path: Path) -> None:
         laila.SharedArtifactStore(tmp_path / "shared") as shared,
         laila.ReplicatedStore([tmp_path / name for name in "abc"]) as replicated,
     ):
-        shared.put("weights", artifact.copy())
+        shared.save("weights", artifact.copy())
         replicated.save("weights", artifact.copy())
         for store in (shared, replicated):
             np.testing.assert_array_equal(store.load("weights").values[0], array, strict=True)

@@ -247,7 +247,7 @@ def test_a_write_during_the_restore_stays(
         new.store.save("plan", artifact("newer"))
 
     new = opened("new")
-    monkeypatch.setattr(restoring._Restore, "require_no_conflict", write)
+    monkeypatch.setattr(restoring._Restore, "certify_writers", write)
     new.restore(old.dump())
     assert (new.store.load("plan").texts, new.pool["key"]) == (["newer"], "newer")
 

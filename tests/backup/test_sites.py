@@ -203,9 +203,7 @@ def test_files_that_no_store_has_adopted_are_saved_or_named(
     with site.machine("operator"):
         site.save_plainly(artifact_with("text"))
         ReplicatedPool(site.directories).close()
-        assert command("replicas", "backup", file, "--from", site.directories[0]) == 2
-        assert "--replica" in capsys.readouterr().err
-        assert command("replicas", "backup", file, "--replica", site.directories[0], "--json") == 1
+        assert command("backup", "create", file, "--store", site.directories[0], "--json") == 1
     summary = last_json(capsys)
     assert (summary["artifacts"], list(summary["missing"])) == (1, ["theirs"])
 
@@ -214,7 +212,7 @@ def test_a_wrong_or_emptied_directory_displaces_no_backup(tmp_path: Path, file: 
     with CombinedSite(tmp_path, "directory", "volume/store") as site, site.store_on("app") as store:
         store.create("plan", "text")
         for wrong in (site.volume.parent, tmp_path / "typo", f"sqlite:{tmp_path}/typo", "sqllite:typo"):
-            assert command("replicas", "backup", file, "--from", wrong) != 0
+            assert command("backup", "create", file, "--store", wrong) != 0
         assert site.back_up(file, "--json") == 0
         before = last_json(capsys)["store"]
         shutil.rmtree(site.volume)
@@ -274,6 +272,6 @@ def test_a_backup_without_entries_displaces_none_that_has_them(tmp_path: Path) -
     with CombinedSite(tmp_path, "nodes") as site, site.machine("operator"):
         folder = tmp_path / "backups"
         folder.mkdir()
-        assert command("replicas", "backup", folder, "--from", f"sqlite:{site.volume}") == 0
+        assert command("backup", "create", folder, "--store", f"sqlite:{site.volume}") == 0
         assert site.back_up(folder, "--keep", 1) == 0
     assert len(list(folder.glob("*.backup"))) == 2

@@ -1,4 +1,4 @@
-"""`laila replicas backup` and `restore`: files, pipes, S3, and a cluster of nodes that is lost and restored."""
+"""`laila backup create` and `restore`: files, pipes, S3, and a cluster of nodes that is lost and restored."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ from laila.stores.replicated.store import ReplicatedStore
 from laila.system.identity import Identity
 from laila.system.secret import new_secret
 from tests.locks.servers import PASSWORD, DurablePostgresServer, started
+from tests.node.replicated_nodes import address_of
 from tests.pools.s3_server import shared_server
 from tests.support import forked
 from tests.support.running_nodes import LAILA, Nodes, environment, laila_with
@@ -54,23 +55,25 @@ def folder(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 def open_store(nodes: Nodes, replicas: str) -> ReplicatedStore:
     secret = nodes.secret_file.read_text()
-    return ReplicatedStore(replicas.split(","), identity=Identity.ephemeral(), secret=secret)
+    return ReplicatedStore(
+        replicas if "://" in replicas else [replicas], identity=Identity.ephemeral(), secret=secret
+    )
 
 
 def open_pool(nodes: Nodes, replicas: str) -> ReplicatedPool:
-    return ReplicatedPool(replicas.split(","), secret=nodes.secret_file.read_text())
+    return ReplicatedPool(replicas if "://" in replicas else [replicas], secret=nodes.secret_file.read_text())
 
 
 def run(nodes: Nodes, replicas: str, *words: str, code: int = 0, stdin: bytes = b"") -> Any:
     """Run an action with a new key, as a Job does. `replicas` are nodes, or the name of a directory."""
     env = {
-        "LAILA_REPLICATED": replicas if "://" in replicas else str(nodes.folder / replicas),
+        "LAILA_STORE": replicas if "://" in replicas else f"{nodes.folder / replicas},",
         "LAILA_SECRET_FILE": str(nodes.secret_file),
         "LAILA_STATE_DIR": str(nodes.folder / os.urandom(4).hex()),
     }
     program, imports = (WITH_SMALL_PARTS, ["boto3"]) if words[1].startswith("s3:") else (LAILA, [])
     done = forked.run(
-        [*program, "replicas", *words], env=environment(env), stdin=stdin, timeout=60, imports=imports
+        [*program, "backup", *words], env=environment(env), stdin=stdin, timeout=60, imports=imports
     )
     assert done.returncode == code, done.stderr
     assert PASSWORD.encode() not in done.stdout + done.stderr
@@ -87,7 +90,7 @@ def test_timestamped_backups_are_pruned_listed_and_restored(nodes: Nodes, folder
         for name in older + unrelated:
             with files.create(name, lambda file: None) as write:
                 write(b"old")
-        result = json.loads(run(nodes, "old", "backup", folder.format(""), "--keep", "2", "--json").stdout)
+        result = json.loads(run(nodes, "old", "create", folder.format(""), "--keep", "2", "--json").stdout)
         name = result["location"].rpartition("/")[2]
         assert set(files.names()) == {name, older[1], *unrelated}
     assert f"{name}, {older[1]}" in run(nodes, "new", "restore", folder.format(""), code=2).stderr.decode()
@@ -97,7 +100,7 @@ def test_timestamped_backups_are_pruned_listed_and_restored(nodes: Nodes, folder
 
 def test_an_untrusted_artifact_is_named_and_the_rest_is_saved(nodes: Nodes, tmp_path: Path) -> None:
     file = tmp_path / "backups/laila.backup"
-    run(nodes, "old", "backup", str(file))
+    run(nodes, "old", "create", str(file))
     complete = file.read_bytes()
     key = Identity.ephemeral()
     with ReplicatedStore(
@@ -105,16 +108,16 @@ def test_an_untrusted_artifact_is_named_and_the_rest_is_saved(nodes: Nodes, tmp_
     ) as stranger:
         stranger.save("theirs", theirs := create_maif("stranger"))
         older = file.with_name(f"laila-20200101T000000Z-{stranger.admin.status()['store'][:8]}.backup")
-    done = run(nodes, "old", "backup", str(file), code=1)
+    done = run(nodes, "old", "create", str(file), code=1)
     assert b"it lacks theirs" in done.stderr
     assert theirs.signer.encode() in done.stdout
     assert file.read_bytes() == complete
     restored = json.loads(run(nodes, "new", "restore", f"{file}.incomplete", "--json").stdout)
     assert (restored["restored"], list(restored["missing"])) == (1, ["theirs"])
     file.rename(older)
-    run(nodes, "old", "backup", str(file.parent), "--keep", "1", code=1)
+    run(nodes, "old", "create", str(file.parent), "--keep", "1", code=1)
     assert list(file.parent.glob("*.backup")) == [older]
-    assert b"artifacts: 2" in run(nodes, "old", "backup", str(file), "--trust", theirs.signer).stdout
+    assert b"artifacts: 2" in run(nodes, "old", "create", str(file), "--trust", theirs.signer).stdout
 
 
 def test_a_failed_backup_leaves_no_file(folder: str) -> None:
@@ -132,21 +135,21 @@ def test_a_failed_backup_leaves_no_file(folder: str) -> None:
 
 
 def test_a_refused_backup_creates_no_store(nodes: Nodes) -> None:
-    data = run(nodes, "old", "backup", "-").stdout
+    data = run(nodes, "old", "create", "-").stdout
     assert b"truncated" in run(nodes, "new", "restore", "-", stdin=data[:-1], code=1).stderr
     old = nodes.file("old-secret", nodes.secret)
     nodes.file("secret", new_secret())
     assert b"--also-accept" in run(nodes, "new", "restore", "-", stdin=data, code=2).stderr
-    run(nodes, "new", "restore", "-", "--verify-only", "--also-accept", str(old), stdin=data)
+    run(nodes, "new", "verify", "-", "--also-accept", str(old), stdin=data)
     assert not (nodes.folder / "new").exists()
 
 
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ("backup file --keep 3", "--keep needs"),
-        ("backup folder/ --keep 0", "--keep needs"),
-        ("backup gs://bucket/key", "s3://BUCKET/KEY"),
+        ("create file --keep 3", "--keep needs"),
+        ("create folder/ --keep 0", "--keep needs"),
+        ("create gs://bucket/key", "s3://BUCKET/KEY"),
         ("restore /dev/null", "not a regular file"),
         ("restore -", "kubectl exec -i"),
         ("restore - --overwrite --keep-existing", "only one of"),
@@ -165,13 +168,13 @@ def test_the_entries_are_restored_into_another_pool(nodes: Nodes, kind: str) -> 
     with open_pool(nodes, str(nodes.folder / "old")) as pool:
         for entry in (manifest, counter.evolve(1)):
             laila.memorize(entry, pool=pool).wait()
-    data = run(nodes, "old", "backup", "-").stdout
+    data = run(nodes, "old", "create", "-").stdout
     with contextlib.ExitStack() as stack:
         address = place = nodes.folder / kind
         if kind == "postgres":
             address = stack.enter_context(contextlib.closing(started(DurablePostgresServer))).url
             nodes.file(kind, address)
-        words = "restore", "-", "--into", f"{kind}:{place}"
+        words = "restore", "-", "--store", f"{kind}:{place}"
         assert b" 0 unchanged" in run(nodes, "new", *words, stdin=data).stdout
         assert b" 0 restored" in run(nodes, "new", *words, stdin=data).stdout
         with {"sqlite": SqlitePool, "filesystem": FilesystemPool, "postgres": PostgresPool}[kind](
@@ -184,19 +187,19 @@ def test_the_entries_are_restored_into_another_pool(nodes: Nodes, kind: str) -> 
 
 def test_a_lost_cluster_is_restored_under_a_new_secret(nodes: Nodes, tmp_path: Path) -> None:
     cluster = [nodes.node(name, "--replicas", f"store={tmp_path / name}").start() for name in "abc"]
-    replicas = [f"laila://{node.ready().address}/store" for node in cluster]
+    replicas = address_of([node.ready() for node in cluster])
     plan = create_maif("planner")
-    with open_store(nodes, ",".join(replicas)) as store, open_pool(nodes, ",".join(replicas)) as pool:
+    with open_store(nodes, replicas) as store, open_pool(nodes, replicas) as pool:
         store.save("plan", plan)
         pool["key"] = "value"
     cluster[0].kill()
-    backup = run(nodes, ",".join(replicas), "backup", "-", "--json")
+    backup = run(nodes, replicas, "create", "-", "--json")
     nodes.close()
     nodes.file("secret", new_secret())
     for node in cluster[:2]:
         shutil.rmtree(tmp_path / node.name)
         node.start()
-    two = ",".join(replicas[:2])
+    two = address_of(cluster[:2])
     run(nodes, two, "restore", "-", "--trust", json.loads(backup.stderr)["signer"], stdin=backup.stdout)
     with open_store(nodes, two) as store, open_pool(nodes, two) as pool:
         assert (store.load("plan").digest, pool["key"]) == (plan.digest, "value")

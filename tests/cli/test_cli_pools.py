@@ -1,4 +1,4 @@
-"""`laila agents`, `results`, `secret renew` and `volume restored` on pools."""
+"""`laila agents`, `results`, `secret renew` and `backup restored` on pools."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_commands_take_an_address_and_hide_its_password(
     with CombinedSite(tmp_path, kind) as site:
         with site.machine("worker"), DistributedAgent("worker", site.jobs) as agent:
             agent.publish_result("task", {"answer": 42})
-            assert command("volume", "restored", site.address) == 0
+            assert command("backup", "restored", "--store", site.address) == 0
         assert site.renew("first", "second") == 0
         options = "--store", site.address, "--secret-file", site.secret("second"), "--json"
         with site.machine("operator", None):
@@ -72,6 +72,6 @@ def test_the_empty_backup_of_a_mistyped_pool_replaces_no_file(tmp_path: Path) ->
     backup = tmp_path / "nightly.backup"
     backup.write_bytes(b"of last night")
     with CombinedSite(tmp_path, "postgres") as site, site.machine("operator"):
-        assert command("replicas", "backup", backup, "--from", site.address) == 2
-        assert command("replicas", "backup", tmp_path / "another", "--from", site.address) == 0
+        assert command("backup", "create", backup, "--store", site.address) == 2
+        assert command("backup", "create", tmp_path / "another", "--store", site.address) == 0
     assert backup.read_bytes() == b"of last night"

@@ -16,6 +16,7 @@ from laila.cli.output import ProgressBar
 from laila.stores.replicated.store import ReplicatedStore
 from laila.system.identity import Identity
 from laila.system.secret import new_secret
+from tests.node.replicated_nodes import address_of
 from tests.stores.replicated.support import Cluster, artifact, damage
 from tests.support.running_nodes import laila
 
@@ -59,7 +60,7 @@ class Trio:
         return lines[0].removeprefix("laila: ")
 
     def done(self, *words: str, at: list[str] | None = None) -> Any:
-        where = {"LAILA_REPLICATED": ",".join(self.where if at is None else at)}
+        where = {"LAILA_STORE": ",".join(self.where if at is None else at)}
         return laila("replicas", *words, env=self.env | where)
 
     def file(self, name: str, replica: int = 1) -> Path:
@@ -130,7 +131,7 @@ def test_history(trio: Trio) -> None:
     assert [line.split()[0] for line in trio.run("history", "plan").splitlines()] == ["VERSION", "1", "2"]
     assert "not found" in trio.fails("history", "nothing", code=1)
     stranger = {"LAILA_STATE_DIR": str(trio.folder / "other")}
-    done = laila("replicas", "history", "plan", "--replica", ",".join(trio.where), env=stranger)
+    done = laila("replicas", "history", "plan", "--store", ",".join(trio.where), env=stranger)
     assert (done.returncode, done.stdout, b"trust" in done.stderr) == (2, b"", True)
 
 
@@ -153,7 +154,7 @@ def test_usage_errors(trio: Trio) -> None:
         ("members add", None, "is not a valid change; expected add WHERE"),
         ("members replace /a /b", None, "is not a valid change; expected add WHERE"),
         ("members remove /nobody", None, "/nobody is not a member"),
-        ("status", [], "no replicas were specified"),
+        ("status", [], "no storage was specified"),
         ("status", ["s3://bucket"], "s3://"),
         ("status", ["laila://node2/store"], "HOST:PORT"),
         ("scrub --rate fast", None, "--rate"),
@@ -180,7 +181,7 @@ def test_replicas_on_nodes(tmp_path: Path) -> None:
 
     with Cluster(tmp_path) as cluster:
         store = cluster.start().store()
-        env = {"LAILA_STATE_DIR": str(tmp_path / "state"), "LAILA_REPLICATED": ",".join(cluster.urls)}
+        env = {"LAILA_STATE_DIR": str(tmp_path / "state"), "LAILA_STORE": address_of(cluster.members)}
         cluster.members[1].kill()
         store.save("plan", artifact("one"))
         assert [row[1] for row in cells(run("status", code=1))[1:]] == ["ok", "unreachable", "ok"]
@@ -188,7 +189,7 @@ def test_replicas_on_nodes(tmp_path: Path) -> None:
         cluster.await_ok(store.admin)
         assert "1 of 1 names agree" in run("verify", "plan")
         assert cluster.urls[0] not in run("members", "remove", cluster.urls[0])
-        assert run("status", "--replica", f"{cluster.urls[1]}-misspelled", code=2) == "", "that is no outage"
+        assert run("status", "--store", f"{cluster.urls[1]}-misspelled", code=2) == "", "that is no outage"
         done = laila("replicas", "status", env=env)
         assert (done.returncode, b"secret_file" in done.stderr) == (2, True)
 

@@ -125,7 +125,7 @@ def test_the_credential_of_another_cluster_is_not_replaced(files: list[Path]) ->
         (
             READ_ONLY,
             False,
-            "cannot certify a volume.* UNREADABLE .*`laila secret renew /shared --also-accept /",
+            "cannot certify a volume.* UNREADABLE .*`laila secret renew --store /shared --also-accept /",
         ),
     ],
 )
@@ -204,7 +204,7 @@ def test_force_warns_before_it_makes_a_volume_unreadable(files: list[Path]) -> N
     result = rotate(
         files, READ_ONLY, force=True, warn=lambda text: warnings.append((text, read_secrets(files[0])[0]))
     )
-    assert result["repair"] == f"laila secret renew /shared --also-accept {result['old_secret_file']}"
+    assert result["repair"] == f"laila secret renew --store /shared --also-accept {result['old_secret_file']}"
     ((text, secret_in_use),) = warnings
     assert result["repair"] in text
     assert secret_in_use == OLD
@@ -221,7 +221,7 @@ def test_a_volume_that_fails_in_the_last_round_needs_a_repair(files: list[Path])
     new = rotation.successor(OLD)
     files[0].write_text(new)
     files[1].write_text(f"{new}\n{OLD}")
-    with pytest.raises(DeadlineExceeded, match=r"the secret was rotated, but .*secret renew /shared"):
+    with pytest.raises(DeadlineExceeded, match=r"the secret was rotated, but .*secret renew --store /shared"):
         rotate(files, READ_ONLY)
 
 

@@ -115,7 +115,7 @@ def test_stateless_nodes_get_their_server_from_a_secret(
         assert "volumes" not in service
         assert "laila_server" in [one["source"] for one in service["secrets"]]
         assert service["environment"]["LAILA_POOLS"] == f"scratch=memory,cluster={place}"
-        assert service["environment"]["LAILA_RESTORE_INTO"] == place
+        assert service["environment"]["LAILA_STORE"] == place
 
 
 @pytest.mark.parametrize("name", ["replicated", "shared-volume", "stateless"])

@@ -30,7 +30,7 @@ WITH_STORE = """docker compose exec -T node2 python3 -c '
 import os, laila, laila.maif
 artifact = laila.maif.create_maif("operator")
 artifact.add_text("kept")
-with laila.ReplicatedStore(os.environ["LAILA_REPLICATED"].split(",")) as store:
+with laila.ReplicatedStore(os.environ["LAILA_STORE"]) as store:
     print({})'"""
 SAVE = WITH_STORE.format('store.save("plan", artifact)')
 LOAD = WITH_STORE.format('store.load("plan").get_content_list()[0]["text"]')

@@ -53,8 +53,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]
             log = stack.enter_context((folder / f"{name}.log").open("w"))
             stack.callback(stack.enter_context(Forked(argv, env=environ, stderr=log)).kill)
         wait_until(lambda: all('"ready"' in log.read_text() for log in folder.glob("*.log")))
-        replicas = ",".join(f"laila://{address}/store" for address in addresses.values())
-        yield environ | {"LAILA_NODE": addresses["a"], "LAILA_REPLICATED": replicas}
+        replicas = f"laila://{','.join(addresses.values())}/store"
+        yield environ | {"LAILA_NODE": addresses["a"], "LAILA_STORE": replicas}
 
 
 @pytest.fixture(params=CONNECTIONS)

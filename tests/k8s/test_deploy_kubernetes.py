@@ -141,7 +141,7 @@ def test_applications_share_the_volume_with_the_nodes(tmp_path: Path) -> None:
         shell.run("kubectl delete job share")
         shell.follow("Share the volume with an application")
         assert "maif: 1 signers" in shell.run(
-            f"{node} laila secret renew /mnt/shared --also-accept /dev/stdin <old"
+            f"{node} laila secret renew --store /mnt/shared --also-accept /dev/stdin <old"
         )
 
         if shell.run(f"{node} stat -c %g /mnt/shared") != "10001\n":

@@ -272,7 +272,7 @@ def test_a_backup_and_its_restore_into_five_members(release: Release, drill_tabl
     backups: list[tuple[dict[str, int], subprocess.CompletedProcess[bytes]]] = []
 
     def back_up() -> None:
-        backups.append((release.acknowledged(), release.laila("replicas", "backup", "-", "--json")))
+        backups.append((release.acknowledged(), release.laila("backup", "create", "-", "--json")))
 
     release.drill("a backup", back_up)
     ((acknowledged, backup),) = backups
@@ -285,7 +285,7 @@ def test_a_backup_and_its_restore_into_five_members(release: Release, drill_tabl
             assert sorted(target.lost()) == sorted(acknowledged), (
                 "the count of losses must notice missing data"
             )
-            target.laila("replicas", "restore", "-", "--trust", signer, stdin=backup.stdout)
+            target.laila("backup", "restore", "-", "--trust", signer, stdin=backup.stdout)
 
         target.drill("a restore into five members", restore)
         assert target.members() == FIVE

@@ -111,7 +111,7 @@ def test_one_value_makes_the_nodes_stateless(kind: str, port: int, api_server: A
     config = config_of(m)
     place = f"{kind}:/run/secrets/server/url"
     assert list(map(str, config.pools)) == ["scratch=memory", f"cluster={place}"]
-    assert m.environment("laila-0", {})["LAILA_RESTORE_INTO"] == place
+    assert m.environment("laila-0", {})["LAILA_STORE"] == place
     assert m.volume_of("/run/secrets/server")["secret"]["secretName"] == "laila-server"
     assert (config.replicas, config.statefulset, m.pod["automountServiceAccountToken"]) == ((), None, False)
     assert not {"volumeClaimTemplates", "lifecycle"} & {*m.nodes, *m.node}

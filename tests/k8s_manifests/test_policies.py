@@ -24,7 +24,7 @@ def test_every_node_serves_a_replica_of_one_store(clusters: dict[str, Manifests]
     m = clusters[cluster]
     (replica,) = config_of(m).replicas
     environment = m.environment("laila-1", {})
-    assert environment["LAILA_REPLICATED"] == f"laila://{config_of(m, 'laila-1').advertise}/{replica.name}"
+    assert environment["LAILA_STORE"] == f"laila://{config_of(m, 'laila-1').advertise}/{replica.name}"
     (pool,) = (pool for pool in config_of(m).pools if pool.replica == replica.name)
     assert list(map(str, pool.initial_members)) == [f"{pod}.laila-peers:7400" for pod in m.pods]
     service = m.named("Service", "laila")["spec"]
@@ -42,7 +42,7 @@ def test_all_nodes_see_one_volume(clusters: dict[str, Manifests]) -> None:
     assert "storageClassName" not in spec  # nobody's class; the default one, or the user's
     assert str(volume) in m.mounted()
     assert not config_of(m).replicas
-    assert "LAILA_REPLICATED" not in m.environment("laila-0", {})
+    assert "LAILA_STORE" not in m.environment("laila-0", {})
 
 
 def test_kind_fits_on_one_small_machine(clusters: dict[str, Manifests]) -> None:

@@ -67,7 +67,7 @@ def test_an_artifact_of_another_store_goes_on_in_this_one(
         store.create("doc", "text")
         artifact = store.load("doc")
     with SharedArtifactStore(tmp_path / "two", locks=services["e"]) as store:
-        store.put("doc", artifact)
+        store.save("doc", artifact)
         store.add("doc", "more")
         assert store.load("doc").sequence == 2
 

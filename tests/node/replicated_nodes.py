@@ -54,6 +54,10 @@ def places(cluster: Sequence[Running]) -> list[str]:
     return [f"laila://{node.address}/store" for node in cluster]
 
 
+def address_of(cluster: Sequence[Running], name: str = "store") -> str:
+    return f"laila://{','.join(node.address for node in cluster)}/{name}"
+
+
 def open_store(cluster: Sequence[Running], secret: Secret | None = None, **options: Any) -> ReplicatedStore:
     """Open the store with a key that no node has seen."""
     secret = secret or cluster[0].secret_file

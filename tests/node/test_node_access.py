@@ -31,7 +31,7 @@ def test_commands_pass_rules_by_id_with_their_own_key(nodes: Nodes) -> None:
     first, *_ = [node.ready() for node in cluster]
     run(nodes, "memorize", "1", "--node", first.address, "--identity-dir", str(key))
 
-    backup = ("replicas", "backup", f"{nodes.folder}/backups/", "--replica", f"laila://{first.address}/store")
+    backup = ("backup", "create", f"{nodes.folder}/backups/", "--store", f"laila://{first.address}/store")
     assert "entries: 1," in run(nodes, *back_up, *backup[-2:])
     settings = {"LAILA_SECRET_FILE": str(nodes.secret_file), "LAILA_STATE_DIR": str(first.state)}
     assert laila(*backup, env=settings | {"LAILA_IDENTITY_DIR": str(key)}).returncode == 0

@@ -10,6 +10,7 @@ import pytest
 from laila import ReplicatedStore
 from laila.errors import BadConfig
 from tests.node.replicated_nodes import (
+    address_of,
     configure,
     content,
     leader_first,
@@ -39,7 +40,7 @@ def recorded(store: ReplicatedStore) -> set[str]:
 
 
 def set_members(nodes: Nodes, cluster: Sequence[Running]) -> None:
-    replica = "--replica", ",".join(places(cluster))
+    replica = "--store", address_of(cluster)
     run(nodes, "replicas", "members", "set", *places(cluster), *replica)
     for node in cluster:
         node.ready()

@@ -17,6 +17,7 @@ from laila.errors import ConditionFailed
 from laila.peering.limits import MIB
 from laila.peering.peer import RemoteMemory
 from laila.pools.entries import MAX_HEAD
+from laila.replication.addresses import NodesAddress
 from laila.tables.node_table import NodeTable
 from tests.node.replicated_nodes import configure, leader_first, start
 from tests.support.running_nodes import Nodes, Running
@@ -82,7 +83,7 @@ def use_every_route(node: Running, relay: Running, secret: str) -> None:
         use_entries(peer)
         use_manifests(peer)
         use_versions(app.peers[app.add_peer(relay.address, secret)].at(node.name))
-        with NodeTable(f"laila://{node.address}/alpha", secret, app) as table:
+        with NodeTable(NodesAddress((node.address,), "alpha"), secret, app) as table:
             use_table(table)
         wait_until(lambda: not nameless_files(node) + nameless_files(relay), "all files to be closed")
 

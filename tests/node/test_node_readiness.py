@@ -13,6 +13,7 @@ from laila.errors import LailaError, QuorumLost
 from tests.node.replicated_nodes import (
     IMPATIENT,
     Balancer,
+    address_of,
     configure,
     content,
     lose_disk,
@@ -79,7 +80,7 @@ def test_a_new_node_is_not_ready_until_it_is_added_nor_after_it_is_removed(nodes
     wait_for_reason(new.start(*flags), "laila replicas members add")
     with pytest.raises(LailaError, match="no new store is created"):
         open_store([new], timeout=1)  # as the member of a store of its own, it would be ready
-    replica = "--replica", places(members)[0]
+    replica = "--store", places(members)[0]
     run(nodes, "replicas", "members", "add", *places([new]), *replica)
     wait_until(lambda: new.is_ready() and has_artifact(new), "the new member")
     run(nodes, "replicas", "members", "remove", *places([new]), *replica)
@@ -102,7 +103,7 @@ def test_a_lost_majority_takes_an_explicit_command(nodes: Nodes, cluster: list[R
     wait_for_reason(survivor.start(), "it has lost its data")
     for node in lost:
         wait_for_reason(node, "laila replicas recover")
-    replica = "--replica", ",".join(places(cluster))
+    replica = "--store", address_of(cluster)
     assert "laila replicas recover" in run(nodes, "replicas", "status", *replica, code=2)
     run(nodes, "replicas", "recover", *replica)
     for node in cluster:
@@ -140,7 +141,7 @@ def test_a_node_with_the_directory_of_another_store_is_not_ready(
     # It says "another store" until it has heard that the other one is newer, and then "an earlier store".
     wait_for_reason(third.start(), "belongs to an")
     first.ready()
-    assert "another store" in run(nodes, "replicas", "status", "--replica", places(cluster)[0], code=1)
+    assert "another store" in run(nodes, "replicas", "status", "--store", places(cluster)[0], code=1)
 
 
 def test_the_majority_of_an_earlier_store_is_not_ready_beside_a_new_one(cluster: list[Running]) -> None:

@@ -179,7 +179,7 @@ def test_everyone_trusts_the_signers_of_writers_and_nodes(verifier: Role, tmp_pa
 
     for role in Role:
         with store(role) as writer:
-            writer.put(role.name, Artifact("analyst"))
+            writer.save(role.name, Artifact("analyst"))
     with store(verifier) as reader:
         reader.load("WRITE")
         reader.load("NODE")

@@ -186,7 +186,7 @@ def test_a_verdict_claims_only_what_was_tested() -> None:
         ({"environment": {"LAILA_NAME": "app", "LAILA_SECRET_FILE": "/credential"}}, False),
         ({"command": ["node", "server.js"], "environment": {"LAILA_PEERS": "b:7400"}}, False),
         ({"environment": {"LAILA_PEERS": "b:7400"}, "secrets": [{"source": "laila_read_credential"}]}, False),
-        ({"image": "laila-node:1", "command": ["replicas", "backup", "-"]}, False),
+        ({"image": "laila-node:1", "command": ["backup", "create", "-"]}, False),
     ],
 )
 def test_nodes_are_told_from_applications(service: dict[str, Any], expected: bool) -> None:

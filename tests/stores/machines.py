@@ -93,6 +93,7 @@ class Site:
         return command(
             "secret",
             "renew",
+            "--store",
             self.volume,
             "--secret-file",
             self.secret(new),
@@ -114,6 +115,7 @@ class CombinedSite(Site, contextlib.ExitStack):
         self.volume = root / name
         self.address = str(self.volume)
         self._storage: Storage = self.volume
+        self._replicas = ""
         self.accepted = Keyring([self.secret("first").read_text()])
         """The secrets of the nodes."""
         if kind == "nodes":
@@ -128,6 +130,8 @@ class CombinedSite(Site, contextlib.ExitStack):
                 self.address = self._storage
             elif kind == "sqlite":
                 self.address = f"sqlite:{self.volume}/pool"
+            elif kind == "replicas":
+                self._replicas = ",".join(str(self.volume / name) for name in "abc")
 
     @property
     def jobs(self) -> Storage:
@@ -141,6 +145,7 @@ class CombinedSite(Site, contextlib.ExitStack):
         return command(
             "secret",
             "renew",
+            "--store",
             self.address,
             "--secret-file",
             self.secret(new),
@@ -149,12 +154,7 @@ class CombinedSite(Site, contextlib.ExitStack):
         )
 
     def back_up(self, file: Path, *options: object) -> int:
-        return command("replicas", "backup", file, *self._named("--from"), *options)
+        return command("backup", "create", file, "--store", self._replicas or self.address, *options)
 
     def restore(self, file: Path, *options: object) -> int:
-        return command("replicas", "restore", file, *self._named("--into"), *options)
-
-    def _named(self, flag: str) -> tuple[str, str]:
-        if self.kind == "replicas":
-            return "--replica", ",".join(str(self.volume / name) for name in "abc")
-        return flag, self.address
+        return command("backup", "restore", file, "--store", self._replicas or self.address, *options)

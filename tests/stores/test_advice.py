@@ -32,6 +32,7 @@ from laila.replication.opening import open_client
 from laila.system.authorities import credential
 from laila.system.identity import Identity
 from laila.system.keyring import Role
+from tests.node.replicated_nodes import address_of
 from tests.stores.machines import Site, artifact_with, command
 from tests.stores.replicated.support import Cluster
 from tests.support.system_calls import failing
@@ -96,11 +97,11 @@ def test_renew_the_store_of_a_node_by_its_address(site: Site, capsys: pytest.Cap
         cluster.start([cluster.node("node")]).store().save("plan", artifact_with("one"))
         reader = cluster.store(trust=TrustSet(secret=site.secret("second")))
         secrets = "--secret-file", cluster.nodes.secret_file, "--also-accept", site.secret("second")
-        assert command("secret", "renew", site.volume, *secrets) != 0
+        assert command("secret", "renew", "--store", site.volume, *secrets) != 0
         assert "list the nodes, as laila://" in capsys.readouterr().err
         with pytest.raises(UntrustedSigner):
             reader.load("plan")
-        assert command("secret", "renew", *cluster.urls, *secrets) == 0
+        assert command("secret", "renew", "--store", address_of(cluster.members), *secrets) == 0
         assert reader.load("plan").texts == ["one"]
 
 
@@ -324,7 +325,7 @@ def test_recover_replicas_that_were_rolled_back(site: Site) -> None:
         shutil.copytree(snapshot, site.volume)
         with pytest.raises(RolledBack, match="laila replicas recover"):
             running.load("plan")
-        assert command("replicas", "recover", "--replica", site.directories[0]) == 0
+        assert command("replicas", "recover", "--store", site.directories[0]) == 0
         running.add("plan", "two")
     assert site.texts() == ["one", "two"]
 
@@ -337,12 +338,12 @@ def test_name_an_intact_backup_and_trust_its_signers(site: Site, capsys: pytest.
     write(site)
     backup = site.root / "backup"
     with site.store_on("job") as store:
-        assert command("replicas", "backup", backup, "--replica", site.directories[0]) == 0
+        assert command("backup", "create", backup, "--store", site.directories[0]) == 0
         trust_job = "--trust", Signer.of(default_identity()).public_key.hex()
         trust_writer = "--trust", store.load("plan").signer
     truncated = site.root / "truncated"
     truncated.write_bytes(backup.read_bytes()[:-1])
-    restore = "replicas", "restore", "--replica", site.root / "new"
+    restore = "backup", "restore", "--store", f"{site.root}/new,"
     with site.machine("operator", None):
         for words, advice in (
             ([site.file()], "name a file that"),
@@ -361,7 +362,7 @@ def test_name_an_intact_backup_and_trust_its_signers(site: Site, capsys: pytest.
 @pytest.mark.parametrize("remedy", ["laila secret renew", "remove"])
 def test_complete_a_backup(site: Site, remedy: str, capsys: pytest.CaptureFixture[str]) -> None:
     write(site)
-    backup = "replicas", "backup", site.root / "backup", "--replica", site.directories[0]
+    backup = "backup", "create", site.root / "backup", "--store", site.directories[0]
     with site.store_on("job", "second") as store:
         assert command(*backup) == 1
         assert remedy in capsys.readouterr().err
@@ -378,7 +379,7 @@ def test_complete_a_backup(site: Site, remedy: str, capsys: pytest.CaptureFixtur
 
 @shared_only
 @pytest.mark.parametrize("forked", [False, True], ids=["older", "forked"])
-@pytest.mark.parametrize("remedy", ["put back", "forget_seen", "volume restored"])
+@pytest.mark.parametrize("remedy", ["put back", "forget_seen", "backup restored"])
 def test_a_running_store_follows_the_remedy_of_another_process(site: Site, forked: bool, remedy: str) -> None:
     write(site)
     with site.store_on("writer") as running:
@@ -388,7 +389,7 @@ def test_a_running_store_follows_the_remedy_of_another_process(site: Site, forke
         running.add("plan", "two")
         newest = running.load("plan")
         other.save(site.file())
-        with pytest.raises(RolledBack, match="forget_seen.*laila volume restored"):
+        with pytest.raises(RolledBack, match="forget_seen.*laila backup restored"):
             running.load("plan")
         if remedy == "put back":
             newest.save(site.file())
@@ -396,7 +397,7 @@ def test_a_running_store_follows_the_remedy_of_another_process(site: Site, forke
             with site.open() as store:
                 store.forget_seen("plan")
         else:
-            assert command("volume", "restored", site.directories[0]) == 0
+            assert command("backup", "restored", "--store", site.directories[0]) == 0
         running.add("plan", "three")
         assert running.load("plan").texts == [*(newest if remedy == "put back" else other).texts, "three"]
         other.save(site.file())
@@ -419,7 +420,9 @@ def test_one_backup_is_restored_twice_from_new_machines(
             shutil.copytree(backup, site.volume)
             for secret in (None, "other", "first"):
                 with site.machine(job, secret):
-                    assert (command("volume", "restored", site.directories[0]) == 0) == (secret == "first")
+                    assert (command("backup", "restored", "--store", site.directories[0]) == 0) == (
+                        secret == "first"
+                    )
             assert "LAILA_SECRET_FILE" in capsys.readouterr().err
             assert running.load("plan").texts == ["one"]
 

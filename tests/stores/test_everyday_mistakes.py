@@ -196,7 +196,7 @@ def test_root_leaves_the_files_of_a_store_to_its_owner(site: Site) -> None:
         if site.kind == "shared":
             store.restored()
         else:
-            assert command("replicas", "backup", site.root / "backup", "--replica", site.directories[0]) == 0
+            assert command("backup", "create", site.root / "backup", "--store", site.directories[0]) == 0
     assert [path for path in site.volume.rglob("*") if path.lstat().st_uid != 1234] == []
     assert {path.stat().st_uid for path in site.root.iterdir()} == {0}
 
@@ -228,14 +228,14 @@ def test_a_restore_record_needs_a_key_that_the_readers_know(site: Site, secret: 
 def test_volume_restored_finds_the_stores_of_a_volume(site: Site, store: Store) -> None:
     ReplicatedStore([site.volume / "replica"]).close()
     shutil.rmtree(site.directories[0])
-    with pytest.raises(StorageError, match="start over.*laila volume restored"):
+    with pytest.raises(StorageError, match="start over.*laila backup restored"):
         store.names()
     with site.store_on("new") as new:
-        assert command("volume", "restored", site.volume) == 2
+        assert command("backup", "restored", "--store", site.volume) == 2
         new.create("plan", "new")
         with pytest.raises(RolledBack):
             store.load("plan")
-        assert command("volume", "restored", site.volume) == 0
+        assert command("backup", "restored", "--store", site.volume) == 0
     assert store.load("plan").texts == ["new"]
 
 
@@ -251,8 +251,8 @@ def test_volume_restored_takes_the_address_of_a_pool(
             (old,) = table.get(["artifacts/plan"])
             store.add("plan", "two")
             table.put("artifacts/plan", ANY_VERSION, old.value, old.summary)
-            assert command("volume", "restored", address) == 0
+            assert command("backup", "restored", "--store", address) == 0
             assert store.load("plan").texts == ["one"]
     password = urlsplit(address).password or "PASSWORD"
-    assert command("volume", "restored", f"mysql://app:{password}@db/app") == 2
+    assert command("backup", "restored", "--store", f"mysql://app:{password}@db/app") == 2
     assert password not in "".join(capsys.readouterr())

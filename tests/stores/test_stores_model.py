@@ -303,7 +303,7 @@ class Walk(contextlib.ExitStack):
     def go_on_with(self, model: Model, node: Node) -> None:
         """The stores and agents keep running, and give up the work that they had begun."""
         with self.site.machine(self.random.choice([node.machine, self.unique()]), self.secret):
-            assert command("volume", "restored", self.site.directories[0]) == 0
+            assert command("backup", "restored", "--store", self.site.directories[0]) == 0
         for each in self.nodes.values():
             each.agent.heartbeat()
             for task in self.tasks:
@@ -315,7 +315,7 @@ class Walk(contextlib.ExitStack):
 
 
 class CombinedWalk(Walk):
-    """The store and the agents are in one place, and backups are those of `laila replicas backup`."""
+    """The store and the agents are in one place, and backups are those of `laila backup create`."""
 
     site: CombinedSite
 

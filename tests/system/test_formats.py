@@ -157,7 +157,7 @@ def test_commands_refuse_an_unknown_format(tmp_path: Path, capsys: pytest.Captur
     KINDS["replica"].open(path := tmp_path / "data").close()
     (path / ".laila/format").write_text("replica 99")
     with unchanged(path):
-        assert main(["replicas", "status", "--replica", str(path)]) == 2
+        assert main(["replicas", "status", "--store", str(path)]) == 2
         assert "has an unknown format" in capsys.readouterr().err
         with pytest.raises(StorageError, match="has an unknown format"):
             certificate_file.renew(path, [new_secret(), new_secret()])

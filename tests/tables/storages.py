@@ -59,6 +59,8 @@ def opened_storage(kind: str, directory: Path) -> Iterator[Pool | str]:
                 yield new_pool_at(shared_seaweed().url)
             case "nodes":
                 yield stack.enter_context(serving(SqlitePool(directory / "pool")))[0]
+            case "application":
+                yield stack.enter_context(serving(SqlitePool(directory / "pool")))[0] + "/shop"
             case "redis":
                 server = stack.enter_context(contextlib.closing(started(RedisServer)))
                 yield stack.enter_context(RedisPool(server.url))

@@ -15,14 +15,16 @@ import pytest
 from laila.errors import Closed
 from laila.pools import Pool
 from laila.pools.table import ANY_VERSION, Table
+from laila.tables.application_table import keys_in, table_of
 from laila.tables.opening import open_table
 from tests.peering.support import SECRET
 from tests.tables.storages import POSTGRES, REDIS, S3, SEAWEEDFS, opened_storage
 
 T = TypeVar("T")
+WHOLE_TABLES = ["memory", "files", "sqlite", "replicas", "nodes", REDIS, POSTGRES, S3, SEAWEEDFS]
 
 
-@pytest.fixture(params=["memory", "files", "sqlite", "replicas", "nodes", REDIS, POSTGRES, S3, SEAWEEDFS])
+@pytest.fixture(params=[*WHOLE_TABLES, "application"])
 def storage(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Pool | str]:
     with opened_storage(request.param, tmp_path) as opened:
         yield opened
@@ -54,6 +56,20 @@ def test_a_change_needs_the_current_version_which_never_returns(table: Table) ->
     assert table.get([key])[0].value == b""
     assert table.delete(key, ANY_VERSION)
     assert table.names("artifacts") == []
+
+
+@pytest.mark.parametrize("storage", WHOLE_TABLES, indirect=True)
+def test_the_rows_of_applications_are_apart_and_can_be_found(table: Table) -> None:
+    long_name = "Ä" * 60
+    shop, blog = table_of(table, "shop"), table_of(table, "blog")
+    for part, name in ((table, "own"), (shop, "order"), (blog, long_name)):
+        assert part.put("artifacts/plan", None, name.encode())
+        assert part.put(f"tasks/{name}", None)
+    assert [part.names("tasks") for part in (table, shop, blog)] == [["own"], ["order"], [long_name]]
+    assert shop.get(["artifacts/plan"])[0].value == b"order"
+    assert len({part.info().id for part in (table, shop, blog)}) == 3
+    assert keys_in(table, ["tasks"]) == ["tasks/own", f"tasks@blog/{long_name}", "tasks@shop/order"]
+    assert table.applications("artifacts") == ["blog", "shop"]
 
 
 def test_names_and_marks_need_no_values(table: Table) -> None:

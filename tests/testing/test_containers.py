@@ -73,7 +73,7 @@ def test_a_program_sees_the_pools_of_the_compose_file(cluster: LailaCluster) -> 
     shipped = yaml.safe_load((Path(__file__).parents[2] / "compose/replicated.yaml").read_text())[
         "x-environment"
     ]
-    for name in ("LAILA_POOLS", "LAILA_REPLICAS", "LAILA_REPLICATED"):
+    for name in ("LAILA_POOLS", "LAILA_REPLICAS", "LAILA_STORE"):
         assert cluster.nodes["node1"].env[name] == shipped[name]
     with laila.Policy() as policy, laila.using(policy):
         peers = [laila.add_peer(node.get_connection_url(), cluster.secret) for node in cluster.nodes.values()]
@@ -88,7 +88,7 @@ def test_a_program_sees_the_pools_of_the_compose_file(cluster: LailaCluster) -> 
 def test_a_program_on_the_clusters_network_finds_all_members(cluster: LailaCluster) -> None:
     with cluster.get_store() as store:
         save(store, "first")
-    code, output = cluster.nodes["node2"].exec("laila replicas members --replica laila://node1:7400/store")
+    code, output = cluster.nodes["node2"].exec("laila replicas members --store laila://node1:7400/store")
     assert code == 0, output
     assert b"laila://node3:7400/store" in output
     # With other LAILA_POOLS there are no initial members, and the store records the advertised addresses.

@@ -80,12 +80,14 @@ labels:
 {{ include "laila.fullname" . }}.peer: allowed
 {{- end }}
 
-{{/* LAILA_REPLICATED for other pods than the nodes: up to three replicas, which know the other members. */}}
+{{/* LAILA_STORE for other pods than the nodes: up to three replicas, which know the other members. */}}
 {{- define "laila.replicated" -}}
 {{- $name := include "laila.fullname" . -}}
+laila://
 {{- range $n := until (min .Values.replicaCount 3 | int) -}}
-{{ if $n }},{{ end }}laila://{{ $name }}-{{ $n }}.{{ $name }}-peers.{{ $.Release.Namespace }}.svc:7400/store
+{{ if $n }},{{ end }}{{ $name }}-{{ $n }}.{{ $name }}-peers.{{ $.Release.Namespace }}.svc:7400
 {{- end -}}
+/store
 {{- end }}
 
 {{/* The nodes' settings, before those of .Values.env. None depends on replicaCount, so scaling restarts no pod. */}}
@@ -105,11 +107,11 @@ LAILA_PEERS: dns:{{ $name }}-peers:7400
 LAILA_POOLS: {{ $pools }},cluster=replicated:store@
 {{- range $n := until 3 }}{{ if $n }}+{{ end }}{{ $name }}-{{ $n }}.{{ $name }}-peers:7400{{ end }}
 LAILA_REPLICAS: store=/var/lib/laila/replica
-LAILA_REPLICATED: laila://$(LAILA_NAME).{{ $name }}-peers.$(POD_NAMESPACE).svc:7400/store
+LAILA_STORE: laila://$(LAILA_NAME).{{ $name }}-peers.$(POD_NAMESPACE).svc:7400/store
 LAILA_STATEFULSET: {{ $name }}
 {{- else if include "laila.serverPort" . }}
 LAILA_POOLS: scratch=memory,cluster={{ .Values.topology }}:/run/secrets/server/url
-LAILA_RESTORE_INTO: {{ .Values.topology }}:/run/secrets/server/url
+LAILA_STORE: {{ .Values.topology }}:/run/secrets/server/url
 {{- else }}
 LAILA_POOLS: {{ $pools }}
 LAILA_VOLUMES: /mnt/shared

@@ -47,9 +47,9 @@ spec:
                   # A network policy may take a moment to admit a new pod.
                   laila replicas members >/dev/null 2>&1 || [ $? = 1 ] || sleep 10
                   if [ -z "${RESTORE+set}" ]; then
-                    exec laila replicas backup "$FOLDER/$QUERY" ${KEEP:+--keep "$KEEP"}
+                    exec laila backup create "$FOLDER/$QUERY" ${KEEP:+--keep "$KEEP"}
                   fi
-                  exec laila replicas restore "$FOLDER/$RESTORE$QUERY" $OPTIONS
+                  exec laila backup restore "$FOLDER/$RESTORE$QUERY" $OPTIONS
               env:
                 - {name: FOLDER, value: {{ trimSuffix "/" $destination._0 | quote }}}
                 {{- with $destination._1 }}
@@ -58,7 +58,7 @@ spec:
                 {{- with $backup.keep }}
                 - {name: KEEP, value: {{ int . | quote }}}
                 {{- end }}
-                - {name: LAILA_REPLICATED, value: {{ include "laila.replicated" . | quote }}}
+                - {name: LAILA_STORE, value: {{ include "laila.replicated" . | quote }}}
                 - {name: LAILA_SECRET_FILE, value: /run/secrets/laila/secret}
                 - {name: LAILA_ALSO_ACCEPT, value: /run/secrets/laila/also-accept}
                 - {name: LAILA_STATE_DIR, value: /tmp/state}

@@ -91,18 +91,18 @@ spec:
                   # A network policy may take a moment to admit a new pod.
                   laila replicas members >/dev/null 2>&1 || [ $? = 1 ] || sleep 10
                   if [ -z "${RESTORE+set}" ]; then
-                    exec laila replicas backup "$FOLDER/$QUERY" ${KEEP:+--keep "$KEEP"}
+                    exec laila backup create "$FOLDER/$QUERY" ${KEEP:+--keep "$KEEP"}
                   fi
-                  exec laila replicas restore "$FOLDER/$RESTORE$QUERY" $OPTIONS
+                  exec laila backup restore "$FOLDER/$RESTORE$QUERY" $OPTIONS
               env:
                 - {name: FOLDER, value: "/backups"}
                 - {name: KEEP, value: "14"}
                 - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
-                - name: LAILA_REPLICATED
+                - name: LAILA_STORE
                   value: "\
-                    laila://laila-0.laila-peers.$(POD_NAMESPACE).svc:7400/store,\
-                    laila://laila-1.laila-peers.$(POD_NAMESPACE).svc:7400/store,\
-                    laila://laila-2.laila-peers.$(POD_NAMESPACE).svc:7400/store"
+                    laila://laila-0.laila-peers.$(POD_NAMESPACE).svc:7400,\
+                    laila-1.laila-peers.$(POD_NAMESPACE).svc:7400,\
+                    laila-2.laila-peers.$(POD_NAMESPACE).svc:7400/store"
                 - {name: LAILA_SECRET_FILE, value: /run/secrets/laila/secret}
                 - {name: LAILA_ALSO_ACCEPT, value: /run/secrets/laila/also-accept}
                 - {name: LAILA_STATE_DIR, value: /tmp/state}

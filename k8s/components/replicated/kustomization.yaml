@@ -23,7 +23,7 @@ patches:
       - op: add
         path: /spec/template/spec/containers/0/env/-
         value:
-          name: LAILA_REPLICATED
+          name: LAILA_STORE
           value: laila://$(LAILA_NAME).laila-peers.$(POD_NAMESPACE).svc:7400/store
   # The token is for rbac.yaml. A terminating pod keeps serving while the majority needs it, for up to a day.
   - target: {kind: StatefulSet, name: laila}

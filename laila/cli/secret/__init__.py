@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
 import math
 import sys
 from collections.abc import Iterator, Sequence
@@ -14,8 +13,8 @@ from laila.cli.command import UsageError, command, group, option, path_argument,
 from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import address_of, print_result
 from laila.cli.secret.report import SecretReport, node_report
-from laila.cli.storages import STORAGE_HELP, names_pool, open_storage
-from laila.errors import BadConfig, LailaError, StorageError, UnknownService
+from laila.cli.storages import STORAGE_HELP, named_stores, names_pool, open_storage, store_option
+from laila.errors import BadConfig, LailaError, StorageError
 from laila.system.files.paths import local_path
 from laila.system.keyring import Keyring, Role, command_keyring
 from laila.system.secret import new_secret
@@ -91,12 +90,9 @@ def credential(arguments: argparse.Namespace) -> None:
     "of the secrets is certified under all of them. Run this on the directories and pools of stores and\n"
     "agents that no node can write; nodes do it automatically for their replicas, pools and `volumes`.\n"
     "The certificates are kept in the store, and are not confidential.",
-    "examples:\n  laila secret renew /shared --secret-file new --also-accept old\n"
-    "  LAILA_SECRET_FILE=new LAILA_ALSO_ACCEPT=old laila secret renew /shared s3://bucket/jobs",
-    option(
-        "STORE...",
-        f"a replica, a volume with several stores, {STORAGE_HELP}",
-    ),
+    "examples:\n  laila secret renew --store /shared --secret-file new --also-accept old\n"
+    "  LAILA_SECRET_FILE=new LAILA_ALSO_ACCEPT=old laila secret renew --store /shared --store s3://bucket/jobs",
+    store_option(f"may be repeated: a replica, a volume with several stores, {STORAGE_HELP}"),
     IDENTITY_OPTION,
     option("--secret-file FILE", "the secret of the cluster (or LAILA_SECRET_FILE)"),
     option("--also-accept FILE[,FILE…]", "additional secrets, such as the old one (or LAILA_ALSO_ACCEPT)"),
@@ -114,8 +110,9 @@ def renew(arguments: argparse.Namespace) -> None:
         raise BadConfig(
             "only one secret is known, so there is nothing to renew; pass the old one with --also-accept"
         )
-    addresses = list(filter(names_pool, arguments.store))
-    directories = [Path(item) for item in arguments.store if item not in addresses]
+    named = named_stores(arguments)
+    addresses = list(filter(names_pool, named))
+    directories = [Path(item) for item in named if item not in addresses]
     if missing := next((item for item in directories if not item.is_dir()), None):
         raise BadConfig(f"{missing} is not a directory; specify the directory that contains the artifacts")
     errors: list[Exception] = []
@@ -142,12 +139,14 @@ def renew(arguments: argparse.Namespace) -> None:
 def _renew_at(address: str, secrets: Sequence[str], policy: Policy) -> tuple[str, Renewed]:
     """Renew a node's replica or a pool. Return its location, which has no password, and the result."""
     from laila.node.renewal import TableRenewal, renew_replicas
-    from laila.replication.addresses import is_node
+    from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
+    from laila.replication.served_names import pools_at
     from laila.tables.opening import open_table
 
-    if is_node(address) and "," not in address:
-        with contextlib.suppress(UnknownService):  # then it names one of the node's pools
-            return address, renew_replicas([address], secrets, policy)
+    if is_node(address):
+        nodes = NodesAddress.parse(address, DEFAULT_POOL)
+        if nodes.name not in pools_at(nodes, Keyring(secrets), policy):
+            return str(nodes), renew_replicas(nodes.members(), secrets, policy)
     with open_storage(address) as storage, open_table(storage, Keyring(secrets), policy) as table:
         return table.location, TableRenewal(table).renew(secrets)
 
@@ -254,7 +253,7 @@ def _rotation_lines(result: dict[str, Any]) -> Iterator[str]:
         yield f"the new credentials are in {', '.join(result['credentials'])}"
     yield f"the old secret, under which earlier backups are signed, was written to {result['old_secret_file']}"
     yield "to restore such a backup, pass --trust and its signer; this command, on this machine, confirms the signer:"
-    yield f"  laila replicas restore BACKUP --verify-only --also-accept {result['old_secret_file']}"
+    yield f"  laila backup verify BACKUP --also-accept {result['old_secret_file']}"
     if result["repair"]:
         yield "the skipped stores are UNREADABLE until a user who can write there runs this with the new secret:"
         yield f"  {result['repair']}"

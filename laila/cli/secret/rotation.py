@@ -332,7 +332,8 @@ class SecretRotation:
 
     def _repair(self, saved: Path) -> str:
         old = str(saved) if saved.is_file() else "OLD_SECRET_FILE"
-        return shlex.join(["laila", "secret", "renew", *self._uncertified, "--also-accept", old])
+        stores = [word for store in self._uncertified for word in ("--store", store)]
+        return shlex.join(["laila", "secret", "renew", *stores, "--also-accept", old])
 
     def _volume_advice(self, saved: Path, *, retired: bool) -> str:
         artifacts = f"artifacts in {', '.join(self._uncertified)}"

@@ -22,12 +22,12 @@ MAX_KEYS = 4096
 MAX_FIELD = 1024
 """The longest key, version or summary."""
 _WRITES = ("put", "delete")
-_KEY_COUNTS = {"info": 0, "time": 0, "names": 1, "put": 1, "delete": 1, "wait": 1}
+_KEY_COUNTS = {"info": 0, "time": 0, "names": 1, "applications": 1, "put": 1, "delete": 1, "wait": 1}
 _BATCHES = ("get", "summaries", "marks")
 
 
 class TableRequest(NamedTuple):
-    """One call. For "names", the only key is the space."""
+    """One call. For "names" and "applications", the only key is the space."""
 
     do: str
     pool: str
@@ -83,6 +83,8 @@ class TableRequest(NamedTuple):
                 result = table.marks(self.keys)
             case "names":
                 result = table.names(self.keys[0], self.limit)
+            case "applications":
+                result = table.applications(self.keys[0])
             case "put":
                 result = table.put(self.keys[0], self.version, buffers[0] if buffers else b"", self.summary)
             case "delete":

@@ -9,7 +9,7 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,10 +19,10 @@ from laila.errors import (
     QuorumLost,
 )
 from laila.pools.subscriptions import Subscriptions
-from laila.replication.addresses import Location, address_of, is_node
+from laila.replication.addresses import Location, Replicas, address_of, is_node, listed_replicas
 from laila.replication.admin import Admin
 from laila.replication.client import Client
-from laila.replication.commands import FILE, Row
+from laila.replication.commands import Row
 from laila.replication.opening import ForkSafeClient
 from laila.replication.replica_table import ReplicaTable, name_of, replica_key
 from laila.stores import rows
@@ -31,7 +31,7 @@ from laila.stores.replicated.adoption import adopt_files
 from laila.stores.rows import VersionSummary, key_of
 from laila.stores.table_store import TableStore
 from laila.system.keyring import Secret
-from laila.system.name_rules import check_name
+from laila.tables.application_table import application_key, table_of
 
 if TYPE_CHECKING:
     from laila.peering.policy import Policy
@@ -61,9 +61,10 @@ class ReplicatedStore(Store):
                 assert store.load("plan").sequence == 1
 
     Args:
-        replicas: Directories, or addresses like `laila://node1:7400/store`. If all are blank, they become the members
-            of a new store, which adopts the trusted `.maif` files in the directories; where those differ, the majority
-            wins. Otherwise one member is enough to find the others.
+        replicas: A list of directories, or an address like `laila://node1:7400,node2:7400,node3:7400/store`, to which
+            `/APPLICATION` may be added. If all replicas are blank, they become the members of a new store, which adopts
+            the trusted `.maif` files in the directories; where those differ, the majority wins. Otherwise one member is
+            enough to find the others.
         identity: The identity that signs saved versions. Defaults to that of this node or user.
         trust: The signers whose versions are accepted. Defaults to `identity` and the cluster's writers.
         secret: The cluster's secret, or a credential. It authenticates connections to nodes, and makes the processes
@@ -81,7 +82,7 @@ class ReplicatedStore(Store):
 
     def __init__(
         self,
-        replicas: Sequence[Location] | Client,
+        replicas: Replicas | Client,
         *,
         identity: Identity | None = None,
         trust: TrustSet | None = None,
@@ -89,11 +90,16 @@ class ReplicatedStore(Store):
         policy: Policy | None = None,
         timeout: float | None = None,
     ) -> None:
-        table = ReplicaTable(lambda: self._client(), rows.allocate)  # it is opened below
+        listed: list[Location] = []
+        self._application = ""
+        if not isinstance(replicas, Client):
+            listed, self._application = listed_replicas(replicas)
+            replicas = listed
+        whole_table = ReplicaTable(lambda: self._client(), rows.allocate)  # it is opened below
+        table = table_of(whole_table, self._application)
         self._keys = rows.store_keys(table, identity, trust, secret)
         self._client = ForkSafeClient(replicas, self._keys.secret, policy, timeout)
         self._subscriptions = Subscriptions()
-        listed = () if isinstance(replicas, Client) else replicas
         self._labels = {address_of(location): os.fspath(location) for location in listed}
         directories = [Path(address) for address in self._labels if not is_node(address)]
         self._engine = TableStore(table, self._keys, self._client().timeout, directories=directories)
@@ -120,7 +126,8 @@ class ReplicatedStore(Store):
             newest, or None if unknown) and `error` (empty if the replica has the newest version). The failure of a
             replica is reported there instead of being raised.
         """
-        answers = self.admin.check(replica_key(key_of(check_name("artifact", name))))
+        self._check(name)
+        answers = self.admin.check(self._replica_key(name))
         stored = [
             answer[0] for answer in answers.values() if not isinstance(answer, LailaError) and answer[0]
         ]
@@ -145,6 +152,9 @@ class ReplicatedStore(Store):
     def _require_open(self) -> None:
         self._client()
 
+    def _replica_key(self, name: str) -> bytes:
+        return replica_key(application_key(self._application, key_of(name)))
+
     def _verdict(self, answer: tuple[Row | None, str] | LailaError, newest: Row | None) -> dict[str, Any]:
         verdict: dict[str, Any] = {
             "exists": False,
@@ -167,12 +177,12 @@ class ReplicatedStore(Store):
         return verdict | {"digest": summary.digest, "lag": lag, "error": error or behind}
 
     def _watch(self, name: str, timeout: float) -> Iterator[Artifact]:
-        key = replica_key(key_of(name))
-        followed = key.removeprefix(FILE).decode()
+        key = self._replica_key(name)
+        followed = key[1:].decode()
         written = threading.Event()
         after = None
         deadline = time.monotonic() + timeout
-        self._subscriptions.add(followed, written.set, lambda names: self._client().follow(FILE, names))
+        self._subscriptions.add(followed, written.set, lambda names: self._client().follow(key[:1], names))
         try:
             while True:
                 written.clear()

@@ -58,7 +58,8 @@ class SharedArtifactStore(Store):
 
     Args:
         shared_path: The shared directory, which is created if it is missing. Or a pool, or its address:
-            `postgresql://…`, `s3://…`, or `laila://node1:7400,node2:7400/cluster` for the pool of nodes.
+            `postgresql://…`, `s3://…`, or `laila://node1:7400,node2:7400/cluster` for the pool of nodes. With
+            `/cluster/shop`, the application "shop" has its own artifacts and tasks in that pool.
         local_cache: A private directory for cached copies and for the record of versions seen. Each store uses its own
             subdirectory. Defaults to a directory in LAILA_STATE_DIR, or else in the user's cache directory.
         identity: The identity that signs new versions. Defaults to that of this node or user.

@@ -152,7 +152,7 @@ class StoreDirectory:
         return StorageError(
             f"{self.root} is unreachable: {self.mount} is no longer mounted there; mount it, then try again. If the "
             "directory was deleted, restore it, or open the store again to start over; then run "
-            f"`laila volume restored {self.root}`",
+            f"`laila backup restored --store {self.root}`",
             reason="ESTALE",
         )
 

@@ -42,7 +42,7 @@ def unknown_format(where: str, stated: bytes, known: str, record: str) -> Storag
     if text == REPLICA:
         advice = "open it with ReplicatedStore, which also reads its log"
     elif re.fullmatch("replica [1-5]", text) and known == REPLICA:
-        advice = "back it up with the build that wrote it, and run `laila replicas restore` with this one"
+        advice = "back it up with the build that wrote it, and run `laila backup restore` with this one"
     return StorageError(
         f"{where} has an unknown format: it is {text!r}, and this program needs {known!r}; {advice}",
         reason="EPROTO",

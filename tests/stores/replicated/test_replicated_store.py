@@ -70,8 +70,8 @@ def test_a_large_version_passes_through_a_file(
 def test_invalid_arguments_create_nothing(tmp_path: Path, places: list[Path]) -> None:
     node = "laila://127.0.0.1:1/store"
     wrong: list[tuple[Any, dict[str, Any], str]] = [
-        ([], {}, "expected a list"),
-        (str(places[0]), {}, "expected a list"),
+        ([], {}, "or a list of replicas"),
+        (str(places[0]), {}, "or a list of replicas"),
         ([*places, tmp_path / "b" / ".." / "a"], {}, "listed twice"),
         (["s3://bucket/x"], {}, "do not support s3"),
         ([3], {}, "not the location of a replica"),
@@ -82,7 +82,7 @@ def test_invalid_arguments_create_nothing(tmp_path: Path, places: list[Path]) ->
             {"secret": OLD_SECRET},
             "all nodes or all directories",
         ),
-        (["laila:///store"], {"secret": OLD_SECRET}, "not a replica's address"),
+        (["laila:///store"], {"secret": OLD_SECRET}, "not an address of nodes"),
         (places, {"timeout": 0}, "timeout"),
         (places, {"timeout": "soon"}, "timeout"),
     ]

@@ -58,7 +58,7 @@ def test_what_is_on_a_volume_is_trusted_under_the_new_secret_after_it_was_renewe
     with store(tmp_path, NEW, "reader") as reader:
         with pytest.raises(UntrustedSigner):
             reader.load("report")
-        output = secret("renew", str(tmp_path / "shared"), "--json", **files(tmp_path))
+        output = secret("renew", "--store", str(tmp_path / "shared"), "--json", **files(tmp_path))
         assert output.returncode == 0, output.stderr
         assert json.loads(output.stdout) == {
             "directory": str(tmp_path / "shared"), "files": 2, "untrusted": 0, "signers": 1
@@ -79,9 +79,9 @@ def test_the_command_that_the_error_names_repairs_the_stores_of_a_volume(tmp_pat
     with store(tmp_path, OLD, "before") as before:
         before.create("report", "text")
     with store(tmp_path, NEW, "reader") as reader:
-        with pytest.raises(UntrustedSigner, match="laila secret renew STORE"):
+        with pytest.raises(UntrustedSigner, match="laila secret renew --store STORE"):
             reader.load("report")
-        assert secret("renew", str(tmp_path), **files(tmp_path)).returncode == 0
+        assert secret("renew", "--store", str(tmp_path), **files(tmp_path)).returncode == 0
         reader.load("report")
 
 
@@ -172,7 +172,7 @@ def test_a_trust_set_of_ones_own_stays_what_it_is(tmp_path: Path) -> None:
     ],
 )
 def test_a_mistake_is_one_sentence(tmp_path: Path, arguments: list[str], named: bool, sentence: str) -> None:
-    output = secret("renew", *arguments, **(files(tmp_path) if named else {}))
+    output = secret("renew", "--store", *arguments, **(files(tmp_path) if named else {}))
     assert output.returncode == 2
     assert sentence in output.stderr
     assert len(output.stderr.splitlines()) == 1
@@ -180,6 +180,6 @@ def test_a_mistake_is_one_sentence(tmp_path: Path, arguments: list[str], named: 
 
 @pytest.mark.real
 def test_one_secret_alone_renews_nothing(tmp_path: Path) -> None:
-    output = secret("renew", str(tmp_path), LAILA_SECRET_FILE=files(tmp_path)["LAILA_SECRET_FILE"])
+    output = secret("renew", "--store", str(tmp_path), LAILA_SECRET_FILE=files(tmp_path)["LAILA_SECRET_FILE"])
     assert output.returncode == 2
     assert "pass the old one with --also-accept" in output.stderr

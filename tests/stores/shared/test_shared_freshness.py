@@ -270,7 +270,7 @@ def test_one_record_tells_all_readers_of_a_restored_backup(
     for file in backup.glob("*.maif"):
         shutil.copy(file, shared)
     for reader in (store, another):
-        with pytest.raises(RolledBack, match="laila volume restored"):
+        with pytest.raises(RolledBack, match="laila backup restored"):
             reader.load("doc")
     store.restored()
     for reader in (another, store):

@@ -65,7 +65,7 @@ with laila.DistributedAgent("worker", "jobs") as agent:
     agent.publish_result("task", {"output": "done"})
 """
 _STORE = """import os, laila, laila.maif
-with laila.ReplicatedStore(os.environ["LAILA_REPLICATED"].split(","), secret=open("secret").read()) as store:
+with laila.ReplicatedStore(os.environ["LAILA_STORE"], secret=open("secret").read()) as store:
     store.save("plan", laila.maif.create_maif("plan"))
 """
 _HISTORY = """{:process 0 :type :invoke :f :write :value 1} {:process 0 :type :ok :f :write :value 1}
@@ -152,8 +152,8 @@ def _nodes(shell: Shell, count: int) -> Iterator[None]:
             )
         for address in status:
             _await_health(shell, address)
-        replicas = ",".join(f"laila://{one}/store" for one in listen)
-        shell.variables.update(LAILA_NODE=listen[0], LAILA_STATUS=status[0], LAILA_REPLICATED=replicas)
+        replicas = f"laila://{','.join(listen)}/store"
+        shell.variables.update(LAILA_NODE=listen[0], LAILA_STATUS=status[0], LAILA_STORE=replicas)
         yield
 
 

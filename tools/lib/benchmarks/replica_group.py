@@ -92,7 +92,7 @@ TABLES: dict[str, tuple[Table, ...]] = {
     ),
     "restore": (
         _own(
-            "`laila replicas backup`, and `restore` into new nodes: entries per second",
+            "`laila backup create`, and `restore` into new nodes: entries per second",
             ("restore.backup", "backup", ",.0f"),
             ("restore.rate", "restore", ",.0f"),
         ),

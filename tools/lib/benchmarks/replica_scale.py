@@ -96,15 +96,16 @@ def restore(cluster: Cluster) -> Numbers:
     place = cluster.place
 
     def run(action: str) -> float:
-        command = [sys.executable, "-m", "laila.cli.main", "replicas", action, str(place.folder / "backup")]
-        command += ["--replica", ",".join(client.addresses), "--secret-file", str(place.own(0) / "secret")]
+        command = [sys.executable, "-m", "laila.cli.main", "backup", action, str(place.folder / "backup")]
+        command += [f"--store={address}" for address in client.addresses]
+        command += ["--secret-file", str(place.own(0) / "secret")]
         begin = time.perf_counter()
         done = subprocess.run(command, capture_output=True, text=True)
         check(done.returncode == 0, f"{action}: {done.stderr}")
         return time.perf_counter() - begin
 
     fill(cluster, cluster.names)
-    backing_up = run("backup")
+    backing_up = run("create")
     last = client.get(f"few-{LISTED - 1}")
     client.pool.close()
     for number in range(SERVERS):

@@ -32,7 +32,7 @@ spec:
           test "$(laila remember $pool "$id")" = 42
           laila forget $pool "$id"
           {{- if eq .Values.topology "replicated" }}
-          export LAILA_REPLICATED={{ include "laila.replicated" . }}
+          export LAILA_STORE={{ include "laila.replicated" . }}
           retry laila replicas status
           {{- end }}
           {{- else }}

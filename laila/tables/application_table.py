@@ -1,0 +1,103 @@
+"""The part of a table that belongs to one application, as in `laila://node1:7400/cluster/shop`.
+
+Two programs on one pool would share their task names, and each would clean up the other's results. So the rows of an
+application are in spaces of their own: its task `image-1` is the row `tasks@shop/image-1`. Stores, agents and locks see
+an ordinary table, and need not know.
+
+No list of applications is kept, because it could be lost or fall behind. Backups and the rotation of a secret, which
+must cover all of them, find them by their rows.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Sequence
+
+from laila.codec import Buffer
+from laila.pools.table import APPLICATION_SEPARATOR, StoredRow, Table, TableInfo
+from laila.replication.addresses import is_application_name
+
+_COMMON_SPACES = ("certificates", "restores")
+"""The spaces that describe the whole storage: whose signatures count, and when it was last restored."""
+
+
+def application_key(application: str, key: str) -> str:
+    """Return the key, or the space, under which the whole table has one of an application. "" is no application."""
+    space, slash, name = key.partition("/")
+    if not application or space in _COMMON_SPACES:
+        return key
+    return f"{space}{APPLICATION_SEPARATOR}{application}{slash}{name}"
+
+
+def split_application(key: str) -> tuple[str, str]:
+    """Return the application of a key in the whole table, or "", and the key as that application knows it."""
+    full_space, slash, name = key.partition("/")
+    space, _, application = full_space.partition(APPLICATION_SEPARATOR)
+    return application, f"{space}{slash}{name}"
+
+
+def keys_in(table: Table, spaces: Iterable[str]) -> list[str]:
+    """Return the keys in these spaces of a table, including those of all its applications."""
+    keys: list[str] = []
+    for space in spaces:
+        # Whoever may write a table chooses its keys, and the name of an application may become a path.
+        applications = filter(is_application_name, table.applications(space))
+        for full_space in (space, *(application_key(application, space) for application in applications)):
+            keys += [f"{full_space}/{name}" for name in table.names(full_space)]
+    return keys
+
+
+def table_of(table: Table, application: str) -> Table:
+    """Return the part of a table that belongs to an application, or the table itself for ""."""
+    return ApplicationTable(table, application) if application else table
+
+
+class ApplicationTable(Table):
+    """The rows of one application in another table, which stays its caller's to close."""
+
+    def __init__(self, table: Table, application: str) -> None:
+        self.location = f"{table.location}/{application}"
+        self._table = table
+        self._application = application
+
+    def info(self) -> TableInfo:
+        info = self._table.info()
+        if not info.id:
+            return info
+        return info._replace(id=hashlib.sha256(f"{info.id}/{self._application}".encode()).hexdigest())
+
+    def time(self) -> float:
+        return self._table.time()
+
+    def get(self, keys: Sequence[str], *, values: bool = True) -> list[StoredRow | None]:
+        return self._table.get(self._keys(keys), values=values)
+
+    def marks(self, keys: Sequence[str]) -> list[int | None]:
+        return self._table.marks(self._keys(keys))
+
+    def versions(self, keys: Sequence[str]) -> list[str | None]:
+        return self._table.versions(self._keys(keys))
+
+    def put(self, key: str, version: str | None, value: Buffer = b"", summary: bytes = b"") -> str | None:
+        return self._table.put(self._key(key), version, value, summary)
+
+    def delete(self, key: str, version: str) -> bool:
+        return self._table.delete(self._key(key), version)
+
+    def names(self, space: str, limit: int | None = None) -> list[str]:
+        return self._table.names(self._key(space), limit)
+
+    def applications(self, space: str) -> list[str]:
+        return []  # they do not nest
+
+    def wait(self, key: str, version: str | None, timeout: float) -> bool:
+        return self._table.wait(self._key(key), version, timeout)
+
+    def end_waits(self) -> None:
+        self._table.end_waits()
+
+    def _key(self, key: str) -> str:
+        return application_key(self._application, key)
+
+    def _keys(self, keys: Sequence[str]) -> list[str]:
+        return list(map(self._key, keys))
