@@ -73,6 +73,7 @@ _SCHEMES = {
     **dict.fromkeys(("redis", "rediss", "unix"), ("redis_lock", "RedisService")),
     **dict.fromkeys(("etcd", "etcds"), ("etcd_lock", "EtcdService")),
     **dict.fromkeys(("postgresql", "postgres"), ("postgres_lock", "PostgresService")),
+    **dict.fromkeys(("laila", "s3"), ("table_lock", "connect_table")),
     "kubernetes": ("kubernetes_lock", "KubernetesService"),
 }
 """The module and the class for each kind of address; they are imported when they are needed."""

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from laila.errors import BadConfig
-from laila.locks.leases import now
 from laila.locks.lock_server import first_cause
+from laila.system.clock import boot_time
 from laila.system.host_port import format_address, split_address
 from laila.system.servers.server_address import ServerAddress
 
@@ -190,20 +190,20 @@ class EtcdGateway:
 
     def _call(self, timeout: float, work: Callable[[Etcd3Client], T]) -> T:
         """Return the result of `work` from the first member that succeeds; begin with the last one that answered."""
-        until = now() + timeout
+        until = boot_time() + timeout
         members = len(self._address.hosts)
         first = self._first
         # The first member is tried once more at the end: its idle connection may have been closed meanwhile.
         for attempt in range(members + 1):
             member = (first + attempt) % members
-            budget = (until - now()) / max(1, members - attempt)
+            budget = (until - boot_time()) / max(1, members - attempt)
             client = self._client(member, max(budget, 0.01))
             try:
-                answer = self._with_login(client, work, max(until - now(), 0.01))
+                answer = self._with_login(client, work, max(until - boot_time(), 0.01))
             except self._failures as error:
                 self.unanswered += 1
                 failure = self.server.cannot_lock(error, _reason(error), refused=_is_denied(error))
-                if _refused(error) or attempt == members or now() >= until:
+                if _refused(error) or attempt == members or boot_time() >= until:
                     break
             else:
                 self._first = member

@@ -32,8 +32,9 @@ from typing import Any, ClassVar
 from laila.locks.base import Deadline, Holder, Lock, LockService
 from laila.locks.callers import holder_record
 from laila.locks.etcd_gateway import EtcdAddress, EtcdGateway, from_base64, to_base64
-from laila.locks.leases import LEASED, Lease, LeasedHold, LeaseKeeper, now
+from laila.locks.leases import LEASED, Lease, LeasedHold, LeaseKeeper
 from laila.locks.lock_server import ServerSettings
+from laila.system.clock import boot_time
 from laila.system.servers.server_address import client_library
 
 WATCH_RETRY_INTERVAL = 0.05
@@ -225,7 +226,7 @@ class EtcdService(LockService):
             if lease is not None and lease.remaining < lease.ttl / 2:
                 self.renew([], self.settings.timeout)
             if lease is None or lease.remaining <= 0:
-                sent = now()
+                sent = boot_time()
                 id, ttl = self.gateway.grant(self.settings.timeout, math.ceil(self.settings.ttl))
                 lease = EtcdLease(id, sent, ttl)
                 self.lease = lease
@@ -233,7 +234,7 @@ class EtcdService(LockService):
 
     def renew(self, requests: list[EtcdHold], timeout: float) -> None:
         lease = self.lease
-        sent = now()
+        sent = boot_time()
         if lease is None:
             return
         if lease.remaining > 0 and self.gateway.renew(timeout, lease.id):

@@ -41,9 +41,10 @@ from typing import ClassVar
 from laila.errors import LockTimeout, LockUnavailable, StorageError
 from laila.locks.base import Hold, Holder, Lock, LockCapabilities, LockService
 from laila.locks.callers import Deadline
-from laila.locks.leases import Lease, now
+from laila.locks.leases import Lease
 from laila.locks.lock_file_state import LockFileState
 from laila.locks.lockfile import LockDirectory, LockFile
+from laila.system.clock import boot_time
 from laila.system.files.bounded_calls import NoResponse
 from laila.system.files.durable_files import make_directory
 from laila.system.files.mounts import remember, require_mounted
@@ -82,14 +83,14 @@ class FlockHold(Hold):
         if self._lock.service.ttl == math.inf:
             return 0.0 if self.lost else math.inf
         if self.lease is None:
-            self.lease = Lease(now(), VOLUME_TTL)
+            self.lease = Lease(boot_time(), VOLUME_TTL)
             threading.Thread(target=self._probe, args=(self.lease,), name="laila-probe", daemon=True).start()
         return self.lease.remaining
 
     def _probe(self, lease: Lease) -> None:
         """Renew `lease` whenever the file server answers. This thread blocks while the server is silent."""
         while True:
-            sent = now()
+            sent = boot_time()
             if self.lost:
                 return
             lease.renewed(sent)

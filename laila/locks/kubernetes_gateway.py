@@ -23,8 +23,8 @@ from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 from laila.errors import BadConfig, LockUnavailable
-from laila.locks.leases import now
 from laila.locks.lock_server import first_cause
+from laila.system.clock import boot_time
 from laila.system.files.home import expanded
 from laila.system.host_port import format_address
 from laila.system.servers.server_address import ServerAddress, client_library, one_line
@@ -113,7 +113,7 @@ class KubernetesGateway:
         found: Object = json.loads(response.data)
         try:
             self._clock_offset = (
-                email.utils.parsedate_to_datetime(response.headers["Date"]).timestamp() - now()
+                email.utils.parsedate_to_datetime(response.headers["Date"]).timestamp() - boot_time()
             )
         except (KeyError, ValueError):
             self._clock_offset = None
@@ -125,7 +125,7 @@ class KubernetesGateway:
         It is never ahead, and about a second behind at most: the Date header has whole seconds.
         """
         offset = self._clock_offset
-        return None if offset is None else now() + offset
+        return None if offset is None else boot_time() + offset
 
     def create(self, timeout: float, body: Mapping[str, Any]) -> Object | None:
         """Create the object and return it; None when it exists already."""
@@ -195,10 +195,10 @@ class KubernetesGateway:
         **arguments: Any,
     ) -> Object | None:
         """Return the answer, or None for a status in `race_statuses`, which means a lost race."""
-        until = now() + timeout
+        until = boot_time() + timeout
         may_retry = True
         while True:
-            remaining = max(until - now(), 0.01)
+            remaining = max(until - boot_time(), 0.01)
             try:
                 return request(
                     namespace=self.namespace, **KIND, **{"_request_timeout": remaining, **arguments}
@@ -212,7 +212,7 @@ class KubernetesGateway:
                 if may_retry and not status:  # an idle connection may have been closed: try a new one, once
                     may_retry = False
                     pause = 0.0
-            if now() + pause >= until:
+            if boot_time() + pause >= until:
                 raise failure
             time.sleep(pause)
 

@@ -31,8 +31,9 @@ from laila.locks.callers import holder_record
 from laila.locks.kubernetes_gateway import KubernetesAddress, KubernetesGateway
 from laila.locks.kubernetes_queue import QueueEntry, QueueState
 from laila.locks.lease_cache import LeaseCache
-from laila.locks.leases import LEASED, LeasedHold, LeaseKeeper, now
+from laila.locks.leases import LEASED, LeasedHold, LeaseKeeper
 from laila.locks.lock_server import ServerSettings
+from laila.system.clock import boot_time
 
 MAX_CACHED_LEASES = 4096
 """Number of names whose state is cached, in addition to those in use."""
@@ -59,7 +60,7 @@ class KubernetesHold(LeasedHold):
         """Return a new beat, for a message that is sent after this call."""
         with self._mutex:
             self._last += 1
-            self._sent[self._last] = now()
+            self._sent[self._last] = boot_time()
             return self._last
 
     def observe(self, state: QueueState, version: int) -> None:

@@ -38,7 +38,7 @@ from laila.locks.kubernetes_queue import (
     updated_lease,
     version_of,
 )
-from laila.locks.leases import now
+from laila.system.clock import boot_time
 
 WATCH_SECONDS = 20
 """The duration of one watch. The thread ends after a watch when no waiter is left."""
@@ -95,7 +95,7 @@ class LeaseCache:
         With `use_cached`, an update that changes nothing is checked only against the cached state. The write may have
         succeeded even if this raises.
         """
-        until = now() + timeout
+        until = boot_time() + timeout
         backoff = INITIAL_BACKOFF
         current = False
         with contextlib.ExitStack() as stack:
@@ -104,28 +104,28 @@ class LeaseCache:
                 stack.callback(self._write_lock.release)
             while True:
                 if not self._known:
-                    self.refresh(max(until - now(), 0.01))
+                    self.refresh(max(until - boot_time(), 0.01))
                     current = True
                 with self.changed:
                     lease = self._lease
                     state = self.state
                     version = self.version
                 if lease is None and create:
-                    self._create(max(until - now(), 0.01))
+                    self._create(max(until - boot_time(), 0.01))
                     current = True
                     continue
                 wanted = update(state, version)
                 if wanted is None or lease is None:
                     if current or use_cached:
                         return state, version
-                elif (done := self._write(lease, state, wanted, max(until - now(), 0.01))) is not None:
+                elif (done := self._write(lease, state, wanted, max(until - boot_time(), 0.01))) is not None:
                     return done
-                elif now() >= until:
+                elif boot_time() >= until:
                     raise self._gateway.failed(f"other clients keep changing the Lease {self.name}")
                 else:
                     time.sleep(random.uniform(0, backoff))  # noqa: S311  # jitter, so that competitors take turns
                     backoff = min(backoff * 2, INITIAL_BACKOFF * 16)
-                self.refresh(max(until - now(), 0.01))
+                self.refresh(max(until - boot_time(), 0.01))
                 current = True
 
     def _write(
@@ -158,7 +158,7 @@ class LeaseCache:
                 f"the Lease {self.name} in {self._gateway.namespace}: {error}"
             ) from None
         with self.changed:
-            self._updated_at = now()
+            self._updated_at = boot_time()
             if version < self.version and unless not in (None, self.serial):
                 return state
             if not self._known or version != self.version or (lease is None) != (self._lease is None):
@@ -204,7 +204,7 @@ class LeaseCache:
             beat, since = self._seen.get(member.request_id, (None, 0.0))
         if beat != member.beat:
             return float(member.seconds)
-        by_watching = since + member.seconds - now()
+        by_watching = since + member.seconds - boot_time()
         server_time = self._gateway.server_time()
         if server_time is None or not member.written:
             return by_watching
@@ -229,7 +229,7 @@ class LeaseCache:
                     self.changed.wait(seconds)
             finally:
                 self._waiters -= 1
-            silent = now() - self._updated_at
+            silent = boot_time() - self._updated_at
             due = self.serial == serial and silent >= (
                 POLL_INTERVAL if self._watch_connected else FALLBACK_POLL_INTERVAL
             )

@@ -20,7 +20,6 @@ from __future__ import annotations
 import contextlib
 import math
 import threading
-import time
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from typing import Any, ClassVar, Protocol
@@ -28,6 +27,7 @@ from typing import Any, ClassVar, Protocol
 from laila.errors import LockUnavailable
 from laila.locks.base import Deadline, Hold, Lock, LockCapabilities
 from laila.locks.lock_server import ActiveRequests, ServerSettings
+from laila.system.clock import boot_time
 
 LEASED = LockCapabilities(leased=True, survives_holder_pause=False)
 VALID_FRACTION = 0.9
@@ -36,14 +36,6 @@ RENEWALS_PER_LEASE = 3
 """Renewals in one lease: two in a row may fail."""
 RELEASE_RETRY_DELAY = 0.2
 """Seconds until the first retry of a failed release."""
-
-# On macOS, CLOCK_MONOTONIC keeps running while the machine sleeps; `time.monotonic` does not.
-_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-
-
-def now() -> float:
-    """Return a monotonic time in seconds that keeps advancing while the machine is suspended."""
-    return time.clock_gettime(_CLOCK)
 
 
 class Lease:
@@ -70,12 +62,12 @@ class Lease:
     @property
     def remaining(self) -> float:
         """Seconds for which the lease is known to be valid. Zero or negative once it has expired."""
-        return 0.0 if self._invalid_reason else self._ends - now()
+        return 0.0 if self._invalid_reason else self._ends - boot_time()
 
     @property
     def loss(self) -> str:
         """The reason why the lease has ended, or "" while it is valid."""
-        if self._invalid_reason or now() < self._ends:
+        if self._invalid_reason or boot_time() < self._ends:
             return self._invalid_reason
         return f"its lease of {self.ttl:g} s was not renewed in time"
 
@@ -101,7 +93,7 @@ class LeaseRenewer:
         If `within` is given, the next renewal happens within that many seconds.
         """
         with self._changed:
-            due = now() + (self._first_delay if within is None else within)
+            due = boot_time() + (self._first_delay if within is None else within)
             if self._closed:
                 return
             if self._thread is None:
@@ -115,7 +107,7 @@ class LeaseRenewer:
     def _run(self) -> None:
         while True:
             with self._changed:
-                while not self._closed and (wait_time := self._due - now()) > 0:
+                while not self._closed and (wait_time := self._due - boot_time()) > 0:
                     self._changed.wait(wait_time)
                 if self._closed or self._idle():
                     self._thread = None
@@ -123,7 +115,7 @@ class LeaseRenewer:
                 self._due = math.inf
             pause = self._renew()
             with self._changed:
-                self._due = min(self._due, now() + pause)
+                self._due = min(self._due, boot_time() + pause)
 
     def close(self, timeout: float) -> None:
         """End the thread, and wait for it for at most `timeout` seconds. Nothing is renewed afterwards."""
@@ -154,7 +146,7 @@ class LeasedHold(Hold):
         super().__init__(lock, 0, shared, 0.0, purpose)
         self.service = service
         ttl = service.ttl  # read once: etcd may set another one meanwhile
-        self.lease = Lease(now() - ttl, ttl)  # not valid yet
+        self.lease = Lease(boot_time() - ttl, ttl)  # not valid yet
         self.queued = False
         """Whether the request may be in the server's queue."""
         self.in_doubt = False
@@ -265,6 +257,10 @@ class LeaseKeeper:
         age = lease.ttl * VALID_FRACTION - lease.remaining
         self._renewer.wake(max(0.0, lease.ttl / RENEWALS_PER_LEASE - age))
 
+    def renew_within(self, seconds: float) -> None:
+        """Bring the next renewal forward, for a hold whose lease has begun some time ago."""
+        self._renewer.wake(seconds)
+
     def withdraw(self, request: LeasedHold) -> None:
         """Remove the request from the server now, or later if the server does not respond. Does not raise."""
         if self._service.closed and self._pending:  # the server has just failed to respond
@@ -287,7 +283,7 @@ class LeaseKeeper:
     def remove_later(self, remove: Callable[[float], None], lifetime: float) -> None:
         """Retry `remove` until it succeeds, or until the server has done it itself after `lifetime` seconds."""
         with self._mutex:
-            self._pending[remove] = now() + lifetime + self._service.settings.timeout
+            self._pending[remove] = boot_time() + lifetime + self._service.settings.timeout
         self._renewer.wake(RELEASE_RETRY_DELAY)
 
     def close(self, on_drained: Callable[[], None] = lambda: None) -> None:
@@ -311,20 +307,20 @@ class LeaseKeeper:
         """Renew the leases and retry the pending removals. Return the seconds until the next call."""
         service = self._service
         timeout = min(service.settings.timeout, service.ttl / RENEWALS_PER_LEASE)
-        began = now()
+        began = boot_time()
         try:
             service.renew(self._active.snapshot(), timeout)
             self._flush_pending(timeout)
         except LockUnavailable:
             return min(service.ttl / (RENEWALS_PER_LEASE * 4), service.settings.timeout)
         # A lease counts from the request, so a slow response must not delay the next renewal.
-        return max(0.0, began + service.ttl / RENEWALS_PER_LEASE - now())
+        return max(0.0, began + service.ttl / RENEWALS_PER_LEASE - boot_time())
 
     def _flush_pending(self, timeout: float) -> None:
         with self._mutex:
             pending = dict(self._pending)
         for remove, until in pending.items():
-            if now() < until:
+            if boot_time() < until:
                 remove(timeout)
             with self._mutex:
                 self._pending.pop(remove, None)

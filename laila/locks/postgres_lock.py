@@ -36,8 +36,9 @@ from typing import Any, TypeVar
 from laila.errors import LockUnavailable
 from laila.locks.base import Deadline, Hold, Holder, Lock, LockCapabilities, LockService
 from laila.locks.callers import holder_record
-from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, Lease, LeaseRenewer, now
+from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, Lease, LeaseRenewer
 from laila.locks.lock_server import ActiveRequests, ServerSettings
+from laila.system.clock import boot_time
 from laila.system.servers.postgres_session import (
     LOCK_TIMED_OUT,
     MAX_CONNECTIONS,
@@ -311,7 +312,7 @@ class PostgresHold(Hold):
         self._socket = session.fileno()
         self._session_lock = threading.Lock()
         self._is_probing = False
-        self._lease = Lease(now(), service.ttl)  # the query for the token follows
+        self._lease = Lease(boot_time(), service.ttl)  # the query for the token follows
 
     def start_probe(self) -> None:
         """Renew the lease by a query, in a thread of its own: one silent connection must not delay the others."""
@@ -321,10 +322,10 @@ class PostgresHold(Hold):
 
     def _probe(self) -> None:
         # It has no timeout: giving up closes the connection, which would release the lock without any grace.
-        patient_until = now() + self._service.settings.timeout
+        patient_until = boot_time() + self._service.settings.timeout
 
         def is_unwanted() -> bool:
-            return bool(self._loss or self._released.locked()) and now() >= patient_until
+            return bool(self._loss or self._released.locked()) and boot_time() >= patient_until
 
         with self._session_lock:
             if reason := self._query_loss(math.inf, is_unwanted):
@@ -357,7 +358,7 @@ class PostgresHold(Hold):
             return "it was released"
         if self._session.broken:
             return self._lease.loss or "its connection ended"
-        sent = now()
+        sent = boot_time()
         try:
             answer = self._session.execute(
                 f"SELECT {_CLAIMED_BY}, (SELECT token FROM laila_locks WHERE name = $1)",  # noqa: S608  # no values

@@ -37,8 +37,9 @@ from typing import Any, ClassVar
 from laila.errors import LockRefused
 from laila.locks.base import Deadline, Holder, Lock, LockService
 from laila.locks.callers import holder_record
-from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, LeasedHold, LeaseKeeper, now
+from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, LeasedHold, LeaseKeeper
 from laila.locks.lock_server import ServerSettings
+from laila.system.clock import boot_time
 from laila.system.servers.redis_client import Command, RedisClient, RedisReply
 from laila.system.servers.server_address import UnsuitableServerError, client_library
 
@@ -182,7 +183,7 @@ class RedisHold(LeasedHold):
         self._retry_at = 0.0
 
     def try_acquire(self, queue: bool) -> int | None:
-        sent = now()
+        sent = boot_time()
         self.since = time.time()
         self.queued = queue
         record = json.dumps(holder_record(self.service.node, self.since, self.purpose))
@@ -193,14 +194,14 @@ class RedisHold(LeasedHold):
         if granted == 1:
             self.lease.renewed(sent)
             return int(number)
-        self._retry_at = now() + min(int(number) / 1000 + 0.01, self.lease.ttl / RENEWALS_PER_LEASE)
+        self._retry_at = boot_time() + min(int(number) / 1000 + 0.01, self.lease.ttl / RENEWALS_PER_LEASE)
         return None
 
     def wait_for_turn(self, deadline: Deadline) -> None:
         """Block until the server signals, a retry is due, the deadline expires or the service is closed."""
         service = self.service
-        while not (deadline.expired or service.closed or now() >= self._retry_at):
-            seconds = max(0.01, deadline.remaining(min(self._retry_at - now(), service.poll_interval)))
+        while not (deadline.expired or service.closed or boot_time() >= self._retry_at):
+            seconds = max(0.01, deadline.remaining(min(self._retry_at - boot_time(), service.poll_interval)))
             if (
                 service.execute(("BLPOP", f"{self.keys[-1]}:{self.request_id}", seconds)).results[0]
                 is not None
@@ -295,7 +296,7 @@ class RedisService(LockService):
         if not holds:
             return
         renewals = [self.script(RENEW, hold.keys, hold.request_id) for hold in holds]
-        sent = now()
+        sent = boot_time()
         for hold, answer in zip(holds, self.execute(*renewals, timeout=timeout).results, strict=True):
             if answer == 1:
                 hold.lease.renewed(sent)

@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from itertools import islice
 from queue import Empty, SimpleQueue
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
@@ -27,10 +27,14 @@ from laila.pools.changes import Changes
 from laila.pools.entries import record_digest
 from laila.pools.expiry import recent_time
 from laila.pools.ids import TABLE_ROW
+from laila.pools.lock_queue import LOCK_SPACES, LockCall, Reply, Submission
+from laila.pools.lock_queues import LockQueues
 from laila.pools.server_clock import ServerClock
 from laila.pools.subscriptions import IDLE_FACTOR, Subscription, Wake
 from laila.system.buffers import readonly_view
 from laila.system.closable import Closable
+
+T = TypeVar("T")
 
 ANY_VERSION = "*"
 """Makes a write unconditional."""
@@ -134,6 +138,14 @@ class Table(Closable):
     def end_waits(self) -> None:
         """Make every wait raise Closed, now and later. It takes no lock, so a signal handler may call it."""
 
+    @abstractmethod
+    def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
+        """Make calls on the queues of locks once, without blocking. `reply` gets the outcome, unless this raises."""
+
+    def persist(self, call: Callable[[], T]) -> T:
+        """Make a call on this table, and repeat it during an outage if the table does so with its own."""
+        return call()
+
     def marks(self, keys: Sequence[str]) -> list[int | None]:
         """Return the mark of each row, in few requests however many there are. An empty summary has the mark 0."""
         return [row and _mark(row.summary) for row in self.get(keys, values=False)]
@@ -219,6 +231,17 @@ class DirectTable(Table):
     def subscribe(self, key: str, version: str | None, seconds: float, wake: Wake) -> Subscription:
         """For the next `seconds`, call `wake` whenever a row may have lost this version. Never blocks."""
 
+    @abstractmethod
+    def time_bounds(self) -> tuple[float, float]:
+        """Ask the server for its Unix time, and return the earliest and the latest that it was during the call."""
+
+    def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
+        return self._lock_queues.submit(calls, reply)
+
+    @cached_property
+    def _lock_queues(self) -> LockQueues:
+        return LockQueues(self)
+
     def has_changed(self, key: str, version: str | None) -> bool:
         """Return whether a row does not have this version."""
         return self.versions([key]) != [version]
@@ -288,6 +311,14 @@ class PoolTable(DirectTable):
 
     def time(self) -> float:
         return recent_time(self._backend.clock)
+
+    def time_bounds(self) -> tuple[float, float]:
+        clock = self._backend.clock
+        if not isinstance(clock, ServerClock):
+            now = clock.wall()
+            return now, now
+        reading = clock.read()
+        return reading, reading + clock.resolution
 
     def get(self, keys: Sequence[str], *, values: bool = True) -> list[StoredRow | None]:
         stored = list(map(_record_key, keys))
@@ -385,6 +416,19 @@ class PoolTable(DirectTable):
 def space_of(key: str) -> str:
     """Return the space of a key, whichever application it belongs to."""
     return key.partition("/")[0].partition(APPLICATION_SEPARATOR)[0]
+
+
+def lock_records(backend: Backend) -> set[str]:
+    """Return the keys of the records that locks need: their rows, and the identity by which clients know the table."""
+    prefixes = tuple(_PREFIX + space for space in LOCK_SPACES)
+    keys = {
+        key
+        for key in with_tags(backend).keys_from(_PREFIX)
+        if key.startswith(prefixes) and key.endswith(TABLE_ROW)
+    }
+    if keys:
+        keys.add(_record_key(_IDENTITY))
+    return keys
 
 
 def with_tags(backend: Backend) -> Tagged:

@@ -7,6 +7,7 @@ from functools import partial
 from itertools import repeat
 
 from laila.codec import Buffer
+from laila.pools.lock_queue import LOCK_SPACES
 from laila.pools.subscriptions import Subscription, Wake
 from laila.pools.table import (
     ANY_VERSION,
@@ -25,8 +26,8 @@ from laila.system import buffers
 
 ROW = b"r"
 """Begins the key of every row that is not an artifact."""
-_UPKEEP = ("certificates", "locks", "turns", "plain", "removed")
-"""Full disks accept these small rows, because a removal and a rotation of the secret need them."""
+_UPKEEP = ("certificates", "plain", "removed", *LOCK_SPACES)
+"""Full disks accept these small rows, because locks, a removal and a rotation of the secret need them."""
 
 
 def replica_key(key: str) -> bytes:
@@ -70,6 +71,10 @@ class ReplicaTable(DirectTable):
 
     def time(self) -> float:
         return float(self._client().request(GetStatus(ANY))["time"])
+
+    def time_bounds(self) -> tuple[float, float]:
+        status = self._client().request(GetStatus(ANY))
+        return float(status["earliest_time"]), float(status["time"])
 
     def get(self, keys: Sequence[str], *, values: bool = True) -> list[StoredRow | None]:
         rows = self._client().get(list(map(replica_key, keys)), values=values, allocate=self._allocate)

@@ -8,6 +8,7 @@ from laila.errors import BadConfig
 from laila.lab.drivers.base import Driver
 from laila.lab.topology import Topology
 from laila.selfcheck.nodes import (
+    NODE_LOCKS,
     cluster_pool,
     common_stores,
     durable_pool,
@@ -70,6 +71,10 @@ def _options(driver: Driver, node: str, kind: str, variant: str, timeout: float)
         return {"nodes": ",".join(topology.names), "own": node, "pool": durable_pool(topology)}
     if kind == "cluster":
         return {"pool": cluster_pool(topology)}
+    if kind == NODE_LOCKS:
+        if not (pool := cluster_pool(topology)):
+            raise BadConfig(f"the nodes of {topology.name!r} share no pool in which the lab may take locks")
+        return {"pool": pool}
     if kind == "files":
         return {
             "directory": volume_directory(driver, node, variant) if variant else driver.files.state_path(node)

@@ -29,7 +29,9 @@ ENTRY = "entry:"
 LOCKS_FILE = "LOCKS_URL_FILE"
 """The environment variable that names a file with the address of a stateless node's lock service."""
 LOCK_TTL = 3.0
-"""Seconds after which a silent holder loses a lock of a stateless node's lock service."""
+"""Seconds after which a silent holder loses a lock that a server or the nodes keep."""
+NODE_LOCKS = "node-locks"
+"""The kind of client that takes locks in a pool of the nodes."""
 MIN_REPLICAS = 3
 _DURABLE_KINDS = ("filesystem", "sqlite")
 _POOL_KINDS = ("memory", *_DURABLE_KINDS)
@@ -223,6 +225,12 @@ def cluster_pool(topology: Topology) -> str:
     store = store_of(topology)
     usable = (name for name in writable_shared_pools(topology) if pools[name].replica in ("", store))
     return next(usable, "")
+
+
+def locks_on_nodes(topology: Topology) -> bool:
+    """Whether the workload `lock` runs on a pool of the nodes. A shared volume takes precedence."""
+    has_volumes = any(inventory.volumes for inventory in inventories(topology).values())
+    return topology.common_volume is None and not has_volumes and bool(cluster_pool(topology))
 
 
 def has_usable_store(topology: Topology) -> bool:

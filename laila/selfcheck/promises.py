@@ -11,8 +11,24 @@ from dataclasses import dataclass
 
 from laila.lab.report.result import Promise
 from laila.lab.topology import Topology
-from laila.selfcheck.nodes import MIN_REPLICAS, cluster_pool, inventories, replicas_of, store_of
-from laila.selfcheck.stand_ins import LOCK_KEPT, LOCKING, PEERING, REPLICAS, WRITE_KEPT, gaps_of
+from laila.selfcheck.nodes import (
+    MIN_REPLICAS,
+    NODE_LOCKS,
+    cluster_pool,
+    inventories,
+    replicas_of,
+    shared_pools,
+    store_of,
+)
+from laila.selfcheck.stand_ins import (
+    LOCK_KEPT,
+    LOCKING,
+    PEERING,
+    REPLICAS,
+    WRITE_KEPT,
+    gaps_of,
+    volume_storage,
+)
 
 ON_VOLUME = ("locks", "shared", "agents")
 """The kinds of clients that work on the shared volume."""
@@ -41,6 +57,9 @@ _LOCKING = _Definition(
     ON_VOLUME,
     {"one holder at a time on the volume": ("lock",), "no update lost": ("lock", "cas", "registrations")},
 )
+_NODE_LOCKING = _Definition(
+    LOCKING, (), (NODE_LOCKS,), {"one holder at a time on the nodes, with rising tokens": ("lock",)}
+)
 _REPLICAS = _Definition(
     REPLICAS,
     ("store", "servers", "visible", WRITE_KEPT, "majority", "hurt", "members", "disk"),
@@ -63,6 +82,8 @@ def promises_of(
             claim for claim, needed in definition.claims.items() if tests.intersection(needed)
         )
         own_gaps = [gap for gap in gaps if gap.promise == definition.title]
+        if definition is _NODE_LOCKING:  # these locks are in the same storage as the replicas' data
+            own_gaps += [gap for gap in gaps if gap.promise == REPLICAS and not gap.is_partial]
         bypassed = next((gap.reason for gap in own_gaps if not gap.is_partial), "")
         not_checked = bypassed or not_made
         if not statement and not not_checked:
@@ -80,11 +101,12 @@ def promises_of(
     other_stores = [
         f"the store {name}" for name in replicas_of(topology, first) if name != store_of(topology)
     ]
-    return (
-        promise(_PEERING),
-        promise(_LOCKING, _no_volume(topology), other_volumes),
-        promise(_REPLICAS, _no_store(topology), other_stores),
-    )
+    if topology.common_volume is not None or volume_storage(topology):
+        node_locks = [f"the locks in the pool {name}" for name in shared_pools(topology)]
+        locking = promise(_LOCKING, _no_volume(topology), [*other_volumes, *node_locks])
+    else:
+        locking = promise(_NODE_LOCKING, _no_pool(topology))
+    return promise(_PEERING), locking, promise(_REPLICAS, _no_store(topology), other_stores)
 
 
 def undecided_promises() -> tuple[Promise, ...]:
@@ -96,6 +118,14 @@ def undecided_promises() -> tuple[Promise, ...]:
 
 def _no_volume(topology: Topology) -> str:
     return "" if topology.common_volume else "the nodes offer no shared volume (LAILA_VOLUMES)"
+
+
+def _no_pool(topology: Topology) -> str:
+    if cluster_pool(topology):
+        return ""
+    if pools := shared_pools(topology):
+        return f"the lab's clients may not write to the pool {', '.join(pools)}"
+    return "the nodes share neither a volume (LAILA_VOLUMES) nor a pool (LAILA_POOLS)"
 
 
 def _no_store(topology: Topology) -> str:

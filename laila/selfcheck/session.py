@@ -27,7 +27,14 @@ from laila.lab.workloads.base import ClientId, Workload
 from laila.selfcheck.commands import client_argv, command, common_options, run_directory
 from laila.selfcheck.inventory import Inventory, Surroundings
 from laila.selfcheck.link_monitor import LinkMonitor
-from laila.selfcheck.nodes import durable_pool, inventories, laila_system, peer_names, surroundings
+from laila.selfcheck.nodes import (
+    NODE_LOCKS,
+    durable_pool,
+    inventories,
+    laila_system,
+    peer_names,
+    surroundings,
+)
 from laila.selfcheck.summary import summarize
 from laila.selfcheck.thresholds import LailaThresholds
 from laila.system.concurrency import in_parallel, wait_until
@@ -170,7 +177,8 @@ class LailaSession(SystemSession):
 
         Clients of one kind on a node share a program, except for locks, where separate processes prove more.
         """
-        return self.programs.for_workload(client_id.node, kind, client_id.number if kind == "locks" else 0)
+        number = client_id.number if kind in ("locks", NODE_LOCKS) else 0
+        return self.programs.for_workload(client_id.node, kind, number)
 
     def open_program(self, key: ProgramKey) -> RemoteClient:
         timeout = self.thresholds.heal_within if key.variant == PATIENT else self.thresholds.replica_timeout

@@ -25,6 +25,7 @@ from laila.selfcheck.nodes import (
     cluster_pool,
     durable_pool,
     has_usable_store,
+    locks_on_nodes,
     relays_calls,
     shared_pools,
     writable_shared_pools,
@@ -75,7 +76,8 @@ class PromisesSystem(LailaSystem):
         outage = topology.dead_after + 0.5
         long_outage = 2 * topology.dead_after + DETECTION_MARGIN + 2
         faults = [f"isolate:for={long_outage:g}", f"one-way:for={outage:g}", f"pause:for={outage:g}"]
-        faults.append("kill-holder:node=1:for=1" if _has_real_volume(topology) else "kill:for=1")
+        has_locks = _has_real_volume(topology) or locks_on_nodes(topology)
+        faults.append("kill-holder:node=1:for=1" if has_locks else "kill:for=1")
         if isinstance(topology.source, KubernetesSpec):
             faults.append("evict")
         # A fault lasts until some operations have ended, so a long wait for a paused holder's lock would prolong it.
@@ -83,6 +85,8 @@ class PromisesSystem(LailaSystem):
         workloads = ["peering"]
         if _has_real_volume(topology):
             workloads += ["lock:wait=1", "cas=shared:deletes=0:pause=0.1"]
+        elif has_locks:
+            workloads.append("lock:wait=1:hold=0.1:pause=0.2")
         if has_usable_store(topology):
             workloads += ["register:pause=0.05", "convergence:pause=0.3"]
         elif cluster_pool(topology):

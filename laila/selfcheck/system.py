@@ -32,6 +32,8 @@ from laila.selfcheck import SYSTEM_NAME, chart, steps
 from laila.selfcheck.images import NODE, VOLUMES
 from laila.selfcheck.inventory import Inventory, Surroundings
 from laila.selfcheck.nodes import (
+    LOCK_TTL,
+    NODE_LOCKS,
     STORE,
     LailaNode,
     as_command,
@@ -41,6 +43,7 @@ from laila.selfcheck.nodes import (
     durable_pool,
     has_usable_store,
     leader_command,
+    locks_on_nodes,
     replicas_of,
     shared_pools,
     store_of,
@@ -159,7 +162,12 @@ class LailaSystem(System):
         services = topology.source.defines_nodes or self.is_deployment
         has_replicas = any(replicas_of(replace(topology, system=self), name) for name in topology.names)
         own_variables = {"LAILA_SECRET_FILE": "{random:main}", "LAILA_IMAGE": "{image}"}
-        no_locks = {"kill-holder": f"the nodes of {topology.name} share no volume, so no client holds a lock"}
+        may_lock = (
+            not self.is_known(topology) or topology.volumes or cluster_pool(replace(topology, system=self))
+        )
+        no_locks = {
+            "kill-holder": f"the nodes of {topology.name} share no volume and no pool, so no client holds a lock"
+        }
         return replace(
             topology,
             nodes=tuple(
@@ -178,7 +186,7 @@ class LailaSystem(System):
             data_files=topology.data_files or ("replica/*.maif" if has_replicas else ""),
             excluded_faults={
                 **{kind: why for kind, why in topology.excluded_faults.items() if kind not in no_locks},
-                **({} if topology.volumes or not self.is_known(topology) else no_locks),
+                **({} if may_lock else no_locks),
             },
         )
 
@@ -285,6 +293,8 @@ class LailaSystem(System):
             return {"grace": topology.dead_after + DETECTION_MARGIN}
         if name == "cas" and store_of(topology):
             return {"writes": 0.15, "deletes": 0.3}
+        if name == "lock" and locks_on_nodes(topology):
+            return {"shared": 0.2, "waits": MIN_LOCK_WAITS, "lease": LOCK_TTL}
         if name == "lock":
             return {"shared": 0.2, "waits": MIN_LOCK_WAITS}
         if name == "registrations" and (shared := topology.common_volume) is not None and shared.networked:
@@ -307,6 +317,8 @@ def offered_workloads(topology: Topology) -> dict[str, str]:
         offered["sessions"] = "memory"
     if topology.common_volume is not None:
         offered |= {"register": "shared", "cas": "shared", "lock": "locks", "registrations": "agents"}
+    if locks_on_nodes(topology):
+        offered["lock"] = NODE_LOCKS
     if has_usable_store(topology):
         offered |= {"register": "replicas", "cas": "entries", "set": "replicas", "convergence": "replicas"}
     elif pool := cluster_pool(topology):

@@ -19,8 +19,8 @@ The rows of one name are:
     artifacts/NAME     the latest version; its summary is a `VersionSummary` (rows.py)
     removed/NAME       the summary of the last version before a removal, so that the numbers continue
     plain/NAME/HH      earlier files without a lineage, by the first digits of their ids (lineage.py)
-    locks/NAME         the lock of a writer
-    turns/NAME         the lock of a save that others have overtaken
+    edits/NAME         the lock of a writer, while it is in use (locks/table_lock.py)
+    saves/NAME         the lock of a save that others have overtaken
 """
 
 from __future__ import annotations
@@ -40,13 +40,15 @@ from laila.errors import (
     ArtifactCorrupt,
     ArtifactNotFound,
     LailaError,
-    LockReentered,
     OutcomeUnknown,
 )
-from laila.locks.callers import current_owner
-from laila.locks.table_lease import Lease, await_free
+from laila.locks.base import Holder
+from laila.locks.lock_server import ServerSettings
+from laila.locks.table_lock import StoreLocks, TableHold
 from laila.pools.backend import may_have_run
+from laila.pools.lock_queue import EDIT_LOCKS, SAVE_LOCKS, WANTED_EXCLUSIVELY
 from laila.pools.table import ANY_VERSION, ARTIFACTS, StoredRow, Table
+from laila.replication import timeouts
 from laila.stores import lineage, rows
 from laila.stores.keys import StoreKeys
 from laila.stores.rollback_guard import HighWaterMark
@@ -64,7 +66,7 @@ class TableStore:
     Args:
         table: Where the rows are.
         keys: The signer of new versions, and the keys to trust.
-        timeout: Seconds to wait for one holder of a lock.
+        timeout: Seconds to wait for a lock.
         node: This node's name in messages about locks.
         directories: The directories of replicas on this machine, which show each artifact as a file.
         guard: Refuses versions that are older than one seen before.
@@ -83,10 +85,16 @@ class TableStore:
         self.table = table
         self.keys = keys
         self._timeout = timeout
-        self._node = node
+        settings = ServerSettings(ttl=timeouts.LEASE, prefix="")
+        self._edit_locks = StoreLocks(table, settings, node, EDIT_LOCKS)
+        self._save_locks = StoreLocks(table, settings, node, SAVE_LOCKS)
         self._directories = directories
         self._guard = guard
-        self._held: set[tuple[str, int, object]] = set()
+
+    def close(self) -> None:
+        """Release the locks. The table stays open."""
+        self._edit_locks.close()
+        self._save_locks.close()
 
     def load(self, name: str) -> Artifact:
         if self._guard is None:
@@ -119,21 +127,15 @@ class TableStore:
     def names(self) -> list[str]:
         return self.table.names(ARTIFACTS)
 
+    def holder(self, name: str) -> Holder | None:
+        return self._edit_locks.lock(name).holder()
+
     @contextlib.contextmanager
-    def lock(self, name: str, purpose: str) -> Iterator[Lease]:
-        caller = name, os.getpid(), current_owner()
-        if caller in self._held:
-            raise LockReentered(
-                f"this thread holds the lock {name!r} already; make the change in its outer block"
-            )
-        self._held.add(caller)
-        try:
-            with Lease(self.table, f"locks/{name}", self._timeout, purpose, self._node) as lease:
-                if lease.took_over:
-                    self._fence_off_previous_holder(name)
-                yield lease
-        finally:
-            self._held.discard(caller)
+    def lock(self, name: str, purpose: str) -> Iterator[TableHold]:
+        with self._edit_locks.hold(name, self._timeout, purpose) as hold:
+            if hold.took_over:
+                self._fence_off_previous_holder(name)
+            yield hold
 
     def _fence_off_previous_holder(self, name: str) -> None:
         """Write the row again as it is. A paused holder may be about to save, and its condition then fails."""
@@ -144,7 +146,7 @@ class TableStore:
 
     @contextlib.contextmanager
     def edit(self, name: str, *, create: bool) -> Iterator[Artifact]:
-        with self.lock(name, "editing") as lease:
+        with self.lock(name, "editing") as hold:
             try:
                 current = self.load(name)
             except ArtifactNotFound:
@@ -152,28 +154,27 @@ class TableStore:
                     raise
                 current = None
             with lineage.editing(
-                name, current, partial(self.save, name, lease=lease, exclusive=current is None)
+                name, current, partial(self.save, name, hold=hold, exclusive=current is None)
             ) as edited:
                 yield edited
 
     def save(
-        self, name: str, artifact: Artifact, lease: Lease | None = None, *, exclusive: bool = False
+        self, name: str, artifact: Artifact, hold: TableHold | None = None, *, exclusive: bool = False
     ) -> None:
-        """Make an artifact the next version. Raises LockLost unless `lease` still holds."""
+        """Make an artifact the next version. Raises LockLost unless `hold` is still held."""
         lineage.require_name(name, artifact)
         before = artifact.snapshot()
-        turn = f"turns/{name}"
+        keys = key_of(name), f"{SAVE_LOCKS}/{name}", f"removed/{name}"
         loaded = lineage.origin_digest(artifact, self.table.info().id, name)
         with contextlib.ExitStack() as stack:
-            own_turn = None
+            has_precedence = False
             while True:
-                row, waiting, removal = self.table.get([key_of(name), turn, f"removed/{name}"], values=False)
-                if waiting is not None and own_turn is None:
-                    if expired := await_free(self.table, turn, self._timeout):
-                        self.table.delete(turn, expired)
-                    continue
-                if lease is not None:
-                    lease.check()  # after the read, so that any write of a successor fails this one
+                row, save_lock, removal = self.table.get(keys, values=False)
+                if save_lock is not None and save_lock.summary == WANTED_EXCLUSIVELY and not has_precedence:
+                    self._save_locks.hold(name, self._timeout, "saving", shared=True).release()
+                    row, _, removal = self.table.get(keys, values=False)
+                if hold is not None:
+                    hold.confirm()  # after the read, so that any write of a successor fails this one
                 if exclusive and row is not None:
                     raise AlreadyPublished(
                         f"the artifact {name!r} already exists in {self.table.location}; load or edit that one"
@@ -186,23 +187,22 @@ class TableStore:
                 if version is None or self._commit(name, version, row, artifact, before):
                     break
                 # Another save came first. An artifact without a lineage is never stale, so it tries again.
-                if before.version is None and own_turn is None:
-                    own_turn = stack.enter_context(
-                        Lease(self.table, turn, self._timeout, "saving", self._node)
-                    )
+                if before.version is None and not has_precedence:
+                    stack.enter_context(self._save_locks.hold(name, self._timeout, "saving"))
+                    has_precedence = True
         _unanswered.pop(artifact, None)
         lineage.note_origin(artifact, self.table.info().id, name)
         if self._guard is not None:
             self._guard.accept(name, None, artifact)
 
-    def remove(self, name: str, lease: Lease | None = None) -> None:
+    def remove(self, name: str, hold: TableHold | None = None) -> None:
         """Remove an artifact, even a damaged one. Raises ArtifactNotFound and Denied."""
         while True:
             row = self.row(name, values=False)
             if signer := rows.signer_of(row):
                 self.keys.require_certificate(name, signer[1])
-            if lease is not None:
-                lease.check()
+            if hold is not None:
+                hold.confirm()
             self.table.put(f"removed/{name}", ANY_VERSION, summary=row.summary)
             if self.table.delete(key_of(name), row.version):
                 return

@@ -15,6 +15,14 @@ NEGLIGIBLE = 0.02
 PAUSE_FACTOR = 20
 """Repeated work that takes longer than `NEGLIGIBLE` pauses for this many times its duration."""
 
+# On macOS, CLOCK_MONOTONIC keeps running while the machine sleeps; `time.monotonic` does not.
+_BOOT_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+
+def boot_time() -> float:
+    """Return a monotonic time in seconds that keeps advancing while the machine is suspended."""
+    return time.clock_gettime(_BOOT_CLOCK)
+
 
 class Clock:
     """The system's clocks: monotonic seconds for durations, seconds of the Unix epoch for people."""

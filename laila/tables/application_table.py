@@ -13,7 +13,10 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Sequence
 
+from msgspec.structs import replace
+
 from laila.codec import Buffer
+from laila.pools.lock_queue import LockCall, Reply, Submission
 from laila.pools.table import APPLICATION_SEPARATOR, StoredRow, Table, TableInfo
 from laila.replication.addresses import is_application_name
 
@@ -92,6 +95,11 @@ class ApplicationTable(Table):
 
     def wait(self, key: str, version: str | None, timeout: float) -> bool:
         return self._table.wait(self._key(key), version, timeout)
+
+    def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
+        return self._table.submit_lock_calls(
+            [replace(call, key=self._key(call.key)) for call in calls], reply
+        )
 
     def end_waits(self) -> None:
         self._table.end_waits()

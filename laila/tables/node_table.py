@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -26,8 +27,10 @@ from laila.errors import (
 from laila.peering.futures import Future
 from laila.peering.peer import Peer
 from laila.peering.policy import Policy, local
+from laila.peering.verbs.call_future import LinkFuture
 from laila.peering.verbs.long_poll import MAX_HOLD
 from laila.peering.verbs.table_operations import MAX_KEYS, TABLE_SERVICE, TableRequest
+from laila.pools.lock_queue import LockAnswers, LockCall, Reply, Submission
 from laila.pools.table import StoredRow, Table, TableInfo, Waiters
 from laila.replication import timeouts
 from laila.replication.addresses import DEFAULT_POOL, NodesAddress
@@ -53,14 +56,15 @@ class NodeTable(Table):
         self.location = str(replace(address, application=""))
         self._address = address
         self._pool = address.name
-        self._addresses = address.members()
+        # Clients that agree on the first node send it all calls on a lock, which then never conflict.
+        self._addresses = sorted(address.members())
         self._secret = secret
         self._mutex = unlocked_in_child(threading.Lock())
         self._links = Links(policy or local(), secret)
         self._pid = os.getpid()
         self._preferred = 0
         self._waiters = Waiters()
-        self._info: TableInfo | None = None
+        self._id: str | None = None
         self._checked: set[str] = set()
         """The ids of the nodes that are known to serve this very table."""
 
@@ -113,6 +117,30 @@ class NodeTable(Table):
         request = TableRequest("wait", self._pool, [key], version, seconds=seconds)
         return bool(self._call(request, bool, await_answer=await_answer)[0])
 
+    def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
+        index, peer = self._connected()
+        request = TableRequest("locks", self._pool, calls=calls, several_nodes=len(self._addresses) > 1)
+        future = peer.invoke(TABLE_SERVICE, request.to_wire())
+        future.long_poll = calls[0].wait > 0
+        submission = _NodeSubmission(future, partial(self._avoid, index))
+
+        def ended(_: Future) -> None:
+            try:
+                answers = _result(future, LockAnswers)[0]
+                self._require_id(peer, answers.table)
+            except LailaError as error:
+                if is_transient(error) and not submission.is_cancelled:
+                    self._avoid(index)
+                reply(error)
+                return
+            if submission.was_rerouted:  # it was only slow
+                self._preferred = index
+            reply(answers)
+
+        future.add_done_callback(ended)
+        future.detach()
+        return submission
+
     def end_waits(self) -> None:
         self._waiters.end()
 
@@ -142,9 +170,12 @@ class NodeTable(Table):
             return _ask(peer, request, shape, buffers, await_answer)
         except LailaError as error:
             if is_transient(error):
-                self._preferred = index + 1
-                self._links.redial(self._addresses[index])  # a load balancer may choose another node
+                self._avoid(index)
             raise
+
+    def _avoid(self, index: int) -> None:
+        self._preferred = index + 1
+        self._links.redial(self._addresses[index])  # a load balancer may choose another node
 
     def _connected(self) -> tuple[int, Peer]:
         with self._mutex:
@@ -168,14 +199,35 @@ class NodeTable(Table):
         except (UnknownPool, AccessDenied):
             refuse_replica(self._address, pools_of(peer))
             raise
-        self._info = self._info or info
-        if info.id != self._info.id:
+        self._require_id(peer, info.id)
+
+    def _require_id(self, peer: Peer, table_id: str) -> None:
+        if self._id is None:
+            self._id = table_id
+        if table_id != self._id:
             raise BadConfig(
                 f"the pool {self._pool!r} of {peer.name or peer.global_id} is not the one that this process has "
                 f"used so far; use a pool that all nodes share, such as {DEFAULT_POOL!r}, and "
                 "open it again after a restore"
             )
         self._checked.add(peer.global_id)
+
+
+@dataclass(slots=True)
+class _NodeSubmission:
+    future: LinkFuture
+    avoid_node: Callable[[], None]
+    is_cancelled: bool = False
+    was_rerouted: bool = False
+
+    def cancel(self) -> None:
+        self.is_cancelled = True
+        self.future.abandon()
+
+    def reroute(self) -> bool:
+        self.was_rerouted = True
+        self.avoid_node()
+        return True
 
 
 def _ask(
@@ -185,17 +237,21 @@ def _ask(
     buffers: Sequence[Buffer] = (),
     await_answer: _Await | None = None,
 ) -> tuple[Any, Sequence[Buffer]]:
-    future = peer.invoke(TABLE_SERVICE, request._asdict() | {"keys": list(request.keys)}, buffers)
+    future = peer.invoke(TABLE_SERVICE, request.to_wire(), buffers)
     try:
         if await_answer is not None:
             future.long_poll = True
             await_answer(future)
-        try:
-            fields, values = future.wait()
-        except (Closed, PoolClosed, DeadlineExceeded) as error:  # the node is stopping, or is stuck
-            raise PeerLost(str(error)) from error
+        return _result(future, shape)
     finally:
         future.abandon()
+
+
+def _result(future: Future, shape: Any) -> tuple[Any, Sequence[Buffer]]:
+    try:
+        fields, values = future.wait()
+    except (Closed, PoolClosed, DeadlineExceeded) as error:  # the node is stopping, or is stuck
+        raise PeerLost(str(error)) from error
     try:
         return msgspec.convert(fields.get("result"), shape), values
     except msgspec.ValidationError as error:

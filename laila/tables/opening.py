@@ -36,13 +36,16 @@ def directory_of(storage: Storage, locks: object = None) -> Path | None:
     return None
 
 
-def open_table(storage: Storage, secret: Secret | None = None, policy: Policy | None = None) -> RetryingTable:
+def open_table(
+    storage: Storage, secret: Secret | None = None, policy: Policy | None = None, *, lazily: bool = False
+) -> RetryingTable:
     """Connect to the table of a pool or an address. Closing it leaves a pool of the caller open.
 
     Args:
         storage: A pool, the address of a server, or `laila://HOST:PORT[,HOST:PORT…]/POOL[/APPLICATION]`.
         secret: Authenticates connections to nodes.
         policy: The policy that connects to nodes. Defaults to the active one.
+        lazily: Contact no server yet. The first call then raises what this would.
 
     Raises:
         BadConfig: The address cannot be served. The message has no password.
@@ -59,11 +62,12 @@ def open_table(storage: Storage, secret: Secret | None = None, policy: Policy | 
 
             address = NodesAddress.parse(storage, DEFAULT_POOL)
             nodes = table_of(opened.enter_context(NodeTable(address, secret, policy)), address.application)
-            info = RetryingTable(nodes).info()  # nodes may start together with their applications
+            # Nodes may start together with their applications.
+            info = None if lazily else RetryingTable(nodes).info()
             return RetryingTable(nodes, info, opened.pop_all().close)
         pool = opened.enter_context(open_pool(storage)) if isinstance(storage, str) else _checked(storage)
         table = pool.table
-        return RetryingTable(table, table.info(), opened.pop_all().close)
+        return RetryingTable(table, None if lazily else table.info(), opened.pop_all().close)
 
 
 def table_opener(storage: Storage, secret: Secret | None) -> Callable[[], RetryingTable] | None:

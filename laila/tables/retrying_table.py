@@ -16,6 +16,7 @@ from typing import TypeVar
 from laila.codec import Buffer
 from laila.errors import Closed, LailaError, OutcomeUnknown, QuorumLost, StorageError
 from laila.pools.backend import MAYBE_CHANGED, may_have_run
+from laila.pools.lock_queue import LockCall, Reply, Submission
 from laila.pools.table import StoredRow, Table, TableInfo
 
 T = TypeVar("T")
@@ -115,6 +116,12 @@ class RetryingTable(Table):
                 raise
         # The time that was spent waiting is no part of the outage.
         return self._repeat(partial(self._table.wait, key, version, 0.0))
+
+    def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
+        return self._once(partial(self._table.submit_lock_calls, calls, reply))
+
+    def persist(self, call: Callable[[], T]) -> T:
+        return self._repeat(call)
 
     def end_waits(self) -> None:
         self._table.end_waits()

@@ -37,14 +37,18 @@ class Deployment:
 
 DEPLOYMENTS = (
     Deployment("processes", "process", "promises", (PEERING, LOCKING, REPLICAS)),
-    Deployment("compose-replicated", "compose", "compose/replicated.yaml", (PEERING, REPLICAS, AGENTS)),
+    Deployment(
+        "compose-replicated", "compose", "compose/replicated.yaml", (PEERING, LOCKING, REPLICAS, AGENTS)
+    ),
     Deployment("compose-shared-volume", "compose", "compose/shared-volume.yaml", (PEERING, LOCKING)),
-    Deployment("compose-stateless", "compose", "compose/stateless.yaml", (PEERING, AGENTS)),
+    Deployment("compose-stateless", "compose", "compose/stateless.yaml", (PEERING, LOCKING, AGENTS)),
     Deployment("seaweedfs", "process", "tests/integration/s3.toml", (AGENTS,)),
     Deployment("LailaCluster", "testcontainers", "", (PEERING, REPLICAS)),
-    Deployment("chart-replicated", "kubernetes", "k8s/lab/chart-replicated.toml", (PEERING, REPLICAS)),
+    Deployment(
+        "chart-replicated", "kubernetes", "k8s/lab/chart-replicated.toml", (PEERING, LOCKING, REPLICAS)
+    ),
     Deployment("chart-shared-volume", "kubernetes", "k8s/lab/chart-shared-volume.toml", (PEERING, LOCKING)),
-    Deployment("overlay-replicated", "kubernetes", "k8s/lab/replicated.toml", (PEERING, REPLICAS)),
+    Deployment("overlay-replicated", "kubernetes", "k8s/lab/replicated.toml", (PEERING, LOCKING, REPLICAS)),
     Deployment("overlay-shared-volume", "kubernetes", "k8s/lab/shared-volume.toml", (PEERING, LOCKING)),
 )
 

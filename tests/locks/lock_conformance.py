@@ -504,7 +504,7 @@ class LockConformance:
             with connect(url) as service:
                 for name in ("a", "b", f"c{turn}"):
                     service.lock(name).acquire(SOON).release()
-        assert _descriptors() <= descriptors
+        wait_until(lambda: _descriptors() <= descriptors)  # a link to a node closes in the background
         until = time.monotonic() + SOON
         while threading.active_count() > threads:
             assert time.monotonic() < until

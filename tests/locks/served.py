@@ -15,7 +15,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from dataclasses import replace
 from typing import Any, ClassVar
 
@@ -83,6 +83,10 @@ class ServedLock(LockConformance):
 
     def lift_timeout(self, service: Any, patch: pytest.MonkeyPatch) -> None:
         patch.setattr(service, "settings", replace(service.settings, timeout=SOON))
+
+    def connect_apart(self, url: str, **options: Any) -> AbstractContextManager[LockService]:
+        """A service that shares no connection with the others of this process."""
+        return connect(url, **options)
 
     def waiters(self, server: Any, service: Any) -> int:
         """How many the server has in the queue of the lock "a", behind its one holder."""
@@ -285,7 +289,7 @@ class ServedLock(LockConformance):
         with (
             LossyProxy(server.port) as proxy,
             connect(self.at_port(server, proxy.port), **options) as service,
-            connect(server.url, **options) as another,
+            self.connect_apart(server.url, **options) as another,
         ):
             for skip in itertools.count():
                 service.lock("a").acquire(SOON).release()  # so that there is a connection

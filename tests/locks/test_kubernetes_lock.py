@@ -515,7 +515,7 @@ class TestView:
     def test_only_an_entry_whose_beat_was_seen_unchanged_expires(self, monkeypatch):
         """A full lease since its beat was first seen; a new beat, or another object, starts that anew."""
         clock = [1000.0]
-        monkeypatch.setattr("laila.locks.lease_cache.now", lambda: clock[0])
+        monkeypatch.setattr("laila.locks.lease_cache.boot_time", lambda: clock[0])
         cache = LeaseCache(Gateway(), "laila/locks/a")
         member = QueueEntry("a", False, 1, 10, 5, "n", "h", 1, 0.0, "")
 

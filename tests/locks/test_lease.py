@@ -18,7 +18,7 @@ SOON = 60.0
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """Its one item is the time."""
     time_is = [1000.0]
-    monkeypatch.setattr(leases, "now", lambda: time_is[0])
+    monkeypatch.setattr(leases, "boot_time", lambda: time_is[0])
     return time_is
 
 
@@ -55,7 +55,7 @@ class TestLease:
 
     def test_the_clock_goes_on_in_suspension(self):
         """It is the kernel's clock since boot, which a laptop's lid does not stop."""
-        assert abs(leases.now() - time.clock_gettime(time.CLOCK_BOOTTIME)) < 1
+        assert abs(leases.boot_time() - time.clock_gettime(time.CLOCK_BOOTTIME)) < 1
 
 
 class TestLeaseRenewer:

@@ -195,7 +195,7 @@ def test_the_default_limit_of_open_files_is_raised_and_no_other() -> None:
 
 def test_leases_count_the_time_in_which_the_machine_sleeps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "clock_gettime", {time.CLOCK_MONOTONIC: 7.0}.get)
-    assert leases.now() == 7.0
+    assert leases.boot_time() == 7.0
 
 
 def test_the_commands_work_with_a_node(daemon: Running) -> None:

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import psycopg
 import pytest
 
@@ -32,10 +33,11 @@ from laila.errors import (
     StorageError,
     UntrustedSigner,
 )
-from laila.locks import table_lease
 from laila.maif import load_maif
 from laila.pools import Pool
+from laila.pools.lock_queue import LockQueue
 from laila.pools.table import ANY_VERSION, PoolTable
+from laila.replication import timeouts
 from laila.system.identity import Identity
 from laila.tables import retrying_table
 from tests.peering.support import SECRET
@@ -187,7 +189,10 @@ def test_a_holder_that_has_lost_its_turn_cannot_publish(
     """It is paused after its last check, and resumes before its successor has written."""
 
     def take_over(put: Callable[[], Any]) -> Any:
-        users.storage.table.put("locks/plan", ANY_VERSION, b"expired")
+        table = users.storage.table
+        queue = msgspec.msgpack.decode(table.get(["edits/plan"])[0].value, type=LockQueue)
+        queue.requests[0] = msgspec.structs.replace(queue.requests[0], expires=0.0)
+        table.put("edits/plan", ANY_VERSION, msgspec.msgpack.encode(queue))
         with users.store().edit("plan") as plan:
             plan.add_text("successor")
             return put()
@@ -200,8 +205,29 @@ def test_a_holder_that_has_lost_its_turn_cannot_publish(
     assert store.load("plan").texts == ["first", "successor"]
 
 
+def test_writers_get_the_lock_in_order_of_arrival(users: Users) -> None:
+    def edit(number: int) -> None:
+        with users.store().edit("plan") as plan:
+            plan.add_text(str(number))
+
+    def queue_length() -> int:
+        (row,) = users.storage.table.get(["edits/plan"])
+        return len(msgspec.msgpack.decode(row.value, type=LockQueue).requests)
+
+    store = users.store()
+    with ThreadPoolExecutor(3) as threads:
+        with store.edit("plan", create=True) as plan:
+            plan.add_text("first")
+            for number in range(3):
+                threads.submit(edit, number)
+                wait_until(lambda number=number: queue_length() == number + 2)
+        edit(3)
+    assert store.load("plan").texts == ["first", "0", "1", "2", "3"]
+    assert users.storage.table.names("edits") == []
+
+
 def test_a_lock_names_its_holder(users: Users, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(table_lease.timeouts, "LEASE", 3600.0)
+    monkeypatch.setattr(timeouts, "LEASE", 3600.0)
     store = users.store(node="one")
     with store.edit("plan", create=True):
         assert store.holder("plan").purpose == "editing"
@@ -245,7 +271,7 @@ def test_strangers_neither_replace_artifacts_nor_finish_tasks(users: Users) -> N
 
 
 @pytest.mark.parametrize(
-    "step", ["tasks/claim", "tasks/result", "artifacts/plan", "locks/plan", "agents/worker"]
+    "step", ["tasks/claim", "tasks/result", "artifacts/plan", "edits/plan", "agents/worker"]
 )
 def test_a_write_whose_answer_is_lost_counts_once(
     users: Users, monkeypatch: pytest.MonkeyPatch, step: str

@@ -1,4 +1,4 @@
-"""Tables through nodes, across outages, and the lease in them."""
+"""Tables through nodes and across outages."""
 
 from __future__ import annotations
 
@@ -6,16 +6,13 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-import msgpack
 import pytest
 
 import laila
 from laila.errors import AccessDenied, BadConfig, BadValue, StorageError, UnknownPool
-from laila.locks.table_lease import await_free
 from laila.peering.verbs.table_operations import TABLE_SERVICE
 from laila.pools import MemoryPool, SqlitePool
 from laila.pools.backends.s3 import S3Backend
-from laila.replication import timeouts
 from laila.system.authorities import credential
 from laila.system.keyring import Keyring, Role
 from laila.tables import retrying_table
@@ -138,12 +135,3 @@ def test_marks_are_found_among_many_other_rows(kind: str, tmp_path: Path) -> Non
         for number in range(10, 75):
             table.put(f"tasks/{number}", None, summary=bytes([number]))
         assert table.marks(["tasks/74", "tasks/10", "tasks/99"]) == [74, 10, None]
-
-
-def test_the_lease_of_a_dead_writer_ends_even_if_the_clock_was_set_back(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(timeouts, "LEASE", 0.05)
-    with ThreadPoolExecutor(1) as thread, MemoryPool() as pool:  # closing the pool ends the wait
-        version = pool.table.put("locks/plan", None, msgpack.packb([b"dead", 1e12]))
-        assert thread.submit(await_free, pool.table, "locks/plan", 0).result(60) == version

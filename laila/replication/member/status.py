@@ -48,10 +48,12 @@ def status_of(member: Member, host: Host) -> dict[str, Any]:
     leader = exchange.contacts.get(raft.leader_id)
     followers = {} if raft.leader is None else raft.leader.followers
     refusal, former = ("", []) if raft.log.last else creation_refusal(member, host)
+    earliest_time, latest_time = time_bounds(exchange, host, header)
     return view_of(member, host) | {
         "state": state,
         "reason": reason,
-        "time": time_bounds(exchange, host, header)[1],
+        "time": latest_time,
+        "earliest_time": earliest_time,
         "last_index": raft.log.last,
         "received": member.transfers.received,
         "last_term": raft.log.last_term,

@@ -15,6 +15,7 @@ KINDS = {
     "replicas": "replicas.ReplicasClient",
     "shared": "volume.SharedClient",
     "locks": "volume.LocksClient",
+    "node-locks": "cluster.NodeLocksClient",
     "agents": "volume.AgentsClient",
     "entries": "replicas.EntriesClient",
     "lists": "lists.ListsClient",

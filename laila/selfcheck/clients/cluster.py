@@ -1,4 +1,4 @@
-"""The `cluster` client: registers in the pool `cluster` of the local node, used with the verbs of an application."""
+"""The `cluster` and `node-locks` clients: registers and locks in the pool `cluster`, used as an application does."""
 
 from __future__ import annotations
 
@@ -10,11 +10,38 @@ from pathlib import Path
 from typing import Any
 
 from laila.errors import ConditionFailed, EntryNotFound, LailaError
+from laila.peering.policy import Policy, using
 from laila.pools.entries import constant
-from laila.selfcheck.clients.base import Request, RequestRefused, string_field
-from laila.selfcheck.clients.node import NodeClient
+from laila.selfcheck.clients.base import CLIENT_NAME, Request, RequestRefused, option, string_field
+from laila.selfcheck.clients.node import NodeClient, own_address
 from laila.selfcheck.clients.volume import LocksClient
 from laila.selfcheck.nodes import CLUSTER, LOCK_TTL, LOCKS_FILE
+
+_LOCK_REQUEST_TIMEOUT = 4.0
+"""Below the 5 s that the workload allows beyond the wait, so that an outage is reported as an error."""
+
+
+class LeasedLocksClient(LocksClient):
+    """A client for the locks of a server."""
+
+    def acquire(self, request: Request, timeout: float) -> dict[str, Any]:
+        # A hold is left over if its answer came too late, as after a pause.
+        with contextlib.suppress(RequestRefused):
+            self.release(request, timeout)
+        return super().acquire(request, timeout)
+
+
+class NodeLocksClient(LeasedLocksClient):
+    """A client for the locks in a `pool` of the nodes.
+
+    It knows only its own node. So the requests for one lock come through all nodes, and only the pool can order them.
+    """
+
+    def open(self, options: Mapping[str, str]) -> None:
+        policy = self.resources.enter_context(Policy(name=CLIENT_NAME))
+        address = f"laila://{own_address()}/{option(options, 'pool')}"
+        with using(policy):
+            super().open({"service": f"{address}?ttl={LOCK_TTL}&timeout={_LOCK_REQUEST_TIMEOUT}"})
 
 
 class ClusterClient(NodeClient):
@@ -30,16 +57,10 @@ class ClusterClient(NodeClient):
         self._pool = options.get("pool", CLUSTER)
         if file := os.environ.get(LOCKS_FILE):
             address = Path(file).read_text(encoding="utf-8").strip()
-            locks = self.resources.enter_context(LocksClient({"service": f"{address}&ttl={LOCK_TTL}"}))
-            self._locks = locks
+            locks = self.resources.enter_context(LeasedLocksClient({"service": f"{address}&ttl={LOCK_TTL}"}))
+            self.acquire = locks.acquire
             self.release = locks.release
             self.ops += locks.ops
-
-    def acquire(self, request: Request, timeout: float) -> dict[str, Any]:
-        # A hold is left over if its answer came too late, as after a pause.
-        with contextlib.suppress(RequestRefused):
-            self._locks.release(request, timeout)
-        return self._locks.acquire(request, timeout)
 
     def read(self, request: Request, timeout: float) -> dict[str, Any]:
         return {"value": self._read(string_field(request, "key"), timeout)[0]}

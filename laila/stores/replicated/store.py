@@ -142,6 +142,7 @@ class ReplicatedStore(Store):
 
     def close(self) -> None:
         """Release all resources. Idempotent. Loaded artifacts remain usable."""
+        self._engine.close()
         self._client.close()
         self._subscriptions.close()
 

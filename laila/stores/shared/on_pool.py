@@ -25,7 +25,7 @@ from pathlib import Path
 from laila.artifacts import Artifact, Version
 from laila.errors import ArtifactNotFound, BadValue, UntrustedSigner
 from laila.locks.callers import Deadline, Holder
-from laila.locks.table_lease import Lease, holder_of
+from laila.locks.table_lock import TableHold
 from laila.pools.table import Table
 from laila.stores import lineage, rows
 from laila.stores.keys import StoreKeys
@@ -60,8 +60,8 @@ class OnPool:
         return f"{self.location}#{name}"
 
     def save(self, name: str, artifact: Artifact, *, exclusive: bool) -> None:
-        with self._versions.lock(name, "publishing") as lease:
-            self._versions.save(name, artifact, lease, exclusive=exclusive)
+        with self._versions.lock(name, "publishing") as hold:
+            self._versions.save(name, artifact, hold, exclusive=exclusive)
 
     def load(self, name: str) -> Artifact:
         return self._versions.load(name)
@@ -84,8 +84,8 @@ class OnPool:
         return self._versions.edit(name, create=create)
 
     def remove(self, name: str) -> None:
-        with self._versions.lock(name, "removing") as lease:
-            self._remove(name, lease)
+        with self._versions.lock(name, "removing") as hold:
+            self._remove(name, hold)
 
     def exists(self, name: str) -> bool:
         return self._versions.exists(name)
@@ -100,7 +100,7 @@ class OnPool:
         return self.load_cached(name).history
 
     def holder(self, name: str) -> Holder | None:
-        return holder_of(self._table, f"locks/{name}")
+        return self._versions.holder(name)
 
     @contextlib.contextmanager
     def reading(self, name: str) -> Iterator[Path]:
@@ -115,7 +115,7 @@ class OnPool:
             nonlocal current
             artifact = Artifact.load(saved)
             artifact.require()  # any key will do: this process has signed it, and the store signs it again
-            self._versions.save(name, artifact, lease)
+            self._versions.save(name, artifact, hold)
             current = artifact
             saved.unlink()
             _write_copy(path, current)
@@ -124,7 +124,7 @@ class OnPool:
             if path.exists():
                 leftover = Artifact.load(path, trust=self._keys.trust)
                 if current is None or leftover.digest != current.digest:
-                    self._versions.save(name, leftover, lease)
+                    self._versions.save(name, leftover, hold)
             # If the file is gone, any other one may be the artifact under a new name.
             pattern = f"*{SUFFIX}" if path.exists() else "*"
             if others := set(path.parent.glob(pattern)) - {path}:
@@ -134,10 +134,10 @@ class OnPool:
                 )
             # A block that has failed may have deleted the file only to write it again.
             if has_ended and current is not None and path.parent.exists() and not path.exists():
-                self._remove(name, lease)
+                self._remove(name, hold)
 
         has_ended = False
-        with self._versions.lock(name, "writing") as lease:
+        with self._versions.lock(name, "writing") as hold:
             current = self._current(name)
             with _local_file(name, current) as path, publishing_writes(path, publish, publish_leftover):
                 yield path
@@ -147,6 +147,7 @@ class OnPool:
         self._table_guard.write_restore_record()
 
     def close(self) -> None:
+        self._versions.close()
         self._table.close()
 
     def _current(self, name: str) -> Artifact | None:
@@ -154,7 +155,7 @@ class OnPool:
             return self.load(name)
         return None
 
-    def _remove(self, name: str, lease: Lease) -> None:
+    def _remove(self, name: str, hold: TableHold) -> None:
         """Remove an artifact. As on a volume, a damaged one may go, but not an intact one of another cluster."""
         if signer := rows.signer_of(self._versions.row(name, values=False)):
             public_key, certificate = signer
@@ -164,7 +165,7 @@ class OnPool:
                 # Only a full read notices that the key is untrusted because the row is damaged.
                 if self._versions.row(name).summary:
                     raise
-        self._versions.remove(name, lease)
+        self._versions.remove(name, hold)
 
 
 @contextlib.contextmanager

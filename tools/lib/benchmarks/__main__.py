@@ -141,7 +141,7 @@ def parse() -> argparse.Namespace:
         "--etcd",
         type=_program,
         metavar="PROGRAM",
-        help="the etcd for `replicas` (default: the one on PATH)",
+        help="the etcd for `replicas` and `locks` (default: the one on PATH)",
     )
     parser.add_argument(
         "--against", metavar="COMMIT", help="also measure laila at this commit, and compare with it"

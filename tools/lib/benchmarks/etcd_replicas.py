@@ -5,21 +5,26 @@ speaks JSON and base64, and takes about twice as long. A put is on the disks of 
 is etcd's default: the leader confirms its leadership with a majority. An update is a get, and a transaction that
 compares the key's revision; it is measured with and without a pause after a conflict. After the leader's death, a put
 is repeated at a follower every 50 ms, so that no client's timeout adds to the election. All settings are etcd's
-defaults. Unlike laila's links, etcd's are not encrypted here.
+defaults. A lock is one of etcd's own Lock service.
+Unlike laila's links, etcd's are not encrypted here.
 """
 
 from __future__ import annotations
 
+import collections
+import contextlib
 import json
 import os
 import random
+import secrets
+import threading
 import time
 import urllib.request
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
-from .replica_contender import SERVERS, Place, ReplicaContender, Update
+from .replica_contender import LOCK_TTL, SERVERS, Place, ReplicaContender, Update
 
 CALL_TIMEOUT = 60.0
 RETRY = 0.05
@@ -27,6 +32,9 @@ MAX_PAUSE = 0.5
 # https://protobuf.dev/programming-guides/encoding: a field starts with its number and wire type, then a length
 FIRST = b"\x0a"  # the tag of length-delimited field 1
 SECOND = b"\x12"  # the tag of length-delimited field 2
+FIRST_NUMBER = b"\x08"  # the tag of varint field 1
+SECOND_NUMBER = b"\x10"  # the tag of varint field 2
+LOCK_KEY = 2  # LockResponse.key, of v3lock.proto
 KVS = 2  # RangeResponse.kvs, of etcd's api/etcdserverpb/rpc.proto
 VALUE = 5  # mvccpb.KeyValue.value
 SUCCEEDED = 2  # of TxnResponse
@@ -72,6 +80,31 @@ class Etcd(ReplicaContender):
 
     def updates(self) -> Sequence[Update]:
         return [partial(self._update, max_pause=pause) for pause in (0.0, MAX_PAUSE)]
+
+    def lock(self, name: str) -> Callable[[], contextlib.AbstractContextManager[object]]:
+        channel = self._channel(self.leader())
+        lease = number(secrets.randbits(62))
+        channel.unary_unary("/etcdserverpb.Lease/LeaseGrant")(
+            FIRST_NUMBER + number(LOCK_TTL) + SECOND_NUMBER + lease
+        )
+        call_lock = channel.unary_unary("/v3lockpb.Lock/Lock")
+        call_unlock = channel.unary_unary("/v3lockpb.Lock/Unlock")
+
+        def renewals() -> Iterator[bytes]:
+            while True:
+                time.sleep(LOCK_TTL / 3)
+                yield FIRST_NUMBER + lease
+
+        answers = channel.stream_stream("/etcdserverpb.Lease/LeaseKeepAlive")(renewals())
+        threading.Thread(target=collections.deque, args=(answers, 0), daemon=True).start()
+
+        @contextlib.contextmanager
+        def hold() -> Iterator[None]:
+            key = fields(call_lock(field(FIRST, name.encode()) + SECOND_NUMBER + lease))[LOCK_KEY]
+            yield
+            call_unlock(field(FIRST, key))
+
+        return hold
 
     def put_without(self, lost: int) -> Callable[[str, bytes], None]:
         import grpc

@@ -8,12 +8,14 @@ import sys
 import time
 import urllib.request
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 import laila
+import laila.locks
 import laila.pools
 
-from .replica_contender import SERVERS, Place, ReplicaContender, Update
+from .replica_contender import LOCK_TTL, SERVERS, Place, ReplicaContender, Update
 
 STORE = "store"
 START_TIMEOUT = 60.0
@@ -42,6 +44,8 @@ class Laila(ReplicaContender):
             "LAILA_REPLICAS": f"{STORE}={own / 'data'}",
             "LAILA_LOG_LEVEL": "warning",
         }
+        if os.environ.get("BENCH_LOCKS"):
+            os.environ["LAILA_POOLS"] = f"cluster=replicated:{STORE}"
         return [sys.executable, "-m", "laila.cli.main", "node"]
 
     def connect(self) -> None:
@@ -62,6 +66,13 @@ class Laila(ReplicaContender):
             laila.update(name, function, pool=self.pool)
 
         return [update]
+
+    def lock(self, name: str) -> Callable[[], AbstractContextManager[object]]:
+        nodes = ",".join(f"127.0.0.1:{self.place.port(number)}" for number in range(SERVERS))
+        service = laila.locks.connect(
+            f"laila://{nodes}/cluster", secret=self.place.secret, ttl=LOCK_TTL, timeout=START_TIMEOUT
+        )
+        return service.lock(name, timeout=None).hold
 
     def leader(self) -> int | None:
         return next((number for number in range(SERVERS) if self.replica(number).get("leader")), None)

@@ -9,11 +9,15 @@ from abc import ABC, abstractmethod
 from pathlib import Path
 
 from .facts import Facts
+from .replica_contender import LOCK_WORKS
+
+FILE_WORKS = ("alone", "held20us", "held1ms")
 
 # Keyed by the name on the command line, in table order.
 CONTENDERS: dict[str, Facts] = {
-    "bare": Facts("flock_locks", "Bare", "bare flock", environment="locks"),
-    "laila": Facts("laila_locks", "Laila", "laila.locks, flock", environment="locks", checkout=True),
+    "bare": Facts("flock_locks", "Bare", "bare flock", environment="locks", works=FILE_WORKS),
+    "laila": Facts("laila_locks", "Laila", "laila.locks", environment="locks", checkout=True),
+    "etcd": Facts("etcd_replicas", "Etcd", "etcd", environment="replicas", works=LOCK_WORKS),
 }
 
 

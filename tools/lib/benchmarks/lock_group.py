@@ -1,6 +1,7 @@
-"""Locks between processes: laila.locks compared with plain flock.
+"""Locks between processes: laila.locks on files compared with plain flock, and on three nodes compared with etcd.
 
-Four processes contend for one lock; each holds it, then pauses for the same time. Throughput is the total number of
+`handover` and `standby` run on the nodes and on etcd (node_lock_works.py). On files, four processes contend for one
+lock; each holds it, then pauses for the same time. Throughput is the total number of
 cycles per second. Fairness is Jain's index of the cycles per process: 1 if all are equal, 1/4 if one process got all.
 """
 
@@ -9,13 +10,16 @@ from __future__ import annotations
 import contextlib
 import json
 import time
-from functools import partial
+from collections.abc import Iterator
 from typing import Any
 
 from .bars import Bar
-from .group import Group, Plan, Table, interleaved
-from .lock_contender import CONTENDERS
+from .group import Group, Plan, Step, Table, interleaved
+from .lock_contender import CONTENDERS, FILE_WORKS
 from .processes import Child, ChildFailed
+from .replica_contender import LOCK_WORKS
+from .replica_group import on_servers
+from .results import Results
 from .works import Numbers
 
 PROCESSES = 4
@@ -42,6 +46,23 @@ TABLES: dict[str, tuple[Table, ...]] = {
     "alone": (Table("lock and unlock, uncontended", (("alone.cycles", "cycles/s", ",.0f"),)),),
     "held20us": _contended("held20us", "held 20 us"),
     "held1ms": _contended("held1ms", "held 1 ms"),
+    "handover": (
+        Table(
+            "8 processes, three servers, held 5 ms",
+            (("handover.cpu", "CPU ms each", ",.2f"), ("handover.rate", "per second", ",.0f")),
+        ),
+        Table(
+            "hand-overs: CPU among 32 processes, and fairness among 8",
+            (
+                ("handover.growth", "times that among 2", ".2f"),
+                ("handover.passed", "most holds waited for", ".0f"),
+            ),
+            ratios=False,
+        ),
+    ),
+    "standby": (
+        Table("ten standbys, above idle servers", (("standby.cpu", "% of a core", ".2f"),), ratios=False),
+    ),
 }
 
 BARS: tuple[Bar, ...] = (
@@ -50,12 +71,26 @@ BARS: tuple[Bar, ...] = (
     Bar("held1ms.cycles", 0.95, "bare"),
     *(Bar(f"{work}.wait", 2, "bare", at_most=True) for work in CONTENDED),
     *(Bar(f"{work}.fairness", 0.99) for work in CONTENDED),
+    Bar("handover.cpu", 2, "etcd", at_most=True),
+    Bar("handover.growth", 3, at_most=True),
+    Bar("handover.passed", 7, at_most=True),
+    Bar("standby.cpu", 1, at_most=True),
 )
+
+
+def steps(plan: Plan, results: Results) -> Iterator[Step]:
+    """Yield the steps, interleaved, but none for an etcd that is not installed."""
+    has_etcd = bool(plan.etcd or plan.system_etcd)
+    if "etcd" in results.contenders and not has_etcd:
+        results.remarks.append("etcd: skipped: no server found; run tools/lib/debian-packages install")
+    return (step for step in interleaved(CONTENDERS, plan, results) if has_etcd or step[2] != "etcd")
 
 
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     """Run one workload once for one contender, with fresh lock files."""
     (work,) = works
+    if work in LOCK_WORKS:
+        return on_servers(plan, works, name, CONTENDERS[name], BENCH_LOCKS="1")
     seconds = plan.concurrent_seconds if work in CONTENDED else plan.seconds
     with plan.folder() as folder, contextlib.ExitStack() as stack:
         drivers = [
@@ -96,11 +131,11 @@ def fairness(counts: list[int]) -> float:
 GROUP = Group(
     name="locks",
     contenders=CONTENDERS,
-    works=("alone", *CONTENDED),
+    works=(*FILE_WORKS, *LOCK_WORKS),
     tables=TABLES,
-    references=(("bare", "of bare"),),
-    note="Each ratio is the median of the per-repetition ratios. For the longest wait, lower is better.",
+    references=(("bare", "of bare"), ("etcd", "of etcd")),
+    note="Each ratio is the median of the per-repetition ratios. For waits and processor time, lower is better.",
     bars=BARS,
-    steps=partial(interleaved, CONTENDERS),
+    steps=steps,
     do=do,
 )

@@ -7,6 +7,7 @@ import shutil
 import signal
 import sys
 import time
+from collections.abc import Collection, Iterable
 from functools import cached_property
 
 from .processes import Child
@@ -14,6 +15,20 @@ from .replica_contender import SERVERS, Place, ReplicaContender, Sizes, load
 
 TIMEOUT = 120.0
 QUIET = 0.04  # the share of a core below which a server counts as idle
+
+
+def processor_time(pids: Iterable[int]) -> float:
+    """Return the seconds of processor time that these processes have used so far."""
+    # These are the ids that clock_getcpuclockid(3) returns on Linux. /proc counts only in steps of 10 ms.
+    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
+
+
+def cores_used(pids: Collection[int], seconds: float) -> float:
+    """Wait this long, and return the share of one core that these processes have used together."""
+    began = time.perf_counter()
+    before = processor_time(pids)
+    time.sleep(seconds)
+    return (processor_time(pids) - before) / (time.perf_counter() - began)
 
 
 class Cluster:
@@ -46,7 +61,7 @@ class Cluster:
         """Start these servers, or all. They do not answer yet when this returns."""
         numbers = numbers or tuple(range(SERVERS))
         for number in numbers:
-            self._servers[number] = self._child("replica_server", str(number))
+            self._servers[number] = self.child("replica_server", str(number))
         for number in numbers:
             self.pids[number] = self._servers[number].read(TIMEOUT)["pid"]
 
@@ -61,20 +76,14 @@ class Cluster:
     def workers(self) -> list[Child]:
         """Return the connected client processes (replica_worker.py), which are started on first use."""
         if not self._workers:
-            self._workers += (self._child("replica_worker", str(one)) for one in range(self.sizes.processes))
+            self._workers += (self.child("replica_worker", str(one)) for one in range(self.sizes.processes))
             for worker in self._workers:
                 worker.read(TIMEOUT)
         return self._workers
 
     def utilization(self, seconds: float) -> float:
         """Wait this long, and return the mean share of a core that each server has used meanwhile."""
-        # These are the ids that clock_getcpuclockid(3) returns on Linux. /proc counts only in steps of 10 ms.
-        clocks = [~pid << 3 | 2 for pid in self.pids.values()]
-        began = time.perf_counter()
-        before = sum(map(time.clock_gettime, clocks))
-        time.sleep(seconds)
-        used = sum(map(time.clock_gettime, clocks)) - before
-        return used / (time.perf_counter() - began) / len(clocks)
+        return cores_used(self.pids.values(), seconds) / len(self.pids)
 
     def await_quiet(self) -> None:
         """Wait until the servers have finished their background work, for at most `Sizes.settle` seconds."""
@@ -88,6 +97,7 @@ class Cluster:
         for number in list(self.pids):
             self.kill(number)
 
-    def _child(self, module: str, number: str) -> Child:
+    def child(self, module: str, number: str) -> Child:
+        """Start a module of this package with the contender's name, a number and the servers' place."""
         command = [sys.executable, "-m", f"benchmarks.{module}", self.name, number, self.place.to_json()]
         return Child(command, {}, str(self.place.folder))

@@ -10,6 +10,7 @@ import json
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,6 +19,8 @@ from .facts import Facts
 SERVERS = 3
 SIZE = 1024  # bytes per value
 LISTED = 11  # names that a listing finds
+LOCK_TTL = 10  # seconds
+LOCK_WORKS = ("handover", "standby")  # of the group `locks`
 RATES = ("newkeys", "onekey", "counter", "reads", "sequential", "concurrent")
 SHARED_WORKS = (*RATES, "idle", "failover", "catchup")
 ON_REQUEST = ("capacity", "verbs", "signed")
@@ -44,6 +47,9 @@ class Sizes:
     capacity: int = 1_000_000  # entries
     missed: int = 400  # values
     idle: float = 3.0  # seconds
+    crowd: int = 32  # processes that wait for one lock
+    standbys: int = 10
+    standing_by: float = 10.0  # seconds; a multiple of the interval between two renewals
     settle: float = 4.0  # seconds for a node's checkpoint, before its memory and disk are measured
 
 
@@ -112,6 +118,10 @@ class ReplicaContender(ABC):
     @abstractmethod
     def leader(self) -> int | None:
         """Return the number of the server that leads, or None if the design has no leader."""
+
+    @abstractmethod
+    def lock(self, name: str) -> Callable[[], AbstractContextManager[object]]:
+        """Return a function whose result holds an exclusive lock, on a lease of `LOCK_TTL`, during a `with` block."""
 
     def put_without(self, lost: int) -> Callable[[str, bytes], None]:
         """Return a `put` that succeeds as soon as possible after this server is killed."""

@@ -9,6 +9,7 @@ import contextlib
 import json
 import sys
 
+from . import node_lock_works
 from .driver import last_work, say
 from .processes import begin_child
 from .replica_cluster import Cluster
@@ -21,6 +22,8 @@ def attempt(work: str, cluster: Cluster) -> dict[str, object]:
     try:
         if work in WORKS:
             return dict(WORKS[work](cluster))
+        if work in node_lock_works.WORKS:
+            return dict(node_lock_works.WORKS[work](cluster))
         from . import replica_scale  # it imports laila, and other contenders do not
 
         return dict(replica_scale.WORKS[work](cluster))

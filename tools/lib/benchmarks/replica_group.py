@@ -28,6 +28,7 @@ from typing import Any
 
 from . import older_build
 from .bars import Bar
+from .facts import Facts
 from .group import Column, Group, Plan, Step, Table
 from .replica_contender import (
     CONTENDERS,
@@ -183,13 +184,20 @@ def _version(program: str) -> str:
 
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     """Run one batch of workloads once for one contender, with fresh servers."""
+    return on_servers(plan, works, name, CONTENDERS[name])
+
+
+def on_servers(
+    plan: Plan, works: tuple[str, ...], name: str, facts: Facts, **variables: str
+) -> dict[str, Any]:
+    """Run workloads of `replica_driver` in the environment of `facts`, with these further variables."""
     with plan.folder() as folder:
         place = Place(folder, free_ports(2 * SERVERS), secrets.token_hex(32))
         arguments = ",".join(works), plan.concurrent_seconds, plan.names, place.to_json()
         program = _programs(plan).get(name) or ""
         sizes = json.dumps(astuple(SIZES))
         with plan.start(
-            CONTENDERS[name], "replica_driver", name, *arguments, sizes, BENCH_ETCD=program
+            facts, "replica_driver", name, *arguments, sizes, BENCH_ETCD=program, **variables
         ) as one:
             return one.read(WORK_TIMEOUT)
 

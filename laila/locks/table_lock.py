@@ -1,0 +1,356 @@
+"""Locks in a `Table`: on laila's nodes, in S3, and for the writers of an artifact in any pool.
+
+The queue of a lock is a row (pools/lock_queue.py). Through nodes, a node makes the calls on it and holds back the
+answer to a waiter (pools/lock_queues.py), so a hand-over takes two requests, however many processes wait. This module
+is the client. With a `ttl` of 10 s, and a node that is paused just before a renewal:
+
+    0.0 s   "acquire" is sent to node1, and granted; the lease is valid until 9.0 s
+    3.3 s   "renew" is sent to node1, which does not answer
+    4.3 s   the same call is also sent to node2, which answers; the lease is valid until 12.3 s
+    later   "release" goes to node2, and leaves a tombstone, because node1 may yet make its call
+
+A waiter renews its lease by sending "acquire" again each time that the answer has been held back for a third of `ttl`.
+
+Limits: locks are as durable as the table, so a PostgreSQL failover to an asynchronous standby may lose a hold, whose
+holder learns that at its next renewal. A jump of the table's clock can end a lease early if the node that sees it has
+seen no renewal of that lease.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from queue import Empty, SimpleQueue
+from time import sleep
+from typing import ClassVar, Literal, cast
+
+from msgspec.structs import replace
+
+from laila.errors import Closed, DeadlineExceeded, LailaError, LockLost, LockUnavailable, UnknownPool
+from laila.locks.base import Deadline, Holder, Lock, LockService
+from laila.locks.callers import holder_record, printable_line
+from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, LeasedHold, LeaseKeeper
+from laila.locks.lock_server import ServerSettings
+from laila.pools.lock_queue import (
+    MAX_CALLS,
+    NAMED_LOCKS,
+    LockAnswers,
+    LockCall,
+    LockRequest,
+    Requester,
+    Submission,
+)
+from laila.pools.lock_queues import MAX_WAIT
+from laila.pools.table import Table
+from laila.system.clock import boot_time
+from laila.system.keyring import Secret, cluster_keyring
+from laila.tables.opening import open_table
+from laila.tables.retrying_table import is_transient
+
+MAX_PATIENCE = 1.0
+"""Seconds after which a call is also sent to the next node. A short `ttl` shortens them to a tenth of itself."""
+_FIRST_PAUSE = 0.005
+_MAX_PAUSE = 0.25
+_MIN_REQUEST_TIMEOUT = 2.0
+
+Answers = list[LockRequest | None]
+
+
+class _GivenUpError(Exception):
+    """The waiter was cancelled, or its service was closed."""
+
+
+class TableHold(LeasedHold):
+    """A request in the queue of a lock.
+
+    Attributes:
+        took_over: Whether the exclusive holder before this one never released the lock, and so may still be running.
+    """
+
+    service: TableService
+
+    def __init__(
+        self, service: TableService, lock: Lock, deadline: Deadline, shared: bool, purpose: str
+    ) -> None:
+        super().__init__(service, lock, shared, purpose)
+        node, host, pid, _, note = holder_record(service.node, 0.0, purpose)
+        requester = Requester(node, printable_line(host), pid, note)
+        self.call = LockCall("renew", service.key_of(lock), os.urandom(12), service.ttl, shared, requester)
+        self.took_over = False
+        self._deadline = deadline
+        self._is_granted = False
+
+    @property
+    def needs_renewal(self) -> bool:
+        """Whether the lock was granted, and its holder has not been told that it is lost."""
+        return self._is_granted and not self._loss
+
+    def try_acquire(self, queue: bool) -> int | None:
+        renewal_interval = self.call.ttl / RENEWALS_PER_LEASE
+        sent = boot_time()
+        request = self._ask_for_lock(queue, self._deadline.remaining(min(renewal_interval, MAX_WAIT)))
+        if request is not None and request.token is not None and boot_time() - sent > renewal_interval:
+            sent = boot_time()  # the answer was slow, so the lease has too little left
+            request = self._ask_for_lock(queue, 0.0)
+        if request is None or request.token is None:
+            return None
+        self.lease.renewed(sent)
+        if self.lease.remaining <= 0:
+            return None
+        self.token = request.token
+        self.since = request.since
+        self.took_over = request.took_over
+        self._is_granted = True
+        self.service.leases.renew_within(sent + renewal_interval - boot_time())
+        return request.token
+
+    def wait_for_turn(self, deadline: Deadline) -> None:
+        """Do nothing, because `try_acquire` has waited."""
+
+    def query_loss(self, timeout: float) -> str:
+        (request,) = self.service.ask([replace(self.call, action="inspect")], timeout)
+        return self.loss_in(request)
+
+    def remove(self, timeout: float) -> None:
+        action: Literal["release", "withdraw"] = "release" if self._is_granted else "withdraw"
+        self.service.ask([replace(self.call, action=action, in_doubt=self.in_doubt)], timeout)
+
+    def loss_in(self, request: LockRequest | None) -> str:
+        """Return why the lock is no longer held, given the table's answer about this request; "" while it is."""
+        if request is None or request.token != self.token:
+            return self.lease.loss or "its lease has ended at the server"
+        return ""
+
+    def confirm(self) -> None:
+        """Raise LockLost unless the table says that nobody else has had the lock since this hold began.
+
+        Unlike `check`, it outlasts an outage as the table's other calls do, and does not mind a lapse of the lease.
+        """
+        if not (loss := self._loss or ("it was released" if self._released.locked() else "")):
+            (request,) = self.service.ask_persistently([replace(self.call, action="inspect")])
+            loss = self.loss_in(request)
+        if loss:
+            raise LockLost(
+                f"lock {self.name!r} has passed to another process, because this one was paused, cut off or forked; "
+                "load the artifact again and redo the work"
+            )
+
+    def _ask_for_lock(self, queue: bool, wait: float) -> LockRequest | None:
+        def note_doubt() -> None:
+            self.in_doubt = True
+
+        def has_given_up() -> bool:
+            return self._deadline.cancelled or self.service.closed
+
+        call = replace(self.call, action="acquire" if queue else "try", wait=wait)
+        try:
+            (request,) = self.service.ask_for_caller([call], note_doubt, has_given_up)
+        except _GivenUpError:
+            return None
+        self.queued = request is not None
+        return request
+
+
+class TableService(LockService):
+    """Locks in a table, whose rows are in `space`. `connect` opens one for `laila://` and `s3://`."""
+
+    kind = "table"
+    capabilities = LEASED
+    poll_interval: ClassVar[float] = 0.25
+
+    def __init__(
+        self, table: Table, settings: ServerSettings, node: str = "", space: str = NAMED_LOCKS
+    ) -> None:
+        super().__init__(node)
+        self.table = table
+        self.settings = settings
+        self._space = space
+        self._after_fork()
+
+    def _after_fork(self) -> None:
+        self.leases = LeaseKeeper(self)
+
+    @property
+    def ttl(self) -> float:
+        return self.settings.ttl
+
+    def key_of(self, lock: Lock) -> str:
+        return f"{self._space}/{self.settings.prefix}{lock.name}"
+
+    def renew(self, requests: list[TableHold], timeout: float) -> None:
+        holds = [request for request in requests if request.needs_renewal]
+        for start in range(0, len(holds), MAX_CALLS):
+            batch = holds[start : start + MAX_CALLS]
+            sent = boot_time()
+            for hold, request in zip(batch, self.ask([hold.call for hold in batch], timeout), strict=True):
+                if loss := hold.loss_in(request):
+                    hold.lease.invalidate(loss)
+                else:
+                    hold.lease.renewed(sent)
+
+    def _acquire(self, lock: Lock, deadline: Deadline, shared: bool, purpose: str) -> LeasedHold | None:
+        return self.leases.acquire(TableHold(self, lock, deadline, shared, purpose), deadline)
+
+    def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:
+        (first,) = self.ask_for_caller([LockCall("inspect", self.key_of(lock))])
+        if first is None or first.token is None:
+            return None, ""
+        node, host, pid, purpose = first.requester
+        holder = Holder(
+            printable_line(node), printable_line(host), pid, first.since, printable_line(purpose), first.token
+        )
+        if first.shared:
+            return None, f"{holder}, shared"
+        return holder, ""
+
+    def _disconnect(self) -> None:
+        self.leases.close()
+        self.table.close()
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.table.location}{' closed' if self.closed else ''}>"
+
+    # -- calls --
+
+    def ask(self, calls: Sequence[LockCall], timeout: float) -> Answers:
+        """Return the answers to calls within `timeout` seconds. Raises LockUnavailable."""
+        with self._unavailable_on(lambda error: True):
+            return self._retry(calls, timeout)
+
+    def ask_for_caller(
+        self,
+        calls: Sequence[LockCall],
+        on_doubt: Callable[[], None] = lambda: None,
+        has_given_up: Callable[[], bool] = lambda: False,
+    ) -> Answers:
+        """Like `ask`, but an error that no retry can mend, such as a wrong secret, is raised as it is."""
+        with self._unavailable_on(is_transient):
+            try:
+                return self._retry(calls, calls[0].wait + self.settings.timeout, on_doubt, has_given_up)
+            except UnknownPool:
+                self.table.info()  # its error has the right name, if the address has that of a replica
+                raise
+
+    def ask_persistently(
+        self,
+        calls: Sequence[LockCall],
+        on_doubt: Callable[[], None] = lambda: None,
+        has_given_up: Callable[[], bool] = lambda: False,
+    ) -> Answers:
+        """Return the answers to calls, with the timeouts, retries and errors of the table's other calls."""
+        return self.table.persist(partial(self._attempt, calls, math.inf, on_doubt, has_given_up))
+
+    @contextlib.contextmanager
+    def _unavailable_on(self, applies: Callable[[LailaError], bool]) -> Iterator[None]:
+        try:
+            yield
+        except LailaError as error:
+            if not applies(error):
+                raise
+            raise LockUnavailable(f"{self.table.location} cannot lock now: {error}") from error
+
+    def _retry(
+        self,
+        calls: Sequence[LockCall],
+        timeout: float,
+        on_doubt: Callable[[], None] = lambda: None,
+        has_given_up: Callable[[], bool] = lambda: False,
+    ) -> Answers:
+        deadline = boot_time() + timeout
+        pause = _FIRST_PAUSE
+        while True:
+            try:
+                return self._attempt(calls, deadline, on_doubt, has_given_up)
+            except LailaError as error:
+                if not is_transient(error) or boot_time() + pause >= deadline:
+                    raise
+            sleep(pause)
+            pause = min(2 * pause, _MAX_PAUSE)
+            if has_given_up():
+                raise _GivenUpError
+            calls = _without_waiting(calls)
+
+    def _attempt(
+        self,
+        calls: Sequence[LockCall],
+        deadline: float,
+        on_doubt: Callable[[], None],
+        has_given_up: Callable[[], bool],
+    ) -> Answers:
+        """Return the first answers. While there are none, the calls are also sent to further nodes.
+
+        The earlier nodes may still answer, so a short patience fails no call when all nodes are merely slow.
+        """
+        outcomes = SimpleQueue[LockAnswers | Exception]()
+        began = boot_time()
+        submissions: list[Submission] = [self.table.submit_lock_calls(calls, outcomes.put)]
+        patience = min(self.ttl / 10, MAX_PATIENCE)
+        overdue_at = began + calls[0].wait + patience
+        failures = 0
+        is_answered = False
+        try:
+            while (now := boot_time()) < deadline:
+                try:
+                    outcome = outcomes.get(
+                        timeout=max(0.0, min(overdue_at, deadline, now + self.poll_interval) - now)
+                    )
+                except Empty:
+                    if has_given_up():
+                        raise _GivenUpError from None
+                    if boot_time() >= overdue_at:
+                        overdue_at = boot_time() + patience * len(submissions)
+                        if submissions[-1].reroute():
+                            with contextlib.suppress(LailaError):  # the earlier ones may yet be answered
+                                submissions.append(
+                                    self.table.submit_lock_calls(_without_waiting(calls), outcomes.put)
+                                )
+                    continue
+                if isinstance(outcome, LockAnswers):
+                    is_answered = True
+                    return outcome.requests
+                failures += 1
+                if failures == len(submissions):
+                    raise outcome
+            submissions[-1].reroute()
+            raise DeadlineExceeded(f"there was no answer within {deadline - began:.3g} s")
+        finally:
+            if len(submissions) > 1 or not is_answered:
+                on_doubt()
+            for submission in submissions:
+                submission.cancel()
+
+
+class StoreLocks(TableService):
+    """The locks that a store takes in its own table. A wait outlasts an outage, and the table stays the store's."""
+
+    ask_for_caller = TableService.ask_persistently
+
+    def hold(self, name: str, timeout: float | None, purpose: str, *, shared: bool = False) -> TableHold:
+        """Acquire the lock of an artifact. Raises like `Lock.acquire`, and the errors of the table."""
+        return cast("TableHold", self.lock(name).acquire(timeout, shared=shared, purpose=purpose))
+
+    def require_open(self) -> None:
+        if self.closed:
+            raise Closed(f"the store in {self.table.location} was closed; open it again")
+
+    def _disconnect(self) -> None:
+        self.leases.close()
+
+
+def connect_table(
+    url: str, *, node: str = "", secret: Secret | None = None, **options: float | str | None
+) -> TableService:
+    """Return the lock service on nodes or in S3, which is not contacted yet. `connect` describes the arguments."""
+    settings, address = ServerSettings.parse(url, options)
+    if address.startswith("s3://"):
+        # A request that is stuck holds up the renewals of its lock, so it must end well within a lease.
+        timeout = min(settings.timeout, max(settings.ttl / RENEWALS_PER_LEASE, _MIN_REQUEST_TIMEOUT))
+        address += f"{'&' if '?' in address else '?'}timeout={timeout:g}"
+    return TableService(open_table(address, cluster_keyring(secret), lazily=True), settings, node)
+
+
+def _without_waiting(calls: Sequence[LockCall]) -> list[LockCall]:
+    return [replace(call, wait=0.0) for call in calls]

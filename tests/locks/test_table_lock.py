@@ -1,0 +1,303 @@
+"""Locks on real nodes and in a real S3 server: the suites, and what failures of nodes, clocks and rows do."""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+import laila
+from laila.errors import AccessDenied, AuthenticationFailed, BadConfig, LockTimeout
+from laila.locks import LockService, connect
+from laila.locks.lock_server import ServerSettings
+from laila.locks.table_lock import TableService
+from laila.pools import MemoryPool, SqlitePool, lock_queues
+from laila.pools.lock_queue import LockCall, LockQueue
+from laila.pools.table import ANY_VERSION, PoolTable
+from laila.system.authorities import credential
+from laila.system.keyring import Role
+from laila.system.secret import new_secret
+from tests.locks.lock_conformance import SOON, LockConformance
+from tests.locks.locker import Locker
+from tests.locks.served import LONG_TTL, TTL, LeasedLock
+from tests.locks.servers import Server, running
+from tests.peering.support import SECRET as NODES_SECRET
+from tests.pools.seaweedfs import shared_seaweed
+from tests.support.running_nodes import Nodes, Running
+from tests.support.running_nodes import laila as command
+from tests.support.waiting import wait_until
+from tests.tables.storages import new_pool_at, postgres_server, serving
+
+SECRET = new_secret()
+
+
+@pytest.fixture(autouse=True)
+def _write_credential(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    file = tmp_path / "credential"
+    file.touch(0o600)
+    file.write_text(credential(SECRET, Role.WRITE))
+    monkeypatch.setenv("LAILA_SECRET_FILE", str(file))
+    with laila.Policy() as policy:
+        laila.activate_policy(policy)
+        yield
+
+
+def nodes_in(folder: Path) -> Nodes:
+    nodes = Nodes(folder)
+    nodes.secret_file = nodes.file("secret", SECRET)
+    return nodes
+
+
+def address_of(members: list[Running]) -> str:
+    return f"laila://{','.join(node.address for node in members)}/cluster"
+
+
+def start_replicas(nodes: Nodes) -> list[Running]:
+    members = [nodes.node(f"node{number}") for number in range(3)]
+    addresses = [node.address for node in members]
+    for node in members:
+        node.flags = (
+            *("--peers", ",".join(addresses), "--replicas", f"store={node.state}/replica"),
+            *("--pools", f"cluster=replicated:store@{'+'.join(addresses)}"),
+        )
+        node.start()
+    return [node.ready() for node in members]
+
+
+class NodeServer(Server):
+    """One node with a pool on its disk."""
+
+    package = "laila"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._node = nodes_in(self.folder).node("node", "--pools", f"cluster=sqlite:{self.folder}/pool")
+        self.port = self._node.port
+
+    @classmethod
+    def program(cls) -> str:
+        return "laila"
+
+    @property
+    def url(self) -> str:
+        return address_of([self._node])
+
+    def start(self) -> None:
+        self.process = self._node.start().ready().process
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Any]:
+    yield from running(NodeServer)
+
+
+@pytest.mark.real
+class TestOnOneNode(LeasedLock):
+    server_class = NodeServer
+    test_passwords_are_never_shown = None  # the address has no password
+    test_a_missing_client_is_named_with_its_extra = None
+
+    @contextmanager
+    def connect_apart(self, url: str, **options: Any) -> Iterator[LockService]:
+        with laila.Policy() as own, laila.using(own), connect(url, **options) as service:
+            yield service
+
+    def waiters(self, server: Any, service: Any) -> int:
+        (row,) = service.table.get([service.key_of(service.lock("a"))])
+        return len(msgspec.msgpack.decode(row.value, type=LockQueue).requests) - 1
+
+    def test_a_server_that_is_not_there_is_named(self):
+        with closing(NodeServer()) as absent, connect(absent.url, timeout=0.2) as service:
+            with pytest.raises(laila.errors.LockUnavailable, match=f"{absent.url} cannot lock now"):
+                service.lock("a").acquire()
+
+    def test_a_reader_may_see_the_holder_but_not_lock(self, service, url):
+        with service.lock("a"), self.connect_apart(url, secret=credential(SECRET, Role.READ)) as reader:
+            assert reader.lock("a").holder().node == "here"
+            with pytest.raises(AccessDenied):
+                reader.lock("b").acquire(0)
+
+    def test_a_wrong_secret_is_not_taken_for_an_outage(self, url):
+        with connect(url, secret=new_secret()) as service, pytest.raises(AuthenticationFailed):
+            service.lock("a").acquire()
+
+
+class OnTable(LockConformance):
+    """Subclasses give the fixture `address`."""
+
+    freed_within = TTL * 5
+    expired_after = TTL + 1
+
+    @pytest.fixture
+    def options(self, address: str, request: pytest.FixtureRequest) -> str:
+        return (
+            f"{address}{'&' if '?' in address else '?'}timeout={SOON}&prefix={abs(hash(request.node.name))}/"
+        )
+
+    @pytest.fixture
+    def url(self, options: str) -> str:
+        return f"{options}&ttl={LONG_TTL}"
+
+    @pytest.fixture
+    def short_lived(self, options: str) -> Iterator[Locker]:
+        with Locker(f"{options}&ttl={TTL}") as locker:
+            yield locker
+
+
+class OnSeveralNodes(OnTable):
+    """Subclasses give the fixture `members`. Each service of a test knows other nodes, as behind a load balancer."""
+
+    @pytest.fixture
+    def address(self, members: list[Running]) -> str:
+        return address_of(members)
+
+    @pytest.fixture
+    def service(self, url: str, address: str, members: list[Running]) -> Iterator[LockService]:
+        with connect(url.replace(address, address_of(members[:1])), node="here") as service:
+            yield service
+
+    @pytest.fixture
+    def another(self, url: str, address: str, members: list[Running]) -> Iterator[LockService]:
+        with connect(url.replace(address, address_of(members[-1:])), node="another") as service:
+            yield service
+
+
+@pytest.mark.real
+@pytest.mark.xdist_group("locks on replicas")
+class TestOnReplicas(OnSeveralNodes):
+    @pytest.fixture(scope="class")
+    @classmethod
+    def members(cls, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Running]]:
+        with closing(nodes_in(tmp_path_factory.mktemp("replicas"))) as nodes:
+            yield start_replicas(nodes)
+
+    def test_a_hold_and_a_waiter_survive_the_pause_death_and_restart_of_a_node(self, url, members):
+        """The node that the clients use is hit each time, and in one of the three turns the leader is."""
+
+        def await_renewal() -> None:
+            """A lease that has more left than this was renewed after the fault."""
+            began = time.monotonic()
+            wait_until(lambda: hold.remaining > 0.9 * service.ttl - (time.monotonic() - began) or hold.lost)
+            assert not hold.lost
+
+        url = url.replace(f"ttl={LONG_TTL}", "ttl=10")
+        with connect(url) as service, connect(url) as standby, ThreadPoolExecutor(1) as thread:
+            hold = service.lock("a").acquire(SOON)
+            waiting = thread.submit(standby.lock("a").acquire, SOON * 3)
+            first, second, third = sorted(members, key=lambda node: node.address)
+            first.signal(signal.SIGSTOP)
+            try:
+                await_renewal()
+            finally:
+                first.signal(signal.SIGCONT)
+            first.ready()
+            for node, stop in ((second, second.kill), (third, third.stop)):
+                stop()
+                await_renewal()
+                node.start().ready()
+            assert not waiting.done()
+            hold.release()
+            assert waiting.result(SOON).token > hold.token
+
+
+@pytest.mark.real
+@pytest.mark.xdist_group("locks on stateless nodes")
+class TestOnStatelessNodes(OnSeveralNodes):
+    @pytest.fixture(scope="class")
+    @classmethod
+    def members(cls, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Running]]:
+        with closing(nodes_in(tmp_path_factory.mktemp("stateless"))) as nodes:
+            pools = f"cluster=postgres:{nodes.file('server', new_pool_at(postgres_server().url))}"
+            members = [nodes.node(name, "--pools", pools).start() for name in ("one", "two")]
+            yield [node.ready() for node in members]
+
+
+@pytest.mark.real
+@pytest.mark.xdist_group("seaweedfs")
+class TestInS3(OnTable):
+    expired_after = TTL + 2.5  # its clock shows whole seconds, both to the holder and to its successor
+
+    @pytest.fixture
+    def address(self) -> str:
+        return shared_seaweed().url
+
+
+def on_table(table: Any, ttl: float) -> TableService:
+    return TableService(table, ServerSettings(ttl=ttl, timeout=SOON, prefix=""))
+
+
+def shift_clock(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
+    monkeypatch.setattr(lock_queues, "_CLOCK_AGE", 0.0)
+    monkeypatch.setattr(PoolTable, "time_bounds", lambda table: (time.time() + seconds,) * 2)
+
+
+def test_the_lease_of_a_dead_holder_ends_even_if_the_clock_was_set_back(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with MemoryPool() as pool:
+        queue = LockQueue()
+        queue.apply(LockCall("acquire", "locks/a", b"dead", ttl=0.2), time.time(), lambda request: False)
+        pool.table.put("locks/a", None, msgspec.msgpack.encode(queue))
+        shift_clock(monkeypatch, -3600)
+        with on_table(pool.table, 600) as service:
+            assert service.lock("a").acquire(10).token > queue.token
+
+
+def test_a_clock_that_jumps_ahead_ends_no_lease_that_was_seen_to_begin(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with MemoryPool() as pool, on_table(pool.table, 600) as holder, on_table(pool.table, 600) as other:
+        shift_clock(monkeypatch, 0)
+        assert other.lock("a").holder() is None
+        with holder.lock("a"):
+            shift_clock(monkeypatch, 3600)
+            assert other.lock("a").try_acquire() is None
+
+
+def test_a_damaged_queue_is_given_to_nobody_for_one_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lock_queues, "_DEFAULT_TTL", 600.0)
+    with MemoryPool() as pool, on_table(pool.table, 600) as holder, on_table(pool.table, 600) as other:
+        hold = holder.lock("a").acquire(0)
+        pool.table.put("locks/a", ANY_VERSION, b"damaged")
+        with pytest.raises(LockTimeout, match="a holder without a record"):
+            other.lock("a").acquire(0)
+        assert hold.lost
+
+
+def test_a_pool_that_each_node_has_by_itself_is_refused() -> None:
+    """Otherwise a client that finds the first node down would get the lock a second time."""
+    with (
+        serving(MemoryPool(), MemoryPool()) as (address, _),
+        connect(address, secret=NODES_SECRET) as service,
+    ):
+        with pytest.raises(BadConfig, match="a pool that all nodes share"):
+            service.lock("a").acquire(0)
+
+
+@pytest.mark.real
+def test_locks_are_no_entries(tmp_path: Path) -> None:
+    """Listings, `empty`, a backup and a restore leave them alone."""
+    with closing(NodeServer()) as server:
+        server.start()
+        secret = {"LAILA_SECRET_FILE": str(server.folder / "secret")}
+        backup = str(tmp_path / "backup")
+        with connect(server.at(ttl=600, timeout=SOON)) as service, SqlitePool(server.folder / "pool") as pool:
+            with service.lock("old"):
+                done = command("backup", "create", backup, "--store", server.url, env=secret)
+                assert done.returncode == 0, done.stderr
+            hold = service.lock("a").acquire(0)
+            pool["entry"] = 1
+            assert len(pool.keys()) == 1
+            pool.empty()
+            done = command("backup", "restore", backup, "--store", server.url, env=secret)
+            assert done.returncode == 0, done.stderr
+            assert pool.keys() == []
+            assert not hold.lost
+            assert service.lock("old").holder() is None
